@@ -27,7 +27,7 @@ pub enum Guard {
     FullKeepsAcknowledged,
     /// `on_full` withdraws only notices of the stream that the follower has stopped reading.
     FullKeepsOtherStreams,
-    /// A restarted leader, which has forgotten its notices, does not lead (`enable_leader_restore`).
+    /// A restarted leader, which has forgotten its notices, needs a new term to lead.
     RestartEndsLeadership,
 
     /// `check_tail`: the leader has applied an entry of its term.

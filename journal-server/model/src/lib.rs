@@ -1,7 +1,7 @@
 //! A model of what this project adds to Raft (ADR 12 and 37), for the model checker Stateright.
 //! The code and its proofs are in `journal-server/src/raft/`: `notices.rs`, `follower_tail.rs`,
 //! `confirm.rs`, and `check_tail` in `mod.rs`. The model shares no code with them, so change both.
-//! `make model` runs it, and `docs/TESTING.md` gives its bounds and what it leaves out.
+//! `make model` runs it, and `docs/internals/testing.md` gives its bounds and what it leaves out.
 //!
 //! The model has no queue of messages, and little volatile state. It still has every behaviour
 //! that could break a property:

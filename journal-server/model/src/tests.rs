@@ -7,7 +7,7 @@ use crate::Journal;
 use crate::properties::{COMMITTED, DURABLE, FRESH, OF_TERM};
 use crate::raft::{A, C, NodeId};
 
-/// The guards that no property needs within the bounds. `docs/TESTING.md` says why.
+/// The guards that no property needs within the bounds. `docs/internals/testing.md` says why.
 const SPARE: &[Guard] = &[NoticeIsOfTerm, NoticeNeedsCurrentMembers, CheckNeedsCommit];
 
 fn within(terms: u8, entries: u8, leaves: Option<NodeId>) -> Journal {

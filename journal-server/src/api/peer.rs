@@ -213,9 +213,6 @@ impl PeerService {
             control_request::Kind::Heartbeat(request) => {
                 control_reply::Kind::Heartbeat(replica(request.group_id)?.heartbeat(request).await?)
             }
-            control_request::Kind::Append(request) => {
-                control_reply::Kind::Heartbeat(replica(request.group_id)?.append(request).await?)
-            }
             control_request::Kind::Vote(request) => {
                 control_reply::Kind::Vote(replica(request.group_id)?.vote(request).await?)
             }

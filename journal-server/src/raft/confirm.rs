@@ -1,11 +1,8 @@
 //! Leadership confirmation (ReadIndex): asks a majority whether this node still leads. An answer
 //! counts only for reads that arrived before the question was sent.
 //!
-//! This module does not use openraft's own ReadIndex. There, a follower's answer to a replication
-//! request confirms the leadership as of the time when that request was sent. But the module
-//! `network` keeps several requests in flight, and openraft may attribute an answer to a later
-//! request that ends at the same entry. An answer that the follower gave before a read arrived
-//! could then confirm the leadership for that read.
+//! This module does not use openraft's own ReadIndex. That counts the answers to heartbeats, also
+//! `Heard`, and those of a follower that has lost entries, and perhaps its vote with them.
 //!
 //! Why the answers of a majority are enough: a leader of a later term needs the votes of a
 //! majority, too, and the two majorities have a voter in common. That voter answered after the read

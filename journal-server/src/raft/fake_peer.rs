@@ -32,7 +32,8 @@ pub struct FakePeer {
 struct Counts {
     control_streams: AtomicUsize,
     replication_streams: AtomicUsize,
-    append_requests: AtomicUsize,
+    /// The entry before each request.
+    append_requests: Mutex<Vec<Option<peer::LogId>>>,
 }
 
 impl Default for FakePeer {
@@ -78,7 +79,12 @@ impl FakePeer {
     }
 
     pub fn append_requests(&self) -> usize {
-        self.counts.append_requests.load(Ordering::Relaxed)
+        self.counts.append_requests.lock().len()
+    }
+
+    /// The entry before the first request that has arrived.
+    pub fn first_prev(&self) -> Option<peer::LogId> {
+        *self.counts.append_requests.lock().first()?
     }
 }
 
@@ -130,10 +136,7 @@ impl peer_server::Peer for FakePeer {
                 let reply = match kind {
                     // Echo the group id in the field `term`, so that the caller can match the
                     // answer to its request.
-                    Some(
-                        control_request::Kind::Heartbeat(heartbeat)
-                        | control_request::Kind::Append(heartbeat),
-                    ) => {
+                    Some(control_request::Kind::Heartbeat(heartbeat)) => {
                         let matched = |upto| {
                             append_entries_reply::Outcome::Matched(peer::Matched {
                                 upto: Some(upto),
@@ -174,8 +177,8 @@ impl peer_server::Peer for FakePeer {
         let counts = self.counts.clone();
         let mut requests = request.into_inner();
         tokio::spawn(async move {
-            while let Ok(Some(_)) = requests.message().await {
-                counts.append_requests.fetch_add(1, Ordering::Relaxed);
+            while let Ok(Some(request)) = requests.message().await {
+                counts.append_requests.lock().push(request.prev);
             }
         });
         let opening_permits = self.opening_permits.clone();

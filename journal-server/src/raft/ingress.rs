@@ -160,7 +160,8 @@ impl Replica {
     }
 
     /// Handles one append request outside a replication stream.
-    pub async fn append(
+    #[cfg(test)]
+    async fn append(
         &self,
         request: peer::AppendEntries,
     ) -> Result<peer::AppendEntriesReply, String> {
@@ -471,26 +472,12 @@ mod tests {
     use super::*;
     use crate::identity::ClusterId;
     use crate::process::offload::Offload;
+    use crate::raft::fake_peer::{FakePeer, Plain};
     use crate::raft::progress::ProgressTracker;
-    use crate::raft::{Dial, Parts, Peers, SenderIdentity, Timing, begin_log};
+    use crate::raft::{Parts, Peers, SenderIdentity, Timing, begin_log};
     use crate::state::{Command, GroupState, Journal, Member};
     use journal_log::disk::fault::FaultDisk;
     use journal_log::{self, Ids, Kind, Log, LogEntry, LogId, Opened, Options, WriterTable};
-
-    /// A transport that reaches no other node.
-    struct Nowhere;
-
-    impl Dial for Nowhere {
-        fn channel(&self, _: &str) -> journal_client::transport::Channel {
-            tonic::transport::Endpoint::from_static("http://127.0.0.1:1")
-                .connect_lazy()
-                .into()
-        }
-
-        fn spawn(&self, task: futures::future::BoxFuture<'static, ()>) {
-            tokio::spawn(task);
-        }
-    }
 
     fn open_log(disk: &FaultDisk, options: Options) -> (Log, JoinHandle<()>) {
         let ids = Ids {
@@ -526,7 +513,7 @@ mod tests {
             log,
             progress: Arc::new(ProgressTracker::new(1)),
             offload: Offload::Inline,
-            peers: Arc::new(Peers::new(Arc::new(Nowhere), sender_identity)),
+            peers: Arc::new(Peers::new(Arc::new(Plain), sender_identity)),
             genesis: GroupState::Journal(Journal::default()),
             timing: Timing {
                 heartbeat_ms: 1000,
@@ -542,7 +529,7 @@ mod tests {
         let member = |node: u64| {
             (
                 node,
-                Member::separate(format!("n{node}"), format!("n{node}:1")),
+                Member::separate(format!("n{node}"), format!("127.0.0.1:{node}")),
             )
         };
         types::Membership::new(
@@ -940,6 +927,60 @@ mod tests {
                 .unwrap()
         ));
         assert!(replica.status().fatal.is_none(), "raft stopped");
+        replica.shutdown().await;
+        replica.log().close();
+    }
+
+    /// The first request of node 2, the leader of term 1. It ends at the position `last`.
+    fn first_request(founding: peer::LogEntry, last: u64) -> peer::AppendEntries {
+        let later = (1..=last).map(|at| blank(1, at));
+        peer::AppendEntries {
+            group_id: 1,
+            vote: vote(1, 2),
+            entries: [founding].into_iter().chain(later).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_leader_sends_no_entry_that_a_follower_has_acknowledged() {
+        let learner = FakePeer::default();
+        learner.opening_permits.add_permits(1);
+        let nodes = BTreeMap::from([
+            (1, Member::separate("n1", "127.0.0.1:1")),
+            (2, Member::separate("n2", learner.serve().await)),
+        ]);
+        let members = types::Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
+        let members = prost::Message::encode_to_vec(&types::membership_out(&members));
+        let (replica, _) = follower(&FaultDisk::new(7)).await;
+        let request = first_request(entry(1, 0, Kind::Membership, members), 100);
+        replica.append(request).await.unwrap();
+
+        replica.raft.trigger().elect(false).await.unwrap();
+        let has_arrived = async || learner.append_requests() > 0;
+        local_cluster::eventually("a request arrives", has_arrived)
+            .await
+            .unwrap();
+        assert_eq!(learner.first_prev(), Some(wire(LogId::new(1, 100))));
+        replica.shutdown().await;
+        replica.log().close();
+    }
+
+    #[tokio::test]
+    async fn a_conflict_tells_the_leader_where_the_log_ends() {
+        let (replica, _) = follower(&FaultDisk::new(7)).await;
+        replica.append(first_request(founding(), 7)).await.unwrap();
+        let probe = peer::AppendEntries {
+            group_id: 1,
+            vote: vote(2, 3),
+            prev: Some(wire(LogId::new(1, 100))),
+            ..Default::default()
+        };
+        let outcome = replica.append(probe).await.unwrap().outcome;
+        let Some(Outcome::Conflict(conflict)) = outcome else {
+            panic!("{outcome:?}")
+        };
+        assert_eq!(conflict.samples.last(), Some(&wire(LogId::new(1, 7))));
         replica.shutdown().await;
         replica.log().close();
     }

@@ -754,9 +754,6 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         quorum_loss_probe_interval: Some(timing.lease_ms() * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election. If it simply resumed its old term, it could
-        // serve reads that miss entries it had acknowledged before the restart.
-        enable_leader_restore: Some(false),
         // Followers learn of entries at once, not at the end of openraft's event loop iteration.
         broadcast_submitted_on_append: Some(true),
         // openraft never purges by itself. The log is purged only after a trim.
@@ -814,11 +811,6 @@ mod tests {
             election_ms_max: 1000,
         };
         let config = config(1, timing).unwrap();
-        assert_eq!(
-            config.enable_leader_restore,
-            Some(false),
-            "a restarted leader could serve stale reads"
-        );
         assert_eq!(
             config.quorum_loss_probe_interval,
             Some(10_000),

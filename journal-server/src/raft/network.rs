@@ -39,9 +39,9 @@ use super::types::{self, TypeConfig, Vote};
 use crate::state::Member;
 use journal_log::{self, Log};
 
-/// The connections to the other members of one group. openraft creates each [`Link`] once per
-/// leadership, and keeps it when the member's address changes. So a link looks up its connection
-/// here at every call.
+/// The connections to the other members of one group. openraft uses a member's new address only
+/// once a change of members has begun. A new leader cannot begin one before it has reached a
+/// majority, perhaps at new addresses. So a [`Link`] looks up its connection here at every call.
 #[derive(Default)]
 pub struct MemberConnections(Mutex<BTreeMap<u64, Arc<Peer>>>);
 
@@ -96,8 +96,6 @@ pub struct Link {
     /// The last heartbeat has succeeded. So the follower has compared the histories, and has not
     /// restarted since.
     is_compared: bool,
-    /// The result of [`Link::find_shared`], once the follower has answered.
-    shared: Option<Option<types::LogId>>,
 }
 
 impl Network {
@@ -115,7 +113,6 @@ impl Network {
             lost: self.lost.clone(),
             forks: self.peers.forks().clone(),
             is_compared: false,
-            shared: None,
         }
     }
 }
@@ -146,12 +143,13 @@ fn broken(status: &tonic::Status) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for Link {
     type SnapshotData = SnapshotData;
 
+    /// Unused, because `stream_append` is replaced.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        self.append(rpc).await
+        self.heartbeat(rpc).await
     }
 
     fn stream_append<'s, S>(
@@ -296,7 +294,7 @@ impl Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        let call = self.call(control_request::Kind::Heartbeat, rpc);
+        let call = self.call(rpc);
         let reply = if is_planted!(ShortHeartbeatDeadline) {
             let deadline = std::time::Duration::from_millis(160);
             let reply = tokio::time::timeout(deadline, call).await;
@@ -310,18 +308,8 @@ impl Link {
         }
     }
 
-    /// Sends one append request, and waits until the follower has synced it.
-    async fn append(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Rpc<AppendResult<TypeConfig>> {
-        let reply = self.call(control_request::Kind::Append, rpc).await?;
-        self.reply_in(reply)
-    }
-
     async fn call(
         &mut self,
-        kind: fn(peer::AppendEntries) -> control_request::Kind,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Rpc<peer::AppendEntriesReply> {
         self.refuse_quarantined()?;
@@ -330,7 +318,7 @@ impl Link {
         } else {
             self.forks.of(self.group)
         };
-        let request = kind(peer::AppendEntries {
+        let request = control_request::Kind::Heartbeat(peer::AppendEntries {
             histories,
             ..request_out(self.group, rpc)
         });
@@ -354,16 +342,10 @@ impl Link {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // Take a request before anything can fail. After a failure, openraft backs off by delaying
-        // the next request of `input`. So if this call failed without waiting for a request,
-        // openraft would retry it without a pause.
         let Some(first) = input.next().await else {
             return Ok(stream::empty().boxed());
         };
         self.refuse_quarantined()?;
-        if let Some(last) = self.skip_probe(&first).await {
-            return Ok(stream::iter([Ok(Ok(Some(last)))]).boxed());
-        }
         let window = Arc::new(Window {
             free: Semaphore::new(0),
             in_flight: AtomicUsize::new(0),
@@ -384,8 +366,7 @@ impl Link {
         });
         // End `requests` explicitly when this replication stream is abandoned, because the
         // connection keeps polling `requests` even if no task awaits the replies. Otherwise
-        // `requests` would live for ever, and consume requests that openraft provides for the next
-        // replication stream.
+        // `requests` would wait for ever for a place in the window.
         let given_up = CancellationToken::new();
         let requests = requests.take_until(given_up.clone().cancelled_owned());
         let given_up = given_up.drop_guard();
@@ -448,70 +429,12 @@ impl Link {
                     window.free.add_permits(1);
                     Some(given_up)
                 } else {
-                    // End the request stream before openraft gets this result, because openraft may
-                    // then purge the entries that the next request would read.
-                    drop(given_up);
                     None
                 };
                 Some((result, (link, replies, window, announcer, given_up)))
             },
         );
         Ok(results.boxed())
-    }
-
-    /// Returns the last entry of a request that need not be sent, because the follower has
-    /// acknowledged it already.
-    ///
-    /// A new leader of openraft finds the end of a follower's log by a binary search that begins in
-    /// the middle of the log. Each step would cost two round trips and a full request, and nothing
-    /// is committed until the search has ended. So the link asks the follower once, and then
-    /// answers those steps itself.
-    ///
-    /// Only entries of earlier terms are skipped, and their acknowledgement commits nothing.
-    async fn skip_probe(
-        &mut self,
-        request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Option<types::LogId> {
-        let last = request.entries.last()?.log_id;
-        if types::segment_id(&last).term >= types::segment_vote(&request.vote).term {
-            return None;
-        }
-        if self.shared.is_none() {
-            self.shared = self.find_shared(request.vote).await;
-        }
-        (Some(last) <= self.shared?).then_some(last)
-    }
-
-    /// The follower's last entry, if this leader has it too, and the follower has acknowledged it.
-    /// The outer `None` means that the follower has not answered.
-    ///
-    /// The follower's report alone is not enough, because an earlier leader could still truncate
-    /// its log. The acknowledgement shows that it has accepted this leader's term.
-    async fn find_shared(&mut self, vote: Vote) -> Option<Option<types::LogId>> {
-        let request = control_request::Kind::Confirm(peer::ConfirmRequest {
-            group_id: self.group,
-        });
-        let Ok(control_reply::Kind::Confirm(reply)) =
-            self.peer().control(request, LONG_DEADLINE).await
-        else {
-            return None;
-        };
-        let own = reply.last.and_then(|last| {
-            self.log
-                .log_id_at(last.position)
-                .filter(|own| own.term == last.term)
-        });
-        let Some(own) = own.map(types::log_id) else {
-            return Some(None);
-        };
-        let empty = AppendEntriesRequest {
-            vote,
-            prev_log_id: Some(own),
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let acknowledged = self.append(empty).await;
-        Some(matches!(acknowledged, Ok(Ok(Some(upto))) if upto == own).then_some(own))
     }
 
     /// Handles the first message of a stream, which reports the end of the follower's log.
@@ -766,9 +689,6 @@ mod tests {
         ends("the requests must end even if the window is full").await;
     }
 
-    /// When a replication stream fails, it must stop reading requests at once, because openraft may
-    /// then purge the entries that the next request would read. It would be too late to stop when
-    /// openraft drops the stream of results.
     #[tokio::test]
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();
@@ -818,44 +738,6 @@ mod tests {
             result.expect("the stream must time out"),
             Some(Err(_))
         ));
-    }
-
-    #[tokio::test]
-    async fn a_new_leader_sends_no_entry_that_a_follower_has_acknowledged() {
-        let vote = types::vote(journal_log::Vote {
-            term: 3,
-            node: 1,
-            committed: true,
-        });
-        // In the second case, the follower's last entry is another one than the leader's.
-        for (term, skipped) in [(1, 8), (2, 0)] {
-            let follower = FakePeer::default();
-            let mut link = link_to(&follower, 3).await;
-            let entry = |position| {
-                journal_log::LogEntry::new(LogId::new(1, position), journal_log::Kind::Entry, "x")
-            };
-            link.log
-                .append((0..10).map(entry).collect(), Box::new(drop));
-            follower.promise(peer::ConfirmReply {
-                term: 3,
-                last: Some(peer::LogId { term, position: 7 }),
-            });
-            follower.opening_permits.add_permits(10);
-            for position in 0..10 {
-                let probe = AppendEntriesRequest {
-                    vote,
-                    ..request(position)
-                };
-                let mut results = link.replicate(stream::iter([probe])).await.unwrap();
-                if position < skipped {
-                    let last = types::log_id(LogId::new(1, position));
-                    assert!(
-                        matches!(results.next().await, Some(Ok(Ok(Some(upto)))) if upto == last)
-                    );
-                }
-            }
-            assert_eq!(follower.replication_streams() as u64, 10 - skipped);
-        }
     }
 
     #[tokio::test]

@@ -12,7 +12,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use journal_client::LONG_DEADLINE;
 use openraft::TokioRuntime;
 use openraft::type_config::async_runtime::AsyncRuntime;
 use rand::TryRngCore;
@@ -174,16 +173,11 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    /// openraft wraps its calls to other nodes in this timeout. It would wait for a vote only for
-    /// the shortest election timeout, and for a heartbeat only for one interval. Slow disks would
-    /// then prevent every election, and a distant follower would never count as alive. So this
-    /// function raises every timeout to the long deadline. (openraft also uses this timeout to wait
-    /// for its core task after that task has stopped, but that wait ends at once.)
     fn timeout<R, F: Future<Output = R> + Send>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(LONG_DEADLINE), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     /// A leader waits here for its next heartbeat.

@@ -32,11 +32,12 @@
 //! - A lost reply blocks a stream forever.
 //!   - The stream is closed if entries in flight get no reply for ten seconds.
 //!   - Test: `a_stream_without_answers_is_closed`.
-//! - The connection of an abandoned stream still polls for requests, and consumes requests that are
-//!   meant for the next stream.
+//! - The connection of an abandoned stream still polls for requests.
 //!   - The stream of requests is ended together with the stream of replies (`raft/network.rs`).
-//!   - Test: `an_abandoned_stream_reads_no_more_entries`.
-//! - When only a follower's address changes, the leader keeps its old link to that follower.
+//!   - Test: `an_abandoned_stream_reads_no_more_entries`,
+//!     `a_stream_that_fails_reads_no_more_entries`.
+//! - A leader uses a follower's new address only once a change of members has begun, and a new
+//!   leader begins none before it has reached a majority.
 //!   - A link looks up the address at every call (`raft/network.rs`).
 //!   - Test: `the_leader_uses_the_new_address_of_a_follower`.
 //! - openraft reports only new commits, so after a restart an idle group does not know what is
@@ -47,19 +48,10 @@
 //!   - A follower counts as ready only if it has also heard from that leader recently
 //!     (`raft/leader_contact.rs`).
 //!   - Test: `a_follower_without_leader_contact_is_not_ready`.
-//! - openraft applies its backoff inside the request stream, so a call that fails before it takes a
-//!   request from that stream is retried without a pause.
-//!   - The link takes the first request before it does anything that can fail.
-//!   - Test: `a_follower_restored_from_an_old_backup` and `a_cluster_grows_and_shrinks_under_load`
-//!     (each found a busy loop).
 //! - The network calls for pre-votes and leadership transfers do nothing by default.
 //!   - Both are implemented.
 //!   - Test: `a_follower_behind_a_trim_gets_a_snapshot` (without pre-vote, the follower would
 //!     depose the leader), `a_planned_transfer_fails_no_append`.
-//! - A vote request must be answered within the shortest election timeout, although the voter must
-//!   first write its vote to disk.
-//!   - A vote may take 10 s, and a late vote still counts (`raft/runtime.rs`, `raft/network.rs`).
-//!   - Test: `an_election_succeeds_with_slow_disks`.
 //! - A heartbeat must be answered within one interval, and its answer waits for the follower's
 //!   disk. So a leader on slow disks or far from its followers would lose its lease.
 //!   - A heartbeat may take 10 s, and a follower that waits for its disk answers `Heard`
@@ -143,7 +135,8 @@
 //!   - The follower first removes those entries, by passing openraft an empty append request that
 //!     conflicts with them (`raft/ingress.rs`).
 //!   - Test: `a_snapshot_replaces_entries_of_a_deposed_leader`, random worlds.
-//! - A transfer cannot be cancelled, and the leader takes no entries until another node leads.
+//! - Only openraft's election timer, which is off, ends a transfer that fails. Until then the
+//!   leader takes no entries.
 //!   - If the successor has not taken over after a heartbeat interval, the leader asks the other
 //!     voters to take over (`journal/mod.rs`).
 //!   - Test: `another_voter_takes_over_from_a_silent_successor`.
@@ -162,21 +155,13 @@
 //!   - A leader that is being removed transfers its leadership to a voter that stays
 //!     (`node/membership.rs`).
 //!   - Test: `a_learner_is_not_asked_to_lead`.
-//! - A purge does not wait for a replication stream that failed or was closed, so such a stream may
-//!   try to read purged entries.
-//!   - The stream stops reading entries before it reports its failure to openraft
-//!     (`raft/network.rs`), and a read of purged entries returns an empty list instead of an error
-//!     (`raft/log_store.rs`).
-//!   - Test: `a_stream_that_fails_reads_no_more_entries`,
-//!     `reading_purged_entries_is_no_disk_error`.
+//! - A purge waits for the reads of closed replication streams, but the install of a snapshot does
+//!   not, and it purges our log.
+//!   - A read of purged entries returns an empty list instead of an error (`raft/log_store.rs`).
+//!   - Test: `reading_purged_entries_is_no_disk_error`.
 //! - An error of a log read stops Raft.
 //!   - A read that finds damage waits for the repair (`raft/reading.rs`).
 //!   - Test: `damage_found_by_a_reader_is_repaired_before_it_is_served`.
-//! - A new leader may change the members before an entry of its own term is committed, and two
-//!   leaders may then commit configurations whose majorities do not overlap.
-//!   - A leader that finds a joint configuration always completes the change to its new voter set,
-//!     so both leaders commit the same configuration (`state/members.rs`).
-//!   - Test: `a_joint_configuration_left_half_way_is_finished_first`.
 //! - A group does not leave a joint configuration by itself.
 //!   - While the catalogue records a membership change, each leader checks its group five times a
 //!     second, and proposes the next step of the change (`node/membership.rs`).
@@ -209,11 +194,6 @@
 //!   these may be gigabytes.
 //!   - The entries are read in parts (`entries_stream` in `raft/log_store.rs`).
 //!   - Test: `apply_reads_only_a_part_of_the_log_ahead`.
-//! - `enable_leader_restore` is on by default: a restarted leader keeps leading without an
-//!   election, and may serve reads that miss entries it had acknowledged.
-//!   - We turn it off (`raft/mod.rs`).
-//!   - Test: `openraft_settings_with_unsuitable_defaults_are_set`; random worlds, where a tail
-//!     never goes back.
 //! - `quorum_loss_probe_interval` is off by default: a leader that receives no replies keeps
 //!   sending heartbeats, which delay the election of a new leader.
 //!   - We set it, so that such a leader stays silent for two and a half leases, which lets a
@@ -229,11 +209,6 @@
 //!     (`raft/confirm.rs`).
 //!   - Test: `a_majority_without_a_later_vote_confirms_the_leader`; random worlds, where a tail is
 //!     above everything acknowledged before; `a_paused_leader_is_replaced_and_resumes_safely`.
-//! - openraft counts the answer to one pipelined request as the answer to a later request, too, if
-//!   both end at the same entry. So a read may be confirmed by an answer that was sent before the
-//!   read arrived.
-//!   - Reads are confirmed by a call of our own, not by openraft's timestamps (ADR 12).
-//!   - Test: `a_late_answer_confirms_no_leadership`.
 //! - Proposals in flight are not answered when the leadership is lost.
 //!   - Each append stream gives an outcome for every proposal that it has made, even if the stream
 //!     has already stopped taking entries (`journal/append.rs`).
@@ -277,12 +252,6 @@
 //!     majority has answered (`journal/leadership.rs`); an append that still gets this error is
 //!     `Rejected`.
 //!   - Test: `a_planned_transfer_fails_no_append`.
-//! - The answer to a heartbeat waits for the sync that is running on the follower.
-//!   - Reads confirm the leadership with a separate call, not with heartbeats (`raft/confirm.rs`).
-//!     One effect remains: if syncs on a majority take longer than an election timeout, the leader
-//!     reports that it has no quorum.
-//!   - Test: reads: `a_majority_without_a_later_vote_confirms_the_leader`; the rest: none, because
-//!     it costs time, not correctness.
 //! - If a log was purged but holds no snapshot for the purged part, openraft forces a snapshot of
 //!   the applied state.
 //!   - Such a log is refused before openraft sees it (`journal/repair/start.rs`,
