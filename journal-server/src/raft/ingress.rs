@@ -984,4 +984,34 @@ mod tests {
         replica.shutdown().await;
         replica.log().close();
     }
+
+    fn candidacy(term: u64, transfer_from: Option<peer::Vote>) -> peer::VoteRequest {
+        peer::VoteRequest {
+            group_id: 1,
+            vote: Some(peer::Vote {
+                term,
+                node_id: 3,
+                committed: false,
+            }),
+            last: Some(wire(LogId::new(1, 7))),
+            transfer_from,
+            histories: Vec::new(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restarted_follower_votes_at_once_but_not_twice_in_a_term() {
+        let disk = FaultDisk::new(7);
+        let (replica, writer) = follower(&disk).await;
+        replica.append(first_request(founding(), 7)).await.unwrap();
+        replica.shutdown().await;
+        replica.log().close();
+        writer.join().unwrap();
+
+        let (replica, _) = follower(&disk).await;
+        assert!(!replica.vote(candidacy(1, None)).await.unwrap().granted);
+        assert!(replica.vote(candidacy(2, None)).await.unwrap().granted);
+        replica.shutdown().await;
+        replica.log().close();
+    }
 }

@@ -134,8 +134,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.scan(range)
     }
 
+    /// Does not tell openraft that the vote's node has won its election. openraft would grant it a
+    /// whole lease, so a cluster would have no leader for that long after a restart of all nodes.
+    ///
+    /// This is safe because no read relies on a lease, and no vote lies between the two forms of
+    /// one vote. The node refuses the same candidates and leaders as before.
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.log.vote().map(types::vote))
+        Ok(self.log.vote().map(|vote| Vote::new(vote.term, vote.node)))
     }
 
     /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning
