@@ -280,8 +280,16 @@ impl Replica {
     fn election_in(&self, request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, String> {
         compare(self.peers.forks(), request.vote, &request.histories)
             .map_err(|error| error.to_string())?;
-        let request = vote_in(request).map_err(|error| error.to_string())?;
+        let mut request = vote_in(request).map_err(|error| error.to_string())?;
         self.acknowledged.check_election(&request.vote, self.node)?;
+        // openraft ignores the lease only for a transfer from exactly this node's vote. But after a
+        // split vote, a suspicion transfers from a later one (`suspicion.rs`).
+        if let Some(from) = &mut request.leadership_transfer_from
+            && let Some(own) = self.log.vote()
+            && own.term < types::segment_vote(from).term
+        {
+            *from = types::vote(own);
+        }
         Ok(request)
     }
 
@@ -1013,5 +1021,22 @@ mod tests {
         assert!(replica.vote(candidacy(2, None)).await.unwrap().granted);
         replica.shutdown().await;
         replica.log().close();
+    }
+
+    #[tokio::test]
+    async fn only_a_transfer_from_the_leader_or_a_later_vote_overrides_the_lease() {
+        for (from, is_granted) in [
+            (None, false),
+            (vote(0, 3), false),
+            (vote(1, 2), true),
+            (vote(2, 3), true),
+        ] {
+            let (replica, _) = follower(&FaultDisk::new(7)).await;
+            replica.append(first_request(founding(), 7)).await.unwrap();
+            let reply = replica.vote(candidacy(3, from)).await.unwrap();
+            assert_eq!(reply.granted, is_granted, "{from:?}");
+            replica.shutdown().await;
+            replica.log().close();
+        }
     }
 }

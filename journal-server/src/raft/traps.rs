@@ -268,3 +268,7 @@
 //!   - openraft is not told that this node has won its election (`read_vote` in
 //!     `raft/log_store.rs`).
 //!   - Test: `a_restarted_follower_votes_at_once_but_not_twice_in_a_term`.
+//! - A voter ignores its lease only for a transfer from exactly its own vote, so a second campaign
+//!   after a suspicion would wait for the lease.
+//!   - A transfer from a later term counts, too (`raft/ingress.rs`).
+//!   - Test: `only_a_transfer_from_the_leader_or_a_later_vote_overrides_the_lease`.
