@@ -130,9 +130,9 @@ impl Replica {
             })
     }
 
-    /// Handles a heartbeat. openraft answers only once all earlier writes are synced. If that takes
-    /// long and this node follows the sender, the answer is `Heard` instead, so that slow disks do
-    /// not cost the leader its lease.
+    /// Handles a heartbeat. The answer is `Heard` while this node waits for its disk. So a slow
+    /// save of the vote, which stops openraft, does not cost the leader its lease. And a node whose
+    /// disk hangs does not count as fit for a change of members.
     ///
     /// This is safe because `Heard` acknowledges no entry and confirms no read. It only renews the
     /// lease, on which no guarantee depends (`confirm.rs`).
@@ -143,18 +143,26 @@ impl Replica {
         let request = self.accept(request)?;
         let vote = types::segment_vote(&request.vote);
         let mut answer = std::pin::pin!(self.answer(request));
+        let heard = peer::AppendEntriesReply {
+            term: vote.term,
+            outcome: Some(Outcome::Heard(peer::Heard {})),
+            has_readers: false,
+        };
         loop {
             if let Ok(reply) = timeout(self.heartbeat / 4, &mut answer).await {
-                return reply;
+                let reply = reply?;
+                let is_matched = matches!(reply.outcome, Some(Outcome::Matched(_)));
+                let is_syncing = self.log.written() < self.log.last();
+                return Ok(if is_matched && is_syncing {
+                    heard
+                } else {
+                    reply
+                });
             }
             // The vote need not be synced yet, and this node need not know yet that it has won.
             let follows = |own: journal_log::Vote| own.term == vote.term && own.node == vote.node;
             if self.log.vote().is_some_and(follows) {
-                return Ok(peer::AppendEntriesReply {
-                    term: vote.term,
-                    outcome: Some(Outcome::Heard(peer::Heard {})),
-                    has_readers: false,
-                });
+                return Ok(heard);
             }
         }
     }
@@ -677,6 +685,18 @@ mod tests {
             matches!(deposed, Some(Outcome::HigherVote(_))),
             "{deposed:?}"
         );
+
+        let stalled = stall.0.lock().await;
+        let entries = replica.append(peer::AppendEntries {
+            entries: vec![founding()],
+            ..request(vote(2, 2))
+        });
+        let mut entries = std::pin::pin!(entries);
+        assert!(futures::poll!(&mut entries).is_pending());
+        let heard = replica.heartbeat(request(vote(2, 2))).await.unwrap();
+        assert_eq!(heard.outcome, Some(Outcome::Heard(peer::Heard {})));
+        drop(stalled);
+        entries.await.unwrap();
         replica.shutdown().await;
         replica.log().close();
     }

@@ -52,10 +52,9 @@
 //!   - Both are implemented.
 //!   - Test: `a_follower_behind_a_trim_gets_a_snapshot` (without pre-vote, the follower would
 //!     depose the leader), `a_planned_transfer_fails_no_append`.
-//! - A heartbeat must be answered within one interval, and its answer waits for the follower's
-//!   disk. So a leader on slow disks or far from its followers would lose its lease.
-//!   - A heartbeat may take 10 s, and a follower that waits for its disk answers `Heard`
-//!     (`raft/runtime.rs`, `raft/ingress.rs`).
+//! - The answer to a heartbeat waits while the follower saves its vote, so a new leader on slow
+//!   disks would lose its lease. It does not wait for other syncs, so a hung disk would look well.
+//!   - A follower that waits for its disk answers `Heard` (`raft/ingress.rs`).
 //!   - Test: `a_stalled_disk_hears_its_leader_and_acknowledges_nothing`; the slow worlds, which
 //!     find the planted bug `ShortHeartbeatDeadline`.
 //! - The longest election timeout is also the lease, so a long lease would delay the first leader
