@@ -67,6 +67,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::Instant as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EntryPayload, ServerState, SnapshotPolicy};
 use proto::Trouble;
@@ -153,6 +154,7 @@ pub struct Replica {
     /// Each tail reader holds a clone.
     readers: Arc<()>,
     vote_saves: Arc<VoteSaves>,
+    status_changes: ReplicaStatusWatch,
     /// The shortest election timeout.
     election_min: Duration,
     /// The longest election timeout, which also scales the times of the suspicion.
@@ -260,6 +262,7 @@ impl Replica {
         }
         let election_timeout = Duration::from_millis(timing.election_ms_max);
         let contact = Arc::new(LeaderContact::new(2 * election_timeout));
+        let status_changes = ReplicaStatusWatch::start(raft.server_metrics());
         Ok(Replica {
             group,
             node,
@@ -276,6 +279,7 @@ impl Replica {
             notices,
             readers: Arc::default(),
             vote_saves,
+            status_changes,
             election_min: Duration::from_millis(timing.election_ms_min),
             election_timeout,
             lease: lease(election_timeout),
@@ -517,7 +521,7 @@ impl Replica {
 
     /// Follows changes of the role, the term, the leader and the membership.
     pub fn watch_status(&self) -> ReplicaStatusWatch {
-        ReplicaStatusWatch(self.raft.server_metrics())
+        self.status_changes.clone()
     }
 
     /// This group as the membership reconciler sees it. Only a leader's view means anything.
@@ -653,9 +657,26 @@ fn is_lag_small(log: &Log, from: u64, tail: u64) -> bool {
     lag == 0 || (lag <= CAUGHT_UP_LAG && cached() == lag)
 }
 
-pub struct ReplicaStatusWatch(types::ServerMetrics);
+#[derive(Clone)]
+pub struct ReplicaStatusWatch(watch::Receiver<Option<RaftServerMetrics<TypeConfig>>>);
 
 impl ReplicaStatusWatch {
+    /// Follows openraft's metrics until Raft stops. It leaves out the time of the last contact,
+    /// which would wake every watcher at every request of the leader.
+    fn start(mut metrics: types::ServerMetrics) -> Self {
+        let (changes, receiver) = watch::channel(None);
+        tokio::spawn(async move {
+            while metrics.changed().await.is_ok() {
+                let mut now = metrics.borrow_watched().clone();
+                now.last_leader_contact = None;
+                if changes.borrow().as_ref() != Some(&now) {
+                    changes.send_replace(Some(now));
+                }
+            }
+        });
+        ReplicaStatusWatch(receiver)
+    }
+
     /// False when Raft has stopped.
     pub async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()

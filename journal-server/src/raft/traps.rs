@@ -271,3 +271,6 @@
 //!   after a suspicion would wait for the lease.
 //!   - A transfer from a later term counts, too (`raft/ingress.rs`).
 //!   - Test: `only_a_transfer_from_the_leader_or_a_later_vote_overrides_the_lease`.
+//! - openraft's server metrics change at every request of the leader.
+//!   - One task passes on only the other changes (`ReplicaStatusWatch`).
+//!   - Test: none, because it costs time, not correctness.
