@@ -249,6 +249,7 @@ impl Group {
                 watched.elect_first_leader(reluctance),
                 watched.watch_leader(reluctance),
                 watched.run_election_timer(),
+                watched.pause_heartbeats_without_quorum(),
             );
         };
         shared

@@ -40,6 +40,7 @@ pub mod outcomes;
 mod peers;
 pub mod progress;
 pub(crate) mod quarantine;
+mod quorum_loss;
 pub mod reading;
 mod responder;
 mod runtime;
@@ -768,11 +769,6 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         // Skip the heartbeat after recent replication, because replication also shows that the
         // leader is alive.
         heartbeat_min_interval: Some(heartbeat),
-        // A leader that has lost its quorum pauses its heartbeats for this long. Otherwise, in a
-        // partial partition, the followers that still hear this leader would never call an
-        // election. The pause must cover a follower's lease, plus its election timeout, plus one
-        // tick to notice the timeout.
-        quorum_loss_probe_interval: Some(timing.lease_ms() * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
         // Followers learn of entries at once, not at the end of openraft's event loop iteration.
@@ -833,9 +829,8 @@ mod tests {
         };
         let config = config(1, timing).unwrap();
         assert_eq!(
-            config.quorum_loss_probe_interval,
-            Some(10_000),
-            "an old leader could block elections"
+            config.quorum_loss_probe_interval, None,
+            "a follower that returns would wait for its entries"
         );
         assert!(!config.enable_elect, "two timers would call elections");
         assert_eq!(config.election_timeout_max, 4000, "this is the lease");

@@ -193,13 +193,14 @@
 //!   these may be gigabytes.
 //!   - The entries are read in parts (`entries_stream` in `raft/log_store.rs`).
 //!   - Test: `apply_reads_only_a_part_of_the_log_ahead`.
-//! - `quorum_loss_probe_interval` is off by default: a leader that receives no replies keeps
-//!   sending heartbeats, which delay the election of a new leader.
-//!   - We set it, so that such a leader stays silent for two and a half leases, which lets a
-//!     follower call an election (`raft/mod.rs`).
-//!   - Test: the same; `a_leader_that_can_only_send_is_replaced`.
-//! - `quorum_loss_probe_interval` stops only heartbeats. The leader still reopens its replication
-//!   streams every second, and each request on them delays the election, too.
+//! - A leader that receives no replies keeps sending heartbeats, which delay the election of a new
+//!   leader. `quorum_loss_probe_interval` would pause them, but also the entries that a returning
+//!   follower needs.
+//!   - We pause only the heartbeats (`raft/quorum_loss.rs`).
+//!   - Test: `a_leader_that_can_only_send_is_replaced`,
+//!     `openraft_settings_with_unsuitable_defaults_are_set`.
+//! - Such a leader still reopens its replication streams every second, and each request on them
+//!   delays the election, too.
 //!   - A stream sends requests only after the follower has reported the end of its log, so a leader
 //!     that receives no replies sends none (`raft/network.rs`).
 //!   - Test: `a_follower_gets_no_entry_before_it_reports_its_log_end`, the same.
