@@ -57,6 +57,10 @@ impl Acknowledged {
     pub(super) fn matched(&self, follower: u64, term: u64, upto: journal_log::LogId) {
         let mut inner = self.inner.lock();
         let record = inner.entry(follower).or_default();
+        // A closed stream may still bring an answer from an earlier leadership.
+        if term < record.term {
+            return;
+        }
         if record.term != term {
             (record.term, record.last) = (term, None);
         }

@@ -63,7 +63,6 @@ impl MemberConnections {
 /// Creates the links from this node to the other members of one group.
 pub struct Network {
     pub group: u64,
-    /// Used to read this node's own vote, whose term is the term of the leadership.
     pub log: Log,
     pub peers: Arc<Peers>,
     pub connections: Arc<MemberConnections>,
@@ -80,6 +79,14 @@ pub struct Network {
 enum Lane {
     Bulk,
     Heartbeat,
+}
+
+/// What a follower had acknowledged before a call began. Only this counts as lost if the answer
+/// lacks it, because a newer stream may have overtaken the call.
+#[derive(Clone, Copy)]
+struct Before {
+    term: u64,
+    last: Option<journal_log::LogId>,
 }
 
 /// The link to one follower.
@@ -294,6 +301,7 @@ impl Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Rpc<AppendResult<TypeConfig>> {
+        let before = self.acknowledged_in(types::segment_vote(&rpc.vote).term);
         let call = self.call(rpc);
         let reply = if is_planted!(ShortHeartbeatDeadline) {
             let deadline = std::time::Duration::from_millis(160);
@@ -304,7 +312,7 @@ impl Link {
         };
         match reply.outcome {
             Some(append_entries_reply::Outcome::Heard(_)) => Ok(Ok(None)),
-            _ => self.reply_in(reply),
+            _ => self.reply_in(reply, before),
         }
     }
 
@@ -351,6 +359,7 @@ impl Link {
             in_flight: AtomicUsize::new(0),
         });
         let term = types::segment_vote(&first.vote).term;
+        let before = self.acknowledged_in(term);
         let prev = first.prev_log_id.as_ref().map(types::segment_id);
         let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
         let requests =
@@ -389,12 +398,12 @@ impl Link {
                 ));
             }
         };
-        self.check_opening(first_reply)?;
+        self.check_opening(first_reply, before)?;
         window.free.add_permits(PIPELINE);
         let state = (self, replies, window, announcer, Some(given_up));
         let results = stream::unfold(
             state,
-            |(link, mut replies, window, announcer, given_up)| async move {
+            move |(link, mut replies, window, announcer, given_up)| async move {
                 // `given_up` is `None` if the previous result was a failure. The stream of results
                 // then ends here.
                 let given_up = given_up?;
@@ -407,7 +416,7 @@ impl Link {
                                 announcer.on_full();
                             }
                             let has_readers = reply.has_readers;
-                            let result = link.reply_in(reply);
+                            let result = link.reply_in(reply, before);
                             if let Ok(Ok(matched)) = &result {
                                 announcer
                                     .on_reply(matched.as_ref().map(types::segment_id), has_readers);
@@ -438,7 +447,7 @@ impl Link {
     }
 
     /// Handles the first message of a stream, which reports the end of the follower's log.
-    fn check_opening(&self, reply: Option<peer::AppendEntriesReply>) -> Rpc<()> {
+    fn check_opening(&self, reply: Option<peer::AppendEntriesReply>, before: Before) -> Rpc<()> {
         let its_term = reply.as_ref().map_or(0, |reply| reply.term);
         let Some(append_entries_reply::Outcome::Opened(opened)) =
             reply.and_then(|reply| reply.outcome)
@@ -449,7 +458,7 @@ impl Link {
         };
         // If the follower is at a later term, do not check it for lost entries. A later leader may
         // rightly have truncated what the follower acknowledged to this leader.
-        if its_term > self.own_term() {
+        if its_term > before.term {
             return Err(unreachable(format!(
                 "the follower is at the later term {its_term}"
             )));
@@ -458,7 +467,7 @@ impl Link {
             term: id.term,
             position: id.position,
         });
-        if self.has_lost(self.own_term(), last) {
+        if self.has_lost(before, last) {
             self.refuse_quarantined()
         } else {
             Ok(())
@@ -475,16 +484,21 @@ impl Link {
         }
     }
 
-    /// The term of this node's leadership, while it leads.
-    fn own_term(&self) -> u64 {
-        self.log.vote().map_or(0, |vote| vote.term)
+    fn acknowledged_in(&self, term: u64) -> Before {
+        Before {
+            term,
+            last: self.acknowledged.last_of(self.target, term),
+        }
     }
 
-    fn has_lost(&self, term: u64, last: Option<journal_log::LogId>) -> bool {
+    fn has_lost(&self, before: Before, last: Option<journal_log::LogId>) -> bool {
         let node = self.target;
-        let before = self.acknowledged.is_quarantined(self.target);
-        let lost = self.acknowledged.has_lost(node, term, last);
-        if lost && !before {
+        let term = before.term;
+        if self.acknowledged.is_quarantined(node) {
+            return true;
+        }
+        let lost = before.last > last && self.acknowledged.has_lost(node, term, last);
+        if lost {
             let acknowledged = self.acknowledged.last_of(node, term);
             tracing::error!(
                 trouble = %Trouble::NODE_QUARANTINED,
@@ -500,7 +514,11 @@ impl Link {
         lost
     }
 
-    fn reply_in(&self, reply: peer::AppendEntriesReply) -> Rpc<AppendResult<TypeConfig>> {
+    fn reply_in(
+        &self,
+        reply: peer::AppendEntriesReply,
+        before: Before,
+    ) -> Rpc<AppendResult<TypeConfig>> {
         use append_entries_reply::Outcome;
         let term = reply.term;
         let outcome = reply
@@ -528,7 +546,7 @@ impl Link {
                 // The conflict shows that the follower lacks the entry `at`, so treat its log as
                 // ending just before `at`. If the follower had acknowledged that entry, it has lost
                 // entries. This holds for replies to heartbeats, too.
-                if self.has_lost(term, Some(seen)) {
+                if self.has_lost(before, Some(seen)) {
                     self.refuse_quarantined()?;
                 }
                 let samples: Result<_, _> =
@@ -580,8 +598,8 @@ mod tests {
     use journal_log::disk::fault::FaultDisk;
     use journal_log::{Ids, LogId, Opened, Options};
 
-    /// Creates the link from the leader of `term` to a follower.
-    async fn link_to(follower: &FakePeer, term: u64) -> Link {
+    /// Creates the link from the leader of term 1 to a follower.
+    async fn link_to(follower: &FakePeer) -> Link {
         let ids = Ids {
             cluster: 1,
             node: 1,
@@ -593,18 +611,9 @@ mod tests {
             ids,
             Options::default(),
         );
-        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+        let Ok(Opened::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
-        journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
-        let (done, saved) = tokio::sync::oneshot::channel();
-        let vote = journal_log::Vote {
-            term,
-            node: 1,
-            committed: true,
-        };
-        log.save_vote(vote, Box::new(move |result| drop(done.send(result))));
-        saved.await.unwrap().unwrap();
         let member = Member::separate("n2", follower.serve().await);
         let network = Network {
             group: 1,
@@ -621,7 +630,7 @@ mod tests {
     #[tokio::test]
     async fn a_follower_gets_no_entry_before_it_reports_its_log_end() {
         let follower = FakePeer::default();
-        let mut link = link_to(&follower, 1).await;
+        let mut link = link_to(&follower).await;
         let becomes = async |count: fn(&FakePeer) -> usize, wanted| {
             eventually("the count is reached", async || count(&follower) >= wanted)
                 .await
@@ -654,7 +663,7 @@ mod tests {
     #[tokio::test]
     async fn an_abandoned_stream_reads_no_more_entries() {
         let follower = FakePeer::default();
-        let mut link = link_to(&follower, 1).await;
+        let mut link = link_to(&follower).await;
         let asked = Arc::new(());
         let requests = || {
             let asked = asked.clone();
@@ -692,7 +701,7 @@ mod tests {
     #[tokio::test]
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();
-        let mut link = link_to(&follower, 1).await;
+        let mut link = link_to(&follower).await;
         follower.opening_permits.add_permits(1);
         let read = Arc::new(AtomicUsize::new(0));
         let requests = {
@@ -722,7 +731,7 @@ mod tests {
     #[tokio::test]
     async fn a_stream_without_answers_is_closed() {
         let follower = FakePeer::default();
-        let mut link = link_to(&follower, 1).await;
+        let mut link = link_to(&follower).await;
         follower.opening_permits.add_permits(1);
         let mut results = link
             .replicate(stream::iter((1..).map(request)))
@@ -743,14 +752,14 @@ mod tests {
     #[tokio::test]
     async fn a_truncation_by_a_later_leader_is_no_loss() {
         let follower = FakePeer::default();
-        let mut link = link_to(&follower, 5).await;
-        link.acknowledged.matched(2, 5, LogId::new(5, 100));
+        let mut link = link_to(&follower).await;
+        link.acknowledged.matched(2, 1, LogId::new(1, 100));
         let acknowledged = link.acknowledged.clone();
         let shown = peer::LogId {
-            term: 4,
+            term: 1,
             position: 89,
         };
-        for (term, lost) in [(6, false), (5, true)] {
+        for (term, lost) in [(2, false), (1, true)] {
             follower.promise(peer::ConfirmReply {
                 term,
                 last: Some(shown),
@@ -764,5 +773,22 @@ mod tests {
             assert_eq!(acknowledged.is_quarantined(2), lost, "in term {term}");
         }
         assert_eq!(follower.append_requests(), 0);
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_a_newer_stream_has_overtaken_is_no_loss() {
+        let follower = FakePeer::default();
+        let mut link = link_to(&follower).await;
+        let acknowledged = link.acknowledged.clone();
+        let mut opening = std::pin::pin!(link.replicate(stream::iter([request(1)])));
+        assert!(futures::poll!(&mut opening).is_pending());
+        acknowledged.matched(2, 1, LogId::new(1, 100));
+        follower.opening_permits.add_permits(1);
+        assert!(opening.await.is_ok());
+        assert!(!acknowledged.is_quarantined(2));
+
+        acknowledged.matched(2, 3, LogId::new(3, 200));
+        acknowledged.matched(2, 1, LogId::new(1, 101));
+        assert_eq!(acknowledged.last_of(2, 3), Some(LogId::new(3, 200)));
     }
 }

@@ -275,3 +275,7 @@
 //! - openraft's server metrics change at every request of the leader.
 //!   - One task passes on only the other changes (`ReplicaStatusWatch`).
 //!   - Test: none, because it costs time, not correctness.
+//! - openraft reads a closed stream to its end, beside the stream that replaces it. So a late
+//!   answer may show a shorter log than the follower has acknowledged since.
+//!   - An answer is compared with what was acknowledged before its call (`raft/network.rs`).
+//!   - Test: `an_answer_that_a_newer_stream_has_overtaken_is_no_loss`.
