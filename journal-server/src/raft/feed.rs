@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
@@ -147,6 +148,22 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
     }
 }
 
+/// Finishes each read of `input` that has begun, even if the connection to a frozen follower stops
+/// polling. openraft waits for such a read before it purges, and runs no other command meanwhile.
+pub fn never_abandoned<S>(input: S) -> stream::BoxStream<'static, S::Item>
+where
+    S: Stream<Item: Send> + Send + Unpin + 'static,
+{
+    let next = |mut input: S| async move {
+        let (item, input) = match futures::poll!(input.next()) {
+            Poll::Ready(item) => (item, input),
+            Poll::Pending => tokio::spawn(input.into_future()).await.ok()?,
+        };
+        Some((item?, input))
+    };
+    stream::unfold(input, next).boxed()
+}
+
 pub fn request_out(group: u64, rpc: AppendEntriesRequest<TypeConfig>) -> peer::AppendEntries {
     let mut writers = WriterTable::default();
     let entries = rpc
@@ -255,5 +272,19 @@ pub(super) mod tests {
                 "{kind:?}, readers: {has_readers}"
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_has_begun_ends_without_the_connection() {
+        let (done, has_ended) = tokio::sync::oneshot::channel();
+        let read = stream::once(async {
+            tokio::task::yield_now().await;
+            done.send(()).unwrap();
+        });
+        let mut input = never_abandoned(read.boxed());
+        assert!(futures::poll!(input.next()).is_pending());
+        let ended = tokio::time::timeout(Duration::from_secs(1), has_ended).await;
+        assert_eq!(ended, Ok(Ok(())));
+        assert_eq!(input.count().await, 1);
     }
 }

@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::acknowledged::Acknowledged;
-use super::feed::{Feed, PIPELINE, Window, request_out};
+use super::feed::{Feed, PIPELINE, Window, never_abandoned, request_out};
 use super::forks::Forks;
 use super::notices::{Announcer, Notices};
 use super::peers::{Peer, Peers};
@@ -168,7 +168,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         match self.lane {
-            Lane::Bulk => Box::pin(self.replicate(input)),
+            Lane::Bulk => Box::pin(self.replicate(never_abandoned(input))),
             Lane::Heartbeat => Box::pin(async move {
                 let results = stream::unfold((self, input), |(link, mut input)| async move {
                     let request = input.next().await?;

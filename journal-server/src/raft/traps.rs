@@ -279,3 +279,7 @@
 //!   answer may show a shorter log than the follower has acknowledged since.
 //!   - An answer is compared with what was acknowledged before its call (`raft/network.rs`).
 //!   - Test: `an_answer_that_a_newer_stream_has_overtaken_is_no_loss`.
+//! - A purge, and every command after it, waits for a read that a closed stream has begun. But a
+//!   connection that cannot send stops polling that read.
+//!   - A task finishes the read (`raft/feed.rs`).
+//!   - Test: `a_read_that_has_begun_ends_without_the_connection`.
