@@ -60,11 +60,8 @@ pub enum Guard {
     /// `ask_leader`: the follower's last committed entry is of the leader's term.
     FollowerEndsInTerm,
 
-    /// No follower learns of a commit before the leader's own tail has risen. This holds because a
-    /// node has one thread, and openraft yields between the two only to save a later vote, after
-    /// which the leader answers no tail check.
+    /// `without_early_commit`: no follower learns of a commit before the leader's tail has risen.
     TailRisesWithCommit,
-    /// The metrics lag by at most one step of a change of members. This holds because openraft
-    /// publishes them in every turn of its loop, and the second step needs a later turn.
+    /// `check_lag`: the metrics lag by at most one step of a change of members.
     MetricsLagOneStep,
 }

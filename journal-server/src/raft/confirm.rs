@@ -9,12 +9,12 @@
 //! arrived, and had not yet voted in a later term. So no later leader can have committed anything
 //! before the read arrived.
 //!
-//! The proof assumes two behaviours of openraft, which `traps.rs` explains:
+//! The proof has two conditions:
 //!
-//! - The voters come from openraft's metrics, which lag by at most one step of a change of members.
-//!   Majorities that are one step apart still have a voter in common.
-//! - openraft tells no follower of a commit until the leader's own tail has risen, or the leader's
-//!   own vote is of a later term.
+//! - The voters, which come from openraft's metrics, lag by at most one step of a change of members
+//!   (`Notices::check_lag`). Majorities that are one step apart still have a voter in common.
+//! - No follower learns of a commit until the leader's own tail has risen (`without_early_commit`
+//!   in `network.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

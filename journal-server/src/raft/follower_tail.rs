@@ -2,7 +2,7 @@
 //!
 //! The leader needs no confirmation from others, because it and the asking follower are a majority.
 //! Each looks at its own vote after the read has arrived, which is all that `confirm.rs` asks of a
-//! majority. The two assumptions about openraft that `confirm.rs` states are needed here, too.
+//! majority. The two conditions that `confirm.rs` states are needed here, too.
 //!
 //! `journal-server/model` checks these rules in every order of events. Change it with this file.
 
@@ -29,6 +29,9 @@ impl Replica {
         {
             return Err("the leader and this follower are no majority".to_owned());
         }
+        self.notices
+            .check_lag(&status)
+            .map_err(|refusal| refusal.to_string())?;
         let term = status.term;
         let announced_tail = self.notices.announced_tail(term);
         let acknowledged = self.acknowledged.last_of(follower, term);

@@ -6,10 +6,7 @@
 //! as soon as `append` returns.
 //!
 //! `save_committed` is the journal's commit hook: it advances the watermark that tail streams
-//! follow, before openraft applies the entries. By then openraft has already handed the commit to
-//! its replication tasks. They must not run before the watermark has risen, or a follower could
-//! deliver an entry that the leader's next tail check misses. So `save_committed`, and `purge`,
-//! which openraft may call in between, must never yield (see `traps.rs`).
+//! follow, before openraft applies the entries.
 
 use std::fmt::Debug;
 use std::io;

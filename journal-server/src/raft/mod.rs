@@ -242,6 +242,7 @@ impl Replica {
         let network = Network {
             group,
             log: log.clone(),
+            progress: progress.clone(),
             peers: peers.clone(),
             connections: connections.clone(),
             acknowledged: acknowledged.clone(),
@@ -376,6 +377,7 @@ impl Replica {
         if self.progress.get().applied_term != status.term {
             return Err(refusal::nothing_committed());
         }
+        self.notices.check_lag(&status)?;
         let claim = LeaderClaim {
             group: self.group,
             node: self.node,

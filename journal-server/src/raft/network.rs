@@ -34,6 +34,7 @@ use super::feed::{Feed, PIPELINE, Window, never_abandoned, request_out};
 use super::forks::Forks;
 use super::notices::{Announcer, Notices};
 use super::peers::{Peer, Peers};
+use super::progress::ProgressTracker;
 use super::state_machine::SnapshotData;
 use super::types::{self, TypeConfig, Vote};
 use crate::state::Member;
@@ -64,6 +65,7 @@ impl MemberConnections {
 pub struct Network {
     pub group: u64,
     pub log: Log,
+    pub progress: Arc<ProgressTracker>,
     pub peers: Arc<Peers>,
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
@@ -94,6 +96,7 @@ pub struct Link {
     group: u64,
     target: u64,
     log: Log,
+    progress: Arc<ProgressTracker>,
     connections: Arc<MemberConnections>,
     lane: Lane,
     acknowledged: Arc<Acknowledged>,
@@ -113,6 +116,7 @@ impl Network {
             group: self.group,
             target,
             log: self.log.clone(),
+            progress: self.progress.clone(),
             connections: self.connections.clone(),
             lane,
             acknowledged: self.acknowledged.clone(),
@@ -167,6 +171,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
+        let progress = self.progress.clone();
+        let input = input.map(move |request| without_early_commit(request, &progress));
         match self.lane {
             Lane::Bulk => Box::pin(self.replicate(never_abandoned(input))),
             Lane::Heartbeat => Box::pin(async move {
@@ -575,6 +581,18 @@ impl Link {
     }
 }
 
+/// No follower may learn of a commit before this leader's own tail has risen. Otherwise it could
+/// deliver an entry that the leader's next tail check misses. openraft rarely yields between the
+/// two steps. If it has, the next request or heartbeat carries the commit.
+fn without_early_commit(
+    mut request: AppendEntriesRequest<TypeConfig>,
+    progress: &ProgressTracker,
+) -> AppendEntriesRequest<TypeConfig> {
+    let tail = progress.get().tail;
+    request.leader_commit = request.leader_commit.filter(|commit| commit.index() < tail);
+    request
+}
+
 fn vote_reply_in(reply: peer::VoteReply) -> Rpc<VoteResponse<TypeConfig>> {
     let vote = types::vote_in(reply.vote).map_err(unreachable)?;
     let last_log_id = types::maybe_id_in(reply.last).map_err(unreachable)?;
@@ -618,6 +636,7 @@ mod tests {
         let network = Network {
             group: 1,
             log,
+            progress: Arc::new(ProgressTracker::new(1)),
             peers: Arc::new(fake_peer::peers()),
             connections: Arc::default(),
             acknowledged: Arc::default(),
@@ -790,5 +809,19 @@ mod tests {
         acknowledged.matched(2, 3, LogId::new(3, 200));
         acknowledged.matched(2, 1, LogId::new(1, 101));
         assert_eq!(acknowledged.last_of(2, 3), Some(LogId::new(3, 200)));
+    }
+
+    #[test]
+    fn no_follower_learns_of_a_commit_before_the_leaders_readers() {
+        let commit = LogId::new(1, 7);
+        let progress = ProgressTracker::new(7);
+        let sent = || {
+            let mut request = request(8);
+            request.leader_commit = Some(types::log_id(commit));
+            without_early_commit(request, &progress).leader_commit
+        };
+        assert_eq!(sent(), None);
+        progress.committed(commit);
+        assert_eq!(sent(), Some(types::log_id(commit)));
     }
 }

@@ -17,7 +17,7 @@
 //! seen, and none may return an uncommitted position. Therefore the leader records each notice
 //! before it sends it, and a tail check waits until what was announced is committed
 //! ([`Notices::settled`]). This assumes that only a notice can take a follower's tail above that of
-//! a leader that still answers tail checks (see `save_committed` in `traps.rs`).
+//! a leader that still answers tail checks (`without_early_commit` in `network.rs`).
 //!
 //! openraft and the commit hints on disk know nothing of this. A notice must never become
 //! openraft's `leader_commit`, because openraft would commit entries that the follower has accepted
@@ -33,21 +33,29 @@ use openraft::type_config::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::ReplicaStatus;
 use super::progress::ProgressTracker;
 use super::types::{self, ServerMetrics, is_majority};
+use crate::refusal::{Reason, Refusal};
 
 /// What one group's replica needs in order to send notices.
 #[derive(Default)]
 pub(super) struct Notices {
     /// The last entry that this node has synced.
     synced: watch::Sender<Option<LogId>>,
-    /// The last membership that this process has appended to its log.
-    membership: Mutex<Option<LogId>>,
+    memberships: Mutex<Memberships>,
     /// Set once Raft runs. Never set for the catalogue, whose callers wait for applied entries and
     /// gain nothing.
     metrics: OnceLock<ServerMetrics>,
     /// Wakes its receivers only when an announcement is withdrawn.
     announced: watch::Sender<Announced>,
+}
+
+/// The last two memberships that this process has appended to its log.
+#[derive(Default)]
+struct Memberships {
+    previous: Option<LogId>,
+    last: Option<LogId>,
 }
 
 /// The highest entries that followers may have delivered because of a notice.
@@ -83,7 +91,19 @@ impl Notices {
 
     /// Call this before the membership is appended to the log.
     pub fn on_membership(&self, at: LogId) {
-        *self.membership.lock() = Some(at);
+        let mut memberships = self.memberships.lock();
+        memberships.previous = memberships.last.replace(at);
+    }
+
+    /// Refuses a tail check if the voters in a leader's `status` are two steps behind its log. A
+    /// majority of them may have no node in common with the majority that elects the next leader.
+    pub fn check_lag(&self, status: &ReplicaStatus) -> Result<(), Refusal> {
+        let is_unpublished =
+            |at: LogId| at.term == status.term && Some(at.position) > status.members_at;
+        if self.memberships.lock().previous.is_some_and(is_unpublished) {
+            return Err(Refusal::new(Reason::NotReady, "the members are changing"));
+        }
+        Ok(())
     }
 
     pub fn on_synced(&self, last: LogId) {
@@ -122,7 +142,7 @@ impl Notices {
         let Some(metrics) = self.metrics.get() else {
             return false;
         };
-        let appended = self.membership.lock().filter(|at| at.term == term);
+        let appended = self.memberships.lock().last.filter(|at| at.term == term);
         let metrics = metrics.borrow_watched();
         let vote = types::segment_vote(&metrics.vote);
         let membership = &metrics.membership_config;
@@ -434,5 +454,24 @@ mod tests {
         assert!(!is_awaited(8));
         announcer.on_reply(None, true);
         assert_eq!((is_awaited(7), is_awaited(8)), (false, true));
+    }
+
+    #[test]
+    fn voters_that_are_two_steps_old_confirm_no_tail() {
+        let notices = Notices::default();
+        let is_allowed = |members_at| {
+            let status = ReplicaStatus {
+                term: 3,
+                members_at: Some(members_at),
+                ..ReplicaStatus::default()
+            };
+            notices.check_lag(&status).is_ok()
+        };
+        // This membership of an earlier leader was truncated.
+        notices.on_membership(LogId::new(2, 5));
+        notices.on_membership(LogId::new(3, 10));
+        assert!(is_allowed(0));
+        notices.on_membership(LogId::new(3, 11));
+        assert_eq!([0, 10, 11].map(is_allowed), [false, true, true]);
     }
 }

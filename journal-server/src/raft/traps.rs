@@ -173,22 +173,17 @@
 //!   - We do not use that channel to learn of commits; we use openraft's call of `save_committed`
 //!     (`raft/progress.rs`).
 //!   - Test: `a_commit_is_readable_before_it_is_applied`.
-//! - openraft hands a commit to its replication tasks before it calls `save_committed`. If they ran
-//!   in between, a follower could deliver an entry that the leader's next tail check misses.
-//!   - A node has one thread, and `purge` and `save_committed` never yield (`raft/log_store.rs`).
-//!     The only call in between that waits is `save_vote`, when the leader learns of a later term
-//!     together with the commit. The log shows that vote before it is synced, so every later tail
-//!     check is refused (`raft/confirm.rs`, `raft/follower_tail.rs`).
-//!   - Test: `only_a_vote_waits_for_the_writer` for the vote. No test can choose what openraft
-//!     handles together, so read its `run_engine_commands` and `handle_notification` at every
-//!     upgrade. The model shows the harm: `a_commit_that_followers_learn_first_is_stale`.
+//! - openraft hands a commit to its replication tasks before it calls `save_committed`, and may
+//!   yield in between. A follower could then deliver an entry that the leader's next tail check
+//!   misses.
+//!   - A link sends no commit above the leader's own tail (`raft/network.rs`).
+//!   - Test: `no_follower_learns_of_a_commit_before_the_leaders_readers`. The model shows the harm:
+//!     `a_commit_that_followers_learn_first_is_stale`.
 //! - Tail checks take the voters from openraft's metrics, which lag. A majority of the voters of
 //!   two steps ago may have no node in common with the majority that elects the next leader.
-//!   - None is needed. openraft publishes the metrics at the start of each turn of its loop. It
-//!     takes the next step of a change only after the last one is committed, and within a turn it
-//!     handles no request after a commit of a step that it took in that turn.
-//!   - Test: none, because no test can look into a turn. Read openraft's `runtime_loop` at every
-//!     upgrade. The model shows the harm: `a_lag_of_two_memberships_is_stale`.
+//!   - Such a check is refused (`raft/notices.rs`).
+//!   - Test: `voters_that_are_two_steps_old_confirm_no_tail`. The model shows the harm:
+//!     `a_lag_of_two_memberships_is_stale`.
 //! - When many entries are committed together, apply holds them all in memory; after an election
 //!   these may be gigabytes.
 //!   - The entries are read in parts (`entries_stream` in `raft/log_store.rs`).
