@@ -630,7 +630,7 @@ impl journal_log::SyncWatch for Disk {
 }
 
 impl crate::raft::ReplicationAdmission for Disk {
-    fn takes(&self, entries: &[proto::peer::LogEntry]) -> Result<(), String> {
+    fn takes(&self, entries: &[proto::peer::LogEntry]) -> Result<(), proto::peer::Full> {
         let ordinary = entries
             .iter()
             .filter(|entry| entry.kind == journal_log::Kind::Entry as u32);
@@ -644,7 +644,8 @@ impl crate::raft::ReplicationAdmission for Disk {
             );
             Ok(())
         } else {
-            Err(self.space_level().to_string())
+            let space_level = self.space_level().to_string();
+            Err(proto::peer::Full { space_level })
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::node::Node;
 use crate::node::retirement::Retirement;
 use crate::process::disk::DiskHealth;
 use crate::process::offload::Offload;
-use crate::raft::{log_entry_out, writers_out};
+use crate::raft::{Malformed, RequestError, log_entry_out, writers_out};
 use crate::refusal::{Reason, Refusal};
 use crate::state;
 use journal_log::WriterTable;
@@ -102,9 +102,10 @@ impl peer_server::Peer for PeerService {
             async move {
                 let kind = match request.kind {
                     Some(kind) => service.control_one(&context, from, kind).await,
-                    None => Err("a control request without content".to_owned()),
+                    None => Err(Malformed("the request is empty".to_owned()).into()),
                 };
-                let kind = Some(kind.unwrap_or_else(control_reply::Kind::Failed));
+                let failed = |error: RequestError| control_reply::Kind::Failed(error.to_string());
+                let kind = Some(kind.unwrap_or_else(failed));
                 Ok::<_, Status>(wire::ControlReply {
                     number: request.number,
                     kind,
@@ -127,9 +128,9 @@ impl peer_server::Peer for PeerService {
         let (_, context) = self.admit(request.metadata(), request.extensions())?;
         let request = request.into_inner();
         let replica = context.groups.get(request.group_id)?.replica().clone();
-        Ok(Response::new(
-            replica.snapshot(request).await.map_err(Status::internal)?,
-        ))
+        let reply = replica.snapshot(request).await;
+        let reply = reply.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(reply))
     }
 
     async fn fetch(
@@ -203,11 +204,8 @@ impl PeerService {
         context: &ServiceContext,
         from: NodeId,
         kind: control_request::Kind,
-    ) -> Result<control_reply::Kind, String> {
-        let replica = |group| match context.groups.get(group) {
-            Ok(group) => Ok(group.replica().clone()),
-            Err(refusal) => Err(refusal.to_string()),
-        };
+    ) -> Result<control_reply::Kind, RequestError> {
+        let replica = |group| context.groups.get(group).map(|it| it.replica().clone());
         let forks = context.groups.shared().peers.forks();
         Ok(match kind {
             control_request::Kind::Heartbeat(request) => {
@@ -232,14 +230,6 @@ impl PeerService {
             control_request::Kind::Transfer(request) => {
                 control_reply::Kind::Transfer(replica(request.group_id)?.transfer(request).await?)
             }
-            // The term of this node says nothing about a leader of another history.
-            control_request::Kind::Confirm(_)
-            | control_request::Kind::LeaderTail(_)
-            | control_request::Kind::Poll(_)
-                if forks.has_met(from.0) =>
-            {
-                return Err("the two nodes have different histories".to_owned());
-            }
             control_request::Kind::Compare(request) => {
                 forks.compare(from.0, &request.histories);
                 let you_are_quarantined =
@@ -250,16 +240,16 @@ impl PeerService {
                 })
             }
             control_request::Kind::Confirm(request) => {
+                forks.check_met(from.0)?;
                 control_reply::Kind::Confirm(replica(request.group_id)?.confirm())
             }
             control_request::Kind::Poll(request) => {
+                forks.check_met(from.0)?;
                 control_reply::Kind::Poll(replica(request.group_id)?.poll(self.node.reluctance()))
             }
             control_request::Kind::LeaderTail(request) => {
-                let group = context
-                    .groups
-                    .get(request.group_id)
-                    .map_err(|refusal| refusal.to_string())?;
+                forks.check_met(from.0)?;
+                let group = context.groups.get(request.group_id)?;
                 control_reply::Kind::LeaderTail(group.tail_for(from.0)?)
             }
             control_request::Kind::Health(health) => {

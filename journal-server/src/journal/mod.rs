@@ -413,15 +413,16 @@ impl Group {
     }
 
     /// The leader's half of a follower's tail check.
-    pub fn tail_for(&self, follower: u64) -> Result<proto::peer::LeaderTailReply, String> {
+    pub fn tail_for(
+        &self,
+        follower: u64,
+    ) -> Result<proto::peer::LeaderTailReply, raft::RequestError> {
         // While the guard lives, the closing entry is not in the log, so it is below neither tail
         // of the reply.
-        let _open = self.hold_open().map_err(|refusal| refusal.to_string())?;
+        let _open = self.hold_open()?;
         match self.leadership() {
             Leadership::Leading { .. } => self.replica.tail_for(follower),
-            Leadership::Not(refusal) | Leadership::Transferring(refusal) => {
-                Err(refusal.to_string())
-            }
+            Leadership::Not(refusal) | Leadership::Transferring(refusal) => Err(refusal.into()),
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::errors::RequestError;
 use super::quarantine::QuarantinedNodes;
 use super::types::{self, Vote};
 
@@ -114,16 +115,13 @@ impl Acknowledged {
     }
 
     /// Refuses a vote if the candidate or `voter` is quarantined: see [`super::quarantine`].
-    pub(super) fn check_election(&self, vote: &Vote, voter: u64) -> Result<(), String> {
+    pub(super) fn check_election(&self, vote: &Vote, voter: u64) -> Result<(), RequestError> {
         let candidate = types::segment_vote(vote).node;
         match [candidate, voter]
             .into_iter()
             .find(|node| self.is_quarantined(*node))
         {
-            Some(node) => Err(format!(
-                "{} is quarantined, and takes part in no election",
-                proto::NodeId(node)
-            )),
+            Some(node) => Err(RequestError::Quarantined(proto::NodeId(node))),
             None => Ok(()),
         }
     }

@@ -12,13 +12,14 @@ use journal_client::LONG_DEADLINE;
 use journal_log::LogId;
 use proto::peer::{self, control_reply, control_request};
 
+use super::errors::RequestError;
 use super::types::is_majority;
 use super::{ConfirmedTail, Replica, Role};
 use crate::refusal::{self, Refusal};
 
 impl Replica {
     /// The leader's half of the tail check of `follower`.
-    pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, String> {
+    pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, RequestError> {
         let status = self.status();
         let progress = self.progress.get();
         let both = BTreeSet::from([self.node, follower]);
@@ -27,16 +28,14 @@ impl Replica {
                 .iter()
                 .any(|node| self.acknowledged.is_quarantined(*node))
         {
-            return Err("the leader and this follower are no majority".to_owned());
+            return Err(RequestError::NoMajority);
         }
-        self.notices
-            .check_lag(&status)
-            .map_err(|refusal| refusal.to_string())?;
+        self.notices.check_lag(&status)?;
         let term = status.term;
         let announced_tail = self.notices.announced_tail(term);
         let acknowledged = self.acknowledged.last_of(follower, term);
         if status.role != Role::Leader || progress.applied_term != term || self.own_term() != term {
-            return Err("the node does not lead".to_owned());
+            return Err(refusal::not_leader(None).into());
         }
         let acknowledged = acknowledged.map(|id| peer::LogId {
             term: id.term,

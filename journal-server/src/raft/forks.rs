@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use proto::peer::History;
 use proto::{JournalId, NodeId, Trouble};
 
+use super::errors::RequestError;
 use super::terms::contradiction;
 use super::{Replica, Role};
 
@@ -74,13 +75,9 @@ impl Forks {
     }
 
     /// Refuses a message from `node` if it carries a contradicting history.
-    pub(super) fn check(&self, node: u64, histories: &[History]) -> Result<(), String> {
+    pub(super) fn check(&self, node: u64, histories: &[History]) -> Result<(), RequestError> {
         match self.find(node, histories).first() {
-            Some(Contradiction {
-                group, position, ..
-            }) => Err(format!(
-                "the histories of group {group} differ from position {position} on"
-            )),
+            Some(found) => Err(RequestError::Forked(*found)),
             None => Ok(()),
         }
     }
@@ -120,6 +117,15 @@ impl Forks {
     /// The nodes whose history contradicted this node's at the last comparison.
     pub fn met(&self) -> BTreeMap<u64, Contradiction> {
         self.met.lock().clone()
+    }
+
+    /// Refuses a question from `node` if its history has contradicted this node's. The term of this
+    /// node says nothing about a leader of another history.
+    pub fn check_met(&self, node: u64) -> Result<(), RequestError> {
+        match self.met.lock().get(&node) {
+            Some(found) => Err(RequestError::Forked(*found)),
+            None => Ok(()),
+        }
     }
 
     pub fn has_met(&self, node: u64) -> bool {

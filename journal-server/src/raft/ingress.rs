@@ -5,8 +5,6 @@
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt, stream};
-use openraft::errors::RaftError;
-
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
     VoteResponse,
@@ -16,6 +14,7 @@ use proto::peer::{self, append_entries_reply::Outcome};
 use tokio::time::{Instant, timeout};
 
 use super::Replica;
+use super::errors::RequestError;
 use super::forks::Forks;
 use super::notices::Delivery;
 use super::state_machine::SnapshotData;
@@ -29,7 +28,7 @@ const IN_FLIGHT_MAX: usize = 64;
 
 /// Admission: decides whether a request with these entries may be accepted. The error says why not.
 pub trait ReplicationAdmission: Send + Sync + 'static {
-    fn takes(&self, entries: &[peer::LogEntry]) -> Result<(), String>;
+    fn takes(&self, entries: &[peer::LogEntry]) -> Result<(), peer::Full>;
 }
 
 impl Replica {
@@ -82,7 +81,7 @@ impl Replica {
                 async move {
                     let request = requests.next().await?.ok()?;
                     let outcome = match admission.takes(&request.entries) {
-                        Err(space_level) => Outcome::Full(peer::Full { space_level }),
+                        Err(full) => Outcome::Full(full),
                         Ok(()) => match request_in(group, &forks, request) {
                             Ok(request) => {
                                 contact.note(&request, Instant::now());
@@ -139,7 +138,7 @@ impl Replica {
     pub async fn heartbeat(
         &self,
         request: peer::AppendEntries,
-    ) -> Result<peer::AppendEntriesReply, String> {
+    ) -> Result<peer::AppendEntriesReply, RequestError> {
         let request = self.accept(request)?;
         let vote = types::segment_vote(&request.vote);
         let mut answer = std::pin::pin!(self.answer(request));
@@ -172,7 +171,7 @@ impl Replica {
     async fn append(
         &self,
         request: peer::AppendEntries,
-    ) -> Result<peer::AppendEntriesReply, String> {
+    ) -> Result<peer::AppendEntriesReply, RequestError> {
         self.answer(self.accept(request)?).await
     }
 
@@ -180,9 +179,8 @@ impl Replica {
     fn accept(
         &self,
         request: peer::AppendEntries,
-    ) -> Result<AppendEntriesRequest<TypeConfig>, String> {
-        let request = request_in(self.group, self.peers.forks(), request)
-            .map_err(|error| error.to_string())?;
+    ) -> Result<AppendEntriesRequest<TypeConfig>, RequestError> {
+        let request = request_in(self.group, self.peers.forks(), request)?;
         self.contact.note(&request, Instant::now());
         Ok(request)
     }
@@ -190,10 +188,10 @@ impl Replica {
     async fn answer(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<peer::AppendEntriesReply, String> {
+    ) -> Result<peer::AppendEntriesReply, RequestError> {
         let term = types::segment_vote(&request.vote).term;
         let result = self.raft.append_entries(request).await;
-        let outcome = result_out(result.map_err(|error| error.to_string())?);
+        let outcome = result_out(result?);
         Ok(peer::AppendEntriesReply {
             term,
             outcome: Some(outcome),
@@ -201,71 +199,55 @@ impl Replica {
         })
     }
 
-    pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, String> {
+    pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, RequestError> {
         let request = self.election_in(request)?;
-        self.raft
-            .vote(request)
-            .await
-            .map(vote_out)
-            .map_err(|error: RaftError<_>| error.to_string())
+        Ok(vote_out(self.raft.vote(request).await?))
     }
 
-    pub async fn pre_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, String> {
+    pub async fn pre_vote(
+        &self,
+        request: peer::VoteRequest,
+    ) -> Result<peer::VoteReply, RequestError> {
         let request = self.election_in(request)?;
-        self.raft
-            .pre_vote(request)
-            .await
-            .map(vote_out)
-            .map_err(|error: RaftError<_>| error.to_string())
+        Ok(vote_out(self.raft.pre_vote(request).await?))
     }
 
     pub async fn transfer(
         &self,
         request: peer::TransferRequest,
-    ) -> Result<peer::TransferReply, String> {
-        let text = |error: Malformed| error.to_string();
-        let from = types::vote_in(request.from).map_err(text)?;
-        let last = types::maybe_id_in(request.last).map_err(text)?;
+    ) -> Result<peer::TransferReply, RequestError> {
+        let from = types::vote_in(request.from)?;
+        let last = types::maybe_id_in(request.last)?;
         let request = TransferLeaderRequest::new(from, request.to, last);
-        Ok(
-            match self
-                .raft
-                .handle_transfer_leader(request)
-                .await
-                .map_err(|fatal| fatal.to_string())?
-            {
-                Ok(()) => peer::TransferReply {
-                    accepted: true,
-                    why: String::new(),
-                },
-                Err(error) => peer::TransferReply {
-                    accepted: false,
-                    why: error.to_string(),
-                },
+        Ok(match self.raft.handle_transfer_leader(request).await? {
+            Ok(()) => peer::TransferReply {
+                accepted: true,
+                why: String::new(),
             },
-        )
+            Err(error) => peer::TransferReply {
+                accepted: false,
+                why: error.to_string(),
+            },
+        })
     }
 
     pub async fn snapshot(
         &self,
         request: peer::SnapshotRequest,
-    ) -> Result<peer::SnapshotReply, String> {
-        let text = |error: Malformed| error.to_string();
-        compare(self.peers.forks(), request.vote, &request.histories).map_err(text)?;
-        let vote = leader_in(request.vote).map_err(text)?;
-        let membership =
-            types::membership_in(request.membership.unwrap_or_default()).map_err(text)?;
+    ) -> Result<peer::SnapshotReply, RequestError> {
+        compare(self.peers.forks(), request.vote, &request.histories)?;
+        let vote = leader_in(request.vote)?;
+        let membership = types::membership_in(request.membership.unwrap_or_default())?;
         let last = request
             .last
-            .ok_or_else(|| text(malformed("the snapshot's position is missing")))?;
-        let last = types::id_in(last).map_err(text)?;
-        let membership_at = types::maybe_id_in(request.membership_at).map_err(text)?;
+            .ok_or_else(|| malformed("the snapshot's position is missing"))?;
+        let last = types::id_in(last)?;
+        let membership_at = types::maybe_id_in(request.membership_at)?;
         let meta = SnapshotMeta {
             last_log_id: Some(last),
             last_membership: StoredMembership::new(membership_at, membership),
         };
-        self.check_snapshot(&vote, types::segment_id(&last), &request.state)
-            .map_err(text)?;
+        self.check_snapshot(&vote, types::segment_id(&last), &request.state)?;
         self.remove_conflicts(vote, types::segment_id(&last))
             .await?;
         let snapshot = SnapshotData {
@@ -273,11 +255,7 @@ impl Replica {
             chain: request.chain,
         };
         let snapshot = Snapshot { meta, snapshot };
-        let reply = self
-            .raft
-            .install_full_snapshot(vote, snapshot)
-            .await
-            .map_err(|fatal| fatal.to_string())?;
+        let reply = self.raft.install_full_snapshot(vote, snapshot).await?;
         Ok(peer::SnapshotReply {
             vote: Some(types::vote_out(&reply.vote)),
         })
@@ -285,10 +263,12 @@ impl Replica {
 }
 
 impl Replica {
-    fn election_in(&self, request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, String> {
-        compare(self.peers.forks(), request.vote, &request.histories)
-            .map_err(|error| error.to_string())?;
-        let mut request = vote_in(request).map_err(|error| error.to_string())?;
+    fn election_in(
+        &self,
+        request: peer::VoteRequest,
+    ) -> Result<VoteRequest<TypeConfig>, RequestError> {
+        compare(self.peers.forks(), request.vote, &request.histories)?;
+        let mut request = vote_in(request)?;
         self.acknowledged.check_election(&request.vote, self.node)?;
         // openraft ignores the lease only for a transfer from exactly this node's vote. But after a
         // split vote, a suspicion transfers from a later one (`suspicion.rs`).
@@ -340,7 +320,7 @@ impl Replica {
         &self,
         vote: types::Vote,
         at: journal_log::LogId,
-    ) -> Result<(), String> {
+    ) -> Result<(), RequestError> {
         let bounds = self.log.term_bounds();
         let Some(first) = bounds
             .iter()
@@ -362,11 +342,8 @@ impl Replica {
             entries: Vec::new(),
             leader_commit: None,
         };
-        self.raft
-            .append_entries(probe)
-            .await
-            .map(drop)
-            .map_err(|error| error.to_string())
+        let _conflict = self.raft.append_entries(probe).await?;
+        Ok(())
     }
 }
 
@@ -376,23 +353,22 @@ fn compare(
     forks: &Forks,
     vote: Option<peer::Vote>,
     histories: &[peer::History],
-) -> Result<(), Malformed> {
-    forks
-        .check(vote.unwrap_or_default().node_id, histories)
-        .map_err(malformed)
+) -> Result<(), RequestError> {
+    forks.check(vote.unwrap_or_default().node_id, histories)
 }
 
 fn request_in(
     group: u64,
     forks: &Forks,
     request: peer::AppendEntries,
-) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+) -> Result<AppendEntriesRequest<TypeConfig>, RequestError> {
     compare(forks, request.vote, &request.histories)?;
     if request.group_id != group {
         return Err(malformed(format!(
             "group {} on the stream of group {group}",
             request.group_id
-        )));
+        ))
+        .into());
     }
     let writers = request.writers.into_iter().collect();
     let entries: Result<Vec<_>, _> = request

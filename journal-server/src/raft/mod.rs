@@ -21,6 +21,7 @@ pub(crate) use is_planted;
 mod acknowledged;
 mod confirm;
 mod election_timer;
+mod errors;
 #[cfg(test)]
 pub(crate) mod fake_peer;
 mod feed;
@@ -52,6 +53,7 @@ mod types;
 
 pub use crate::raft::quarantine::QuarantinedNodes;
 pub use acknowledged::Acknowledged;
+pub use errors::{CallError, RequestError};
 #[cfg(feature = "testing")]
 pub use flaw::{Flaw, suspect_at_random};
 pub use ingress::ReplicationAdmission;

@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::errors::CallError;
 use super::forks::Forks;
 use super::quarantine::QuarantinedNodes;
 use crate::identity::ClusterId;
@@ -107,7 +108,7 @@ pub struct Peer {
 
 struct ControlCall {
     kind: control_request::Kind,
-    reply: oneshot::Sender<Result<control_reply::Kind, String>>,
+    reply: oneshot::Sender<Result<control_reply::Kind, CallError>>,
 }
 
 impl Peers {
@@ -220,7 +221,7 @@ impl Peer {
         &self,
         kind: control_request::Kind,
         timeout: Duration,
-    ) -> Result<control_reply::Kind, String> {
+    ) -> Result<control_reply::Kind, CallError> {
         let is_vote = matches!(
             kind,
             control_request::Kind::Vote(_) | control_request::Kind::PreVote(_)
@@ -228,20 +229,16 @@ impl Peer {
         let stream = if is_vote { &self.votes } else { &self.control };
         let call = async {
             let (reply, answer) = oneshot::channel();
-            let task_ended = |_| "the control stream's task is gone".to_owned();
             stream
                 .send(ControlCall { kind, reply })
                 .await
-                .map_err(|_| task_ended(()))?;
-            answer.await.map_err(|_| task_ended(()))?
+                .map_err(|_| CallError::Ended)?;
+            answer.await.map_err(|_| CallError::Ended)?
         };
         match tokio::time::timeout(timeout, call).await {
-            Ok(Ok(control_reply::Kind::Failed(why))) => Err(why),
+            Ok(Ok(control_reply::Kind::Failed(why))) => Err(CallError::Refused(why)),
             Ok(answer) => answer,
-            Err(_) => Err(format!(
-                "no answer from {} within {timeout:?}",
-                self.address
-            )),
+            Err(_) => Err(CallError::TimedOut(timeout)),
         }
     }
 }
@@ -290,8 +287,8 @@ impl ControlTask {
     async fn stream(
         &mut self,
         first: ControlCall,
-        waiting: &mut BTreeMap<u64, oneshot::Sender<Result<control_reply::Kind, String>>>,
-    ) -> Result<(), String> {
+        waiting: &mut BTreeMap<u64, oneshot::Sender<Result<control_reply::Kind, CallError>>>,
+    ) -> Result<(), CallError> {
         // This channel is as large as the queue of calls, because all calls may come at once: at a
         // tick every group sends its heartbeat.
         let (out, requests) = mpsc::channel::<ControlRequest>(CONTROL_QUEUE);
@@ -306,8 +303,8 @@ impl ControlTask {
         let open = client.control(stamped(self.handshake, ReceiverStream::new(requests)));
         let mut replies = match tokio::time::timeout(LONG_DEADLINE, open).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(format!("{}: {}", status.code(), status.message())),
-            Err(_) => return Err("the control stream cannot be opened in time".to_owned()),
+            Ok(Err(status)) => return Err(CallError::Broken(status)),
+            Err(_) => return Err(CallError::TimedOut(LONG_DEADLINE)),
         };
         // One call at a time is timed, even if its caller gives up. The time for opening the stream
         // does not count, because a peer that is starting says nothing about the load.
@@ -324,9 +321,9 @@ impl ControlTask {
                             answer(reply, Ok(kind));
                         }
                     }
-                    Some(Ok(_)) => return Err("a control reply without content".to_owned()),
-                    Some(Err(status)) => return Err(format!("{}: {}", status.code(), status.message())),
-                    None => return Err("the peer ended the control stream".to_owned()),
+                    Some(Ok(_)) => return Err(CallError::Empty),
+                    Some(Err(status)) => return Err(CallError::Broken(status)),
+                    None => return Err(CallError::Ended),
                 },
                 call = self.calls.recv() => {
                     let Some(call) = call else { return Ok(()) };
@@ -338,7 +335,7 @@ impl ControlTask {
                     }
                     let request = ControlRequest { number, kind: Some(call.kind) };
                     if out.try_send(request).is_err() {
-                        return Err("the control stream is stuck".to_owned());
+                        return Err(CallError::Stuck);
                     }
                 }
             }
@@ -413,12 +410,7 @@ mod tests {
             let refused = peer
                 .control(vote(peer::VoteRequest::default()), Duration::from_secs(5))
                 .await;
-            assert!(
-                refused
-                    .as_ref()
-                    .is_err_and(|why| why.contains("not implemented")),
-                "{refused:?}"
-            );
+            assert!(matches!(refused, Err(CallError::Refused(_))), "{refused:?}");
         }
         assert_eq!(other.control_streams(), 2);
     }

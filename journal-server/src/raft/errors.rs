@@ -1,0 +1,57 @@
+//! Why a call between two nodes has failed, on each of its sides.
+
+use std::time::Duration;
+
+use openraft::errors::{Fatal, RaftError};
+use proto::NodeId;
+
+use super::forks::Contradiction;
+use super::types::{Malformed, TypeConfig};
+use crate::refusal::Refusal;
+
+/// Why this node has not served a peer's request.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("the histories of group {} differ from position {} on", .0.group, .0.position)]
+    Forked(Contradiction),
+    #[error("{0} is quarantined, and takes part in no election")]
+    Quarantined(NodeId),
+    #[error("the leader and this follower are no majority")]
+    NoMajority,
+    #[error(transparent)]
+    Stopped(Box<RaftError<TypeConfig>>),
+}
+
+impl From<RaftError<TypeConfig>> for RequestError {
+    fn from(error: RaftError<TypeConfig>) -> Self {
+        RequestError::Stopped(Box::new(error))
+    }
+}
+
+impl From<Fatal<TypeConfig>> for RequestError {
+    fn from(fatal: Fatal<TypeConfig>) -> Self {
+        RaftError::Fatal(fatal).into()
+    }
+}
+
+/// Why a call on a control stream has brought no answer.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum CallError {
+    /// The text of the peer's [`RequestError`].
+    #[error("{0}")]
+    Refused(String),
+    #[error("no answer within {0:?}")]
+    TimedOut(Duration),
+    #[error("{}: {}", .0.code(), .0.message())]
+    Broken(tonic::Status),
+    #[error("the control stream has ended")]
+    Ended,
+    #[error("the control stream is stuck")]
+    Stuck,
+    #[error("a control reply without content")]
+    Empty,
+}
