@@ -1,6 +1,5 @@
 # An adapter as a static pod: /etc/kubernetes/manifests/etcd-adapter.yaml. Set this machine's name and addresses, the
-# journal's nodes, and the image's registry. See docs/operations/kubeadm-external.md, which also derives the pod for a
-# kind.
+# journal's nodes, and the image's registry. See docs/dedicated/install.md.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -22,6 +22,7 @@ use etcd_state::kind::Kind;
 use futures::future::try_join_all;
 use journal_client::transport::check_address;
 use journal_service::values::duration;
+use proto::tool::TOOL;
 use tokio::process::Command;
 
 use self::copies::Copies;
@@ -55,7 +56,7 @@ Exit codes: 0, the cluster works; 3, the plan needs --yes; 1, the plan is blocke
 Examples:
   etcd-adapter recover
   etcd-adapter recover s3://backup/prod /mnt/old-disk/journal --gone cp2 --yes
-  etcd-adapter recover --continue cp1 --yes --journal-endpoints 10.0.0.1:7400"
+  etcd-adapter recover --continue cp1 --yes"
 )]
 pub struct Args {
     /// More copies: an archive, which also gets the report; a snapshot; or the data directory of a
@@ -221,7 +222,7 @@ impl Recovery {
         let why = anyhow!(
             "their adapter {} holds them, but the main journal holds them too. If you have merged them back, \
              stop their adapters. Otherwise the main journal is from before the split, and has only older {kind}: \
-             see lost-majority.md",
+             see troubleshooting/quorum-loss.md",
             holder.name
         );
         Ok(Some((Some(kind), Err(why))))
@@ -289,7 +290,7 @@ fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
                 "the journal works, but no adapter runs on it yet: start the adapters".to_owned()
             }
             Ok(Outcome::Members) => {
-                "nothing was changed: on members, take these steps yourself (lost-majority.md)"
+                "nothing was changed: on members, take these steps yourself (troubleshooting/quorum-loss.md)"
                     .to_owned()
             }
             Err(error) => format!("{error:#}"),
@@ -444,7 +445,7 @@ impl Site for Machine {
         let mut words = self.fence.as_deref().unwrap_or_default().split_whitespace();
         let program = match (words.next(), kind) {
             (None, _) if self.is_archiver => {
-                return Err("there is no --fence: run `etcd-adapter recover`".into());
+                return Err(format!("there is no --fence: run `{TOOL} recover`"));
             }
             // The plan names the lost nodes, so `--yes` answers for them.
             (None, Fenced::Node) => return Ok(()),

@@ -12,15 +12,15 @@ use etcd_replica::config::{Journal, kind};
 use etcd_replica::summary::address_of;
 use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::pages::PROCESS_SILENT;
-use etcd_server::front::status::{Report, System};
+use etcd_server::front::status::{Adapter, AdapterState, Report, System};
 use etcd_server::front::usage::{Usage, WALK_MAX};
 use etcd_state::kind::Kind;
 use futures::future::join_all;
 use http::Method;
 use journal_client::transport::check_address;
 use journal_server::tool::status::{head, journals, nodes, reaches};
-use journal_server::view::format::{Table, bytes, count};
-use journal_server::view::{Answers, View};
+use journal_server::view::format::{Table, age, bytes, count, millis};
+use journal_server::view::{Answers, Node, View};
 use tokio::time::timeout;
 
 use crate::archive::connect;
@@ -132,7 +132,7 @@ pub async fn run(
     }
     if is_page {
         let note = "This is only the status page of this machine's adapter, which lacks the troubles of the others and \
-                    the largest kinds. To ask all adapters, set up your shell (status.md).";
+                    the largest kinds. To ask all adapters, set up your shell (guides/monitoring.md).";
         let reasons = silent
             .iter()
             .map(|(address, why)| format!("{address} gives no status: {why}"));
@@ -308,17 +308,27 @@ fn lines(system: &System) -> Vec<String> {
 /// The tables and notes of one journal.
 fn details(system: &System, with_nodes: bool) -> Vec<String> {
     let mut adapters = Table::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
+    let mut members = Table::new(&[
+        "MEMBER",
+        "STATE",
+        "ADDRESS",
+        "ROLE",
+        ">FREE",
+        ">SYNC p99",
+        ">UP",
+        "TROUBLES",
+    ]);
+    let mut shown = system.view.clone();
     for it in &system.adapters {
-        let troubles = it.troubles.as_ref().map(|all| {
-            if all.is_empty() {
-                "none".into()
-            } else {
-                all.join(" ")
-            }
-        });
-        let state = format!("{:?}", it.state).to_lowercase();
-        let troubles = troubles.unwrap_or("unknown".into());
-        adapters.row(vec![it.name.clone(), state, it.address.clone(), troubles]);
+        match shown.nodes.iter().position(|node| it.runs(node)) {
+            Some(index) => members.row(member_row(it, &shown.nodes.remove(index))),
+            None => adapters.row(vec![
+                it.name.clone(),
+                state_text(it.state),
+                it.address.clone(),
+                troubles_text(it, &[]),
+            ]),
+        }
     }
     let mut partitions = Table::new(&["PARTITION", ">USED", ">SIZE", ">QUOTA", ">KEYS"]);
     for it in &system.partitions {
@@ -334,13 +344,13 @@ fn details(system: &System, with_nodes: bool) -> Vec<String> {
             count(it.keys),
         ]);
     }
-    let mut shown = system.view.clone();
     if !with_nodes {
         shown.nodes.clear();
         shown.journals.retain(|it| it.id != 0);
     }
     let mut lines = Vec::new();
     for table in [
+        members,
         nodes(&shown.nodes),
         journals(&shown.journals),
         adapters,
@@ -360,6 +370,47 @@ fn details(system: &System, with_nodes: bool) -> Vec<String> {
             .cloned(),
     );
     lines
+}
+
+/// A member is ready only if both its adapter and its node are.
+fn member_row(adapter: &Adapter, node: &Node) -> Vec<String> {
+    let state = match adapter.state {
+        AdapterState::Ready if !node.ready => AdapterState::Unready,
+        AdapterState::Unknown if !node.answers => AdapterState::Down,
+        state => state,
+    };
+    let disk = node.disk.as_ref();
+    let measures = [
+        disk.map(|disk| bytes(disk.free_bytes)),
+        disk.map(|disk| millis(disk.sync_p99_us)),
+        node.answers.then(|| age(node.uptime_ms)),
+    ];
+    let mut row = vec![
+        adapter.name.clone(),
+        state_text(state),
+        adapter.address.clone(),
+        node.role.clone(),
+    ];
+    row.extend(measures.map(|it| it.unwrap_or("-".into())));
+    row.push(troubles_text(adapter, &node.troubles));
+    row
+}
+
+fn state_text(state: AdapterState) -> String {
+    format!("{state:?}").to_lowercase()
+}
+
+/// The names of the troubles of an adapter and of its node, without their reasons.
+fn troubles_text(adapter: &Adapter, of_node: &[String]) -> String {
+    let all = adapter.troubles.iter().flatten().chain(of_node);
+    let names: BTreeSet<&str> = all.filter_map(|it| it.split(':').next()).collect();
+    if !names.is_empty() {
+        Vec::from_iter(names).join(" ")
+    } else if adapter.troubles.is_some() {
+        "none".into()
+    } else {
+        "unknown".into()
+    }
 }
 
 async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>> {

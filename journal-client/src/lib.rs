@@ -52,8 +52,3 @@ pub use transport::{Connector, TcpConnector};
 /// work sooner. Otherwise, when all machines are slow, each attempt would be discarded shortly
 /// before its answer, and its retry would add to the load.
 pub const LONG_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
-
-/// Compiles the example program in `docs/USING-THE-JOURNAL.md` as a doctest.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/USING-THE-JOURNAL.md")]
-struct UsingTheJournal;

@@ -1,4 +1,4 @@
-//! The benchmarks. [`figures`] measures the rows of `docs/performance` and owns their targets,
+//! The benchmarks. [`figures`] measures the recorded figures and owns their targets,
 //! [`journal`] generates load for a journal, and [`seed`] writes a large database of etcd. This
 //! crate may not run a node or an adapter in its own process: it measures the programs that
 //! `local-cluster` starts, and takes only constants and formats from their crates.

@@ -97,7 +97,8 @@ pub fn last(
         .rfind(|path| written(disk, path) > 0)
         .context("the group's files are empty")?;
     let bytes = disk.durable_bytes(&file).context("the file is gone")?;
-    // Byte 28 of a frame header is the frame's kind, and kind 2 holds entries (docs/FORMATS.md).
+    // Byte 28 of a frame header is the frame's kind, and kind 2 holds entries
+    // (docs/internals/formats.md).
     let is_entries = |header: &[u8]| header.starts_with(b"JfRm") && header[28] == 2;
     let Some(frame) = bytes.windows(29).rposition(is_entries) else {
         // A new segment has just begun.

@@ -7,7 +7,7 @@
 //! `wire` replaces sockets, and tasks replace threads. Files live on the same fault-injecting disk
 //! that `journal-server`'s crash tests use. One process runs only one seed (`chaos sim --seed N`),
 //! because the module `clock`, which supplies time and randomness to third-party libraries, has one
-//! state for the whole process. `docs/TESTING.md` lists what is checked.
+//! state for the whole process. `docs/internals/testing.md` lists what is checked.
 
 mod adapter_profile;
 pub mod clock;

@@ -3,7 +3,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "the test prints the times that docs/performance/tuning.md quotes"
+    reason = "the test prints how long the deletion takes"
 )]
 
 use std::time::Duration;
@@ -26,8 +26,7 @@ const PUTS: u64 = 1000;
 /// Timeout of the slow steps. It is long enough for ten million keys on two cores.
 const STEP_MAX: Duration = Duration::from_secs(1800);
 
-/// The number of keys to delete; `HUGE_KEYS` overrides it. docs/performance/tuning.md has results
-/// for millions.
+/// The number of keys to delete; `HUGE_KEYS` overrides it.
 fn keys() -> u64 {
     std::env::var("HUGE_KEYS").map_or(100_000, |keys| keys.parse().unwrap())
 }

@@ -115,7 +115,8 @@ async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     node.kill9();
     let file = node.dir().join("groups/0/0000000000000001.seg");
     let bytes = std::fs::read(&file).unwrap();
-    // Byte 28 of a frame header is the frame's kind, and kind 2 holds entries (docs/FORMATS.md).
+    // Byte 28 of a frame header is the frame's kind, and kind 2 holds entries
+    // (docs/internals/formats.md).
     let entries = |at: &usize| bytes[*at..].starts_with(FRAME) && bytes[at + 28] == 2;
     let frames: Vec<usize> = (8192..bytes.len() - 192)
         .step_by(8)

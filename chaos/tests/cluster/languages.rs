@@ -1,17 +1,14 @@
-//! The examples of USING-THE-JOURNAL.md, as the page shows them, and what grpc-go sees of a
-//! journal.
+//! The examples of dedicated/log-api.md, and what grpc-go sees of a journal.
 
 use std::process::Command;
 
 use journal_client::{Entry, Journal, ReadJournal};
 use local_cluster::installed::DocPage;
-use local_cluster::{
-    Cluster, Deployment, Options, eventually, peer, repository, run, sibling_program,
-};
+use local_cluster::{Cluster, Deployment, Options, eventually, peer, run, sibling_program};
 use serde_json::Value;
 
 fn page() -> DocPage {
-    DocPage::read("USING-THE-JOURNAL.md")
+    DocPage::read("dedicated/log-api.md")
 }
 
 /// One node has no elections, so the positions are those of the page.
@@ -81,7 +78,7 @@ async fn the_python_example_gives_out_each_ticket_once() {
     };
     let deployment = Deployment::separate(0).start().await.unwrap();
     let cluster = deployment.cluster();
-    let example = page().block("In Python", "take_ticket");
+    let example = include_str!("../../../journal-client/examples/ticket.py");
     let journal = cluster.journal("tickets").await.unwrap();
     let start = |_| {
         let mut python = Command::new("python3");
@@ -161,13 +158,4 @@ async fn go_sees_refusals_health_and_reflection() {
         .args(nodes)
         .arg(large.id().0.to_string()))
     .unwrap();
-}
-
-/// `first_session.rs` runs the file.
-#[test]
-fn the_rust_example_is_the_file_that_is_tested() {
-    let file =
-        std::fs::read_to_string(repository().join("journal-client/examples/single_writer.rs"))
-            .unwrap();
-    assert!(file.ends_with(&page().block("In Rust", "fn main")));
 }

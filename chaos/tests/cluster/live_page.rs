@@ -113,7 +113,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     let links = "[...document.querySelectorAll('#verdict a')].map(it => it.href).join(' ')";
     let links = browser.evaluate(links).await.to_string();
     assert!(
-        links.contains("/docs/operations/lost-majority.md"),
+        links.contains("/docs/troubleshooting/quorum-loss.md"),
         "{links}"
     );
     browser.take_screenshot("page-stopped.png").await;
@@ -259,7 +259,7 @@ async fn show_three_states(setup: Setup, shape: &str) {
         "stopped",
         DESKTOP,
         STOPPED,
-        &["lost-majority.md", "may be stale"],
+        &["troubleshooting/quorum-loss.md", "may be stale"],
     )
     .await;
     browser.wait_for_no_leaders().await;

@@ -1,4 +1,4 @@
-//! Journals over HTTP, with curl: the answers in the table of USING-THE-JOURNAL.md, and who gets
+//! Journals over HTTP, with curl: the answers in the table of dedicated/log-api.md, and who gets
 //! none of them.
 
 use std::net::SocketAddr;

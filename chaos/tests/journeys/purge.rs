@@ -1,4 +1,4 @@
-//! backup.md: a Secret that was once stored in the clear leaves the machines.
+//! A Secret that was once stored in the clear leaves the machines.
 
 use local_cluster::installed::{DocPage, Shell};
 
@@ -24,27 +24,27 @@ impl OldSecret {
     }
 
     /// Follows the page up to the deletion of the closed journal. `restore` is the page that has
-    /// this shape's section `Restore`.
+    /// this shape's steps for a restore.
     pub async fn encrypt_and_restore(&self, restore: &DocPage) {
         let operator = &self.operator;
         let encrypt = format!("etcdctl put {KEY} k8s:enc:");
         operator.until(&encrypt).await.unwrap();
-        let save = DocPage::read("operations/backup.md").block(HEADING, "snapshot save");
+        let save = DocPage::read("guides/backup-restore.md").block(HEADING, "snapshot save");
         operator.run(&save).await.unwrap();
         self.wait_until_files("-n").await;
 
-        let replace = restore.block("Restore", "--from backup.db");
+        let replace = restore.block("Restore to a point in time", "--from backup.db");
         let printed = operator.run(&replace).await.unwrap();
         let is_closed = |name: &&str| name.starts_with("kubernetes.closed-");
         let closed = printed.rsplit('`').find(is_closed).unwrap();
-        let delete = restore.block("Restore", "journal delete");
+        let delete = restore.block("Restore to a point in time", "journal delete");
         let delete = delete.replace("kubernetes.closed-3", closed);
         operator.until(&delete).await.unwrap();
     }
 
     /// Runs the page's command for the adapters' data directory `dir`, and checks the result.
-    pub async fn delete_copies(self, dir: &str) {
-        let delete = DocPage::read("operations/backup.md").block(HEADING, dir);
+    pub async fn delete_copies(self, page: &DocPage, dir: &str) {
+        let delete = page.block(HEADING, dir);
         for host in &self.hosts {
             host.until(&format!("ls -d {dir}/kept-*")).await.unwrap();
             host.until("curl -fsS http://127.0.0.1:2381/readyz")

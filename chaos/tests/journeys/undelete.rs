@@ -1,4 +1,4 @@
-//! undelete.md, which is the same in both shapes.
+//! guides/undelete.md, which is the same in both shapes.
 
 use local_cluster::Running;
 use local_cluster::installed::{DocPage, Shell};
@@ -14,7 +14,7 @@ pub struct Undeletes {
 impl Undeletes {
     /// `shell` is set up on a machine with an adapter. The archive must be running.
     pub async fn begin(shell: &Shell) -> Undeletes {
-        let page = DocPage::read("operations/undelete.md");
+        let page = DocPage::read("guides/undelete.md");
         let object = |kind: &str, namespace: &str, name: &str| {
             let key =
                 format!("/registry/{}s/{namespace}/{name}", kind.to_lowercase()).replace("//", "/");
@@ -42,7 +42,7 @@ impl Undeletes {
         // A dry run has the exit code 3.
         let dry_run = |block: String| format!("{} || [ $? = 3 ]", block.trim_end());
         let plan = shell
-            .run(&dry_run(page.block("Someone deleted something", "history")))
+            .run(&dry_run(page.block("Bring back a namespace", "history")))
             .await
             .unwrap();
         assert!(
@@ -53,12 +53,10 @@ impl Undeletes {
             let (_, rest) = plan.rsplit_once(flag).unwrap();
             rest.split_whitespace().next().unwrap()
         });
-        let shell = shell
-            .replacing(
-                "--at 88120 --until 88121",
-                &format!("--at {at} --until {until}"),
-            )
-            .replacing("s3://backup/prod", "/mnt/backup");
+        let shell = shell.replacing(
+            "--at 88120 --until 88121",
+            &format!("--at {at} --until {until}"),
+        );
         let archived = page.block("Go further back", "history");
         let printed = shell
             .until(&format!(
@@ -98,7 +96,7 @@ impl Undeletes {
             .lines()
             .find_map(|line| line.strip_prefix("To carry this out: "))
             .unwrap();
-        let runs = [&page.block("Someone deleted something", "--yes")[..], exact]
+        let runs = [&page.block("Bring back a namespace", "--yes")[..], exact]
             .map(|it| shell.spawn(it).unwrap());
         for run in &runs {
             run.wait_printed("keys are written").await.unwrap();

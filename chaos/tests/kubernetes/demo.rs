@@ -141,7 +141,7 @@ async fn run(stock: Stock, programs: Programs) {
         demo.created.borrow().len()
     ));
     say("The API server was never restarted, and the one watch has seen every ConfigMap.");
-    say("To do this to a cluster of your own, read docs/operations/drop-in.md.");
+    say("To do this to a cluster of your own, read docs/guides/migrate.md.");
 }
 
 fn heading(text: &str) {
@@ -474,7 +474,7 @@ impl Demo {
         leader.unwrap()
     }
 
-    /// Shows and starts a command, in a shell that is set up as drop-in.md says.
+    /// Shows and starts a command, in a shell that is set up as guides/migrate.md says.
     fn command(&self, line: &str) -> Running {
         say(format!("  $ etcd {line}"));
         let members = &self.stack.deployment;

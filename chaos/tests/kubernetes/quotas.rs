@@ -71,6 +71,7 @@ async fn a_tenant_of_the_page_is_not_root_and_is_compacted() {
     };
     shell("root", "etcdctl user add root --no-password; etcdctl user grant-role root root; etcdctl auth enable")
         .unwrap();
+    let commands = commands.replace("etcd partitions", "etcd-adapter partitions");
     shell("root", &commands.replace("1GiB", "4MiB")).unwrap();
     for command in [
         "etcdctl get /other/key",

@@ -1,4 +1,4 @@
-//! Runs the commands of `grow.md` as they are written, in the page's order and in the wrong ones.
+//! Runs the commands of `dedicated/grow.md`, in the page's order and in the wrong ones.
 //! Only addresses and paths are replaced.
 
 use std::process::Command;
@@ -10,7 +10,7 @@ use local_cluster::{
 
 use crate::operator::{add, list, listed_id, promote, remove};
 
-const PAGE: &str = include_str!("../../../docs/operations/grow.md");
+const PAGE: &str = include_str!("../../../docs/dedicated/grow.md");
 
 /// Three members under writes, and three nodes that wait to be added.
 struct Growth {
@@ -153,7 +153,7 @@ impl Growth {
         let mut split = separate.split("pods", &["--yes", "--journal-endpoints", &nodes]);
         split.args(files.journal_flags());
         let refused = run(&mut split).unwrap_err();
-        assert!(refused.contains("grow.md"), "{refused}");
+        assert!(refused.contains("dedicated/grow.md"), "{refused}");
 
         for member in self.members.iter() {
             remove(main, listed_id(member).await).await;

@@ -1,4 +1,4 @@
-//! Runs the settings and commands of `small-third.md` as they are written. Only addresses, names
+//! Runs the steps of `guides/members.md` for a small third member. Only addresses, names
 //! and paths are replaced.
 
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use local_cluster::members::Program;
 use local_cluster::{CertificateFiles, Deployment, certificate_files, run, sibling_program};
 
-const PAGE: &str = include_str!("../../../docs/operations/small-third.md");
+const PAGE: &str = include_str!("../../../docs/guides/members.md");
 
 #[tokio::test]
 async fn two_members_and_a_small_node_survive_the_loss_of_any_one() {
@@ -25,7 +25,8 @@ async fn two_members_and_a_small_node_survive_the_loss_of_any_one() {
         (r#""cp1", "cp2", "small""#, r#""m0", "m1", "m7""#.to_owned()),
     ];
     let block = |language: &str, number: usize| {
-        let text = PAGE
+        let (_, section) = PAGE.split_once("## A small third member").unwrap();
+        let text = section
             .split(&format!("```{language}"))
             .nth(number + 1)
             .unwrap()

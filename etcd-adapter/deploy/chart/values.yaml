@@ -1,4 +1,4 @@
-# See docs/operations/helm.md. RELEASE stands for the name of the release.
+# See docs/dedicated/helm.md. RELEASE stands for the name of the release.
 
 image:
   repository: localhost/journal
@@ -50,7 +50,7 @@ journal:
   # Whether `helm install` creates the empty journal; an upgrade never does. Turn it off to import or restore data.
   # Tools that apply the output of `helm template`, such as Argo CD, install anew each time: turn it off after the first.
   create: true
-  # A volume for each node, with ext4 or xfs. docs/operations/sizing.md explains the size.
+  # A volume for each node, with ext4 or xfs. docs/guides/sizing.md explains the size.
   storage:
     size: 20Gi
     # Default: the cluster's default class.
@@ -90,7 +90,7 @@ adapter:
 
 # The kinds that get a journal, adapters and an archiver of their own, such as [pods, leases, events]. Their Services are
 # RELEASE-events:2479, RELEASE-leases:2579 and RELEASE-pods:2679. Helm prints the API server's flags, and for an existing
-# cluster the command that moves the objects. See docs/operations/partitions.md.
+# cluster the command that moves the objects. See docs/dedicated/sharding.md.
 split: []
 # The adapters of a kind have the values of `adapter`, except for its affinity to pods. Set here what differs, such as
 # {pods: {storeSize: 12Gi, extraArgs: [--quota-backend-bytes=8589934592]}}.
@@ -128,7 +128,7 @@ tls:
   # More host names and IP addresses by which clients call the adapters.
   extraHosts: []
 
-# Copies the journal to object storage continuously. See docs/operations/backup.md.
+# Copies the journal to object storage continuously. See docs/dedicated/recovery.md.
 archiver:
   # Such as s3://backup/prod, or /archive with `claimName`. Empty: no archiver.
   to: ""
@@ -137,7 +137,7 @@ archiver:
   # A Secret with variables such as AWS_ACCESS_KEY_ID, or a service account with access to the bucket.
   secretName: ""
   serviceAccountName: ""
-  # A Secret whose item archive.key encrypts the archive: see docs/operations/backup.md. Keep a copy outside the cluster.
+  # A Secret whose item archive.key encrypts the archive: see docs/dedicated/recovery.md. Keep a copy outside the cluster.
   keySecretName: ""
   # More flags of `etcd-adapter archive run`, such as --keep=14d.
   extraArgs: []
@@ -177,7 +177,7 @@ monitoring:
   # The label `cluster` of all metrics and alerts, which the dashboards select by. Default: NAMESPACE/RELEASE. It takes the
   # place of an external label of that name, so set it if several Kubernetes clusters send to one store of metrics.
   cluster: ""
-  # The web address of the folder that holds docs/operations, for the runbook_url of each alert. Default: the release's.
+  # The web address of the folder that holds docs, for the runbook_url of each alert. Default: the release's.
   runbookBase: ""
   # Labels by which your Prometheus selects the two objects.
   labels: {}

@@ -75,7 +75,7 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
     });
     let file = file.filter(|_| settings.journal_endpoints.is_empty()).context(
         "--force-new-cluster: this member's node is not part of the journal: use another member, or see \
-         lost-majority.md. Nothing was changed",
+         troubleshooting/quorum-loss.md. Nothing was changed",
     )?;
     let others = nodes_in(&file)
         .iter()
@@ -191,7 +191,7 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
         let path = old.display().to_string();
         let log =
             spawn_blocking(move || stopped_journal(Arc::new(RealFs), &dir, &name, true)).await?;
-        let advice = "repair it (damage.md), or move all that it holds elsewhere to continue from the store alone";
+        let advice = "repair it (troubleshooting/disks.md), or move all that it holds elsewhere to continue from the store alone";
         given.push(Given::log(
             &path,
             log.with_context(|| format!("cannot read {path}: {advice}"))?,

@@ -94,22 +94,22 @@ const DESCRIBED: [(&str, &str, &str); 11] = [
 
 /// The beginning of the help.
 const ABOUT: &str = "\
-An etcd member that keeps its data in a journal
+An etcd member that keeps its data in a journal (kube-journal)
 
-Commands (`etcd COMMAND --help` describes each):
+Commands (`etcd help COMMAND` describes each):
   status                          Show whether writes work, and what to do
   history, undelete               Show what has changed, and bring deleted objects back
   recover                         Make the cluster work again after a quorum loss or a fork
-  archive, restore, import        Keep backups, and go back to one
+  archive, restore, import        Back up continuously, and restore to a point in time
   usage, partitions, tier         Show what fills the store, and change its quotas
   rehearse, compare, raise-level  Try a new release, and finish an upgrade
   hash                            Show the members' state hashes
-  journal                         Run the program journal, as in `etcd journal status`";
+  journal                         Look at the journal itself, as in `etcd journal status`";
 
 const HELP: &str = "\
 Every flag can also be set by a variable: ETCD_NAME for --name. These settings are variables only:
-  ETCD_ENGINE             journal or etcd: the cluster switches when all members ask for the other
-                          engine [default: keep the engine; a new cluster gets the journal]
+  ETCD_ENGINE             journal migrates the cluster, and etcd rolls it back, once all members
+                          agree [default: keep the engine; a new cluster gets the journal]
   ETCD_SWITCH_AFTER       How long all members must have been healthy before a switch [default: 5m]
   ETCD_SWITCH_PAUSE_MAX   The longest pause that a switch may cause [default: 60s]
   ETCD_STORE_DIR          Directory of the store, such as a tmpfs [default: below --data-dir]
@@ -118,8 +118,9 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
   ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: all]
   ETCD_ARCHIVE_KEY_FILE   File with the key that encrypts the archive [default: no encryption]
-The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW and JOURNAL_HISTORY, as \
-journal-server does.";
+The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW and JOURNAL_HISTORY.
+
+All other flags of etcd are accepted. docs/reference/compatibility.md says which have no effect.";
 
 /// The program that keeps the data and serves the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,22 +178,6 @@ pub fn etcd_flags() -> impl Iterator<Item = (&'static str, bool)> {
     flags.filter(|(name, _)| *name != "version")
 }
 
-/// The end of the help, which names the remaining flags that have an effect.
-fn other_flags() -> String {
-    let names: Vec<String> = etcd_flags()
-        .map(|(name, _)| name)
-        .filter(|name| OF_MEMBER.contains(name) || FLAGS.iter().any(|flag| flag.name == *name))
-        .filter(|name| *name != "unsafe-no-fsync" && DESCRIBED.iter().all(|it| it.0 != *name))
-        .map(|name| format!("--{name}"))
-        .collect();
-    format!(
-        "These flags of etcd work too (docs/REFERENCE.md has the differences):\n  {}\n\n\
-         All other flags of etcd have no effect on the journal, and are passed to stock etcd. `etcd.stock --help` \
-         describes every flag.",
-        names.join(" ")
-    )
-}
-
 /// etcd's command line.
 fn command() -> Command {
     let arg = |(name, is_switch): (&'static str, bool)| {
@@ -206,14 +191,19 @@ fn command() -> Command {
     Command::new("etcd")
         .about(ABOUT)
         .override_usage(
-            "etcd [flags]\n       etcd --config-file FILE\n       etcd --version\n       etcd COMMAND\n       \
+            "etcd [flags]\n       etcd COMMAND\n       \
              etcd gateway|grpc-proxy ...    (runs etcd.stock)",
         )
         .disable_version_flag(true)
-        .arg(Arg::new("version").long("version").action(ArgAction::SetTrue).help("Print the version"))
+        .arg(
+            Arg::new("version")
+                .long("version")
+                .action(ArgAction::SetTrue)
+                .help("Print the version"),
+        )
         .args_override_self(true)
         .args(etcd_flags().map(arg))
-        .after_help(format!("{HELP}\n\n{}", other_flags()))
+        .after_help(HELP)
 }
 
 /// Parses the command line, with the program's name first.
@@ -360,7 +350,8 @@ impl Settings {
             urls.map_err(|why| invalid(name, why))
         };
         if given.text("kind").is_some() {
-            let why = "members have no kinds: first grow into the separate shape (grow.md)";
+            let why =
+                "members have no kinds: first grow into the separate shape (dedicated/grow.md)";
             return Err(invalid("kind", why.into()));
         }
         let advertise = "initial-advertise-peer-urls";
@@ -523,7 +514,7 @@ pub mod tests {
     fn a_member_refuses_a_kind() {
         assert!(matches!(load("--kind=pods", &[]), Err(LoadError::Usage(_))));
         let refused = load("", &[("ETCD_KIND", "pods")]).unwrap_err().to_string();
-        assert!(refused.contains("grow.md"), "{refused}");
+        assert!(refused.contains("dedicated/grow.md"), "{refused}");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use std::io;
 
 use journal_client::{Description, Error, JournalIdentity};
+use proto::tool::TOOL;
 use proto::{JournalId, Lineage};
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +46,7 @@ impl Forked {
     pub fn advice(&self) -> String {
         format!(
             "{self}, and this adapter may hold the only copy of acknowledged writes: do not wipe it, and do not \
-             restart its machine. Run `etcd-adapter recover` (lost-majority.md)"
+             restart its machine. Run `{TOOL} recover` (troubleshooting/quorum-loss.md)"
         )
     }
 }

@@ -7,7 +7,7 @@
 //! This module does not use the crate `tracing-appender`, because that crate limits the number of
 //! lines and not their bytes, does not report dropped lines, and flushes only when a guard is
 //! dropped, which `process::exit` never does. Here, the process calls [`flush`] before it exits
-//! (`docs/adr/0027-own-log-writer.md`).
+//! (`docs/internals/adr/0027-own-log-writer.md`).
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

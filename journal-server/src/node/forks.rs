@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use proto::journal::{Fork, JournalInfo, Stage};
 use proto::peer::{Comparison, control_reply, control_request};
+use proto::tool::TOOL;
 use proto::{JournalId, NodeId, NodeKind, Trouble};
 use tokio::time::{Instant, sleep};
 
@@ -39,11 +40,11 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
     match kind {
         NodeKind::Managed => {
             "this node lost what it had acknowledged: once the other members work without it and none reports \
-             `forked`, remove this member, move its data directory away, and add it again (drop-in.md)"
+             `forked`, remove this member, move its data directory away, and add it again (guides/members.md)"
         }
         NodeKind::Separate => {
             "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data \
-             aside and joins under a new id, once a majority works without it (nodes.md)"
+             aside and joins under a new id, once a majority works without it (dedicated/operate.md)"
         }
     }
 }
@@ -88,7 +89,9 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
                         .fatal_error
                         .fail(ExitReason::Retired, "this node is forked");
                 }
-                Err(error) => tracing::warn!("the fork cannot be recorded yet: {error}"),
+                Err(error) => tracing::warn!(
+                    "the fork cannot be recorded yet, so make space and do not restart this process: {error}"
+                ),
             }
         }
         let is_due = quarantined.holds(is_quarantined, config.replace_after);
@@ -112,7 +115,7 @@ pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
     };
     let why = format!(
         "the majority has another history of `{}` from position {} on, and this node may hold the only copy of \
-         acknowledged writes: do not wipe it. Run `etcd-adapter recover`{afterwards} (lost-majority.md)",
+         acknowledged writes: do not wipe it. Run `{TOOL} recover`{afterwards} (troubleshooting/quorum-loss.md)",
         fork.journal, fork.position
     );
     tracing::error!(trouble = %Trouble::FORKED, "this node runs no journal: {why}");
@@ -215,8 +218,8 @@ fn describe(groups: &Groups, node: u64, found: &Contradiction) -> String {
         .remove(&node)
         .map_or_else(|| NodeId(node).to_string(), |it| it.name);
     format!(
-        "{name} has another history of `{}` from position {} on: wipe no node, and run `etcd-adapter recover` \
-         (lost-majority.md)",
+        "{name} has another history of `{}` from position {} on: wipe no node, and run `{TOOL} recover` \
+         (troubleshooting/quorum-loss.md)",
         groups.name_of(found.group).unwrap_or_default(),
         found.position
     )

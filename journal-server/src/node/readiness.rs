@@ -180,7 +180,7 @@ fn missing_vote_in(
         .iter()
         .any(|(id, it)| it.voter && is_predecessor(id, &it.member.name));
     (in_catalogue || groups.iter().flatten().any(in_group)).then(|| {
-        "this node does not have its predecessor's vote yet: wait, and if this lasts, see nodes.md".to_owned()
+        "this node does not have its predecessor's vote yet: wait, and if this lasts, see dedicated/operate.md".to_owned()
     })
 }
 

@@ -27,6 +27,7 @@ use journal_client::{
 };
 use prost::Message;
 use proto::journal::TailRun;
+use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{JournalName, Lineage, Position};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
@@ -99,7 +100,7 @@ pub async fn backup(
     ensure!(
         info.policy == TrimPolicy::Free,
         "{name} relies on checkpoints, which this command does not copy. For a journal of etcd adapters, use \
-         `etcd-adapter archive run` (docs/operations/backup.md)"
+         `{TOOL} archive run` (docs/guides/backup-restore.md)"
     );
     let directory = to
         .parent()
@@ -206,8 +207,8 @@ impl Records {
         let mut magic = [0; MAGIC.len()];
         ensure!(
             file.read_exact(&mut magic).is_ok() && magic == *MAGIC,
-            "it is no file of `journal backup`. For a snapshot or an archive of etcd adapters, use \
-             `etcd-adapter restore`"
+            "it is no file of `{JOURNAL_TOOL} backup`. For a snapshot or an archive of etcd adapters, use \
+             `{TOOL} restore`"
         );
         let mut records = Records {
             file,

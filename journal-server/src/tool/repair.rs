@@ -11,6 +11,7 @@ use anyhow::Context;
 use journal_log::disk::real::RealFs;
 use journal_log::inspect::verify::Verification;
 use journal_log::{self, Error, Opened, Options};
+use proto::tool::TOOL;
 use serde_json::json;
 
 use crate::tool::confirm::needs_yes;
@@ -24,10 +25,12 @@ const RECORD: &str = "accepted-losses.jsonl";
 /// Advice that is printed after a loss. A higher generation would tell clients that a journal has
 /// lost entries. This command cannot raise the generation, because it is stored in the catalogue,
 /// which only a quorum can change (ADR 16).
-const RESTORE_ADVICE: &str = "\
+fn restore_advice() -> String {
+    format!("\
 If another node has the deleted entries, start this node. If none has them, clients may remember entries that are
 gone, and this command does not raise the generation that tells them so. For a journal of etcd adapters, keep this
-node stopped and use `etcd-adapter recover`, which raises the revisions (docs/operations/lost-majority.md).";
+node stopped and use `{TOOL} recover`, which raises the revisions (docs/troubleshooting/quorum-loss.md).")
+}
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -102,11 +105,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         );
     }
     if !losses.is_empty() {
-        println!("{RESTORE_ADVICE}");
+        println!("{}", restore_advice());
     }
     if irreparable > 0 {
-        let why =
-            "some of the damage cannot be repaired: replace this node (journal members replace)";
+        let why = "some of the damage cannot be repaired: replace this node";
         return Err(Damage(why.into()).into());
     }
     Ok(())

@@ -26,7 +26,7 @@ new cluster of empty nodes. `journal verify` shows the last term and position of
 highest last term, and among equal terms the one with the highest position. Entries that only the lost nodes had are
 lost.
 
-A journal with the policy `checkpointed` is refused: use `etcd-adapter recover` (docs/operations/lost-majority.md).
+A journal with the policy `checkpointed` is refused: use `etcd-adapter recover` (docs/troubleshooting/quorum-loss.md).
 
 Examples:
   journal restore audit --from audit.backup
@@ -35,7 +35,7 @@ Examples:
 pub struct Args {
     /// The journal to create; a data directory must have a journal of this name
     journal: JournalName,
-    /// A file that `journal backup` has written, or the data directory of a stopped node
+    /// A file that `backup` has written, or the data directory of a stopped node
     #[arg(long, value_name = "FILE|DIR")]
     from: PathBuf,
     /// If another journal has the source's name, close it and keep it as NAME.closed-ID

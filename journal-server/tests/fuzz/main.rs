@@ -1,6 +1,6 @@
 //! Runs the fuzz targets on a stable compiler. Each target gets its corpus, every input that ever
 //! broke it, and random mutations of these, which a seed makes repeatable. `chaos/fuzz/` has the
-//! same targets for libFuzzer; `docs/TESTING.md` explains how to run both.
+//! same targets for libFuzzer; `docs/internals/testing.md` explains how to run both.
 
 // In tests, a panic from `unwrap` is the intended way to fail.
 #![allow(clippy::unwrap_used)]

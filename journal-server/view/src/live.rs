@@ -15,7 +15,7 @@ use crate::{Answers, View};
 /// The HTML page. It loads only `status.json`, from the server that served the page.
 const PAGE: &str = include_str!("page.html");
 
-/// The folder or web address that holds `docs/operations`. `make dist` sets the variable to the
+/// The folder or web address that holds `docs`. `make dist` sets the variable to the
 /// base that it gives the alerts' runbooks.
 const RUNBOOKS: &str = match option_env!("BUILD_RUNBOOKS") {
     Some(base) => base,

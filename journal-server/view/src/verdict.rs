@@ -71,7 +71,7 @@ impl Verdict {
                     "Writes work and would survive a failure, despite {}.",
                     plural(problems, "problem")
                 ),
-                "Look up the name of each problem in troubles.md.",
+                "Look up the name of each problem in reference/alerts.md.",
             ),
         })
     }
@@ -184,24 +184,25 @@ impl View {
                 None if lacks_majority => stopped(
                     &format!("{} of {voters} voters cannot be reached", silent.len()),
                     &format!(
-                        "Start {names}, or repair the network. If their data is lost, follow lost-majority.md."
+                        "Start {names}, or repair the network. If their data is lost, follow troubleshooting/quorum-loss.md."
                     ),
                 ),
                 None => stopped(
                     "the nodes have no leader",
                     "An election takes seconds at most. If this lasts, check the network and the certificates between \
-                     the nodes, and follow lost-majority.md.",
+                     the nodes, and follow troubleshooting/quorum-loss.md.",
                 ),
             };
         }
         if is_out_of_space(&self.nodes) {
             return stopped(
                 "too few nodes have free disk space",
-                "Free space, as disk-full.md describes.",
+                "Free space, as troubleshooting/disks.md describes.",
             );
         }
         if journal.is_over_quota {
-            let advice = "Trim the journal or raise its quota, as disk-full.md describes.";
+            let advice =
+                "Trim the journal or raise its quota, as troubleshooting/disks.md describes.";
             return stopped("the journal's quota is used up", advice);
         }
         if voters - unready.len() > majority {
@@ -218,7 +219,7 @@ impl View {
                 voters - unready.len()
             );
             let advice = format!(
-                "Start or repair {}. Until then, restart no other node.",
+                "Start or repair {}. Until then, restart no other machine.",
                 unready.join(" and ")
             );
             Some(Verdict::at_risk(&why, &advice))

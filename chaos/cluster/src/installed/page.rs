@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn blocks_are_found_by_heading_and_text() {
         let text = "# A\n\n    one \\\n      two\n\n## B\n1. Do:\n\n   ```sh\n   # one\n   ```\n```sh\nthree\n```\n";
-        let page = DocPage::parse("page.md", text);
+        let page = DocPage::parse("page", text);
         assert_eq!(page.block("A", "one"), "one \\\n  two\n");
         assert_eq!(page.block("B", "one"), "# one\n");
         assert_eq!(page.unused(), [("B", "three\n")]);

@@ -204,7 +204,7 @@ pub async fn minority(
 }
 
 /// Changes the two faults of a minority that make the checks fail together with slowness
-/// (`docs/operations/slow-machines.md`).
+/// (`docs/troubleshooting/index.md`).
 ///
 /// A leader that misses a node which another voter reaches hands over, and that takes so long on
 /// slow machines that watches end. So such a node is cut off completely. And a leader with a full

@@ -55,11 +55,11 @@ fn installed(script: &str, args: &[&str]) -> Option<PathBuf> {
 }
 
 pub fn page(name: &str) -> DocPage {
-    DocPage::read(&format!("operations/{name}.md"))
+    DocPage::read(&format!("{name}.md"))
 }
 
 pub struct ControlPlane {
-    /// A shell on each machine, with the function `change_etcd` of drop-in.md.
+    /// A shell on each machine, with the function `change_etcd` of guides/migrate.md.
     pub hosts: Vec<Shell>,
     /// The members, for clients with the API server's certificate.
     pub servers: Vec<Server>,
@@ -136,7 +136,7 @@ impl ControlPlane {
         .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
         let host = machine
             .shell()
-            .after(&page("drop-in").block("Change a member", "change_etcd() {"));
+            .after(&page("guides/migrate").block("Set up your shell", "change_etcd() {"));
         (
             host.replacing("sleep 1;", "sleep 0.1;"),
             machine.server("etcd", CertificateFiles { ca, cert, key }),
@@ -156,7 +156,7 @@ impl ControlPlane {
         let (host, server) = self.install(&machine).await;
         let ours = "sed -i 's|image: .*|image: REGISTRY/etcd:3.6.18-0.1.0|' /etc/kubernetes/manifests/etcd.yaml";
         host.run(ours).await.unwrap();
-        host.run(&page("drop-in").block("Replace a member", "while pgrep"))
+        host.run(&page("guides/members").block("Replace a member", "while pgrep"))
             .await
             .unwrap();
         self.kubelets[index] = host.spawn("exec kubelet").unwrap();

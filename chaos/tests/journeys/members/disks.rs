@@ -26,8 +26,11 @@ async fn members_outlast_full_disks_and_purge_old_secrets() {
 
     journey.share_the_disks_with_a_neighbour().await;
 
-    secret.encrypt_and_restore(&page("drop-in")).await;
-    secret.delete_copies("/var/lib/etcd/member/adapter").await;
+    let backup = page("guides/backup-restore");
+    secret.encrypt_and_restore(&backup).await;
+    secret
+        .delete_copies(&backup, "/var/lib/etcd/member/adapter")
+        .await;
     journey.cluster.assert_no_container_failed();
 }
 

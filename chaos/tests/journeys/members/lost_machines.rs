@@ -5,7 +5,7 @@ use local_cluster::installed::{Shell, Site};
 use super::control_plane::{ControlPlane, page};
 use super::{Journey, set_up};
 
-const HEADING: &str = "On members";
+const HEADING: &str = "Recover";
 
 impl Journey {
     /// Destroys the next machine as soon as the last one is ready, so a member that is ready
@@ -17,7 +17,7 @@ impl Journey {
                 self.operator = set_up(&self.cluster.hosts[1]).await;
             }
             self.operator_for(index)
-                .until(&page("drop-in").block("Replace a member", "member remove"))
+                .until(&page("guides/members").block("Replace a member", "member remove"))
                 .await
                 .unwrap();
             self.add(site, index).await;
@@ -27,19 +27,19 @@ impl Journey {
 
     /// `cp1` is stopped while the others acknowledge writes, and then their machines are lost.
     pub(super) async fn lose_the_majority(&mut self, site: &Site) {
-        let lost_majority = page("lost-majority");
+        let quorum_loss = page("troubleshooting/quorum-loss");
         let cluster = &self.cluster;
         let survivor = &cluster.hosts[0];
         let operator = self.operator.clone();
-        let look = lost_majority.block(HEADING, "recover\n");
-        let give_up = lost_majority.block(HEADING, "--gone");
+        let look = quorum_loss.block(HEADING, "recover\n");
+        let give_up = quorum_loss.block(HEADING, "--gone");
         // A member holds every write that it has acknowledged.
         let held = ControlPlane::record_through(&cluster.servers[..1])
             .await
             .end()
             .await;
         survivor
-            .run(&page("drop-in").block("Replace a member", "while pgrep"))
+            .run(&page("guides/members").block("Replace a member", "while pgrep"))
             .await
             .unwrap();
         let only_on_the_lost = ControlPlane::record_through(&cluster.servers[1..])
@@ -67,7 +67,7 @@ impl Journey {
             .await
             .unwrap();
         survivor
-            .run(&lost_majority.block(HEADING, "--force-new-cluster"))
+            .run(&quorum_loss.block(HEADING, "--force-new-cluster"))
             .await
             .unwrap();
         operator.run(&look).await.unwrap();
@@ -86,18 +86,16 @@ impl Journey {
             .unwrap();
         self.assert_kept(&held).await;
         self.assert_lost(only_on_the_lost).await;
-        let mut unused = lost_majority.unused();
-        unused.retain(|(heading, _)| heading.to_lowercase().contains("members"));
-        assert_eq!(unused, []);
+        assert_eq!(quorum_loss.unused(), []);
     }
 
     /// Adds a member on a new machine, and waits only until it is ready.
     async fn add(&mut self, site: &Site, index: usize) {
-        let drop_in = page("drop-in");
+        let guide = page("guides/members");
         self.cluster.renew(site, index).await;
         let printed = self
             .operator_for(index)
-            .until(&drop_in.block("Replace a member", "member add"))
+            .until(&guide.block("Replace a member", "member add"))
             .await
             .unwrap();
         let list = printed
@@ -105,7 +103,7 @@ impl Journey {
             .find(|line| line.starts_with("ETCD_INITIAL_CLUSTER="))
             .unwrap();
         let host = self.cluster.hosts[index].replacing("ETCD_INITIAL_CLUSTER=...", list);
-        host.run(&drop_in.block("Replace a member", "state=existing"))
+        host.run(&guide.block("Replace a member", "state=existing"))
             .await
             .unwrap();
     }

@@ -33,9 +33,9 @@ async fn members_work_as_their_pages_say() {
     let writer = cluster.record().await;
     journey.archive().await;
     cluster
-        .on_all(&page("drop-in").block("Monitoring", "listen-metrics-urls"))
+        .on_all(&page("guides/monitoring").block("Prometheus", "listen-metrics-urls"))
         .await;
-    let undeletes = Undeletes::begin(&journey.operator.replacing("etcd-adapter ", "etcd ")).await;
+    let undeletes = Undeletes::begin(&journey.operator).await;
     journey.scrape_the_metrics().await;
     undeletes.finish().await;
     journey.upgrade().await;
@@ -70,17 +70,17 @@ impl Journey {
     }
 
     async fn install(&self) {
-        let drop_in = page("drop-in");
+        let guide = page("guides/migrate");
         self.cluster
-            .on_all(&drop_in.block("With kubeadm", "image: "))
+            .on_all(&guide.block("2. Change the image", "image: "))
             .await;
         self.cluster
-            .on_all(&drop_in.block("Watch the switch", "ETCD_ENGINE"))
+            .on_all(&guide.block("3. Start the switch", "ETCD_ENGINE"))
             .await;
         self.wait_for_engine("journal").await;
         self.assert_same_members().await;
         self.operator
-            .until(&drop_in.block("After the switch", "etcd status"))
+            .until(&guide.block("4. Check the result", "etcd status"))
             .await
             .unwrap();
     }
@@ -88,23 +88,23 @@ impl Journey {
     /// All three members write to one directory.
     async fn archive(&self) {
         self.operator.run("mkdir /mnt/backup").await.unwrap();
-        let drop_in = page("drop-in");
+        let guide = page("guides/backup-restore");
         self.operator
-            .run(&drop_in.block("Archive continuously", "urandom"))
+            .run(&guide.block("Continuous backup", "urandom"))
             .await
             .unwrap();
         self.cluster
-            .on_all(&drop_in.block("Archive continuously", "install "))
+            .on_all(&guide.block("Continuous backup", "install "))
             .await;
         self.cluster
-            .on_all(&drop_in.block("Archive continuously", "ETCD_ARCHIVE"))
+            .on_all(&guide.block("Continuous backup", "ETCD_ARCHIVE"))
             .await;
     }
 
     /// A real Prometheus gets the page's jobs and the shipped rules.
     async fn scrape_the_metrics(&self) {
         let operator = &self.operator;
-        let jobs = page("drop-in").block("Monitoring", "scrape_configs");
+        let jobs = page("guides/monitoring").block("Prometheus", "scrape_configs");
         let prometheus = format!(
             "cat >prometheus.yaml <<END
 global: {{scrape_interval: 2s, evaluation_interval: 1s}}
@@ -159,15 +159,15 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 
     async fn upgrade(&self) {
         self.cluster
-            .on_all(&page("upgrade").block("Members", "image: "))
+            .on_all(&page("guides/upgrade").block("Upgrade kube-journal", "image: "))
             .await;
     }
 
     /// Goes back to a moment, and then to a snapshot. `before` are the writes that both have.
     async fn restore(&self, before: &Written) {
-        let drop_in = page("drop-in");
+        let guide = page("guides/backup-restore");
         self.operator
-            .run(&drop_in.block("Backups", "snapshot save"))
+            .run(&guide.block("Snapshots", "snapshot save"))
             .await
             .unwrap();
         let after_snapshot = self.cluster.record().await.end().await;
@@ -183,7 +183,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             ))
             .await
             .unwrap();
-        let plan = drop_in.block("Restore", "--replace\n");
+        let plan = guide.block("Restore to a point in time", "--replace\n");
         let dry_run = operator
             .run(&format!("{} || [ $? = 3 ]", plan.trim_end()))
             .await
@@ -193,14 +193,14 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             "{dry_run}"
         );
         let restored = operator
-            .run(&drop_in.block("Restore", "--replace --yes"))
+            .run(&guide.block("Restore to a point in time", "--replace --yes"))
             .await
             .unwrap();
         self.assert_lost(after_moment).await;
         self.assert_kept(&after_snapshot).await;
         self.assert_same_members().await;
         // The archivers follow the restored journal.
-        let list = drop_in.block("Archive continuously", "archive list");
+        let list = guide.block("Verify the backup", "archive list");
         operator
             .until(&format!(
                 "{} | grep -c kubernetes | grep -x 2",
@@ -210,7 +210,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             .unwrap();
 
         operator
-            .run(&drop_in.block("Restore", "--from backup.db"))
+            .run(&guide.block("Restore to a point in time", "--from backup.db"))
             .await
             .unwrap();
         self.assert_lost(after_snapshot).await;
@@ -223,24 +223,24 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             .unwrap();
         let operator = operator.replacing("kubernetes.closed-3", closed);
         operator
-            .until(&drop_in.block("Restore", "etcd journal delete"))
+            .until(&guide.block("Restore to a point in time", "etcd journal delete"))
             .await
             .unwrap();
         self.cluster
-            .on_all(&drop_in.block("Restore", "kept-"))
+            .on_all(&guide.block("Restore to a point in time", "kept-"))
             .await;
     }
 
     async fn leave_for_etcd(&self) {
-        let drop_in = page("drop-in");
+        let guide = page("guides/rollback");
         self.cluster
-            .on_all(&drop_in.block("The way back", "ETCD_ENGINE"))
+            .on_all(&guide.block("1. Switch back", "ETCD_ENGINE"))
             .await;
         self.wait_for_engine("etcd").await;
         for host in &self.cluster.hosts {
             host.until("! pgrep -x etcd-archiver").await.unwrap();
-            let host = host.replacing("REGISTRY/etcd:3.6.18-0.1.0", &self.cluster.stock_image);
-            host.run(&drop_in.block("With kubeadm", "image: "))
+            let host = host.replacing("STOCK_IMAGE", &self.cluster.stock_image);
+            host.run(&guide.block("2. Put stock etcd back", "image: "))
                 .await
                 .unwrap();
             host.run("[ /proc/$(pgrep -x etcd)/exe -ef /opt/programs/etcd ]")
@@ -250,8 +250,8 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
     }
 
     async fn wait_for_engine(&self, engine: &str) {
-        let watch = page("drop-in")
-            .block("Watch the switch", "curl")
+        let watch = page("guides/migrate")
+            .block("3. Start the switch", "curl")
             .replace("curl", "curl -sS");
         let serves =
             format!("page=$({watch}); echo \"$page\"; [[ $page = *'engine {engine}'*$'\\nok' ]]");
@@ -287,10 +287,10 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 
 /// Installs the program on a member's machine, and returns a shell for its commands.
 async fn set_up(host: &Shell) -> Shell {
-    let drop_in = page("drop-in");
+    let guide = page("guides/migrate");
     let host = host.replacing("/path/to/kube-journal-0.1.0-linux-amd64", RELEASE);
-    host.run(&drop_in.block("Set up your shell", "install "))
+    host.run(&guide.block("Set up your shell", "install "))
         .await
         .unwrap();
-    host.after(&drop_in.block("Set up your shell", "export "))
+    host.after(&guide.block("Set up your shell", "export "))
 }

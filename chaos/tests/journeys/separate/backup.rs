@@ -1,4 +1,4 @@
-//! backup.md.
+//! The backups of dedicated/recovery.md, and dedicated/migrate.md.
 
 use futures::future::try_join_all;
 
@@ -8,7 +8,7 @@ impl Journey {
     pub async fn back_up(&self) {
         self.mark('a').await;
         self.operator
-            .run(&self.backup.block("Save a snapshot", "snapshot save"))
+            .run(&self.recovery.block("Snapshots", "snapshot save"))
             .await
             .unwrap();
         // The package makes this user, with the id of `journal.sysusers`.
@@ -16,7 +16,7 @@ impl Journey {
             .run("install -d -o 60742 /mnt/backup")
             .await
             .unwrap();
-        let make_key = self.backup.block("Encrypt the archive", "urandom");
+        let make_key = self.recovery.block("Continuous backup", "urandom");
         self.operator.run(&make_key).await.unwrap();
         self.operator
             .run(&make_key)
@@ -28,11 +28,7 @@ impl Journey {
             .replacing("s3://backup/prod", "/mnt/backup")
             .replacing("--every 30s", "--every 1s");
         shell
-            .run(
-                &self
-                    .backup
-                    .block("Archive continuously", "systemctl enable"),
-            )
+            .run(&self.recovery.block("Continuous backup", "systemctl enable"))
             .await
             .unwrap();
         // The archiver's trial restore needs the unit's directory for a copy.
@@ -40,7 +36,7 @@ impl Journey {
         self.operator.until(verified).await.unwrap();
         let list = self
             .operator
-            .run(&self.backup.block("Archive continuously", "archive list"))
+            .run(&self.recovery.block("Continuous backup", "archive list"))
             .await
             .unwrap();
         assert_has(&list, "kubernetes");
@@ -100,13 +96,13 @@ impl Journey {
         let serving = shell
             .spawn(
                 &self
-                    .backup
+                    .recovery
                     .block("Look at an earlier moment", "archive serve"),
             )
             .unwrap();
         serving.wait_printed("Serving").await.unwrap();
         let then = shell
-            .run(&self.backup.block("Look at an earlier moment", "etcdctl"))
+            .run(&self.recovery.block("Look at an earlier moment", "etcdctl"))
             .await
             .unwrap();
         assert!(
@@ -115,11 +111,17 @@ impl Journey {
         );
         drop(serving);
 
-        let plan = self.backup.block("Restore", "--replace\n");
+        let plan = self
+            .recovery
+            .block("Restore to a point in time", "--replace\n");
         let plan = format!("{} || [ $? = 3 ]", plan.trim_end());
         assert_has(&shell.run(&plan).await.unwrap(), "Not restored: ");
         let printed = shell
-            .run(&self.backup.block("Restore", "--replace --yes"))
+            .run(
+                &self
+                    .recovery
+                    .block("Restore to a point in time", "--replace --yes"),
+            )
             .await
             .unwrap();
         assert_has(
@@ -132,7 +134,9 @@ impl Journey {
     }
 
     pub async fn restore_the_snapshot_and_undo_that(&self) {
-        let restore = self.backup.block("Restore", "backup.db");
+        let restore = self
+            .recovery
+            .block("Restore to a point in time", "backup.db");
         let printed = self.operator.run(&restore).await.unwrap();
         self.all_have_marks("a").await;
         let closed = printed
@@ -147,7 +151,9 @@ impl Journey {
         self.nothing_is_lost("ab").await;
         // The archiver may still be copying the end of the closed journal, and the journal is in
         // use until then.
-        let delete = self.backup.block("Restore", "journal delete");
+        let delete = self
+            .recovery
+            .block("Restore to a point in time", "journal delete");
         self.operator
             .replacing("kubernetes.closed-3", closed)
             .until(&delete)
@@ -163,12 +169,12 @@ impl Journey {
     /// Moves the cluster to stock etcd on the same machines, and then imports it from there.
     pub async fn leave_for_etcd_and_return(&mut self) {
         self.operator
-            .run(&self.backup.block("Leave for etcd", "snapshot save"))
+            .run(&self.migrate.block("Roll back to etcd", "snapshot save"))
             .await
             .unwrap();
-        self.on_all(&self.backup.block("Leave for etcd", "snapshot restore"))
+        self.on_all(&self.migrate.block("Roll back to etcd", "snapshot restore"))
             .await;
-        let etcd = self.backup.block("Leave for etcd", "etcd --data-dir");
+        let etcd = self.migrate.block("Roll back to etcd", "etcd --data-dir");
         let etcd: Vec<_> = self
             .hosts
             .iter()
@@ -185,9 +191,11 @@ impl Journey {
         self.all_have_pods(2379, "old recovered").await;
         self.stop_api_servers().await;
 
-        let old = self.operator.replacing("10.0.2.1", "10.0.0.11");
-        let before = old
-            .run(&self.backup.block("Move a cluster", "snapshot save"))
+        let etcdctl = "etcdctl --endpoints https://10.0.0.11:2379 --command-timeout 60s";
+        let hashkv = format!("{etcdctl} endpoint hashkv");
+        let before = self
+            .operator
+            .run(&format!("{etcdctl} snapshot save move.db; {hashkv}"))
             .await
             .unwrap();
         drop(etcd);
@@ -200,15 +208,15 @@ impl Journey {
             .await
             .unwrap();
         self.operator
-            .run(&self.backup.block("Import", "etcd-adapter import"))
+            .run(
+                &self
+                    .migrate
+                    .block("Migrate from etcd", "etcd-adapter import"),
+            )
             .await
             .unwrap();
         self.on_all("systemctl enable --now etcd-adapter").await;
-        let after = self
-            .operator
-            .run(&self.backup.block("Move a cluster", "10.0.0.11"))
-            .await
-            .unwrap();
+        let after = self.operator.run(&hashkv).await.unwrap();
         let hash = |printed: &str| {
             printed
                 .lines()

@@ -1,4 +1,4 @@
-//! install.md, tls.md, users.md, alerts.md and status.md.
+//! dedicated/install.md, and the users, metrics, status and certificates of that installation.
 
 use local_cluster::installed::RELEASE;
 use local_cluster::{PATIENCE, get};
@@ -7,10 +7,14 @@ use super::{Journey, assert_has, page};
 
 impl Journey {
     pub async fn install(&self) {
-        let machines = |text| self.install.block("1. The machines", text);
+        let machines = |text| self.install.block("2. Install each machine", text);
         let unpacked = self.own.shell().after(&format!("PATH={RELEASE}/bin"));
         unpacked
-            .run(&machines("journal certificates"))
+            .run(
+                &self
+                    .install
+                    .block("1. Make certificates", "journal certificates"),
+            )
             .await
             .unwrap();
         self.on_all(&machines("apt-get install")).await;
@@ -20,15 +24,19 @@ impl Journey {
             .run(
                 &self
                     .install
-                    .block("2. A journal for Kubernetes", "journal create"),
+                    .block("3. Create the journal", "journal create"),
             )
             .await
             .unwrap();
         self.wait_ready(2381).await;
-        self.on_all(&self.install.block("3. The adapters", "curl"))
+        self.on_all(&self.install.block("3. Create the journal", "curl"))
             .await;
-        self.on_all(&self.install.block("3. The adapters", "pki/etcd/apiserver"))
-            .await;
+        self.on_all(
+            &self
+                .install
+                .block("4. Connect the API servers", "pki/etcd/apiserver"),
+        )
+        .await;
     }
 
     /// Runs before users are enabled, so that only the certificates protect the keys.
@@ -121,13 +129,7 @@ impl Journey {
         let shell = self
             .operator_on(0)
             .after("unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379");
-        let api_server =
-            page("users").block("Use certificates instead of passwords", "--no-password");
-        let api_server = api_server
-            .lines()
-            .filter(|line| line.starts_with("etcdctl"))
-            .collect::<Vec<_>>()
-            .join("\n");
+        let api_server = page("guides/tls-auth").block("Users", "--no-password");
         shell.run(&api_server).await.unwrap();
         shell
             .replacing("kube-apiserver-etcd-client", "etcd-archiver")
@@ -151,7 +153,7 @@ impl Journey {
 
     /// Fetches each target of the page from another host, as Prometheus does.
     pub async fn scrape_the_metrics(&self) {
-        let jobs = page("alerts").block("Alerts and dashboards", "scrape_configs");
+        let jobs = self.operate.block("Monitoring", "scrape_configs");
         for (job, count, metric) in [
             ("journal ", 3, "\njournal_info{"),
             ("etcd-adapter ", 3, "\netcd_server_has_leader 1"),
@@ -177,17 +179,14 @@ impl Journey {
                 );
             }
         }
-        let hashes = page("adapter-down").block("Find out what is wrong", "etcd-adapter hash");
-        assert_has(
-            &self.operator.run(&hashes).await.unwrap(),
-            r#""name":"cp2""#,
-        );
+        let hashes = "etcd-adapter hash --endpoints 10.0.0.11:2379,10.0.0.12:2379";
+        assert_has(&self.operator.run(hashes).await.unwrap(), r#""name":"cp2""#);
     }
 
     /// On an adapter's machine, the command finds the addresses. Without certificates, it shows
     /// that adapter's page.
     pub async fn look_at_the_status(&self) {
-        let status = page("status").block("The command", "etcd-adapter status\n");
+        let status = self.operate.block("Monitoring", "etcd-adapter status\n");
         let status = format!(
             "printed=$({status}); echo \"$printed\"; [[ $printed = *'last archived entry'* ]]"
         );
@@ -207,7 +206,7 @@ impl Journey {
 
     pub async fn renew_the_certificates(&self) {
         self.operator.run("journal certificates pki").await.unwrap();
-        self.on_all(&page("kubeadm-external").block("Certificates", "renew"))
+        self.on_all(&self.operate.block("Certificates", "renew"))
             .await;
         let presents_the_new_one = r#"cd /etc/kubernetes/pki/etcd-adapter
             files='--cacert ca.crt --cert tls.crt --key tls.key'

@@ -1,4 +1,4 @@
-//! partitions.md: pods get a journal of their own, lose their majority, and are merged back.
+//! dedicated/sharding.md: pods get a journal of their own, lose their quorum, and are merged back.
 
 use local_cluster::installed::Shell;
 
@@ -10,7 +10,7 @@ const PODS: &str = "/registry/pods/default/";
 impl Journey {
     /// The API servers are stopped, and the archiver runs.
     pub async fn split_pods_off_and_merge_them(&self) {
-        let kinds = page("partitions");
+        let kinds = page("dedicated/sharding");
         let operator = self.operator_on(0).after("unset ETCDCTL_USER");
         let put = |port: u16, name: &str| {
             format!("etcdctl --endpoints https://127.0.0.1:{port} put {PODS}{name} x")
@@ -23,7 +23,7 @@ impl Journey {
         self.on_all(&kinds.block("Split a kind off", "systemctl enable"))
             .await;
         self.wait_ready(2381).await;
-        let roll_out = self.upgrade.block("With a canary", "roll-out");
+        let roll_out = self.operate.block("With a canary", "roll-out");
         let refused = operator.run(&roll_out).await.unwrap_err();
         assert_has(&refused.to_string(), "127.0.0.1:2681 is not ready");
         let split = kinds.block("Split a kind off", "etcd-adapter split");
@@ -82,10 +82,7 @@ impl Journey {
 
         let enable = "etcdctl --endpoints https://127.0.0.1:2379 auth enable";
         operator.run(enable).await.unwrap();
-        // `kubernetes/quotas.rs` runs the commands for tenants.
-        let mut unused = Journey::unused(&[&kinds]);
-        unused.retain(|(heading, _)| *heading != "Tenants");
-        assert_eq!(unused, []);
+        assert_eq!(kinds.unused(), []);
     }
 
     /// Waits until the server at this port of each machine has exactly these pods.

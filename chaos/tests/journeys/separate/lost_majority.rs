@@ -1,4 +1,4 @@
-//! lost-majority.md.
+//! The quorum loss of dedicated/recovery.md.
 
 use local_cluster::installed::RELEASE;
 
@@ -20,9 +20,7 @@ impl Journey {
     /// Waits until `journal status --check` finds no problem, apart from the slow disk of a busy
     /// machine.
     async fn wait_sound(&self) {
-        let check = self
-            .lost_majority
-            .block("If the nodes can come back", "journal status");
+        let check = self.recovery.block("Quorum loss", "journal status");
         let only_slow_disks =
             "grep '^! disk-slow' status && ! grep '^! ' status | grep -v '^! disk-slow'";
         self.operator
@@ -45,7 +43,7 @@ impl Journey {
     /// The plan is printed on the operator's machine, which knows no adapter.
     pub async fn recover_by_hand(&self) {
         self.lose_two_disks('d').await;
-        let look = self.lost_majority.block("Recover", "prod\n");
+        let look = self.recovery.block("Quorum loss", "prod\n");
         let printed = self
             .operator
             .run(&format!("{} || echo exit code $?", look.trim()))
@@ -67,8 +65,8 @@ impl Journey {
     /// Recovers without an archive, and with no address but those in the machine's own settings.
     pub async fn recover_on_cp1(&self) {
         let recover = self
-            .lost_majority
-            .block("Recover", "--yes")
+            .recovery
+            .block("Quorum loss", "--yes")
             .replace("s3://backup/prod", "--wait 0s");
         let printed = self
             .operator_on(0)
@@ -85,7 +83,7 @@ impl Journey {
             .shell()
             .replacing("--fence true", "--fence true --wait 0s");
         shell
-            .run(&self.backup.block("Let the archiver recover", "--fence"))
+            .run(&self.recovery.block("Let the archiver recover", "--fence"))
             .await
             .unwrap();
         self.wait_sound().await;
@@ -136,7 +134,7 @@ impl Journey {
         self.on_all("systemctl stop etcd-adapter").await;
         self.start_new_nodes().await;
         let recover = self
-            .lost_majority
+            .recovery
             .block("If a machine is silent", "--gone")
             .replace("--yes", "--yes --wait 0s");
         let printed = self

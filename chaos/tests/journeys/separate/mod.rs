@@ -37,7 +37,11 @@ async fn the_separate_shape_works_as_its_pages_say() {
     journey.enable_users().await;
     let routine = async {
         journey.back_up().await;
-        let undeletes = Undeletes::begin(&journey.operator_on(0)).await;
+        let shell = journey
+            .operator_on(0)
+            .replacing("etcd history", "etcd-adapter history")
+            .replacing("etcd undelete", "etcd-adapter undelete");
+        let undeletes = Undeletes::begin(&shell).await;
         journey.scrape_the_metrics().await;
         journey.look_at_the_status().await;
         undeletes.finish().await;
@@ -81,8 +85,10 @@ async fn the_separate_shape_purges_old_secrets() {
         .operator_on(0)
         .after("unset ETCDCTL_USER ETCD_ARCHIVE_KEY_FILE");
     let secret = OldSecret::store(&operator, &journey.hosts).await;
-    secret.encrypt_and_restore(&journey.backup).await;
-    secret.delete_copies("/run/etcd-adapter").await;
+    secret.encrypt_and_restore(&journey.recovery).await;
+    secret
+        .delete_copies(&journey.recovery, "/run/etcd-adapter")
+        .await;
 }
 
 struct Journey {
@@ -96,12 +102,12 @@ struct Journey {
     hosts: Vec<Shell>,
     /// The archiver's machine.
     own: Machine,
-    /// A shell on that machine, which is set up as backup.md says.
+    /// A shell on that machine, which is set up as dedicated/operate.md says.
     operator: Shell,
     install: DocPage,
-    backup: DocPage,
-    upgrade: DocPage,
-    lost_majority: DocPage,
+    operate: DocPage,
+    recovery: DocPage,
+    migrate: DocPage,
     _site: Site,
 }
 
@@ -149,11 +155,11 @@ impl Journey {
                     }),
             );
         }
-        let [install, backup, upgrade, lost_majority] =
-            ["install", "backup", "upgrade", "lost-majority"].map(page);
+        let [install, operate, recovery, migrate] = ["install", "operate", "recovery", "migrate"]
+            .map(|name| page(&format!("dedicated/{name}")));
         let api_servers = None;
         let written = Vec::new();
-        let operator = set_up(&own.shell(), &backup);
+        let operator = set_up(&own.shell(), &operate);
         let _site = site;
         Some(Journey {
             api_servers,
@@ -163,24 +169,15 @@ impl Journey {
             own,
             operator,
             install,
-            backup,
-            upgrade,
-            lost_majority,
+            operate,
+            recovery,
+            migrate,
             _site,
         })
     }
 
-    /// The `sh` blocks of these pages that the journey has not run. The other journey runs the
-    /// sections for members.
-    fn unused<'a>(pages: &[&'a DocPage]) -> Vec<(&'a str, &'a str)> {
-        let unused = pages.iter().flat_map(|page| page.unused());
-        unused
-            .filter(|(heading, _)| !heading.to_lowercase().contains("member"))
-            .collect()
-    }
-
     fn procedures_are_short(&self) {
-        let blocks = Journey::unused(&[&self.backup, &self.lost_majority]);
+        let blocks = [self.recovery.unused(), self.migrate.unused()].concat();
         for (heading, _) in &blocks {
             let lines = blocks
                 .iter()
@@ -194,20 +191,14 @@ impl Journey {
     }
 
     fn no_procedure_was_left_out(&self) {
-        assert_eq!(
-            Journey::unused(&[
-                &self.install,
-                &self.backup,
-                &self.upgrade,
-                &self.lost_majority
-            ]),
-            []
-        );
+        for page in [&self.install, &self.operate, &self.recovery, &self.migrate] {
+            assert_eq!(page.unused(), []);
+        }
     }
 
     /// A shell on `cp1`, `cp2` or `cp3` that is set up like the operator's.
     fn operator_on(&self, host: usize) -> Shell {
-        set_up(&self.hosts[host], &self.backup)
+        set_up(&self.hosts[host], &self.operate)
     }
 
     /// Runs a script on `cp1` to `cp3` at the same time.
@@ -306,13 +297,13 @@ impl Journey {
 }
 
 fn page(name: &str) -> DocPage {
-    DocPage::read(&format!("operations/{name}.md"))
+    DocPage::read(&format!("{name}.md"))
 }
 
-fn set_up(shell: &Shell, backup: &DocPage) -> Shell {
+fn set_up(shell: &Shell, operate: &DocPage) -> Shell {
     // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.
     let shell = shell
-        .after(&backup.block("Set up your shell", "export"))
+        .after(&operate.block("Set up your shell", "export"))
         .after("export ETCDCTL_DIAL_TIMEOUT=60s");
     shell.replacing("s3://backup/prod", "/mnt/backup")
 }

@@ -1,11 +1,10 @@
-//! nodes.md: each machine in turn returns with empty disks, and the operator waits only for
-//! readiness.
+//! Each machine in turn returns with empty disks, and the operator waits only for readiness.
 
-use super::{Journey, page};
+use super::Journey;
 
 impl Journey {
     pub async fn replace_the_machines(&self) {
-        let replace = page("nodes").block("Replace a node", "systemctl stop");
+        let replace = self.operate.block("Replace a node", "systemctl stop");
         for host in &self.hosts {
             let stores = "/run/etcd-adapter /var/lib/etcd-adapter";
             host.run(&format!(

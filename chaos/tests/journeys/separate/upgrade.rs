@@ -1,4 +1,4 @@
-//! upgrade.md. The new release is the same build.
+//! The upgrades of dedicated/operate.md. The new release is the same build.
 
 use local_cluster::installed::RELEASE;
 
@@ -8,7 +8,7 @@ impl Journey {
     pub async fn upgrade(&self) {
         for service in ["journal-server", "etcd-adapter"] {
             for host in &self.hosts {
-                host.run(&self.upgrade.block("Upgrade the package", service))
+                host.run(&self.operate.block("Upgrade", service))
                     .await
                     .unwrap();
                 // A process that was not restarted runs a deleted file.
@@ -22,7 +22,7 @@ impl Journey {
             }
         }
         self.operator
-            .run(&self.upgrade.block("Upgrade the package", "etcd-archiver"))
+            .run(&self.operate.block("Upgrade", "etcd-archiver"))
             .await
             .unwrap();
         self.nothing_is_lost("a").await;
@@ -39,7 +39,7 @@ impl Journey {
             .unwrap();
         let starts = "grep -c 'ready to serve client requests' /var/log/etcd-adapter.log";
         let before = host.run(starts).await.unwrap();
-        host.run(&self.upgrade.block("An adapter", "systemctl reload"))
+        host.run(&self.operate.block("Restart an adapter", "systemctl reload"))
             .await
             .unwrap();
         host.until(&format!("[ $({starts}) -gt {} ]", before.trim()))
@@ -56,7 +56,7 @@ impl Journey {
         let shell = self
             .operator_on(0)
             .replacing(" -- --from", " --for 15s -- --from");
-        let roll_out = self.upgrade.block("With a canary", "roll-out");
+        let roll_out = self.operate.block("With a canary", "roll-out");
         let new = format!("{}/bin/etcd-adapter", RELEASE.trim_start_matches("/opt/"));
 
         let refuses_writes =

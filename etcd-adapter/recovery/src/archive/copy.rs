@@ -28,6 +28,7 @@ use journal_client::{
     Admin, Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError,
 };
 use object_store::path::Path;
+use proto::tool::TOOL;
 use proto::{JournalId, JournalName, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -247,7 +248,7 @@ impl Copier {
                     tracing::error!(
                         trouble = %Trouble::FORKED,
                         "the journal has another history than the archive: {error}. The archive may hold the only copy \
-                         of acknowledged writes: do not wipe it. Run `etcd-adapter recover` (lost-majority.md)"
+                         of acknowledged writes: do not wipe it. Run `{TOOL} recover` (troubleshooting/quorum-loss.md)"
                     );
                 }
             }

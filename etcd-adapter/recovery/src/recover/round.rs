@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use journal_client::NamedNode;
+use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
 
 use super::outage::Outage;
@@ -228,7 +229,7 @@ impl Recoverer {
             if let Some(name) = survey.silent_running_member() {
                 return Err(Cause::Failed.because(format!(
                     "the journal works, but the member {name} runs, and does not answer: see its /readyz. If it is \
-                     forked, keep its data directory, and replace that member (drop-in.md)"
+                     forked, keep its data directory, and replace that member (guides/members.md)"
                 )));
             }
             let Some(furthest) = running.iter().max_by_key(|it| it.applied) else {
@@ -254,7 +255,7 @@ impl Recoverer {
             return Ok(());
         };
         let next = if survey.has_members() {
-            "keep its data directory, and replace that member (drop-in.md)".to_owned()
+            "keep its data directory, and replace that member (guides/members.md)".to_owned()
         } else if !mode.may_change() {
             "with --yes, it sets its data aside and joins anew".to_owned()
         } else {
@@ -308,8 +309,9 @@ impl Recoverer {
         text += &match &report {
             Some(report) => format!(" `{name}` continues from {}.", report.source),
             None => {
-                " No copy can be read yet: unless that changes, `etcd-adapter restore` must follow."
-                    .to_owned()
+                format!(
+                    " No copy can be read yet: unless that changes, `{TOOL} restore` must follow."
+                )
             }
         };
         if !plan.lost.is_empty() {

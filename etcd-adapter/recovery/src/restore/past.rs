@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use etcd_replica::env::Env;
 use journal_client::{Cluster, Description, Error, ReadJournal};
+use proto::tool::TOOL;
 use proto::{JournalName, Position};
 
 use super::{named_or_chosen, restore};
@@ -43,8 +44,8 @@ impl Past {
         };
         let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
             Some(Error::Unavailable(_)) => error.context(
-                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If the \
-                 quorum is lost for good, run `etcd-adapter recover` (see lost-majority.md)",
+                format!("no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If the \
+                 quorum is lost for good, run `{TOOL} recover` (see troubleshooting/quorum-loss.md)"),
             ),
             _ => error,
         })?;

@@ -15,6 +15,7 @@ use journal_client::{
 };
 use proto::JournalName;
 use proto::journal::DiskStatus;
+use proto::tool::TOOL;
 
 use super::NewWork;
 use crate::archive::journal::bounds;
@@ -135,7 +136,7 @@ impl Journals {
             let journal = self.of_kind(kind).await?.ok_or_else(|| self.lost(kind))?;
             ensure!(
                 !journal.closed,
-                "the journal `{}` is closed: run the interrupted `etcd-adapter restore` again, or restore the {kind}",
+                "the journal `{}` is closed: run the interrupted `{TOOL} restore` again, or restore the {kind}",
                 journal.name
             );
         }
@@ -224,14 +225,14 @@ impl Journals {
     /// The error for a kind that the main state lacks, and that has no journal.
     pub fn lost(&self, kind: Kind) -> anyhow::Error {
         anyhow!(
-            "{kind} were moved and their journal is lost: run `etcd-adapter recover`, or restore them. {}",
+            "{kind} were moved and their journal is lost: run `{TOOL} recover`, or restore them. {}",
             self.advise_empty(kind)
         )
     }
 
     pub fn advise_empty(&self, kind: Kind) -> String {
         format!(
-            "If no copy of them exists, `etcd-adapter restore --from journal:{} --merge --without {kind} --replace` \
+            "If no copy of them exists, `{TOOL} restore --from journal:{} --merge --without {kind} --replace` \
              begins them empty",
             self.main
         )
@@ -244,8 +245,8 @@ impl Journals {
         let name = self.name_of(kind);
         anyhow!(
             "the main store holds {kind}, but the open journal `{name}` may have newer ones. If the API servers have \
-             last used that journal, stop them, and run `etcd-adapter restore --from journal:{main} --merge \
-             --merge-from journal:{name} --replace`. Otherwise merge with `--without {kind}`. See lost-majority.md"
+             last used that journal, stop them, and run `{TOOL} restore --from journal:{main} --merge \
+             --merge-from journal:{name} --replace`. Otherwise merge with `--without {kind}`. See dedicated/sharding.md"
         )
     }
 }

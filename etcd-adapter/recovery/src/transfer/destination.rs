@@ -10,6 +10,7 @@ use journal_client::{
     Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage,
     TrimPolicy,
 };
+use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{JournalName, Position};
 
 use super::{Content, FIRST, Progress, loss};
@@ -42,15 +43,15 @@ impl Destination {
         let journals = self.cluster.admin().list().await.map_err(|error| {
             let advice = match error {
                 Error::Unavailable(_) => {
-                    "no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
+                    format!("no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
                      certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If the quorum is lost \
-                     for good, run `etcd-adapter recover`, or start new nodes (see lost-majority.md)"
+                     for good, run `{TOOL} recover`, or start new nodes (see troubleshooting/quorum-loss.md)")
                 }
                 Error::Refused(ref refusal) if refusal.reason.is_transient() => {
-                    "the nodes are not ready: see `journal status`. New nodes form no cluster while a node runs on an \
-                     old data directory (see lost-majority.md)"
+                    format!("the nodes are not ready: see `{JOURNAL_TOOL} status`. New nodes form no cluster while a node runs on an \
+                     old data directory (see troubleshooting/quorum-loss.md)")
                 }
-                _ => "cannot list the journals of the cluster",
+                _ => "cannot list the journals of the cluster".to_owned(),
             };
             anyhow::Error::new(error).context(advice)
         })?;
@@ -61,7 +62,9 @@ impl Destination {
             return Ok(None);
         };
         let advice = match self.kind {
-            FillingKind::Import => format!("if it was never used, run `journal delete {name}`"),
+            FillingKind::Import => {
+                format!("if it was never used, run `{JOURNAL_TOOL} delete {name}`")
+            }
             _ => "add --replace to close it and take its name".to_owned(),
         };
         ensure!(
@@ -150,7 +153,7 @@ impl Destination {
         let name = &self.name;
         self.write(content, now_ms, progress).await?.publish().await.with_context(|| {
             format!(
-                "the journal `{name}` may not be published yet: look at `journal status`, or run this command again"
+                "the journal `{name}` may not be published yet: look at `{JOURNAL_TOOL} status`, or run this command again"
             )
         })
     }

@@ -20,6 +20,7 @@ use journal_client::{
     Cluster, Description, Error, Journal, JournalIdentity, LONG_DEADLINE, MemoryJournal,
     ReadJournal, Reason, Settings, TailError, TailFrom, TcpConnector,
 };
+use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{Mark, Position, Trouble};
 use tokio::time::sleep;
 
@@ -39,9 +40,16 @@ pub(super) const READ_MAX: Duration = Duration::from_secs(10);
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
 /// The command that ends most cases of [`CannotContinue`].
-pub(super) const RESTORE: &str = "run `etcd-adapter recover` (see lost-majority.md); this adapter's store is kept, and \
-                                  may be the furthest copy";
-const IMPORT: &str = "move etcd's data into a journal with `etcd-adapter import`";
+pub(super) fn recover_advice() -> String {
+    format!(
+        "run `{TOOL} recover` (see troubleshooting/quorum-loss.md); this adapter's store is kept, and \
+                                  may be the furthest copy"
+    )
+}
+
+fn import_advice() -> String {
+    format!("move etcd's data into a journal with `{TOOL} import`")
+}
 
 /// The adapter cannot continue its cluster on this journal. The text says why, and what ends the
 /// trouble.
@@ -172,10 +180,10 @@ impl Finder {
         }
         let (sign, advice) = match past {
             Past::Nothing | Past::Recorded(_) => return Ok(Ok(found)),
-            Past::Etcd => ("the data directory holds etcd's `member`", IMPORT),
+            Past::Etcd => ("the data directory holds etcd's `member`", import_advice()),
             Past::Existing => (
                 "--initial-cluster-state is `existing`",
-                "bring the cluster back with `etcd-adapter recover`",
+                format!("bring the cluster back with `{TOOL} recover`"),
             ),
         };
         if !is_unused(&*found.journal).await? {
@@ -183,7 +191,7 @@ impl Finder {
         }
         let name = &found.description.name;
         Ok(Err(CannotContinue(format!(
-            "the journal `{name}` is empty, but {sign}: delete it with `journal delete {name}`, and {advice}"
+            "the journal `{name}` is empty, but {sign}: delete it with `{JOURNAL_TOOL} delete {name}`, and {advice}"
         ))))
     }
 
@@ -232,24 +240,26 @@ impl Finder {
             // reads it, and never replaces a lost journal by an empty one.
             if let (Past::Nothing, Some(kind)) = (past, self.kind()) {
                 return Step::Waiting(format!(
-                    "{missing}: run `etcd-adapter split {kind}`; if {kind} were moved before, their \
-                     journal is lost: run `etcd-adapter recover`"
+                    "{missing}: run `{TOOL} split {kind}`; if {kind} were moved before, their \
+                     journal is lost: run `{TOOL} recover`"
                 ));
             }
             return match past {
                 Past::Nothing => Step::Waiting(format!(
-                    "{missing}: for a new cluster, run `journal create {name} --policy checkpointed`; for one that has \
-                     existed, `etcd-adapter recover`"
+                    "{missing}: for a new cluster, run `{JOURNAL_TOOL} create {name} --policy checkpointed`; for one that has \
+                     existed, `{TOOL} recover`"
                 )),
                 Past::Recorded(_) => Step::Refused(format!(
-                    "{missing}, but this adapter has run on one: {RESTORE}"
+                    "{missing}, but this adapter has run on one: {recover}",
+                    recover = recover_advice()
                 )),
                 Past::Etcd => Step::Refused(format!(
-                    "{missing}, but the data directory holds etcd's `member`: {IMPORT}"
+                    "{missing}, but the data directory holds etcd's `member`: {}",
+                    import_advice()
                 )),
                 Past::Existing => Step::Refused(format!(
                     "{missing}, but --initial-cluster-state is `existing`: bring the cluster back with \
-                     `etcd-adapter recover`"
+                     `{TOOL} recover`"
                 )),
             };
         }
@@ -402,7 +412,7 @@ impl Past {
         if description.closed {
             return Err(CannotContinue(format!(
                 "the journal `{}` is closed, and its replacement is not published yet: if a restore or a split was \
-                 interrupted, run it again; otherwise run `etcd-adapter recover`",
+                 interrupted, run it again; otherwise run `{TOOL} recover`",
                 description.name
             )));
         }
@@ -424,15 +434,17 @@ pub(super) fn check_continues(
         if description.lineage == own.lineage && description.generation < own.generation {
             format!(
                 "the journal `{name}` is older than the one that this adapter has run on: start the nodes that hold \
-             generation {}, or {RESTORE}",
-                own.generation
+             generation {}, or {recover}",
+                own.generation,
+                recover = recover_advice()
             )
         } else {
             format!(
-                "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}. \
+                "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {recover}. \
              If the new journal has the data that you want, move this adapter's data directory away instead, and \
              empty its --record-dir",
-                record.name
+                record.name,
+                recover = recover_advice()
             )
         },
     ))

@@ -35,12 +35,16 @@ impl KindSystem {
         match verdict.writes {
             Writes::Work => return None,
             Writes::Stopped if is_missing => {
-                return Some(Verdict::stopped(&which, &lost, "Follow lost-majority.md."));
+                return Some(Verdict::stopped(
+                    &which,
+                    &lost,
+                    "Follow dedicated/sharding.md.",
+                ));
             }
             // The nodes do not show a journal to a caller that may not use it.
             Writes::Unknown if is_missing => {
                 verdict.advice =
-                    format!("Unless the access rules hide it, {lost} (lost-majority.md).");
+                    format!("Unless the access rules hide it, {lost} (dedicated/sharding.md).");
             }
             Writes::AtRisk | Writes::Unknown | Writes::Stopped => {}
         }
@@ -112,7 +116,10 @@ pub(super) fn account_for_kinds(
         let is_in_main = !is_moved && report.is_some_and(|it| it.is_current);
         if is_in_main && is_open {
             let why = format!("`{name}` is open, but the main store holds {kind} too");
-            finding = Some(Verdict::unknown(&why, "Merge them (lost-majority.md)."));
+            finding = Some(Verdict::unknown(
+                &why,
+                "Merge them (dedicated/sharding.md).",
+            ));
         } else if is_in_main {
             // A merge has closed this journal, so it awaits no replacement.
             let closed = format!("{}: {name} ", Trouble::UNFINISHED_FILLING);

@@ -16,8 +16,8 @@ use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Member, State};
 use journal_view::format::age;
 use journal_view::live::Answer;
-use journal_view::{Answers, Journal, Verdict, View};
-use proto::Trouble;
+use journal_view::{Answers, Journal, Node, Verdict, View};
+use proto::{NodeId, Trouble};
 use serde::{Deserialize, Serialize};
 
 use super::health::Health;
@@ -29,7 +29,8 @@ const SILENT_MAX: Duration = Duration::from_secs(3);
 /// The age of the archive from which it is a problem, in milliseconds. The alert `ArchiveBehind`
 /// has the same limit.
 const ARCHIVE_AGE_MAX_MS: u64 = 600_000;
-const SEE_ADAPTER_DOWN: &str = "Start or repair the adapters, as adapter-down.md describes.";
+const SEE_ADAPTER_DOWN: &str =
+    "Start or repair the adapters, as troubleshooting/index.md describes.";
 
 /// What one adapter knows without asking another process: the page `/adapter/status`.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -58,6 +59,8 @@ pub struct Report {
 pub struct Adapter {
     /// The member id, or 0 if it is not known yet.
     id: u64,
+    /// The id of its own node, if this is a member of the program `etcd`.
+    node: Option<u64>,
     pub name: String,
     pub address: String,
     pub state: AdapterState,
@@ -212,6 +215,7 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
         };
         Adapter {
             id: member.id,
+            node: member.node.map(|node| node.0),
             name,
             address,
             state,
@@ -222,6 +226,12 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
 }
 
 impl Adapter {
+    /// Whether this adapter and the node are one member.
+    pub fn runs(&self, node: &Node) -> bool {
+        self.node
+            .is_some_and(|id| node.node_id() == Some(NodeId(id)))
+    }
+
     fn has(&self, trouble: Trouble) -> bool {
         self.troubles
             .iter()
@@ -238,16 +248,20 @@ impl System {
         reports: &[Report],
         silent: &BTreeMap<String, String>,
     ) -> System {
+        let best = reports
+            .iter()
+            .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
+        let adapters = combine(best, reports, silent);
         let mut view = match nodes {
-            Ok(answers) => View::of(without_former_nodes(answers)),
+            Ok(answers) => View::of(with_names_of_members(
+                without_former_nodes(answers),
+                &adapters,
+            )),
             Err(why) => View {
                 problems: vec![format!("{}: no node answers: {why}", Trouble::NODE_DOWN)],
                 ..View::default()
             },
         };
-        let best = reports
-            .iter()
-            .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
         let (split_off, unaccounted) = account_for_kinds(&mut view, journal, best);
         view.journals.retain(|it| it.name == journal);
         let (partitions, partitions_note) = match best.filter(|it| !it.partitions.is_empty()) {
@@ -261,7 +275,6 @@ impl System {
                 "These sizes may be stale, because the adapter lacks the journal.",
             ),
         };
-        let adapters = combine(best, reports, silent);
         let partitions_note = partitions_note.to_owned();
         let mut system = System {
             node_problems: view.problems.len(),
@@ -326,18 +339,27 @@ impl System {
 
     fn add_problems_of_adapters(&mut self, silent: &BTreeMap<String, String>) {
         let mut by_trouble: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for Adapter {
-            name,
-            address,
-            state,
-            troubles,
-            ..
-        } in &self.adapters
-        {
+        for adapter in &self.adapters {
+            let Adapter {
+                name,
+                address,
+                state,
+                troubles,
+                ..
+            } = adapter;
             troubles
                 .iter()
                 .flatten()
                 .for_each(|trouble| by_trouble.entry(trouble).or_default().push(name));
+            // A member that is down is one problem, which its node has reported already.
+            if self
+                .view
+                .nodes
+                .iter()
+                .any(|node| adapter.runs(node) && !node.answers)
+            {
+                continue;
+            }
             let what = match (state, silent.get(address).filter(|_| troubles.is_none())) {
                 (_, Some(why)) => format!("gives no status: {why}"),
                 (AdapterState::Down, _) => "writes nothing to the journal".to_owned(),
@@ -424,11 +446,12 @@ impl System {
             if cut_off.is_empty() || cut_off.len() < reports.len() {
                 return Some(Verdict::unknown(
                     "no node answers",
-                    &format!("{CHECK} (status.md)."),
+                    &format!("{CHECK} (guides/monitoring.md)."),
                 ));
             }
             let which = cut_off.join(" and ");
-            let advice = format!("{CHECK}. If they are lost, follow lost-majority.md.");
+            let advice =
+                format!("{CHECK}. If they are lost, follow troubleshooting/quorum-loss.md.");
             return Some(Verdict::stopped(
                 &format!("Writes through {which}"),
                 "no node answers",
@@ -446,8 +469,8 @@ impl System {
             return self.view.finding(journal, "Writes");
         }
         let why = format!("the nodes show no journal `{}`", self.journal);
-        let advice = "If this cluster has had data, follow lost-majority.md. Otherwise check the journal's name and \
-                      the access rules, or create the journal as install.md describes.";
+        let advice = "If this cluster has had data, follow troubleshooting/quorum-loss.md. Otherwise check the journal's name and \
+                      the access rules, or create the journal as dedicated/install.md describes.";
         // The nodes do not show a journal to a caller that may not use it.
         let is_missing = !reports.is_empty() && reports.iter().all(|it| !it.is_current);
         Some(if is_missing {
@@ -477,7 +500,7 @@ impl System {
             [] if are_all_known || self.own_journal().is_some_and(is_unused) => Some(no_adapter()),
             _ if reports.is_empty() => Some(Verdict::unknown(
                 "no adapter answers",
-                "Name an adapter with --endpoints, and check the certificate and the user for it (status.md).",
+                "Name an adapter with --endpoints, and check the certificate and the user for it (guides/monitoring.md).",
             )),
             _ => Some(Verdict::unknown(
                 "no adapter that answers has the journal's newest entries",
@@ -491,7 +514,7 @@ impl System {
             return Some(Verdict::stopped(
                 "Writes",
                 "the alarm CORRUPT is raised",
-                "Follow adapter-down.md.",
+                "Follow troubleshooting/index.md.",
             ));
         }
         // An adapter that lacks space and is not ready has sent its clients to another one.
@@ -499,7 +522,7 @@ impl System {
             .names(|it| it.state == AdapterState::Ready && it.has(Trouble::NO_SPACE))
             .is_empty()
         {
-            let advice = "Free space, as database-space-exceeded.md describes.";
+            let advice = "Free space, as guides/quotas.md describes.";
             return Some(Verdict::stopped(
                 "Writes",
                 "a quota or a disk is full",
@@ -512,7 +535,7 @@ impl System {
             .filter(|it| it.quota.is_some_and(|quota| it.bytes >= quota));
         let full: Vec<&str> = full.map(|it| it.name.as_str()).collect();
         let which = format!("Writes of new keys to {}", full.join(" and "));
-        let advice = "Delete keys or raise the quota, as partitions.md describes.";
+        let advice = "Delete keys or raise the quota, as guides/quotas.md describes.";
         (!full.is_empty()).then(|| Verdict::stopped(&which, "the partition is full", advice))
     }
 }
@@ -536,6 +559,25 @@ fn without_former_nodes(mut answers: Answers) -> Answers {
     let listed: Vec<String> = members.map(|member| member.address.clone()).collect();
     answers
         .retain(|address, answer| answer.is_ok() || listed.is_empty() || listed.contains(address));
+    answers
+}
+
+/// Calls each member's node by the member's name, instead of by its address. etcd lets members share
+/// a name. Their nodes keep the addresses, because the view tells voters apart by name.
+fn with_names_of_members(mut answers: Answers, adapters: &[Adapter]) -> Answers {
+    let is_unique = |name: &str| adapters.iter().filter(|it| it.name == name).count() == 1;
+    let rename = |node: u64, name: &mut String| {
+        let member = adapters.iter().find(|it| it.node == Some(node));
+        if let Some(member) = member.filter(|it| is_unique(&it.name)) {
+            name.clone_from(&member.name);
+        }
+    };
+    for status in answers.values_mut().flatten() {
+        rename(status.node_id, &mut status.name);
+        for listed in &mut status.members {
+            rename(listed.node_id, &mut listed.name);
+        }
+    }
     answers
 }
 
@@ -759,6 +801,28 @@ pub(super) mod tests {
         ];
         assert_eq!(view.problems, expected);
         assert_eq!(view.journals.len(), 1, "the catalogue is not shown");
+    }
+
+    #[test]
+    fn a_member_that_is_down_is_one_problem_under_one_name() {
+        for (name, shown) in [("b", "b"), ("a", "n2")] {
+            let mut answers = nodes(None).unwrap();
+            answers.insert("n2".into(), Err("refused".into()));
+            let mut report = report(Ready, &[], Down);
+            report.adapters[0].node = Some(1);
+            report.adapters[1].node = Some(2);
+            report.adapters[1].name = name.into();
+            let view = System::of("k", Ok(answers), &[report], &BTreeMap::new()).view;
+            assert_eq!(
+                view.problems,
+                [format!("node-down: {shown} does not answer: refused")]
+            );
+            assert!(
+                view.verdict
+                    .advice
+                    .starts_with(&format!("Start or repair {shown}."))
+            );
+        }
     }
 
     #[test]

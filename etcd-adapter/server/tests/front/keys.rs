@@ -1,6 +1,6 @@
 //! Tests of etcd's KV service. They cover the rules in which the adapter's API layer plays a part.
 //!
-//! A prefix of a test's name, such as `hdr_2` or `kv_r2`, is the id of the row in `docs/SURFACE.md`
+//! A prefix of a test's name, such as `hdr_2` or `kv_r2`, is the id of the row in `RULES.md`
 //! that the test proves.
 
 use proto::etcd::kv_client::KvClient;

@@ -1,7 +1,7 @@
 //! These tests run an adapter inside the test process, and check it over its sockets, rule by rule.
 //!
 //! A test whose name begins with an id (`w_7`, `kv_r2`) checks the rule with that id in
-//! `docs/SURFACE.md`.
+//! `RULES.md`.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -1,5 +1,5 @@
 //! The on-disk format: segment header, frame header, payloads. This module only encodes and
-//! decodes; it opens no files. `docs/FORMATS.md` describes every byte of the format, and must
+//! decodes; it opens no files. `docs/internals/formats.md` describes every byte, and must
 //! change together with this module.
 //!
 //! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal is the last

@@ -1,6 +1,6 @@
 //! Crash tests of the storage engine: random requests on a disk with fault injection, interrupted
 //! at any moment, and checked by an oracle that knows which requests were acknowledged.
-//! `docs/TESTING.md` explains how to run and replay them.
+//! `docs/internals/testing.md` explains how to run and replay them.
 
 #![warn(clippy::disallowed_methods)]
 

@@ -1,5 +1,5 @@
-//! The end of a world with an operator, who now follows `lost-majority.md` and
-//! `cannot-continue.md`. Whatever went before, every adapter must then serve the same journal, with
+//! The end of a world with an operator, who now follows `dedicated/recovery.md`.
+//! Whatever went before, every adapter must then serve the same journal, with
 //! all writes that the adapters of the recovered journal had.
 
 use std::collections::BTreeSet;
