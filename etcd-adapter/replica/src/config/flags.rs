@@ -232,7 +232,7 @@ pub const FLAGS: &[Flag] = &[
         "prompt-progress",
         "",
         "true",
-        "Send a progress notification at once when a consistent list of Kubernetes waits for its watch cache; \
+        "Send a progress notification at once when a Kubernetes API server waits for its watch cache; \
          off by default with --ephemeral",
     ),
     flag(

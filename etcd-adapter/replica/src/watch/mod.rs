@@ -323,8 +323,8 @@ impl Hub {
     }
 
     /// Reports progress at once to each watcher that watches exactly this key range and has asked
-    /// for progress notifications. A Kubernetes API server needs this for a consistent list: it has
-    /// read `revision`, and waits until its watch cache for these keys has reached that revision.
+    /// for progress notifications. A Kubernetes API server needs this when it has been shown
+    /// `revision`, and waits until its watch cache for these keys has reached that revision.
     ///
     /// A revision becomes readable a moment before its events are queued. If this call comes in
     /// between, the notification is deferred until the events are queued.
@@ -334,7 +334,8 @@ impl Hub {
         if revision <= state.revision {
             state.report_progress(keys, revision, &mut woken);
         } else if state.prompted.contains_key(keys) {
-            state.awaited.insert(keys.clone(), revision);
+            let awaited = state.awaited.entry(keys.clone()).or_default();
+            *awaited = revision.max(*awaited);
         }
         drop(state);
         woken.iter().for_each(|queue| queue.wake());

@@ -179,6 +179,16 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     );
     hub.publish(vec![row(4, "c")], 4).unwrap();
     assert!(session.take().is_empty());
+
+    // The client with the higher revision still waits after the event that serves the other one.
+    hub.prompt(&keys("a/", "a0"), 6);
+    hub.prompt(&keys("a/", "a0"), 5);
+    assert!(session.take().is_empty());
+    hub.publish(vec![row(5, "a/1"), row(6, "c")], 6).unwrap();
+    assert!(matches!(
+        session.take()[..],
+        [Item::Events { .. }, Item::Progress { revision: 6, .. }]
+    ));
 }
 
 /// A revision is readable before it is published to watchers. A client that has read it and then

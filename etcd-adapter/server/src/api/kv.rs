@@ -4,14 +4,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use etcd_http2::memory::answers::with_current_payer;
 use etcd_http2::memory::{Claim, ResponseMemory, Sending};
 use etcd_replica::auth::Credentials;
 use etcd_replica::metrics::Kind;
 use etcd_replica::metrics::slow_requests;
 use etcd_replica::view::{Page, TxnRead};
-use etcd_replica::watch::Keys;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use prost::Message;
@@ -23,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{
     Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, status_of_read,
-    unexpected,
+    unexpected, watch_cache,
 };
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
@@ -34,25 +32,6 @@ const STREAM_KEYS: i64 = 10;
 
 #[derive(Clone)]
 pub struct KvService(pub Arc<Shared>);
-
-/// Detects the read that a Kubernetes API server sends before it serves a consistent list from its
-/// watch cache, and returns the keys that this cache watches. That read has a limit of 1, and asks
-/// for a single key that never exists: the resource's prefix, such as `/registry/pods`. Since
-/// Kubernetes 1.37 the prefix ends with a slash; in earlier versions it does not.
-fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
-    if !range.range_end.is_empty()
-        || range.limit != 1
-        || range.revision != 0
-        || !page.kvs.is_empty()
-    {
-        return None;
-    }
-    let folder = range.key.strip_suffix(b"/").unwrap_or(&range.key);
-    // `0` is the byte after `/` in ASCII, so this range covers exactly the keys that begin with
-    // `folder/`.
-    let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
-    Keys::of_request(start, end)
-}
 
 impl Shared {
     /// Answers a range request. The read is linearizable unless the request says otherwise, and a
@@ -105,7 +84,7 @@ impl Shared {
         let page = &response.message;
         if !serializable
             && self.config.prompt_progress
-            && let Some(keys) = watch_cache_keys(&range, page)
+            && let Some(keys) = watch_cache::after_read(&range, page)
         {
             self.replica.hub.prompt(&keys, page.revision);
         }
@@ -224,8 +203,17 @@ impl Shared {
         let serializable = is_serializable(&request);
         let txn = convert::txn(request);
         if !is_read_only(&txn) {
+            let needed_on_conflict = watch_cache::key_needed_on_conflict(&txn);
             return match answer_of(self.propose(client, Command::Txn(txn), bytes).await?)? {
                 (revision, Answer::Txn(answer)) => {
+                    if !answer.succeeded
+                        && self.config.prompt_progress
+                        && let Some(key) = needed_on_conflict
+                    {
+                        for keys in watch_cache::holding(&key) {
+                            self.replica.hub.prompt(&keys, revision);
+                        }
+                    }
                     let mut attempt = self.attempt_after_apply();
                     loop {
                         let response = self

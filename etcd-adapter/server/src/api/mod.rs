@@ -25,6 +25,7 @@ mod snapshot;
 pub mod status;
 mod unary;
 mod watch;
+mod watch_cache;
 mod watch_body;
 
 use std::sync::Arc;

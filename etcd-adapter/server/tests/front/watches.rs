@@ -650,12 +650,12 @@ async fn a_watch_from_the_past_catches_up_without_a_gap() {
 }
 
 /// Like etcd, the adapter normally sends progress only at the ticks of its timer, or when a client
-/// requests it. There is one exception. To serve a consistent list, a Kubernetes API server reads
+/// requests it. Kubernetes gets more. To serve a consistent list, a Kubernetes API server reads
 /// the current revision, and then waits until its watch cache has reached that revision. The
 /// adapter recognizes that read (`latest` below), and at once sends progress to the watcher of the
 /// listed keys.
 #[tokio::test]
-async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
+async fn w_14_a_waiting_list_triggers_progress_at_once() {
     let mut world = World::with(&["--prompt-progress=true"]).await;
     let mut watching = world.watch().await;
     let pods = "/registry/pods/";
@@ -719,6 +719,69 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     quiet.put("elsewhere", "1").await;
     quiet.range(latest(pods)).await.unwrap();
     assert!(watching.is_silent().await);
+}
+
+/// An API server of Kubernetes 1.38 that loses a Txn waits until its watch cache has reached the
+/// revision of the response.
+#[tokio::test]
+async fn w_14_a_lost_txn_triggers_progress_after_the_events() {
+    let mut world = World::with(&["--prompt-progress=true"]).await;
+    let mut watching = world.watch().await;
+    for prefix in ["/registry/pods/", "/registry/minions/"] {
+        let request = WatchCreateRequest {
+            progress_notify: true,
+            ..from(prefix, 0)
+        };
+        watching.create(request).await;
+    }
+    for (id, key) in [(0, "/registry/pods/shop/a"), (1, "/registry/minions/a")] {
+        let op = |request| RequestOp {
+            request: Some(request),
+        };
+        let update = TxnRequest {
+            compare: vec![Compare {
+                key: bytes(key),
+                target: compare::CompareTarget::Mod.into(),
+                target_union: Some(compare::TargetUnion::ModRevision(1)),
+                ..Default::default()
+            }],
+            success: vec![op(request_op::Request::RequestPut(PutRequest {
+                key: bytes(key),
+                ..Default::default()
+            }))],
+            failure: Vec::new(),
+        };
+        let won = world.put(key, "winner").await;
+        let revision = world.put("elsewhere", "1").await;
+        world.kv.txn(update.clone()).await.unwrap();
+        assert_eq!(
+            watching.events(1).await,
+            [(key.into(), "winner".into(), won)]
+        );
+        let progress = watching.next().await;
+        assert!(progress.events.is_empty());
+        assert_eq!(
+            (progress.watch_id, progress.header.unwrap().revision),
+            (id, revision)
+        );
+        world.kv.txn(update.clone()).await.unwrap();
+        assert!(
+            watching.is_silent().await,
+            "the watcher knows this revision"
+        );
+
+        world.put("elsewhere", "2").await;
+        let failure = vec![op(request_op::Request::RequestRange(RangeRequest {
+            key: bytes(key),
+            ..Default::default()
+        }))];
+        world
+            .kv
+            .txn(TxnRequest { failure, ..update })
+            .await
+            .unwrap();
+        assert!(watching.is_silent().await, "this Txn has read the object");
+    }
 }
 
 /// Watchers need a memory limit, because each one stays until its client cancels it, and because
