@@ -5,6 +5,7 @@
 //! partition, because a controller that keeps updating its objects would otherwise use that part
 //! up.
 
+use etcd_state::object::compressed;
 use prost::Message;
 
 /// Most bytes that one step of a deletion adds to an object. The largest steps are a namespace's
@@ -15,9 +16,12 @@ const GROWTH_BYTES_MAX: usize = 4 << 10;
 const JSON_MARK: &[u8] = br#""deletionTimestamp":""#;
 /// The beginning of an object in protobuf.
 const PROTOBUF: &[u8] = b"k8s\0";
-/// The beginnings of an encrypted object, and of one in CBOR. The adapter cannot see whether these
-/// have the mark.
-const OPAQUE: [&[u8]; 2] = [b"k8s:enc:", b"\xd9\xd9\xf7"];
+/// The beginnings of an encrypted object, of one in CBOR, and of one that was not decompressed. The
+/// adapter cannot see whether these have the mark.
+const OPAQUE: [&[u8]; 3] = [b"k8s:enc:", b"\xd9\xd9\xf7", compressed::PREFIX];
+/// A value is decompressed to at most this multiple of its length, so that a small request cannot
+/// cause much work.
+const INFLATION_MAX: usize = 16;
 
 /// Kubernetes' `runtime.Unknown`. Like the next two messages, it has only the field that leads to
 /// the mark.
@@ -46,6 +50,8 @@ pub(super) fn is_step(old_bytes: usize, value: &[u8]) -> bool {
 }
 
 fn may_be_marked(value: &[u8]) -> bool {
+    let decompressed = compressed::decompress(value, INFLATION_MAX * value.len());
+    let value = decompressed.as_deref().unwrap_or(value);
     if let Some(envelope) = value.strip_prefix(PROTOBUF) {
         return Envelope::decode(envelope)
             .ok()
@@ -58,7 +64,23 @@ fn may_be_marked(value: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use etcd_state::object::fuzz::compress;
+
     use super::*;
+
+    #[test]
+    fn the_mark_is_seen_in_a_compressed_object() {
+        let marked = b"k8s\0\x12\x09\x0a\x07\x0a\x01a\x4a\x02\x08\x01";
+        let unmarked = b"k8s\0\x12\x05\x0a\x03\x0a\x01a";
+        assert!(is_step(0, &compress(marked)));
+        assert!(!is_step(0, &compress(unmarked)));
+    }
+
+    #[test]
+    fn a_value_that_is_not_decompressed_may_be_a_step() {
+        assert!(is_step(0, &compress(&[b' '; 10_000])));
+        assert!(is_step(0, b"\0k8s\x02CRC.an unknown algorithm"));
+    }
 
     #[test]
     fn a_step_shrinks_its_object_or_carries_the_mark() {

@@ -1,6 +1,11 @@
 //! The entry point for fuzzing the reader of values, and its sample inputs. Only tests and the fuzz
 //! target use this module.
 
+use std::io::Read;
+
+use flate2::Compression;
+use flate2::bufread::DeflateEncoder;
+
 use super::Value;
 
 /// Reads arbitrary bytes as a value, and returns the outcome.
@@ -13,7 +18,7 @@ pub fn read(bytes: &[u8]) -> &'static str {
 }
 
 /// A Service, a claim, a definition, a finished Job and a suspended one, each in protobuf and in
-/// JSON, and an encrypted value.
+/// JSON, an encrypted value, and a compressed one.
 pub fn corpus() -> Vec<Vec<u8>> {
     let text = |number, text: &str| field(number, &[text.into()]);
     let object = |api_version, kind, meta: &[Vec<u8>], spec: &[Vec<u8>]| {
@@ -80,19 +85,31 @@ pub fn corpus() -> Vec<Vec<u8>> {
             {"type":"Failed","status":"False"}]}}"#
             .to_vec(),
         b"k8s:enc:aescbc:v1:key1:\x93\x07".to_vec(),
+        compress(&job("Complete")),
     ]
+}
+
+/// Compresses an object as an API server does, but without a valid checksum.
+pub fn compress(object: &[u8]) -> Vec<u8> {
+    let mut value = [b"\0k8s\x01CRC.".to_vec(), varint(object.len())].concat();
+    DeflateEncoder::new(object, Compression::fast())
+        .read_to_end(&mut value)
+        .expect("reading from memory cannot fail");
+    value
 }
 
 /// A protobuf field that holds these parts.
 fn field(number: usize, parts: &[Vec<u8>]) -> Vec<u8> {
     let body = parts.concat();
+    [varint(number << 3 | 2), varint(body.len()), body].concat()
+}
+
+fn varint(mut value: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for mut value in [number << 3 | 2, body.len()] {
-        while value >= 0x80 {
-            bytes.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        bytes.push(value as u8);
+    while value >= 0x80 {
+        bytes.push(value as u8 | 0x80);
+        value >>= 7;
     }
-    [bytes, body].concat()
+    bytes.push(value as u8);
+    bytes
 }

@@ -1,11 +1,13 @@
 //! Reads a few fields of a value that Kubernetes has stored, in protobuf or JSON, without
 //! Kubernetes' schemas.
 //!
-//! Only tools for operators use this module. The effect of an entry never depends on what a value
-//! holds. Any client can write any bytes, so a value that cannot be read is [`Value::Opaque`], and
-//! never an error. Time and memory are linear in the length of the value. The texts come from the
-//! value, so escape them before they reach a terminal.
+//! Only tools for operators and admission use this module. The effect of an entry never depends on
+//! what a value holds. Any client can write any bytes, so a value that cannot be read is
+//! [`Value::Opaque`], and never an error. Time and memory are linear in the length of the value
+//! after decompression, which is bounded. The texts come from the value, so escape them before they
+//! reach a terminal.
 
+pub mod compressed;
 #[cfg(feature = "testing")]
 pub mod fuzz;
 mod json;
@@ -69,6 +71,8 @@ impl Value {
         if let Some(rest) = bytes.strip_prefix(b"k8s:enc:") {
             return key_name(rest).map_or(Value::Opaque, Value::Encrypted);
         }
+        let decompressed = compressed::decompress(bytes, compressed::OBJECT_BYTES_MAX);
+        let bytes = decompressed.as_deref().unwrap_or(bytes);
         let object = match bytes.strip_prefix(b"k8s\0") {
             Some(envelope) => protobuf::read(envelope),
             None => json::read(bytes),
@@ -186,8 +190,29 @@ mod tests {
                 .iter()
                 .all(|definition| definition.versions == ["v1", "v2"])
         );
-        let finished: Vec<_> = objects[6..].iter().map(|job| job.is_finished).collect();
+        let finished: Vec<_> = objects[6..10].iter().map(|job| job.is_finished).collect();
         assert_eq!(finished, [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_compressed_object_shows_the_same_fields() {
+        for plain in &fuzz::corpus()[..2] {
+            let deflated = fuzz::compress(plain);
+            assert_eq!(Value::read(&deflated), Value::read(plain));
+            assert_eq!(Value::read(&deflated[..deflated.len() / 2]), Value::Opaque);
+            let with_header = |header: &[u8]| Value::read(&[header, plain].concat());
+            assert_eq!(with_header(b"\0k8s\0CRC."), Value::read(plain));
+            assert_eq!(with_header(b"\0k8s\x02CRC."), Value::Opaque);
+        }
+    }
+
+    #[test]
+    fn a_value_that_inflates_beyond_the_limit_is_opaque() {
+        let mut json = br#"{"apiVersion":"v1","kind":"Pod"}"#.to_vec();
+        json.resize(compressed::OBJECT_BYTES_MAX, b' ');
+        assert_ne!(Value::read(&fuzz::compress(&json)), Value::Opaque);
+        json.push(b' ');
+        assert_eq!(Value::read(&fuzz::compress(&json)), Value::Opaque);
     }
 
     #[test]
