@@ -65,7 +65,7 @@ func (s *server) join(ctx context.Context, name string) error {
 		Conditions: []core.NodeCondition{{Type: core.NodeReady, Status: core.ConditionTrue, Reason: "Simulated",
 			LastHeartbeatTime: now, LastTransitionTime: now}},
 		Addresses: []core.NodeAddress{{Type: core.NodeHostName, Address: name}},
-		NodeInfo:  core.NodeSystemInfo{KubeletVersion: "v1.36.3", OperatingSystem: "linux", Architecture: "amd64"},
+		NodeInfo:  core.NodeSystemInfo{KubeletVersion: "v1.38.0", OperatingSystem: "linux", Architecture: "amd64"},
 	}
 	_, err = s.core.CoreV1().Nodes().UpdateStatus(ctx, node, meta.UpdateOptions{})
 	return err

@@ -8,7 +8,7 @@ import (
 	"time"
 	_ "time/tzdata"
 
-	"k8s.io/apiserver/pkg/storage/cacher"
+	"k8s.io/apiserver/pkg/storage/cacher/consistency"
 	"k8s.io/component-base/cli"
 	_ "k8s.io/component-base/logs/json/register"
 	_ "k8s.io/component-base/metrics/prometheus/clientgo"
@@ -25,7 +25,7 @@ func main() {
 			fmt.Fprintf(os.Stderr, "%s: %v\n", period, err)
 			os.Exit(2)
 		}
-		cacher.ConsistencyCheckPeriod = every
+		consistency.CheckPeriod = every
 	}
 	os.Exit(cli.Run(app.NewAPIServerCommand()))
 }
