@@ -46,14 +46,14 @@ func latency(flags *flag.FlagSet) func(context.Context, []*server) error {
 		if err != nil {
 			return err
 		}
-		fmt.Printf("update, ms: %.2f\nget, ms: %.2f\njobs, s: %.2f\n", updates.medianMs(), gets.medianMs(), took.Seconds())
+		fmt.Printf("update, ms: %.2f\nget, ms: %.2f\njobs, s: %.2f\n", updates.percentileMs(50), gets.percentileMs(50), took.Seconds())
 		return nil
 	}
 }
 
-func (l latencies) medianMs() float64 {
+func (l latencies) percentileMs(percent int) float64 {
 	slices.Sort(l)
-	return l[len(l)/2].Seconds() * 1000
+	return l[(len(l)-1)*percent/100].Seconds() * 1000
 }
 
 // runJobs creates jobs of one pod each in a new namespace, and returns the time until all are complete. It stands in

@@ -39,7 +39,7 @@ type command struct {
 var commands = map[string]command{
 	"ready":     {"wait until every server is ready", ready},
 	"smoke":     {"check each way in which a cluster uses its storage, once", smoke},
-	"lists":     {"measure consistent lists right after writes", lists},
+	"waits":     {"measure the calls that wait for a watch cache", waits},
 	"latency":   {"measure an update, a get, and the job controller", latency},
 	"load":      {"write through all servers at once, and check that no acknowledged write is lost", load},
 	"caches":    {"wait until every server has compared its watch caches with the storage", caches},

@@ -16,7 +16,6 @@ mod audit;
 mod demo;
 mod faults;
 mod kinds;
-mod lists;
 mod moved;
 mod one_server;
 mod partitions;

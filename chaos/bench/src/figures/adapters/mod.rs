@@ -6,13 +6,13 @@ mod checkpoints;
 mod cold_start;
 mod failover;
 mod flood;
-mod lists;
 mod loads;
 mod memory;
 mod recover;
 pub(super) mod scene;
 mod tiers;
 mod undelete;
+mod watch_cache;
 mod zones;
 
 pub use scene::closed_loop;
@@ -26,9 +26,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = loads::measure(plan, table).await;
         table.record_part("loads", result);
     }
-    if plan.wants(&[lists::NAME]) {
-        let result = lists::measure(plan, table).await;
-        table.record_part("lists", result);
+    if watch_cache::wanted(plan) {
+        let result = watch_cache::measure(plan, table).await;
+        table.record_part("calls through kube-apiserver", result);
     }
     if plan.wants(&[memory::NAME]) {
         let result = memory::measure(plan, table).await;
