@@ -103,7 +103,8 @@ func (k *kind) commit(server int, o *object, change clientv3.Op) error {
 	defer cancel()
 	key := k.key(o)
 	txn := k.clients[server].Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", o.revision)).Then(change)
-	if o.revision != 0 {
+	// After a conflict, Kubernetes 1.38 takes the object from its watch cache, unless it encrypts.
+	if o.revision != 0 && k.isEncrypted {
 		txn = txn.Else(clientv3.OpGet(key))
 	}
 	response, err := txn.Commit()
@@ -129,7 +130,7 @@ func newPods(lives []*life, count, servers int, isEncrypted bool, problems *prob
 		}
 		// An API server reads a pod for each DELETE. The write does not wait for that, so that its latency is its own.
 		if o.step == terminating || o.step == released {
-			go read(k.clients[server], k.key(o), problems)
+			go k.read(server, k.key(o), problems)
 		}
 		value := lives[o.id%len(lives)].value(o.id, o.step)
 		o.step++
@@ -143,10 +144,15 @@ func newPods(lives []*life, count, servers int, isEncrypted bool, problems *prob
 	return k
 }
 
-func read(client *clientv3.Client, key string, problems *problems) {
+// read sends what an API server sends for a GET. Unless it encrypts, it asks only for the current revision, and takes the
+// object from its watch cache.
+func (k *kind) read(server int, key string, problems *problems) {
+	if !k.isEncrypted {
+		key = k.prefix
+	}
 	ctx, cancel := callContext()
 	defer cancel()
-	if _, err := client.Get(ctx, key); err != nil {
+	if _, err := k.clients[server].Get(ctx, key, clientv3.WithLimit(1)); err != nil {
 		problems.add("a read failed: "+err.Error(), 1)
 	}
 }

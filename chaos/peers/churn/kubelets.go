@@ -169,9 +169,6 @@ func encodeTxn(key, value []byte, revision int64) []byte {
 		Compare: []*pb.Compare{{Key: key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}},
 		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}}}},
 	}
-	if revision != 0 {
-		txn.Failure = []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}}
-	}
 	message := must(proto.MarshalOptions{}.MarshalAppend(make([]byte, messageHeader), txn))
 	binary.BigEndian.PutUint32(message[1:], uint32(len(message)-messageHeader))
 	return message

@@ -48,7 +48,7 @@ func load() func() {
 	mixText := flag.String("mix", "1:1:1", "the writes of `PODS:LEASES:EVENTS` in each round of --mixed-clients")
 	isEncrypted := flag.Bool("encrypt", false, "encrypt all values")
 	usesOneServer := flag.Bool("one-server", false, "write all pods through one API server, as a scheduler or a controller does")
-	isWatched := flag.Bool("watch", false, "each API server watches each kind, with prev_kv")
+	isWatched := flag.Bool("watch", false, "each API server watches each kind")
 	compactEvery := flag.Duration("compact-every", 0, "the interval of compactions; 0 means none")
 	warmUp := flag.Duration("warm-up", 2*time.Second, "the time of load before the measured time")
 	duration := flag.Duration("duration", 10*time.Second, "the measured time")

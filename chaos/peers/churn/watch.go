@@ -1,6 +1,6 @@
 package main
 
-// The watches of the API servers' watch caches.
+// The watches of the API servers' watch caches. Since Kubernetes 1.38 they do not ask for prev_kv.
 
 import (
 	"context"
@@ -27,7 +27,7 @@ func startWatch(k *kind, client *clientv3.Client, problems *problems) *watch {
 	w := &watch{kind: k}
 	w.puts.Store(k.puts.Load())
 	responses := client.Watch(clientv3.WithRequireLeader(context.Background()), k.prefix,
-		clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithProgressNotify(), clientv3.WithCreatedNotify())
+		clientv3.WithPrefix(), clientv3.WithProgressNotify(), clientv3.WithCreatedNotify())
 	select {
 	case first := <-responses:
 		if !first.Created {
@@ -45,10 +45,6 @@ func (w *watch) follow(responses clientv3.WatchChan, problems *problems) {
 		for _, event := range response.Events {
 			if event.Type == clientv3.EventTypePut {
 				w.puts.Add(1)
-			}
-			// This happens if the watch is behind a compaction. An API server then lists all objects again.
-			if !event.IsCreate() && event.PrevKv == nil {
-				problems.add("an event had no prev_kv", 1)
 			}
 		}
 	}
