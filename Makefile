@@ -63,7 +63,7 @@ release: prepare ## build the optimised programs for this machine, to measure th
 	@$(CARGO) build --release --locked --features jemalloc
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
 
-image: ## build only the image etcd, for this machine; ETCD=3.5 or 3.7 chooses another etcd than 3.6
+image: ## build only the image etcd, for this machine; ETCD=3.5 or 3.6 chooses another etcd than 3.7
 ifeq ($(PROGRAMS),)
 	@.ci/dist/compile amd64
 endif
@@ -103,6 +103,7 @@ test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go
 	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
 	@chaos/peers/storage-tests/run "$(TARGET)/optimised"
+	@SHAPE=separate chaos/peers/storage-tests/run "$(TARGET)/optimised"
 	@chaos/peers/etcd-tests/run "$(TARGET)/optimised"
 	@$(MAKE) --no-print-directory test-machines
 

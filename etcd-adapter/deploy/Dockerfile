@@ -1,7 +1,7 @@
 # The images of a release, on a base of your choice. The context is an unpacked release archive, which has this file:
 #
 #   docker build --build-arg BASE=debian:stable-slim --target journal .
-#   docker build --build-arg BASE=debian:stable-slim --build-arg STOCK=registry.k8s.io/etcd:3.6.5-0 --target etcd .
+#   docker build --build-arg BASE=debian:stable-slim --build-arg STOCK=registry.k8s.io/etcd:3.7.3-0 --target etcd .
 #
 # The base needs glibc 2.28 or newer, /tmp, and CA certificates if the archiver uses object storage. `make dist` builds
 # from this file too, on a base that has nothing else.

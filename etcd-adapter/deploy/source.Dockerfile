@@ -1,12 +1,12 @@
 # The image `etcd` from source, for systems on which `make image` does not run: macOS, Windows, and Linux on arm64.
 # UNTESTED: no container engine has built this file. Run this at the top of the repository:
 #
-#   docker build --file etcd-adapter/deploy/source.Dockerfile --tag localhost/etcd:3.6.18-0.1.0 .
+#   docker build --file etcd-adapter/deploy/source.Dockerfile --tag localhost/etcd:3.7.5-0.1.0 .
 #
 # STOCK is an image with etcd, etcdctl and etcdutl of your cluster's minor version. kubeadm reads the tag as etcd's
 # version, so the tag must begin with that version. The programs get Debian's RocksDB and OpenSSL, which are older than
 # those of a release, so this image is for trials.
-ARG STOCK=gcr.io/etcd-development/etcd:v3.6.18
+ARG STOCK=gcr.io/etcd-development/etcd:v3.7.5
 
 FROM $STOCK AS stock
 
