@@ -128,10 +128,6 @@ impl Forks {
         }
     }
 
-    pub fn has_met(&self, node: u64) -> bool {
-        self.met.lock().contains_key(&node)
-    }
-
     pub fn forget(&self, has_left: impl Fn(u64) -> bool) {
         self.met.lock().retain(|node, _| !has_left(*node));
     }
