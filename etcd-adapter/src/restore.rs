@@ -314,7 +314,7 @@ impl Args {
             !from
                 .split_once(',')
                 .is_some_and(|(first, _)| names_adapter(first)),
-            usage(format!(
+            usage(&format!(
                 "--from takes one source: `{TOOL} recover` finds the furthest copy"
             ))
         );
