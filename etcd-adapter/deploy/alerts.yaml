@@ -109,10 +109,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: keeps an old store, which may hold writes that the journal lacks"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapteroldstorecannotcontinue
-          #> An adapter still keeps its store from before a recovery or a restore, and its log says
-          #> where. That store may hold writes that the new journal lacks. Save it with
-          #> `restore --from DIR --file FILE` before you delete it, or reboot a machine that has it
-          #> on tmpfs.
+          #> An adapter still keeps its store from before a recovery or a restore. That store takes
+          #> space, and may hold writes that the new journal lacks. Before you delete it, see
+          #> [Kept stores](../troubleshooting/index.md#kept-stores).
       - alert: EtcdAdapterStale
         expr: adapter_view_age_seconds > 10
         for: 1m
