@@ -13,10 +13,11 @@ use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
-use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::election_timer::VoteSaves;
@@ -116,11 +117,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.scan(range).try_collect().await
     }
 
-    /// Streams the entries to apply. This replaces openraft's default implementation, which holds
-    /// all of them in memory at once, although they may amount to gigabytes. Such a backlog occurs
-    /// when a new leader needs a lagging follower for its majority. The leader can commit nothing
-    /// until the follower holds the first entry of the new term. So the follower receives its whole
-    /// backlog first, and then has to apply all of it in one go.
+    /// Streams the entries to apply, without the bodies that apply ignores. openraft holds all of
+    /// them in memory at once, and they may amount to gigabytes. Such a backlog occurs when a new
+    /// leader needs a lagging follower for its majority. The leader can commit nothing until the
+    /// follower holds the first entry of the new term. So the follower receives its whole backlog
+    /// first, and then has to apply all of it in one go.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -128,7 +129,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.scan(range)
+        self.scan(range).map_ok(|mut entry| {
+            if let EntryPayload::Normal(data) = &mut entry.payload {
+                data.body = match data.kind {
+                    // The copy frees the buffer that the entry was read into.
+                    Kind::Control => Bytes::copy_from_slice(&data.body),
+                    _ => Bytes::new(),
+                };
+            }
+            entry
+        })
     }
 
     /// Does not tell openraft that the vote's node has won its election. openraft would grant it a
@@ -479,27 +489,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn apply_reads_only_a_part_of_the_log_ahead() {
+    async fn apply_holds_no_body_of_a_clients_entry() {
         let mut store = unwritten_store();
         let entries = (0..10).map(|position| entry(1, position, SCAN_BYTES_MAX / 4));
         store
             .append(entries.collect::<Vec<_>>(), IOFlushed::noop())
             .await
             .unwrap();
-        let mut reader = store.clone();
-        let mut applied = std::pin::pin!(reader.entries_stream(0..10).await);
-        applied.next().await.unwrap().unwrap();
-        // Purge the whole log. The stream can then return only the entries that it has already read
-        // ahead.
-        store
-            .purge(types::log_id(SegmentId::new(1, 9)))
+        let held: Vec<Entry> = store
+            .entries_stream(0..10)
+            .await
+            .try_collect()
             .await
             .unwrap();
-        let ahead = applied
-            .take_while(|entry| std::future::ready(entry.is_ok()))
-            .count()
-            .await;
-        assert!(ahead < 4, "{ahead} more entries were in memory");
+        let sizes = held.into_iter().map(|it| types::log_entry(it).body.len());
+        assert_eq!(sizes.collect::<Vec<_>>(), [0; 10]);
     }
 
     /// A leader that is deposed closes its replication streams, and may purge while one of them

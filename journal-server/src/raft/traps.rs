@@ -186,8 +186,9 @@
 //!     `a_lag_of_two_memberships_is_stale`.
 //! - When many entries are committed together, apply holds them all in memory; after an election
 //!   these may be gigabytes.
-//!   - The entries are read in parts (`entries_stream` in `raft/log_store.rs`).
-//!   - Test: `apply_reads_only_a_part_of_the_log_ahead`.
+//!   - The entries are read in parts, and only their headers are kept (`entries_stream` in
+//!     `raft/log_store.rs`).
+//!   - Test: `apply_holds_no_body_of_a_clients_entry`.
 //! - A leader that receives no replies keeps sending heartbeats, which delay the election of a new
 //!   leader. `quorum_loss_probe_interval` would pause them, but also the entries that a returning
 //!   follower needs.
