@@ -38,6 +38,8 @@ pub struct LogStore {
     progress: Arc<ProgressTracker>,
     notices: Arc<Notices>,
     offload: Offload,
+    /// The vote with which this node has started.
+    recovered_vote: Option<journal_log::Vote>,
     pub(super) vote_saves: Arc<VoteSaves>,
 }
 
@@ -49,6 +51,7 @@ impl LogStore {
         offload: Offload,
     ) -> Self {
         LogStore {
+            recovered_vote: log.vote(),
             log,
             progress,
             notices,
@@ -141,13 +144,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
         })
     }
 
-    /// Does not tell openraft that the vote's node has won its election. openraft would grant it a
-    /// whole lease, so a cluster would have no leader for that long after a restart of all nodes.
+    /// At a start, does not tell openraft that the vote's node has won its election. openraft would
+    /// grant it a whole lease, so a cluster would have no leader for that long after a restart of
+    /// all nodes. A former leader would also campaign without a pre-vote.
     ///
     /// This is safe because no read relies on a lease, and no vote lies between the two forms of
     /// one vote. The node refuses the same candidates and leaders as before.
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.log.vote().map(|vote| Vote::new(vote.term, vote.node)))
+        let vote = self.log.vote();
+        if vote == self.recovered_vote {
+            return Ok(vote.map(|vote| Vote::new(vote.term, vote.node)));
+        }
+        Ok(vote.map(types::vote))
     }
 
     /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning

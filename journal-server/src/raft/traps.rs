@@ -260,7 +260,8 @@
 //! - Election timeouts are random, which would make a simulation unrepeatable.
 //!   - They are drawn from a per-thread random generator, which can be seeded (`raft/runtime.rs`).
 //!   - Test: `a_seed_is_deterministic`.
-//! - A restarted follower grants its last leader a whole lease.
+//! - A restarted follower grants its last leader a whole lease, and a restarted leader campaigns
+//!   without a pre-vote.
 //!   - openraft is not told that this node has won its election (`read_vote` in
 //!     `raft/log_store.rs`).
 //!   - Test: `a_restarted_follower_votes_at_once_but_not_twice_in_a_term`.
