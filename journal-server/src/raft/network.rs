@@ -308,6 +308,7 @@ impl Link {
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Rpc<AppendResult<TypeConfig>> {
         let before = self.acknowledged_in(types::segment_vote(&rpc.vote).term);
+        let has_prev = rpc.prev_log_id.is_some();
         let call = self.call(rpc);
         let reply = if is_planted!(ShortHeartbeatDeadline) {
             let deadline = std::time::Duration::from_millis(160);
@@ -318,6 +319,10 @@ impl Link {
         };
         match reply.outcome {
             Some(append_entries_reply::Outcome::Heard(_)) => Ok(Ok(None)),
+            // openraft would panic.
+            Some(append_entries_reply::Outcome::Conflict(_)) if !has_prev => Err(unreachable(
+                "a heartbeat without a previous entry cannot conflict",
+            )),
             _ => self.reply_in(reply, before),
         }
     }
