@@ -128,7 +128,11 @@ const STALLED_READERS: usize = 80;
 async fn write_beside_stalled_readers(setup: Setup, protocol: Protocol) {
     let deployment = setup.start().await.unwrap();
     let endpoints = deployment.journal_endpoints();
-    let client = crate::support::client_of(endpoints.clone(), Timers::Calm.client_settings());
+    // With the usual window, the first readers could fill that of the connection. The node would
+    // then read nothing for the others, and its budget would last.
+    let mut settings = Timers::Calm.client_settings();
+    settings.channel.stream_window = 64 << 10;
+    let client = crate::support::client_of(endpoints.clone(), settings);
     let name = "feed".parse().unwrap();
     let create = async || client.journal_or_create(&name, TrimPolicy::Free, 0).await;
     let journal = eventually("the journal exists", create).await.unwrap();
