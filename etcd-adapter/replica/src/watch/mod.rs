@@ -288,6 +288,9 @@ impl Hub {
         // Progress comes after the events that it covers.
         for (keys, seen) in std::mem::take(&mut state.awaited) {
             state.report_progress(&keys, seen, &mut woken);
+            if seen > revision {
+                state.awaited.insert(keys, seen);
+            }
         }
         state.shed_slowest(before, &mut woken);
         drop(state);

@@ -189,6 +189,16 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
         session.take()[..],
         [Item::Events { .. }, Item::Progress { revision: 6, .. }]
     ));
+
+    // The notification stays due until its revision is published.
+    hub.prompt(&keys("a/", "a0"), 8);
+    hub.publish(vec![row(7, "c")], 7).unwrap();
+    session.take();
+    hub.publish(vec![row(8, "c")], 8).unwrap();
+    assert!(matches!(
+        session.take()[..],
+        [Item::Progress { revision: 8, .. }]
+    ));
 }
 
 /// A revision is readable before it is published to watchers. A client that has read it and then

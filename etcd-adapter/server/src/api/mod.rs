@@ -25,8 +25,8 @@ mod snapshot;
 pub mod status;
 mod unary;
 mod watch;
-mod watch_cache;
 mod watch_body;
+mod watch_cache;
 
 use std::sync::Arc;
 use std::time::Duration;
