@@ -47,20 +47,28 @@ func waits(flags *flag.FlagSet) func(context.Context, []*server) error {
 			_, err := maps.Patch(ctx, old.Name, types.MergePatchType, change, meta.PatchOptions{})
 			return err
 		}
-		if err := patch(0); err != nil {
-			return err
-		}
 
 		ctx, stop := context.WithCancelCause(ctx)
 		defer stop(nil)
 		var acknowledged atomic.Int64
 		go func() { stop(s.keepBusy(ctx, namespace, &acknowledged)) }()
 
-		get := func() error {
-			object, err := maps.Get(ctx, old.Name, meta.GetOptions{})
-			if err == nil && object.ResourceVersion == old.ResourceVersion {
-				return fmt.Errorf("the object lacks a write that was acknowledged before")
+		// No GET is stale. This is checked apart from the measurement, because the resource is not quiet meanwhile.
+		for range 50 {
+			if err := patch(0); err != nil {
+				return err
 			}
+			object, err := maps.Get(ctx, old.Name, meta.GetOptions{})
+			if err != nil {
+				return err
+			}
+			if value := object.Data["value"]; value != fmt.Sprint(patches.Load()) {
+				return fmt.Errorf("a GET shows patch %s, but %d was acknowledged before", value, patches.Load())
+			}
+		}
+
+		get := func() error {
+			_, err := maps.Get(ctx, old.Name, meta.GetOptions{})
 			return err
 		}
 		list := func() error {
