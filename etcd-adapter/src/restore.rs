@@ -48,7 +48,7 @@ Examples:
   etcd-adapter restore --from backup.db --replace
   etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --yes
   etcd-adapter restore --from http://10.0.0.11:2379 --replace
-  etcd-adapter restore --from /run/etcd-adapter --file rescue.db
+  etcd-adapter restore --from /mnt/copied-store --file rescue.db
   etcd-adapter restore --from journal:kubernetes --merge --replace
   etcd-adapter restore --from main.db --merge --merge-from pods.db --file whole.db
   etcd-adapter restore --from journal:kubernetes --from-journal-endpoints 10.0.0.1:7400 \\

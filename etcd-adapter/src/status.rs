@@ -382,7 +382,7 @@ fn member_row(adapter: &Adapter, node: &Node) -> Vec<String> {
     let disk = node.disk.as_ref();
     let measures = [
         disk.map(|disk| bytes(disk.free_bytes)),
-        disk.map(|disk| millis(disk.sync_p99_us)),
+        disk.map(|disk| millis(disk.sync_p99_us) + " ms"),
         node.answers.then(|| age(node.uptime_ms)),
     ];
     let mut row = vec![

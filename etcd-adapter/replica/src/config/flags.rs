@@ -77,7 +77,7 @@ pub const FLAGS: &[Flag] = &[
         "journal",
         "NAME",
         "kubernetes",
-        "The journal that holds the data; `journal create` makes it",
+        "The journal that holds the data; an adapter never makes it",
     ),
     flag(
         JOURNAL,
