@@ -30,7 +30,8 @@ const CHECK_RETRY: Duration = Duration::from_secs(2);
 
 const RESTART_COLLECTOR: &str = "\
 Before you add --yes, restart the leading kube-controller-manager. Its garbage collector remembers deleted owners, and \
-may delete their dependents again, now or weeks later, although the owners are back.";
+may delete their dependents again, now or weeks later, although the owners are back. With Kubernetes 1.38, also restart \
+the controllers of these objects afterwards, because their watches can miss some of them.";
 
 const ONLY_THE_PAST: &str =
     "that adapter only shows the past: name one of the cluster with --endpoints";

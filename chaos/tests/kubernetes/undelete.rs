@@ -123,7 +123,7 @@ async fn a_crd_comes_back_even_if_runs_are_killed() {
         }
         while is_killed && let reached @ ..1001 = count().await {
             let undelete = cluster.tool(&command);
-            while count().await == reached {
+            while count().await < (reached + 128).min(1001) {
                 assert!(undelete.runs(), "{}", undelete.printed());
             }
             println!("killed a run that began with {reached} keys");

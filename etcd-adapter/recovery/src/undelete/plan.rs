@@ -6,6 +6,9 @@
 //! other UIDs. With a dependent before its owner, the garbage collector would delete the dependent.
 //! No order protects a dependent from the collector's cache of absent owners
 //! ([`Plan::has_dependents`], and ADR 39).
+//!
+//! Two families never share a Txn, because an API server of Kubernetes 1.38 silently drops the rest
+//! of a revision for a watcher whose buffer is full. That buffer can be as small as ten events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,6 +53,16 @@ pub struct Step {
     pub writes: Vec<Write>,
     /// The API servers need time to serve the CRDs of earlier steps.
     pub waits: bool,
+}
+
+/// Where the writes of a family may begin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// No running API server watches these keys.
+    AnyTxn,
+    NewTxn,
+    /// In a new Txn that [waits](Step::waits).
+    AfterPause,
 }
 
 /// Why a key is not written, although it differs from the moment.
@@ -149,16 +162,16 @@ impl Plan {
     }
 
     /// Adds writes that should be in one Txn.
-    fn add(&mut self, family: Vec<Write>, waits: bool) {
+    fn add(&mut self, family: Vec<Write>, start: Start) {
         let size = |write: &Write| 2 * write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
         let fits = |step: &Step, more: &[Write]| {
             step.writes.len() + more.len() <= TXN_WRITES_MAX
                 && step.writes.iter().chain(more).map(size).sum::<usize>() <= TXN_BYTES_MAX
         };
-        if waits || !self.steps.last().is_some_and(|step| fits(step, &family)) {
+        if start != Start::AnyTxn || !self.steps.last().is_some_and(|step| fits(step, &family)) {
             self.steps.push(Step {
                 writes: Vec::new(),
-                waits,
+                waits: start == Start::AfterPause,
             });
         }
         for write in family {
@@ -207,7 +220,7 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
                     value,
                     revision,
                 }],
-                false,
+                Start::AnyTxn,
             );
         }
     }
@@ -602,7 +615,14 @@ impl<'a> Planner<'a> {
         families.sort_by_cached_key(rank);
         let mut previous = None;
         for family in families {
-            let waits = previous == Some(Rank::Definition) && rank(&family) != previous;
+            let is_kubernetes = |member: &usize| self.old[keys[*member]].value != Value::Opaque;
+            let start = if previous == Some(Rank::Definition) && rank(&family) != previous {
+                Start::AfterPause
+            } else if family.iter().any(is_kubernetes) {
+                Start::NewTxn
+            } else {
+                Start::AnyTxn
+            };
             previous = rank(&family);
             let write = |key: &Bytes| Write {
                 key: key.clone(),
@@ -610,7 +630,7 @@ impl<'a> Planner<'a> {
                 revision: 0,
             };
             let writes = family.iter().map(|member| write(keys[*member])).collect();
-            self.plan.add(writes, waits);
+            self.plan.add(writes, start);
         }
     }
 }

@@ -221,7 +221,7 @@ fn the_stores_own_keys_cannot_be_selected() {
 }
 
 #[test]
-fn owners_come_first_and_families_stay_together() {
+fn owners_come_first_and_each_family_has_its_own_txn() {
     let mut old = vec![
         plain(SHOP),
         crd("v1"),
@@ -248,7 +248,9 @@ fn owners_come_first_and_families_stay_together() {
         .iter()
         .map(|step| (step.writes.len(), step.waits))
         .collect();
-    assert_eq!(steps, [(1, false), (126, true), (6, false)]);
+    assert_eq!(steps[..2], [(1, false), (2, true)]);
+    assert_eq!(steps[2..126], [(1, false); 124]);
+    assert_eq!(steps[126..], [(3, false), (2, false), (1, false)]);
     assert_eq!(
         written(&plan)[..4],
         ["widgets.example.com", "shop", "default", "robot"]
