@@ -206,6 +206,15 @@ mod tests {
         }
     }
 
+    /// A kube-apiserver with `--storage-compression-config` has stored this value.
+    #[test]
+    fn a_value_that_kubernetes_compressed_shows_its_owner() {
+        let value = Value::read(include_bytes!("compressed-by-1.38.bin"));
+        let object = value.object().unwrap();
+        assert_eq!(object.kind, "ConfigMap");
+        assert_eq!(object.owners[0].name, "shop");
+    }
+
     #[test]
     fn a_value_that_inflates_beyond_the_limit_is_opaque() {
         let mut json = br#"{"apiVersion":"v1","kind":"Pod"}"#.to_vec();
