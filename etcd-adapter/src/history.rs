@@ -15,6 +15,7 @@ use etcd_recovery::undelete::history::{self, Deletions, Event};
 use etcd_recovery::undelete::{Selection, Source, Window, printable};
 use etcd_replica::config::LoadError;
 use proto::Position;
+use proto::tool::TOOL;
 use tokio::sync::mpsc;
 
 use crate::archive::{JOURNAL_PREFIX, connect, source_of};
@@ -160,8 +161,8 @@ async fn open_archive(place: &str) -> anyhow::Result<Archive> {
         ensure!(
             !path.is_file(),
             usage(format!(
-                "{place} is a file, and a snapshot holds no changes: `undelete` with this --from shows what is \
-                 missing now"
+                "{place} is a file, and a snapshot holds no changes: `{TOOL} undelete` with this --from shows \
+                 what is missing now"
             ))
         );
     }
@@ -339,8 +340,8 @@ pub fn describe(deletions: &Deletions) -> String {
     if unlisted > 0 {
         lines.push(format!(
             "These are the newest and the largest groups, and {unlisted} others are not listed. To find one of those, \
-             select fewer keys. Or look up its first deletion with `history --deleted`, and pass that position alone \
-             as --at."
+             select fewer keys. Or look up its first deletion with `{TOOL} history --deleted`, and pass that \
+             position alone as --at."
         ));
     }
     lines.join("\n")

@@ -21,6 +21,7 @@ use journal_client::transport::check_address;
 use journal_server::tool::status::{head, journals, nodes, reaches};
 use journal_server::view::format::{Table, age, bytes, count, millis};
 use journal_server::view::{Answers, Node, View};
+use proto::tool::TOOL;
 use tokio::time::timeout;
 
 use crate::archive::connect;
@@ -436,10 +437,10 @@ async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>
             count(part.totals.keys),
         ]);
     }
-    let none =
-        || vec!["There are no objects below /registry/. `usage` shows other prefixes.".to_owned()];
     Ok(if table.is_empty() {
-        none()
+        vec![format!(
+            "There are no objects below /registry/. `{TOOL} usage` shows other prefixes."
+        )]
     } else {
         [vec![String::new()], table.lines()].concat()
     })

@@ -466,7 +466,8 @@ fn print_deletions(deletions: &history::Deletions) {
     if younger > 0 {
         println!(
             "{younger} of the deleted keys were created or changed after the moment. To get their last values, first \
-             undelete with the later position that `history` shows for their deletion, because no run overwrites a key."
+             undelete with the later position that `{TOOL} history` shows for their deletion, because no run \
+             overwrites a key."
         );
     }
 }

@@ -110,8 +110,8 @@ pub async fn run(
             }
             ensure!(
                 made_from.is_none_or(|revision| revision == stored.revision) || new == stored.text,
-                "the table has changed since this file was made from it: print it again with `partitions table`, or \
-                 delete the file's line with the revision to overwrite the changes"
+                "the table has changed since this file was made from it: print it again with \
+                 `{TOOL} partitions table`, or delete the file's line with the revision to overwrite the changes"
             );
             change(&client, &stored, &new).await
         }
@@ -172,7 +172,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     // pipe.
     ensure!(
         !table.partitions.is_empty(),
-        "the table would have no partition: use `partitions reset`"
+        "the table would have no partition: use `{TOOL} partitions reset`"
     );
     ensure!(
         table.tier == stored.tier(),

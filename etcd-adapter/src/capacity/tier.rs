@@ -7,6 +7,7 @@ use etcd_replica::partitions::{TIERS, Table, Tier, Usage};
 use etcd_server::front::capacity::Capacity;
 use futures::future::join_all;
 use proto::etcd::Member;
+use proto::tool::TOOL;
 
 use super::client::{Client, Connection};
 use super::text;
@@ -189,7 +190,7 @@ fn churn(bytes_per_second: f64) -> String {
 async fn set(tier: &'static Tier, skip: &[String], connection: &Connection) -> anyhow::Result<()> {
     let (client, stored) = connection.open().await?;
     Table::parse(stored.text.as_bytes())
-        .context("replace the stored table first, with `partitions set`")?;
+        .with_context(|| format!("replace the stored table first, with `{TOOL} partitions set`"))?;
     let list = client.members().await?;
     let cluster = list.header.unwrap_or_default().cluster_id;
     // A member without a name has never run, so it has no machine yet.
