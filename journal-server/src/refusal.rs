@@ -22,7 +22,7 @@ pub fn moved(leader: Option<String>) -> Refusal {
 pub fn no_quorum() -> Refusal {
     Refusal::new(
         Reason::NoQuorum,
-        "the leader cannot reach a majority of the journal's nodes",
+        "the leader cannot reach a quorum of the journal's nodes",
     )
 }
 

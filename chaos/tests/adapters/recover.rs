@@ -170,7 +170,7 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
         "{printed}"
     );
     let (_, of_kinds) = printed.split_once("The journal for pods").unwrap();
-    assert!(!of_kinds.contains("a majority to come back"), "{printed}");
+    assert!(!of_kinds.contains("a quorum to come back"), "{printed}");
     events.start().unwrap();
     serves(main, &[SECRET], &[]).await;
     serves(pods, &[POD], &[]).await;

@@ -24,7 +24,7 @@ async fn a_leader_cut_off_from_its_followers_is_replaced() {
                 .await
                 .err()
                 .unwrap_or_default();
-            why.contains("test: its leader, this node, cannot reach a majority of its nodes")
+            why.contains("test: its leader, this node, cannot reach a quorum of its nodes")
         },
     )
     .await

@@ -84,7 +84,7 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
     if others.is_empty() {
         return Ok(());
     }
-    tracing::info!("--force-new-cluster: checking whether the other members have a majority");
+    tracing::info!("--force-new-cluster: checking whether the other members have a quorum");
     if have_majority(member, &file, others).await? {
         // A service manager starts the member again and again, until some day the others happen to
         // be down.

@@ -46,10 +46,10 @@ impl Change {
                 tracing::error!(
                     %trouble,
                     missing,
-                    "too few nodes answer: nothing can be written until a majority does"
+                    "too few nodes answer: nothing can be written until a quorum does"
                 );
             }
-            Change::MajorityBack => tracing::info!("a majority of the nodes answers again"),
+            Change::MajorityBack => tracing::info!("a quorum of the nodes answers again"),
             Change::Leads {
                 journal,
                 leader,

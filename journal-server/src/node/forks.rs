@@ -44,7 +44,7 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
         }
         NodeKind::Separate => {
             "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data \
-             aside and joins under a new id, once a majority works without it (dedicated/operate.md)"
+             aside and joins under a new id, once a quorum works without it (dedicated/operate.md)"
         }
     }
 }
@@ -100,7 +100,7 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
             && may_heal
         {
             return retirement
-                .retire("this node lost entries, and a majority works without it")
+                .retire("this node lost entries, and a quorum works without it")
                 .await;
         }
     }
@@ -114,7 +114,7 @@ pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
         NodeKind::Managed => ", and only then replace this member",
     };
     let why = format!(
-        "the majority has another history of `{}` from position {} on, and this node may hold the only copy of \
+        "the quorum has another history of `{}` from position {} on, and this node may hold the only copy of \
          acknowledged writes: do not wipe it. Run `{TOOL} recover`{afterwards} (troubleshooting/quorum-loss.md)",
         fork.journal, fork.position
     );

@@ -235,7 +235,7 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
     }
     match group.leadership() {
         Leadership::Not(why) if leads && why.reason == Reason::NoQuorum => {
-            let why = "its leader, this node, cannot reach a majority of its nodes";
+            let why = "its leader, this node, cannot reach a quorum of its nodes";
             Some((Trouble::NO_QUORUM, why.to_owned()))
         }
         Leadership::Not(_) if leads => Some((

@@ -236,7 +236,7 @@ impl Replica {
                 tracing::info!(
                     journal = self.log.name(),
                     term,
-                    "a majority suspects the leader: calling an election"
+                    "a quorum suspects the leader: calling an election"
                 );
                 // openraft ignores the call if the vote has changed. Only the candidate may make
                 // this call, because it also turns the caller's lease off for the rest of the term

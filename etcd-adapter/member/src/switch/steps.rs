@@ -483,7 +483,7 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
         let read = async {
             let reader = Reader::open(&cluster).await;
             let reader = reader.context(
-                "a majority of the members must run this program; if it is lost, see troubleshooting/quorum-loss.md",
+                "a quorum of the members must run this program; if it is lost, see troubleshooting/quorum-loss.md",
             )?;
             ensure!(
                 reader.lineage == lineage,

@@ -19,7 +19,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
         .find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
     if let Some((place, _)) = led.filter(|_| survey.serving.is_none()) {
         return Err(Cause::HasLeader.because(format!(
-            "{place} still has a leader, so a majority works out of this machine's reach: check the network, and the \
+            "{place} still has a leader, so a quorum works out of this machine's reach: check the network, and the \
              certificate for the peer ports"
         )));
     }
@@ -43,7 +43,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
     // After a fork, nodes with different histories form no majority.
     if survey.chosen.is_none() && nodes().any(is_majority) {
         return Err(Cause::MayReturn.because(
-            "a majority of the members runs, but has no leader: check that they reach each other, and read their \
+            "a quorum of the members runs, but has no leader: check that they reach each other, and read their \
              /readyz. Stop a member that cannot vote again, and give it up with --gone",
         ));
     }

@@ -29,7 +29,7 @@ use crate::transfer::remote::Unheard;
 const LEADER_GONE: Duration = Duration::from_secs(2);
 
 /// The way out if too few nodes can vote, although most have their data.
-const SET_ASIDE: &str = "If a node reports `node-quarantined` or `forked`, and no majority works without it: stop it, move \
+const SET_ASIDE: &str = "If a node reports `node-quarantined` or `forked`, and no quorum works without it: stop it, move \
                          its data directory aside, start it empty, and name the old directory as a PLACE";
 
 /// Who runs a recovery.

@@ -356,7 +356,7 @@ impl Recoverer {
         outage.waits.evidence = plan.is_lost.then_some((plan.old.identity, since));
         if plan.is_lost && since.elapsed() < self.wait_for_evidence(survey, plan) {
             return Some(format!(
-                "{} for the data of a majority to come back",
+                "{} for the data of a quorum to come back",
                 format_duration(self.wait)
             ));
         }

@@ -44,7 +44,7 @@ impl Past {
         };
         let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
             Some(Error::Unavailable(_)) => error.context(
-                format!("no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If the \
+                format!("no quorum of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If the \
                  quorum is lost for good, run `{TOOL} recover` (see troubleshooting/quorum-loss.md)"),
             ),
             _ => error,

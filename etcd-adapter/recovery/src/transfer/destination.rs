@@ -43,7 +43,7 @@ impl Destination {
         let journals = self.cluster.admin().list().await.map_err(|error| {
             let advice = match error {
                 Error::Unavailable(_) => {
-                    format!("no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
+                    format!("no quorum of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
                      certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If the quorum is lost \
                      for good, run `{TOOL} recover`, or start new nodes (see troubleshooting/quorum-loss.md)")
                 }

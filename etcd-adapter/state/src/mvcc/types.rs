@@ -330,7 +330,8 @@ pub enum Refusal {
     /// The command would enable authentication in a store with a marker or a label.
     #[error(
         "authentication would not cover the other stores of this split cluster: first merge them \
-         with `restore --merge`"
+         with `{tool} restore --merge`",
+        tool = proto::tool::TOOL
     )]
     AuthOfPart,
     /// The store has this kind's label, and the request is for another resource.
@@ -342,8 +343,9 @@ pub enum Refusal {
     OtherKind(Kind),
     /// The command would change this marker or label.
     #[error(
-        "the key {0} says which kinds this store holds, so it is left to `split` and \
-         `restore --merge`"
+        "the key {0} says which kinds this store holds, so it is left to `{tool} split` and \
+         `{tool} restore --merge`",
+        tool = proto::tool::TOOL
     )]
     KindKey(&'static str),
     /// A `Hello` or `Restored` must be in an entry that belongs to no producer, and a `Hello` must
