@@ -242,13 +242,12 @@ async fn show_three_states(setup: Setup, shape: &str) {
     );
 
     last.kill9();
-    shows(
-        "at-risk",
-        PHONE,
-        AT_RISK,
-        &[&format!("adapter-down: {} writes nothing", last.name())],
-    )
-    .await;
+    let trouble = if deployment.has_nodes() {
+        format!("adapter-down: {} writes nothing", last.name())
+    } else {
+        format!("node-down: {} does not answer", last.name())
+    };
+    shows("at-risk", PHONE, AT_RISK, &[&trouble]).await;
 
     if deployment.has_nodes() {
         (1..3).for_each(|number| deployment.cluster().node(number).kill9());
