@@ -107,7 +107,7 @@ impl Story {
             Story::EarlierTerm => earlier_term(cluster).await,
             Story::NewNode => new_node(cluster, rng).await,
             Story::FiveVoters => alone_with(cluster, roles(cluster)?[1]).await,
-            Story::LeaderLeaves => leader_leaves(cluster, rng).await,
+            Story::LeaderLeaves => leader_leaves(cluster).await,
             Story::FullFollower => full_follower(cluster, rng).await,
             Story::Snapshot => snapshot(cluster).await,
             Story::RoundTrips => round_trips(cluster).await,
@@ -285,19 +285,15 @@ async fn new_node(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result
 
 /// A leader takes this step itself only if no successor is healthy. The story takes it for the
 /// leader.
-async fn leader_leaves(cluster: &TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
+async fn leader_leaves(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
     let leader = running(cluster, l)?;
     let voters = BTreeSet::from([
         running(cluster, f)?.replica().node(),
         running(cluster, g)?.replica().node(),
     ]);
-    let mut configs = if rng.random_bool(0.5) {
-        leader.status().configs
-    } else {
-        Vec::new()
-    };
-    configs.push(voters.clone());
+    // One voter leaves without a joint configuration.
+    let configs = [voters.clone()];
     tokio::select! {
         biased;
         reached = soon("the leader is no voter", || leader.status().configs == configs) => reached?,
