@@ -521,7 +521,7 @@ pub mod tests {
     fn the_help_fits_two_screens() {
         let help = command().term_width(100).render_help().to_string();
         assert!(help.lines().count() <= 90, "{help}");
-        assert!(help.contains("--cert-file") && !help.contains("--max-wals"));
+        assert!(help.contains("--data-dir") && !help.contains("--max-wals"));
         let mut table = HELP.lines().filter(|line| line.starts_with(' '));
         assert_eq!(table.find(|line| !help.contains(line)), None, "it wraps");
     }
