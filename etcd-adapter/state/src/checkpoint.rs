@@ -275,12 +275,10 @@ pub struct Decoder {
 impl Decoder {
     pub fn new() -> io::Result<Decoder> {
         let stream = Decompressor::new()?;
-        let rest = Vec::new();
-        let last = At::default();
         Ok(Decoder {
             stream,
-            rest,
-            last,
+            rest: Vec::new(),
+            last: At::default(),
             records: 0,
             rows: 0,
             bytes: 0,

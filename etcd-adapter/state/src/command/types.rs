@@ -47,15 +47,13 @@ impl EntryBody {
     }
 
     fn alone(command: Command) -> EntryBody {
-        let commands = vec![command];
-        let callers = Vec::new();
         EntryBody {
             producer: Position::NONE,
             seq: 0,
             level: 1,
             status_report: None,
-            commands,
-            callers,
+            commands: vec![command],
+            callers: Vec::new(),
         }
     }
 

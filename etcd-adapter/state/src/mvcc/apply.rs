@@ -155,15 +155,13 @@ impl<'a> Application<'a> {
             revision: 0,
             hash: 0,
         };
-        let stage = Stage::Undecided;
-        let changes = Vec::new();
         Application {
             body,
             applied,
             begun: false,
             next: 0,
-            stage,
-            changes,
+            stage: Stage::Undecided,
+            changes: Vec::new(),
             made: 0,
             ended: Vec::new(),
         }
@@ -605,7 +603,8 @@ fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
 fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut Applied) {
     state.generation = generation;
     if revision > state.revision {
-        (state.revision, state.compact_revision) = (revision, revision);
+        state.revision = revision;
+        state.compact_revision = revision;
     }
     state.alarms.clear();
     let mut sum = 0u128;

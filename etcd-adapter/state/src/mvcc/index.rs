@@ -131,12 +131,10 @@ struct Group {
 
 impl Group {
     fn of(delta: Delta) -> Group {
-        let least = delta.key.clone();
-        let greatest = delta.key.clone();
         let mut group = Group {
             deltas: Vec::new(),
-            least,
-            greatest,
+            least: delta.key.clone(),
+            greatest: delta.key.clone(),
             growth: 0,
             key_bytes: 0,
         };
@@ -523,7 +521,8 @@ impl Index {
     /// Counts before `revision` then need a walk.
     pub(super) fn finish_restore(&mut self, revision: Revision) {
         self.deltas.clear();
-        (self.deltas_len, self.deltas_bytes) = (0, 0);
+        self.deltas_len = 0;
+        self.deltas_bytes = 0;
         self.deltas_after = At::end_of(revision);
     }
 
@@ -534,7 +533,8 @@ impl Index {
             // A new collection begins. It visits only the keys that are prunable now. A key that
             // becomes prunable later does so by a change above the floor, so it has nothing to
             // forget at this floor.
-            (self.floor, self.unvisited) = (floor, self.prunable.len());
+            self.floor = floor;
+            self.unvisited = self.prunable.len();
         }
         let visited = steps.min(self.unvisited);
         for key in self.prunable.drain(..visited).collect::<Vec<_>>() {

@@ -43,8 +43,9 @@ impl State {
     /// `position`. Members, producers and logins are dropped, and leases count as renewed at
     /// `position`.
     pub fn move_to(&mut self, cluster: u64, position: Position) {
-        (self.cluster, self.applied, self.registry) =
-            (cluster, position.next(), Registry::default());
+        self.cluster = cluster;
+        self.applied = position.next();
+        self.registry = Registry::default();
         self.leases
             .values_mut()
             .for_each(|lease| lease.renewed_at = position);
@@ -242,7 +243,8 @@ impl Restore {
     /// caller adds its rows next.
     pub fn import(imported: Imported) -> Restore {
         let mut state = State::new(0);
-        (state.revision, state.compact_revision) = (imported.revision, imported.compact_revision);
+        state.revision = imported.revision;
+        state.compact_revision = imported.compact_revision;
         let lease = |ttl| Lease {
             ttl,
             renewed_at: Position::NONE,

@@ -92,15 +92,12 @@ pub struct Auth {
 
 impl Default for Auth {
     fn default() -> Auth {
-        let users = BTreeMap::new();
-        let roles = BTreeMap::new();
-        let tokens = Tokens::default();
         Auth {
             enabled: false,
             revision: 1,
-            users,
-            roles,
-            tokens,
+            users: BTreeMap::new(),
+            roles: BTreeMap::new(),
+            tokens: Tokens::default(),
             sum: 0,
         }
     }
