@@ -12,13 +12,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use etcd_memory::Account;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::Handler;
 use super::session::Session;
-use crate::memory::Account;
 
 /// Size of the input buffer in bytes. Any frame fits.
 const INPUT_BYTES: usize = 64 << 10;

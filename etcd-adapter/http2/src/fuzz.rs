@@ -10,6 +10,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcd_memory::{Account, Pool};
 use futures::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response};
@@ -21,7 +22,6 @@ use tonic::body::Body;
 use self::frame::{Reason, flag, kind};
 use super::session::{REPLY_BYTES_MAX, Session};
 use super::{Answer, Handler, RequestBody};
-use crate::memory::{Account, Pool};
 
 /// Most concurrent streams in a fuzzed session.
 const STREAMS_MAX: usize = 8;

@@ -1,6 +1,6 @@
-//! The adapter's HTTP/2 server, which is built on the crate `h2`, and the [`memory`] budget that it
-//! charges. This crate owns the calls of a connection and their limits. It may not know etcd's
-//! messages, the journal, or the adapter's settings.
+//! The adapter's HTTP/2 server, which is built on the crate `h2`. This crate owns the calls of a
+//! connection and their limits, and charges them to the memory budget (`etcd-memory`). It may not
+//! know etcd's messages, the journal, or the adapter's settings.
 //!
 //! Each connection has one task, which reads the input, runs the calls, and sends all finished
 //! responses in one write.
@@ -19,7 +19,6 @@ pub mod connection;
 pub mod fuzz;
 pub mod grpc;
 mod inbox;
-pub mod memory;
 mod send;
 pub mod session;
 mod streams;
@@ -29,12 +28,12 @@ mod wakes;
 mod wire;
 
 use bytes::Bytes;
+use etcd_memory::ResponseMemory;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::memory::ResponseMemory;
 pub use inbox::RequestBody;
 pub use wire::PREFACE;
 
@@ -90,7 +89,7 @@ pub trait Handler: Send + Unpin + 'static {
         message: Bytes,
     ) -> BoxFuture<'static, Result<Answer, Status>>;
 
-    /// Answers all other requests. The request carries its [`Charge`](crate::memory::Charge) as an
+    /// Answers all other requests. The request carries its [`Charge`](etcd_memory::Charge) as an
     /// HTTP extension, and the handler must charge what it keeps of the body. The response carries
     /// its [`ResponseMemory`] in the same way.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use etcd_memory::answers::PAYER;
+use etcd_memory::{Account, Charge, ResponseMemory};
 use h2::Reason;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Body as _;
@@ -19,8 +21,6 @@ use super::streams::{Last, STREAM_BYTES, Stream, Work};
 use super::wakes::Flag;
 use super::wire::PAYLOAD_MAX;
 use super::{Answer, Handler, is_untouched};
-use crate::memory::answers::PAYER;
-use crate::memory::{Account, Charge, ResponseMemory};
 
 /// Maximum number of pieces of a streamed response that are sent in a row before other streams have
 /// their turn.

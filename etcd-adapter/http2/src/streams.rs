@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
+use etcd_memory::{Charge, ResponseMemory};
 use futures::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
@@ -16,7 +17,6 @@ use tonic::body::Body;
 use super::Answer;
 use super::inbox::Inbox;
 use super::wakes::{SlotWake, Wakes};
-use crate::memory::{Charge, ResponseMemory};
 
 /// Approximate bytes that a stream takes in the tables of `h2` and in its slot.
 pub const STREAM_BYTES: usize = 1 << 10;

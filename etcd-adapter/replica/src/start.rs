@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_http2::memory::Budget;
+use etcd_memory::Budget;
 use journal_client::{Description, Journal, MemoryJournal, Tail};
 use parking_lot::Mutex;
 use proto::Position;

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::memory::Claim;
+use etcd_memory::Claim;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use parking_lot::{Mutex, RwLock};

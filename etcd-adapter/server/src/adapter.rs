@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_http2::memory::Budget;
+use etcd_memory::Budget;
 use etcd_replica::apply::SharedApplyStatus;
 use etcd_replica::boot::CannotContinue;
 use etcd_replica::boot::find::{Finder, Found, log_refusal};

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcd_memory::{Account, Charge};
 use futures::future::BoxFuture;
 use h2::Reason;
 use tokio::time::Instant;
@@ -25,7 +26,6 @@ use super::streams::{STREAM_BYTES, Stream, Streams, Work};
 use super::wakes::{Flag, SlotWake};
 use super::wire::{Input, Kind, Wire};
 use crate::authority;
-use crate::memory::{Account, Charge};
 use pace::{BandwidthPing, Pings, Rate, Round};
 
 /// Limit on pending output, in bytes. At the limit, the session stops polling calls and sending

@@ -6,6 +6,8 @@
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
+use etcd_memory::Charge;
+use etcd_memory::requests::SMALL_BYTES;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use http::{HeaderMap, Request, Uri};
@@ -15,8 +17,6 @@ use super::{Session, WAITING_MAX};
 use crate::Handler;
 use crate::grpc::{GRPC_PREFIX_BYTES, begins_message, is_message};
 use crate::inbox::{Inbox, inbox};
-use crate::memory::Charge;
-use crate::memory::requests::SMALL_BYTES;
 use crate::streams::{STREAM_BYTES, Stream, Work};
 
 /// Approximate bytes that a header takes in a `HeaderMap`, in addition to its name and value.

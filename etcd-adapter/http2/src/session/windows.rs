@@ -6,6 +6,7 @@
 
 use std::task::{Context, Poll, Waker};
 
+use etcd_memory::requests::{ARRIVAL_TIMEOUT, COPIES};
 use futures::FutureExt;
 use h2::Reason;
 use tokio::time::Instant;
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 use super::Session;
 use crate::Handler;
 use crate::grpc::announced_bytes;
-use crate::memory::requests::{ARRIVAL_TIMEOUT, COPIES};
 use crate::streams::{Stream, Work};
 use crate::wire::STREAM_WINDOW;
 

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use etcd_memory::requests::ARRIVAL_TIMEOUT;
+use etcd_memory::{Account, Pool, ResponseMemory};
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::*;
-use crate::memory::requests::ARRIVAL_TIMEOUT;
-use crate::memory::{Account, Pool, ResponseMemory};
 use crate::session::{PARKED_BYTES_MAX, Session};
 use crate::streams::STREAM_BYTES;
 use crate::{Answer, RequestBody};

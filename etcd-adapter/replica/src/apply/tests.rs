@@ -44,7 +44,7 @@ fn subscribers(proposer: &Proposer) -> Subscribers {
         reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
         hub: Hub::new(
             applier(Arc::new(Memory::new())).view.clone(),
-            etcd_http2::memory::Pool::new(usize::MAX),
+            etcd_memory::Pool::new(usize::MAX),
         ),
         leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), TIMEOUT))),
         member: Box::new(|_| true),

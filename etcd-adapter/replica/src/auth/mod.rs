@@ -6,7 +6,7 @@ pub mod jwt;
 
 use std::sync::Arc;
 
-use etcd_http2::memory::Charges;
+use etcd_memory::Charges;
 use http::HeaderMap;
 use journal_client::tls::common_name;
 use rustls::pki_types::CertificateDer;

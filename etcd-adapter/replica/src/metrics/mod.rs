@@ -22,7 +22,7 @@ use etcd_state::mvcc::{Answer, Applied, OpAnswer, OpResult};
 use proto::Trouble;
 
 pub use declared::{ADAPTER, ETCD, SUPERVISOR};
-pub use etcd_http2::memory::Count;
+pub use etcd_memory::Count;
 pub use journal_service::metrics::Histogram;
 
 /// Bucket bounds of a histogram: each is twice the one before it.

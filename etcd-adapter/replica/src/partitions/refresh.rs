@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_http2::memory::Claim;
+use etcd_memory::Claim;
 use etcd_state::command::Range;
 use proto::Trouble;
 

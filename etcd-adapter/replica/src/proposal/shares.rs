@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use etcd_http2::memory::requests::SMALL_BYTES;
+use etcd_memory::requests::SMALL_BYTES;
 
 use crate::partitions::EVENTS;
 

@@ -32,7 +32,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_http2::memory::{Pool, READ_TIMEOUT};
+use etcd_memory::{Pool, READ_TIMEOUT};
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 

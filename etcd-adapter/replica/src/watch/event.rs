@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use etcd_http2::memory::{Pool, PoolShare};
+use etcd_memory::{Pool, PoolShare};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use proto::etcd::WatchResponse;

@@ -28,7 +28,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use etcd_http2::memory::Pool;
+use etcd_memory::Pool;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

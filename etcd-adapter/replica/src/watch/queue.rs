@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use etcd_http2::memory::{Pool, PoolShare};
+use etcd_memory::{Pool, PoolShare};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcd_http2::memory::Pool;
+use etcd_memory::Pool;
 use parking_lot::MutexGuard;
 
 use super::queue::{Charged, Item, Queue, Taken};

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd_http2::memory::{Pool, PoolShare};
+use etcd_memory::{Pool, PoolShare};
 
 use super::queue::{Item, LISTS_BYTES_MIN, Queue};
 use super::{Event, Watcher, WatcherKey};

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_http2::memory::Claim;
+use etcd_memory::Claim;
 use etcd_replica::store::{Batch, Depth, Memory, RocksOptions, Store, StoreError};
 use etcd_replica::view::{ReadError, View};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};

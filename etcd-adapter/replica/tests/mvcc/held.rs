@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::memory::Claim;
-use etcd_http2::memory::answers::AnswerMemory;
+use etcd_memory::Claim;
+use etcd_memory::answers::AnswerMemory;
 use etcd_replica::store::Staged;
 use etcd_replica::view::{Published, ReadError, TxnRead, View};
 use etcd_state::command::{

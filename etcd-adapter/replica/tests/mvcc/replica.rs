@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_http2::memory::Claim;
+use etcd_memory::Claim;
 use etcd_replica::store::{Batch, Depth, Memory, Origin, Staged, Store};
 use etcd_replica::view::{ReadError, TxnRead, View};
 use etcd_state::command::{Command, EntryBody, Hello, Range, Txn};

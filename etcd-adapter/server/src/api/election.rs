@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use etcd_http2::memory::{Charge, Hold};
+use etcd_memory::{Charge, Hold};
 use etcd_replica::auth::Credentials;
 use etcd_replica::view::key_value;
 use etcd_replica::watch::{Item, Keys, WatchOptions};

@@ -4,8 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use etcd_http2::memory::answers::with_current_payer;
-use etcd_http2::memory::{Claim, ResponseMemory, Sending};
+use etcd_memory::answers::with_current_payer;
+use etcd_memory::{Claim, ResponseMemory, Sending};
 use etcd_replica::auth::Credentials;
 use etcd_replica::metrics::Kind;
 use etcd_replica::metrics::slow_requests;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::memory::{Charge, Claim, Hold};
+use etcd_memory::{Charge, Claim, Hold};
 use etcd_replica::auth::Credentials;
 use futures::StreamExt;
 use proto::etcd::lease_server::Lease;

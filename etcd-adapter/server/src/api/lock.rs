@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_http2::memory::Charge;
+use etcd_memory::Charge;
 use etcd_replica::auth::Credentials;
 use proto::etcd::{DeleteRangeRequest, RangeRequest};
 use proto::v3lockpb::lock_server::Lock;

@@ -36,7 +36,7 @@ use proto::etcd::ResponseHeader;
 use tokio::time::Instant;
 use tonic::Status;
 
-use etcd_http2::memory::{Budget, Claim, NoMemory};
+use etcd_memory::{Budget, Claim, NoMemory};
 use etcd_replica::Replica;
 use etcd_replica::auth::Credentials;
 use etcd_replica::boot::progress::Progress;

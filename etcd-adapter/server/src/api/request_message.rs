@@ -10,8 +10,8 @@ use std::io::Read;
 
 use bytes::Bytes;
 use etcd_http2::grpc::{GRPC_PREFIX_BYTES, number};
-use etcd_http2::memory::requests::{ARRIVAL_TIMEOUT, COPIES, SMALL_BYTES};
-use etcd_http2::memory::{Charge, Hold};
+use etcd_memory::requests::{ARRIVAL_TIMEOUT, COPIES, SMALL_BYTES};
+use etcd_memory::{Charge, Hold};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http::HeaderMap;
@@ -297,7 +297,7 @@ mod tests {
     use std::task::Waker;
 
     use etcd_http2::fuzz::enveloped;
-    use etcd_http2::memory::{Account, Pool};
+    use etcd_memory::{Account, Pool};
     use http_body::Frame;
     use http_body_util::StreamBody;
     use proto::etcd::WatchRequest;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use etcd_http2::grpc::GRPC_PREFIX_BYTES;
-use etcd_http2::memory::Charge;
+use etcd_memory::Charge;
 use etcd_replica::auth::Credentials;
 use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Request, Response};

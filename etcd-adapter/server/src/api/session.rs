@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_http2::memory::{Charge, Tenant};
+use etcd_memory::{Charge, Tenant};
 use etcd_replica::auth::Credentials;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::watch::{Keys, Session, WatchOptions};

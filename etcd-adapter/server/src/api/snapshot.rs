@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_file::{Checksum, Stamp, Writer};
-use etcd_http2::memory::answers::with_current_payer;
-use etcd_http2::memory::{Claim, ResponseMemory, Sending};
+use etcd_memory::answers::with_current_payer;
+use etcd_memory::{Claim, ResponseMemory, Sending};
 use etcd_replica::config::STORAGE_VERSION;
 use etcd_replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
 use etcd_replica::store::{StoreError, origin_among};

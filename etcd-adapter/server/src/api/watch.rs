@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use etcd_http2::memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending, Tenant};
+use etcd_memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending, Tenant};
 use etcd_replica::auth::Credentials;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, WatchOptions};

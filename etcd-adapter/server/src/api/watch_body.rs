@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Poll, Wake, ready};
 
 use bytes::Bytes;
-use etcd_http2::memory::{Charge, ChargedBytes, Charges, PoolShare, Sending};
+use etcd_memory::{Charge, ChargedBytes, Charges, PoolShare, Sending};
 use etcd_replica::watch::Frame;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -107,7 +107,7 @@ async fn encode_large(frame: Frame, _counted: Counted, charge: Charge) -> Result
 mod tests {
     use std::time::Duration;
 
-    use etcd_http2::memory::Budget;
+    use etcd_memory::Budget;
     use http_body_util::BodyExt;
     use tokio::time::timeout;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_http2::PREFACE;
 use etcd_http2::connection::Transport;
-use etcd_http2::memory::Budget;
+use etcd_memory::Budget;
 use etcd_replica::auth::{CommonName, Credentials};
 use etcd_replica::config::Http;
 use etcd_replica::failover::tunnel;

@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Wake, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::memory::answers::{PAYER, Payer};
-use etcd_http2::memory::{Charge, ChargedBytes, Charges, ResponseMemory};
+use etcd_memory::answers::{PAYER, Payer};
+use etcd_memory::{Charge, ChargedBytes, Charges, ResponseMemory};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Limited};

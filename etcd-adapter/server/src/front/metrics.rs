@@ -4,7 +4,7 @@
 //! No label may come from the name of a key, because the metrics listener shows this page to any
 //! caller.
 
-use etcd_http2::memory::Budget;
+use etcd_memory::Budget;
 use etcd_replica::Replica;
 use etcd_replica::apply::ApplyStatus;
 use etcd_replica::boot::progress::Step;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::memory::Claim;
+use etcd_memory::Claim;
 use etcd_state::command::Range;
 use etcd_state::mvcc::{self, KeyUsage, Live, UsageScan};
 use etcd_state::object::Value;

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use etcd_http2::memory::Charge;
+use etcd_memory::Charge;
 use http_body::Body;
 use http_body_util::StreamBody;
 use proto::schema::METHODS;

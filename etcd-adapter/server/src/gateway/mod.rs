@@ -18,7 +18,7 @@ mod routes;
 mod to_json;
 
 use bytes::Bytes;
-use etcd_http2::memory::Charge;
+use etcd_memory::Charge;
 use etcd_replica::auth::Credentials;
 use etcd_replica::process::drain::Drain;
 use http::header::CONTENT_LENGTH;

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etcd_http2::memory::requests::{COPIES, SMALL_BYTES};
-use etcd_http2::memory::{Charge, Hold};
+use etcd_memory::requests::{COPIES, SMALL_BYTES};
+use etcd_memory::{Charge, Hold};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};

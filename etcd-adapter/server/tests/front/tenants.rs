@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::memory::Pool;
+use etcd_memory::Pool;
 use etcd_replica::auth::Credentials;
 use etcd_replica::config::Config;
 use etcd_replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions};

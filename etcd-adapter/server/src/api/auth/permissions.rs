@@ -9,7 +9,7 @@
 //! refusal or a limit that depends on them reveals them. `tests/front/strangers.rs` checks this for
 //! all methods.
 
-use etcd_http2::memory::Rank;
+use etcd_memory::Rank;
 use etcd_replica::auth::Credentials;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};

@@ -1,6 +1,7 @@
 //! Memory budget for everything that clients can make this process hold: one [`Budget`] for all
 //! connections, in three fixed parts, so that no kind of use starves another. When a part is full,
-//! clients get backpressure.
+//! clients get backpressure. This crate owns the accounts and the queues for memory. It may not
+//! know the HTTP/2 server or the replica, which both charge it.
 //!
 //! - **Connections** (a quarter): requests, open calls, and data that a connection buffers. A
 //!   request counts at its inflated and decoded size until its call ends, or until its stream has

@@ -491,7 +491,7 @@ impl Charge {
     }
 
     /// The memory that [`Charge::keep_trusted`] has counted apart from the connection.
-    pub(crate) fn trusted(&self) -> Option<&PoolShare> {
+    pub fn trusted(&self) -> Option<&PoolShare> {
         self.0.trusted.get()
     }
 
