@@ -62,11 +62,10 @@ pub struct CheckpointWriter {
 impl CheckpointWriter {
     /// `journal` is the empty journal of an unfinished checkpoint: see [`Journal::checkpoint`].
     pub fn new(journal: Arc<dyn Journal>) -> CheckpointWriter {
-        let in_flight = VecDeque::new();
         CheckpointWriter {
             journal,
             stream: None,
-            in_flight,
+            in_flight: VecDeque::new(),
             bytes: 0,
             end: Position::NONE,
             failures: 0,

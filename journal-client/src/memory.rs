@@ -127,7 +127,8 @@ impl MemoryJournal {
     pub fn begin_at(&self, first: Position) {
         let mut state = self.shared.state.lock();
         debug_assert!(state.entries.is_empty(), "the journal must be empty");
-        (state.start, state.tail) = (first, first);
+        state.start = first;
+        state.tail = first;
         self.shared.tail.send_replace(first);
     }
 

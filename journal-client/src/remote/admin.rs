@@ -276,10 +276,9 @@ impl Admin {
         replaces: Option<JournalId>,
         bytes_max: u64,
     ) -> Result<JournalId, Error> {
-        let replaces = replaces.map_or(0, |id| id.0);
         let request = wire::BeginCheckpointRequest {
             journal_id: journal.0,
-            replaces,
+            replaces: replaces.map_or(0, |id| id.0),
             bytes_max,
         };
         let reply = self
@@ -296,13 +295,10 @@ impl Admin {
         id: JournalId,
         checkpoint: Registered,
     ) -> Result<(), Error> {
-        let journal_id = journal.0;
-        let checkpoint_id = id.0;
-        let checkpoint = Some(checkpoint.to_wire());
         let request = wire::FinishCheckpointRequest {
-            journal_id,
-            checkpoint_id,
-            checkpoint,
+            journal_id: journal.0,
+            checkpoint_id: id.0,
+            checkpoint: Some(checkpoint.to_wire()),
         };
         self.ask_catalogue(Repeat::Always, |mut catalogue| {
             let request = request.clone();

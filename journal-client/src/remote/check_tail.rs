@@ -136,7 +136,8 @@ impl CheckTail {
                 callers.append(&mut state.waiting);
                 callers.retain(|caller: &Caller| !caller.answer.is_closed());
                 if callers.is_empty() {
-                    (state.asking, asking.finished) = (false, true);
+                    state.asking = false;
+                    asking.finished = true;
                     return;
                 }
             }

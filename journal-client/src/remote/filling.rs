@@ -260,10 +260,9 @@ impl Filling {
             }
             None => None,
         };
-        let holder = closed.as_ref().map_or(0, |old| old.id.0);
         let request = wire::PublishRequest {
             journal_id: description.id.0,
-            holder,
+            holder: closed.as_ref().map_or(0, |old| old.id.0),
             superseded,
         };
         let reply = self.admin.ask_catalogue(Repeat::Always, |mut catalogue| {

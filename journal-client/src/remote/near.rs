@@ -203,11 +203,9 @@ fn unseen(reader: &mut RunReader, mut run: Run) -> Option<Run> {
         return None;
     }
     run.entries.retain(|entry| entry.position >= reader.next);
-    (run.from, run.watermark, run.term) = (
-        reader.next,
-        run.watermark.max(reader.watermark),
-        run.term.max(reader.term),
-    );
+    run.from = reader.next;
+    run.watermark = run.watermark.max(reader.watermark);
+    run.term = run.term.max(reader.term);
     *reader = RunReader {
         next: run.to,
         watermark: run.watermark,

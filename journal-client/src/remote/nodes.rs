@@ -95,13 +95,10 @@ impl Nodes {
     /// The same configuration without connections, and without anything that was learned from the
     /// nodes.
     pub fn fresh(&self) -> Nodes {
-        let connector = self.connector.clone();
-        let options = self.options.clone();
-        let configured = self.configured.clone();
         Nodes {
-            connector,
-            options,
-            configured,
+            connector: self.connector.clone(),
+            options: self.options.clone(),
+            configured: self.configured.clone(),
             state: Mutex::default(),
         }
     }

@@ -35,15 +35,11 @@ impl From<Run> for wire::TailRun {
                 writer: writer as u32,
             }
         };
-        let entries = run.entries.into_iter().map(entry).collect();
-        let from = run.from.0;
-        let to = run.to.0;
-        let watermark = run.watermark.0;
         wire::TailRun {
-            from,
-            to,
-            entries,
-            watermark,
+            from: run.from.0,
+            to: run.to.0,
+            entries: run.entries.into_iter().map(entry).collect(),
+            watermark: run.watermark.0,
             term: run.term,
             writers,
             mark: run.mark.map(Into::into),
@@ -124,13 +120,11 @@ impl RunReader {
                 },
             };
             lowest = entry.position + 1;
-            let position = Position(entry.position);
-            let time_ms = entry.time_ms;
             entries.push(TailEntry {
-                position,
+                position: Position(entry.position),
                 payload: entry.payload,
                 crc,
-                time_ms,
+                time_ms: entry.time_ms,
                 writer,
             });
         }
@@ -140,15 +134,13 @@ impl RunReader {
             .max(Position(run.watermark))
             .max(self.tail_lower_bound(&entries));
         self.term = self.term.max(run.term);
-        let from = Position(run.from);
-        let mark = run.mark.map(Into::into);
         Ok(Run {
-            from,
+            from: Position(run.from),
             to: self.next,
             entries,
             watermark: self.watermark,
             term: self.term,
-            mark,
+            mark: run.mark.map(Into::into),
         })
     }
 

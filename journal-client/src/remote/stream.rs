@@ -165,46 +165,46 @@ impl AppendStream {
         let mut silent_since: Option<Instant> = None;
         loop {
             tokio::select! {
-                biased;
-                reply = self.replies.message() => match reply {
-                    Ok(Some(reply)) => {
-                        (last_rejection, silent_since) = (rejection(&reply), None);
-                        if let Err(violation) = self.on_reply(reply) {
-                            tracing::error!(node = %self.address, violation, "append protocol violated");
-                            return End::Lost(format!("{} violates the protocol: {violation}", self.address));
+                            biased;
+                            reply = self.replies.message() => match reply {
+                                Ok(Some(reply)) => {
+            last_rejection = rejection(&reply);  silent_since =  None;
+                                    if let Err(violation) = self.on_reply(reply) {
+                                        tracing::error!(node = %self.address, violation, "append protocol violated");
+                                        return End::Lost(format!("{} violates the protocol: {violation}", self.address));
+                                    }
+                                    self.leader.metrics.unanswered_bytes.set(self.queue.in_flight().1 as f64);
+                                }
+                                Ok(None) => return match last_rejection {
+                                    Some(refusal) => End::Refused(refusal),
+                                    None => End::Lost(format!("{} ended the append stream", self.address)),
+                                },
+                                // Even if the gRPC status carries a refusal, it does not show which entries the
+                                // node had accepted. So the stream counts as lost, which makes the outcome of
+                                // its unanswered entries unknown.
+                                Err(status) => {
+                                    let address = &self.address;
+                                    let why = status.message();
+                                    return End::Lost(format!("the append stream to {address} broke: {why}"));
+                                }
+                            },
+                            () = &mut newer => {
+                                self.queue.leave();
+                                leave_timeout.set(sleep_until(silent_since.unwrap_or_else(Instant::now) + LEAVE_TIMEOUT).fuse());
+                            }
+                            () = &mut check => {
+                                let now = Instant::now();
+                                let is_silent = self.queue.unanswered() && now - *silent_since.get_or_insert(now) >= SILENT;
+                                let next = if is_silent { leader.ask_others(&self.address) } else { now + SILENT };
+                                check.as_mut().reset(next);
+                            }
+                            () = &mut leave_timeout => {
+                                return End::Lost(format!(
+                                    "{}, leader of term {}, did not answer after a newer leader was elected",
+                                    self.address, self.term,
+                                ));
+                            }
                         }
-                        self.leader.metrics.unanswered_bytes.set(self.queue.in_flight().1 as f64);
-                    }
-                    Ok(None) => return match last_rejection {
-                        Some(refusal) => End::Refused(refusal),
-                        None => End::Lost(format!("{} ended the append stream", self.address)),
-                    },
-                    // Even if the gRPC status carries a refusal, it does not show which entries the
-                    // node had accepted. So the stream counts as lost, which makes the outcome of
-                    // its unanswered entries unknown.
-                    Err(status) => {
-                        let address = &self.address;
-                        let why = status.message();
-                        return End::Lost(format!("the append stream to {address} broke: {why}"));
-                    }
-                },
-                () = &mut newer => {
-                    self.queue.leave();
-                    leave_timeout.set(sleep_until(silent_since.unwrap_or_else(Instant::now) + LEAVE_TIMEOUT).fuse());
-                }
-                () = &mut check => {
-                    let now = Instant::now();
-                    let is_silent = self.queue.unanswered() && now - *silent_since.get_or_insert(now) >= SILENT;
-                    let next = if is_silent { leader.ask_others(&self.address) } else { now + SILENT };
-                    check.as_mut().reset(next);
-                }
-                () = &mut leave_timeout => {
-                    return End::Lost(format!(
-                        "{}, leader of term {}, did not answer after a newer leader was elected",
-                        self.address, self.term,
-                    ));
-                }
-            }
             if self.leader.newest_term() > self.term && !self.queue.unanswered() {
                 return End::Lost(format!(
                     "{} is no longer the leader of term {}",

@@ -366,8 +366,9 @@ impl<T, P: CertificateSource> Reloading<T, P> {
                         .map(|file| file.display().to_string())
                         .unwrap_or_default();
                     tracing::info!(first, "certificates reloaded");
-                    (current.value, current.validity, current.failure) =
-                        (Arc::new(value), validity, None);
+                    current.value = Arc::new(value);
+                    current.validity = validity;
+                    current.failure = None;
                 }
                 Err(error) => {
                     let why = error.to_string();

@@ -81,11 +81,10 @@ impl Log {
                 self.shared
                     .queued_bytes
                     .fetch_add(weight, Ordering::Relaxed);
-                let requested = Instant::now();
                 state.queue.push_back(Item::Entries {
                     entries,
                     done,
-                    requested,
+                    requested: Instant::now(),
                 });
                 self.shared.wake_writer(state);
                 return;

@@ -367,7 +367,8 @@ impl AppendStream {
     /// that has not reached Raft, including the entries that the server has not read yet.
     pub fn end(&mut self, why: Refusal) {
         self.ended.get_or_insert(why);
-        (self.waiting, self.granted) = (None, None);
+        self.waiting = None;
+        self.granted = None;
     }
 
     fn not_leading(&self) -> Option<Refusal> {

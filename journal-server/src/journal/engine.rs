@@ -31,13 +31,11 @@ impl Engine {
         writer: Writer,
         keeper: Keeper,
     ) -> std::io::Result<Engine> {
-        let threads = Mutex::default();
-        let drivers = TaskTracker::new();
         let engine = Engine {
             env: shared.env.clone(),
             log,
-            threads,
-            drivers,
+            threads: Mutex::default(),
+            drivers: TaskTracker::new(),
         };
         match shared.env.drive {
             Drive::Threads => {

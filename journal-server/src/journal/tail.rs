@@ -100,14 +100,12 @@ impl TailCursor {
                 .map_or(1, |purged| purged.position + 1);
             if self.next == 0 {
                 self.next = progress.start;
-                let watermark = progress.end();
-                let term = progress.tail_term;
                 return Ok(Run {
                     from: self.next,
                     to: self.next,
                     entries: Vec::new(),
-                    watermark,
-                    term,
+                    watermark: progress.end(),
+                    term: progress.tail_term,
                     mark: None,
                 });
             }

@@ -63,7 +63,8 @@ impl Acknowledged {
             return;
         }
         if record.term != term {
-            (record.term, record.last) = (term, None);
+            record.term = term;
+            record.last = None;
         }
         record.last = record.last.max(Some(upto));
     }

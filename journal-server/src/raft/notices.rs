@@ -197,18 +197,15 @@ impl Announcer {
             announced.open.insert(stream, None);
             false
         });
-        let sent = Default::default();
-        let has_readers = Default::default();
-        let replies = Default::default();
         Arc::new(Announcer {
             notices,
             stream,
             follower,
             term,
             begins_after,
-            sent,
-            has_readers,
-            replies,
+            sent: watch::Sender::new(None),
+            has_readers: watch::Sender::new(false),
+            replies: Mutex::default(),
         })
     }
 
@@ -365,7 +362,10 @@ impl Delivery {
     }
 
     pub fn on_matched(&self, term: u64, matched: Option<LogId>) {
-        self.update(|known| (known.term, known.matched) = (term, matched));
+        self.update(|known| {
+            known.term = term;
+            known.matched = matched;
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut Known)) {

@@ -65,7 +65,8 @@ impl ProgressTracker {
         self.watermarks.send_if_modified(|progress| {
             let moved = last.position >= progress.tail;
             if moved {
-                (progress.tail, progress.tail_term) = (last.position + 1, last.term);
+                progress.tail = last.position + 1;
+                progress.tail_term = last.term;
             }
             moved
         });

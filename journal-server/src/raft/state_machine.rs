@@ -428,7 +428,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         installed
             .await
             .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
-        (self.applied, self.saved, self.version_at) = (Some(at), Some(at), types::segment_id(&at));
+        self.applied = Some(at);
+        self.saved = Some(at);
+        self.version_at = types::segment_id(&at);
         self.membership = membership;
         *self.current.lock() = Some((types::segment_id(&at), snapshot));
         self.progress.committed(types::segment_id(&at));

@@ -471,11 +471,10 @@ impl Catalogue {
         leaving: BTreeSet<u64>,
     ) {
         self.await_no_member();
-        let groups = self.journals.keys().copied().chain([0]).collect();
         self.change = Some(PendingChange {
             id: position,
             what,
-            groups,
+            groups: self.journals.keys().copied().chain([0]).collect(),
             leaving,
         });
         self.changed_at = position;

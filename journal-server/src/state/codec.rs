@@ -483,11 +483,10 @@ fn registered_in(wire: wire::Registered) -> Result<Registered, BadState> {
 }
 
 fn checkpoint_out(checkpoint: &Checkpoint) -> wire::CheckpointRecord {
-    let registered = checkpoint.registered.as_ref().map(registered_out);
     wire::CheckpointRecord {
         bytes_max: checkpoint.bytes_max,
         begun_ms: checkpoint.begun_ms,
-        registered,
+        registered: checkpoint.registered.as_ref().map(registered_out),
     }
 }
 
@@ -595,13 +594,11 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
     }
     if let Some(change) = wire.change {
         let what = change_in(change.what.ok_or_else(|| missing("the pending change"))?)?;
-        let groups = change.groups.into_iter().collect();
-        let leaving = change.leaving.into_iter().collect();
         catalogue.change = Some(PendingChange {
             id: change.id,
             what,
-            groups,
-            leaving,
+            groups: change.groups.into_iter().collect(),
+            leaving: change.leaving.into_iter().collect(),
         });
     }
     catalogue.changed_at = wire.changed_at;

@@ -194,7 +194,6 @@ pub(crate) struct HeaderState {
 impl HeaderState {
     /// The state of an empty segment.
     pub(crate) fn new(incarnation: u32) -> HeaderState {
-        let hints = Hints::default();
         HeaderState {
             incarnation,
             truncations: 0,
@@ -202,7 +201,7 @@ impl HeaderState {
             versions: 0,
             vote: None,
             purged: None,
-            hints,
+            hints: Hints::default(),
         }
     }
 

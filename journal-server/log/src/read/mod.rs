@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::format::{FrameKind, chain_after, file_name};
 use super::repair::inspect;
-use super::types::{Error, Ids, LogEntry, LogId, next_position};
+use super::types::{Error, Ids, LogEntry, next_position};
 use crate::format::scan::{EntriesFrame, FrameRead, Window, read_frame, second_copy};
 use crate::shared::Shared;
 use crate::shared::index::{Segment, Stretch};
@@ -123,12 +123,6 @@ fn reading(segment: &Segment, error: io::Error) -> Error {
     }
 }
 
-/// The readable range of the log.
-struct Bounds {
-    purged: Option<LogId>,
-    last: Option<LogId>,
-}
-
 pub(crate) fn read_blocking(
     shared: &Shared,
     from: u64,
@@ -141,19 +135,14 @@ pub(crate) fn read_blocking(
     loop {
         let stop = {
             let state = shared.state.lock();
-            let bounds = Bounds {
-                purged: state.outline.purged(),
-                last: state.outline.last(),
-            };
-            if at < next_position(bounds.purged) {
+            let first = next_position(state.outline.purged());
+            if at < first {
                 if out.is_empty() {
-                    return Err(Error::Purged {
-                        first: next_position(bounds.purged),
-                    });
+                    return Err(Error::Purged { first });
                 }
                 return Ok(out);
             }
-            let stop = to.min(next_position(bounds.last));
+            let stop = to.min(next_position(state.outline.last()));
             if at >= stop || state.ring.read(at, stop, max_bytes, &mut bytes, &mut out) {
                 return Ok(out);
             }

@@ -45,7 +45,8 @@ impl Scrubber {
         let shared = self.shared.clone();
         let Some((segment, mut window, mut offset)) = self.reading.take().or_else(|| self.next())
         else {
-            (self.number, self.done_bytes) = (0, 0);
+            self.number = 0;
+            self.done_bytes = 0;
             shared.metrics.scrub_passes.increment(1);
             shared.metrics.scrub_progress.set(1.0);
             return Ok(Scrubbed::PassDone);

@@ -311,7 +311,8 @@ impl<'a> SegmentCopy<'a> {
                 return Ok(true);
             }
             self.take(&header, &payload).map_err(writing())?;
-            (at, incarnation) = (header.end(), header.incarnation);
+            at = header.end();
+            incarnation = header.incarnation;
         }
         // The loop stops at `upto`, where the Seal frame may begin. If a header is readable there,
         // keep its state, because it holds the newest vote even if the frames before it are lost.

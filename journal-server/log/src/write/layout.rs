@@ -788,8 +788,10 @@ impl FrameLayout {
         self.registers.outline = Outline::unknown_upto(last, purged);
         self.registers.chain = chain;
         self.registers.vote = vote;
-        (self.registers.committed, self.registers.applied) = (hints.committed, hints.applied);
-        (self.active.truncations, self.active.truncated_low) = (truncations, truncated_low);
+        self.registers.committed = hints.committed;
+        self.registers.applied = hints.applied;
+        self.active.truncations = truncations;
+        self.active.truncated_low = truncated_low;
         self.active.versions = versions;
         Ok(())
     }

@@ -134,11 +134,10 @@ impl DiskOps {
 
     pub(crate) fn close_write(&mut self, file: &Arc<dyn File>) {
         if let Some((offset, first)) = self.open.take() {
-            let parts = first..self.parts.len();
             self.ops.push(Op::Write {
                 file: file.clone(),
                 offset,
-                parts,
+                parts: first..self.parts.len(),
             });
         }
     }

@@ -42,12 +42,10 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     let mut sources = BTreeMap::new();
     for member in of_group.chain(of_system).chain(of_cluster) {
         let node = member.node_id.0;
-        let name = member.name.clone();
-        let address = member.address.clone();
         sources.entry(node).or_insert(Source {
             node,
-            name,
-            address,
+            name: member.name.clone(),
+            address: member.address.clone(),
         });
     }
     sources.remove(&shared.node());
@@ -113,10 +111,9 @@ where
             _ => break,
         }
     }
-    let state = first.ok_or_else(|| "there is nothing to ask for".to_owned());
     PeerAnswer {
         source: source.clone(),
-        state,
+        state: first.ok_or_else(|| "there is nothing to ask for".to_owned()),
     }
 }
 

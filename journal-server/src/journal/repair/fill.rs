@@ -44,15 +44,13 @@ impl HoleFiller {
         log: Log,
         progress: Arc<ProgressTracker>,
     ) -> Arc<HoleFiller> {
-        let replica = OnceLock::new();
-        let recovered = AtomicBool::new(false);
         Arc::new(HoleFiller {
             shared: shared.clone(),
             group,
             log,
             progress,
-            replica,
-            recovered,
+            replica: OnceLock::new(),
+            recovered: AtomicBool::new(false),
         })
     }
 

@@ -28,13 +28,11 @@ pub(super) struct LogUnderRepair {
 impl LogUnderRepair {
     pub(super) fn new(damaged: Damaged) -> Arc<LogUnderRepair> {
         let name = damaged.name().to_owned();
-        let repaired = AtomicU64::default();
-        let damaged_segments = AtomicU64::default();
         let log = LogUnderRepair {
             name,
             damaged: Mutex::new(Some(damaged)),
-            repaired,
-            damaged_segments,
+            repaired: AtomicU64::default(),
+            damaged_segments: AtomicU64::default(),
         };
         log.with(|_| ());
         Arc::new(log)

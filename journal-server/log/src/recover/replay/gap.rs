@@ -48,7 +48,8 @@ impl Replay {
         match header.as_ref().map(|header| header.kind) {
             // Replay needs only the header of a Seal frame, so a bad payload is harmless.
             Some(FrameKind::Seal) => {
-                (tail.sealed, tail.has_seal) = (true, true);
+                tail.sealed = true;
+                tail.has_seal = true;
                 return;
             }
             Some(FrameKind::Version) => {
