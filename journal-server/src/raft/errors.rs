@@ -16,8 +16,8 @@ pub enum RequestError {
     Malformed(#[from] Malformed),
     #[error(transparent)]
     Refused(#[from] Refusal),
-    #[error("the histories of group {} differ from position {} on", .0.group, .0.position)]
-    Forked(Contradiction),
+    #[error(transparent)]
+    Forked(#[from] Contradiction),
     #[error("{0} is quarantined, and takes part in no election")]
     Quarantined(NodeId),
     #[error("the leader and this follower are no majority")]

@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use proto::peer::History;
 use proto::{JournalId, NodeId, Trouble};
 
-use super::errors::RequestError;
 use super::terms::contradiction;
 use super::{Replica, Role};
 
 /// Where the history of another node contradicts the history of this one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the histories of group {group} differ from position {position} on")]
 pub struct Contradiction {
     pub group: u64,
     pub position: u64,
@@ -75,9 +75,9 @@ impl Forks {
     }
 
     /// Refuses a message from `node` if it carries a contradicting history.
-    pub(super) fn check(&self, node: u64, histories: &[History]) -> Result<(), RequestError> {
+    pub(super) fn check(&self, node: u64, histories: &[History]) -> Result<(), Contradiction> {
         match self.find(node, histories).first() {
-            Some(found) => Err(RequestError::Forked(*found)),
+            Some(found) => Err(*found),
             None => Ok(()),
         }
     }
@@ -121,9 +121,9 @@ impl Forks {
 
     /// Refuses a question from `node` if its history has contradicted this node's. The term of this
     /// node says nothing about a leader of another history.
-    pub fn check_met(&self, node: u64) -> Result<(), RequestError> {
+    pub fn check_met(&self, node: u64) -> Result<(), Contradiction> {
         match self.met.lock().get(&node) {
-            Some(found) => Err(RequestError::Forked(*found)),
+            Some(found) => Err(*found),
             None => Ok(()),
         }
     }

@@ -354,7 +354,7 @@ fn compare(
     vote: Option<peer::Vote>,
     histories: &[peer::History],
 ) -> Result<(), RequestError> {
-    forks.check(vote.unwrap_or_default().node_id, histories)
+    Ok(forks.check(vote.unwrap_or_default().node_id, histories)?)
 }
 
 fn request_in(
