@@ -154,13 +154,14 @@ fn broken(status: &tonic::Status) -> RPCError<TypeConfig> {
 impl RaftNetworkV2<TypeConfig> for Link {
     type SnapshotData = SnapshotData;
 
-    /// Unused, because `stream_append` is replaced.
+    /// Refuses, because every request must pass `without_early_commit`. openraft calls this only
+    /// from its default `stream_append`, which is replaced.
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        _rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        self.heartbeat(rpc).await
+        Err(unreachable("append requests travel only on streams"))
     }
 
     fn stream_append<'s, S>(
