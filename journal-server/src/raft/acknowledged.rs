@@ -69,17 +69,12 @@ impl Acknowledged {
         record.last = record.last.max(Some(upto));
     }
 
-    /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`. If so,
-    /// the follower is recorded as quarantined, and later calls return true whatever its log holds.
-    pub(super) fn has_lost(
-        &self,
-        follower: u64,
-        term: u64,
-        last: Option<journal_log::LogId>,
-    ) -> bool {
+    /// Quarantines a follower that has lost what it acknowledged in `term`, unless it has since
+    /// acknowledged entries of a later term. Returns whether the follower is quarantined.
+    pub(super) fn quarantine(&self, follower: u64, term: u64) -> bool {
         let mut inner = self.inner.lock();
         let record = inner.entry(follower).or_default();
-        if record.term == term && record.last > last {
+        if record.term == term {
             record.quarantined = true;
         }
         record.quarantined
@@ -139,18 +134,17 @@ mod tests {
     #[test]
     fn a_follower_that_lost_acknowledged_entries_is_quarantined() {
         let acknowledged = Acknowledged::default();
-        let at = |position| Some(LogId::new(4, position));
         assert!(
-            !acknowledged.has_lost(2, 4, None),
+            !acknowledged.quarantine(2, 4),
             "it has acknowledged nothing"
         );
         acknowledged.matched(2, 4, LogId::new(4, 10));
-        assert!(!acknowledged.has_lost(2, 4, at(10)) && !acknowledged.has_lost(2, 4, at(12)));
         assert!(!acknowledged.is_quarantined(2));
-        assert!(acknowledged.has_lost(2, 4, at(9)));
+        assert!(acknowledged.quarantine(2, 4));
         // The follower stays quarantined when its log has grown again, because it may have voted
         // for a candidate whose log lacks the lost entries.
-        assert!(acknowledged.has_lost(2, 4, at(12)) && acknowledged.is_quarantined(2));
+        acknowledged.matched(2, 4, LogId::new(4, 12));
+        assert!(acknowledged.is_quarantined(2));
         assert!(!acknowledged.is_quarantined(3));
     }
 
@@ -168,7 +162,7 @@ mod tests {
         everywhere.follow(copy);
         let acknowledged = Acknowledged::new(everywhere);
         acknowledged.matched(2, 4, LogId::new(4, 10));
-        assert!(acknowledged.has_lost(2, 4, None));
+        assert!(acknowledged.quarantine(2, 4));
         assert_eq!(acknowledged.detected_losses(), [2]);
         publish.send_replace(catalogue(&[2]));
         assert!(acknowledged.detected_losses().is_empty());
@@ -183,8 +177,8 @@ mod tests {
     fn acknowledgements_of_an_earlier_term_do_not_count() {
         let acknowledged = Acknowledged::default();
         acknowledged.matched(2, 4, LogId::new(4, 10));
-        assert!(!acknowledged.has_lost(2, 5, Some(LogId::new(4, 7))));
+        assert_eq!(acknowledged.last_of(2, 5), None);
         acknowledged.matched(2, 5, LogId::new(5, 8));
-        assert!(!acknowledged.has_lost(2, 5, Some(LogId::new(5, 8))));
+        assert!(!acknowledged.quarantine(2, 4));
     }
 }

@@ -321,7 +321,7 @@ mod tests {
             }),
         });
         assert_eq!(scene.confirm().await, Ok(()));
-        assert!(scene.acknowledged.has_lost(2, TERM, None));
+        assert!(scene.acknowledged.quarantine(2, TERM));
         assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum));
     }
 

@@ -855,7 +855,7 @@ mod tests {
         };
         assert_eq!(ask(1, 2).await, (true, true));
         replica.acknowledged.matched(2, 1, LogId::new(1, 10));
-        assert!(replica.acknowledged.has_lost(2, 1, None));
+        assert!(replica.acknowledged.quarantine(2, 1));
         assert_eq!(ask(2, 2).await, (false, false));
         assert_eq!(ask(2, 3).await, (true, true));
         replica.peers.quarantined().on_report();

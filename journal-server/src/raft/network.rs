@@ -479,11 +479,7 @@ impl Link {
             term: id.term,
             position: id.position,
         });
-        if self.has_lost(before, last) {
-            self.refuse_quarantined()
-        } else {
-            Ok(())
-        }
+        self.check_loss(before, last)
     }
 
     fn refuse_quarantined(&self) -> Rpc<()> {
@@ -503,14 +499,13 @@ impl Link {
         }
     }
 
-    fn has_lost(&self, before: Before, last: Option<journal_log::LogId>) -> bool {
+    /// Quarantines the follower if its log, which ends at `last`, lacks what it had acknowledged.
+    /// Fails if the follower is quarantined.
+    fn check_loss(&self, before: Before, last: Option<journal_log::LogId>) -> Rpc<()> {
+        self.refuse_quarantined()?;
         let node = self.target;
         let term = before.term;
-        if self.acknowledged.is_quarantined(node) {
-            return true;
-        }
-        let lost = before.last > last && self.acknowledged.has_lost(node, term, last);
-        if lost {
+        if before.last > last && self.acknowledged.quarantine(node, term) {
             let acknowledged = self.acknowledged.last_of(node, term);
             tracing::error!(
                 trouble = %Trouble::NODE_QUARANTINED,
@@ -523,7 +518,7 @@ impl Link {
             );
             let _ = self.lost.try_send(node);
         }
-        lost
+        self.refuse_quarantined()
     }
 
     fn reply_in(
@@ -558,9 +553,7 @@ impl Link {
                 // The conflict shows that the follower lacks the entry `at`, so treat its log as
                 // ending just before `at`. If the follower had acknowledged that entry, it has lost
                 // entries. This holds for replies to heartbeats, too.
-                if self.has_lost(before, Some(seen)) {
-                    self.refuse_quarantined()?;
-                }
+                self.check_loss(before, Some(seen))?;
                 let samples: Result<_, _> =
                     conflict.samples.into_iter().map(types::id_in).collect();
                 Err(AppendError::Conflict {
