@@ -58,6 +58,21 @@ pub(super) enum End {
     Lost(String),
 }
 
+/// An answer that no correct server gives on an append stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Violation {
+    #[error("position {first} was acknowledged after position {previous}")]
+    OutOfOrder { first: u64, previous: Position },
+    #[error("an answer for {count} entries while {sent} are unanswered")]
+    WrongCount { count: u64, sent: usize },
+    #[error("an answer for the positions from {first} to {last}")]
+    InvalidRange { first: u64, last: u64 },
+    #[error("the append stream was opened twice")]
+    OpenedTwice,
+    #[error("an answer without an outcome")]
+    NoOutcome,
+}
+
 /// Whether the appender can continue with another stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Next {
@@ -335,15 +350,16 @@ impl Queue {
     }
 
     /// The server reports that the oldest sent entries are in the journal.
-    pub fn committed(&self, first: u64, last: u64) -> Result<(), String> {
+    pub fn committed(&self, first: u64, last: u64) -> Result<(), Violation> {
         let count = last.checked_sub(first).and_then(|n| n.checked_add(1));
         let mut state = self.state.lock();
         if first <= state.last_position.0 {
-            return Err(format!(
-                "position {first} was acknowledged after position {}",
-                state.last_position
-            ));
+            return Err(Violation::OutOfOrder {
+                first,
+                previous: state.last_position,
+            });
         }
+        let count = count.ok_or(Violation::InvalidRange { first, last })?;
         let entries = state.answered(count)?;
         state.last_position = Position(last);
         // Entries in `returned` were rejected, but come before the ones just committed. Sending
@@ -357,7 +373,7 @@ impl Queue {
         };
         drop(state);
         let mut bytes = 0;
-        for (pending, position) in entries.into_iter().zip(first..) {
+        for (pending, position) in entries.into_iter().zip(first..=last) {
             bytes += pending.charged;
             // The caller may have stopped waiting.
             let _ = pending.answer.send(Ok(Position(position)));
@@ -369,12 +385,12 @@ impl Queue {
 
     /// The server reports that the oldest sent entries are not in the journal and never will be.
     /// The stream sends nothing more.
-    pub fn rejected(&self, count: u64, why: Refusal) -> Result<(), String> {
+    pub fn rejected(&self, count: u64, why: Refusal) -> Result<(), Violation> {
         let mut state = self.state.lock();
         let entries = if count == 0 {
             Vec::new()
         } else {
-            state.answered(Some(count))?
+            state.answered(count)?
         };
         let answers = state.reject(self.kind, entries, why);
         let request_waker = state.leave();
@@ -385,9 +401,9 @@ impl Queue {
     }
 
     /// The server reports that the outcome of the oldest sent entries is unknown.
-    pub fn unknown(&self, count: u64, why: String) -> Result<(), String> {
+    pub fn unknown(&self, count: u64, why: String) -> Result<(), Violation> {
         let mut state = self.state.lock();
-        let entries = state.answered(Some(count))?;
+        let entries = state.answered(count)?;
         state.broken = true;
         let request_waker = state.leave();
         drop(state);
@@ -652,18 +668,12 @@ impl State {
     }
 
     /// Removes and returns the oldest `count` sent entries.
-    fn answered(&mut self, count: Option<u64>) -> Result<Vec<Pending>, String> {
+    fn answered(&mut self, count: u64) -> Result<Vec<Pending>, Violation> {
         let sent = self.sent.len();
-        let count = count.and_then(|count| usize::try_from(count).ok());
-        let Some(count) = count.filter(|count| (1..=sent).contains(count)) else {
-            let count = count.map_or_else(
-                || "an invalid number of".to_owned(),
-                |count| count.to_string(),
-            );
-            return Err(format!(
-                "an answer for {count} entries while {sent} are unanswered"
-            ));
-        };
+        if count == 0 || count > sent as u64 {
+            return Err(Violation::WrongCount { count, sent });
+        }
+        let count = count as usize;
         let entries: Vec<Pending> = self.sent.drain(..count).collect();
         self.sent_bytes -= entries.iter().map(Pending::cost).sum::<usize>();
         let mut answered = count;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Streaming;
 
 use super::leader::{Failure, Leader, SILENT};
-use super::queue::{End, Next, Queue, Requests};
+use super::queue::{End, Next, Queue, Requests, Violation};
 use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
@@ -170,7 +170,7 @@ impl AppendStream {
                                 Ok(Some(reply)) => {
             last_rejection = rejection(&reply);  silent_since =  None;
                                     if let Err(violation) = self.on_reply(reply) {
-                                        tracing::error!(node = %self.address, violation, "append protocol violated");
+                                        tracing::error!(node = %self.address, %violation, "append protocol violated");
                                         return End::Lost(format!("{} violates the protocol: {violation}", self.address));
                                     }
                                     self.leader.metrics.unanswered_bytes.set(self.queue.in_flight().1 as f64);
@@ -214,7 +214,7 @@ impl AppendStream {
         }
     }
 
-    fn on_reply(&mut self, reply: wire::AppendReply) -> Result<(), String> {
+    fn on_reply(&mut self, reply: wire::AppendReply) -> Result<(), Violation> {
         match reply.outcome {
             Some(Outcome::Committed(wire::Committed { first, last })) => {
                 self.leader.saw_tail(Position(last.saturating_add(1)));
@@ -234,8 +234,8 @@ impl AppendStream {
                 self.leader.metrics.unknown.increment(count);
                 Ok(())
             }
-            Some(Outcome::Opened(_)) => Err("the append stream was opened twice".into()),
-            None => Err("an answer without an outcome".into()),
+            Some(Outcome::Opened(_)) => Err(Violation::OpenedTwice),
+            None => Err(Violation::NoOutcome),
         }
     }
 }
