@@ -133,6 +133,7 @@ impl CheckTail {
         loop {
             {
                 let mut state = self.callers.lock();
+                debug_assert!(state.asking, "a second task could send requests");
                 callers.append(&mut state.waiting);
                 callers.retain(|caller: &Caller| !caller.answer.is_closed());
                 if callers.is_empty() {
@@ -142,9 +143,14 @@ impl CheckTail {
                 }
             }
             let seen = self.leader.highest_tail();
+            let asked_for = callers.len();
             let attempt = self.expiring(&mut callers, last_error.as_ref(), self.attempt());
             let failure = match attempt.await {
                 Ok(tail) => {
+                    debug_assert!(
+                        callers.len() <= asked_for,
+                        "a caller that arrived after the request would get a stale tail"
+                    );
                     let answer = not_below(tail, seen);
                     for caller in callers.drain(..) {
                         let _ = caller.answer.send(answer.clone());

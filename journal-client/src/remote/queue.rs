@@ -35,6 +35,9 @@ const SMALL_MESSAGES: usize = 2;
 /// A message of at least this size is sent at once, however many messages are unanswered.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
+/// Debug builds recount a list only up to this many entries, so that a step under load stays cheap.
+const RECOUNTED_MAX: usize = 32;
+
 /// Who owns the entries, which decides whether rejected entries are sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -105,6 +108,8 @@ struct State {
     /// For each message of the stream, oldest first, how many of its entries are unanswered.
     messages: VecDeque<usize>,
     waiting: Waiting,
+    /// The number of the entry that was queued last.
+    last_number: u64,
     /// The owner will append nothing more.
     closed: bool,
     /// The reason for which new entries are refused, once the appender has ended.
@@ -135,6 +140,8 @@ enum Phase {
 
 struct Pending {
     entry: Entry,
+    /// The place in the order of the calls. It is 0 until the entry is queued.
+    number: u64,
     /// Bytes taken from the budget, returned when the entry is answered.
     charged: usize,
     since: Instant,
@@ -145,6 +152,10 @@ impl Pending {
     fn cost(&self) -> usize {
         cost(&self.entry)
     }
+}
+
+fn total_cost(entries: &VecDeque<Pending>) -> usize {
+    entries.iter().map(Pending::cost).sum()
 }
 
 fn cost(entry: &Entry) -> usize {
@@ -179,6 +190,7 @@ impl Queue {
                 sent_bytes: 0,
                 messages: VecDeque::new(),
                 waiting: Waiting::default(),
+                last_number: 0,
                 closed: false,
                 ended: None,
                 broken: false,
@@ -199,6 +211,7 @@ impl Queue {
         self.enqueue(
             [Pending {
                 entry,
+                number: 0,
                 charged,
                 since: Instant::now(),
                 answer,
@@ -221,6 +234,7 @@ impl Queue {
             reserved -= charged;
             pending.push(Pending {
                 entry,
+                number: 0,
                 charged,
                 since,
                 answer,
@@ -258,7 +272,11 @@ impl Queue {
             self.answer(rejected(pending, &refusal));
             return;
         }
-        pending.for_each(|pending| state.waiting.push_back(pending));
+        for mut pending in pending {
+            state.last_number += 1;
+            pending.number = state.last_number;
+            state.waiting.push_back(pending);
+        }
         let idle = state.phase == Phase::Idle;
         let request_waker = if state.is_held() {
             None
@@ -278,6 +296,11 @@ impl Queue {
     pub fn begin(&self) -> u64 {
         let mut state = self.state.lock();
         assert!(state.sent.is_empty(), "the last stream was not finished");
+        debug_assert!(
+            self.kind == Kind::Shared || !state.broken,
+            "another stream would skip an entry that has failed"
+        );
+        state.assert_invariants();
         state.phase = Phase::Idle;
         state.broken = false;
         state.rejects_urgent = None;
@@ -301,6 +324,7 @@ impl Queue {
     /// Records that the server accepts entries on the current stream.
     pub fn open(&self, entry_bytes_max: u64, inflight_bytes_max: u64) {
         let mut state = self.state.lock();
+        debug_assert!(state.sent.is_empty(), "an entry was sent too early");
         let returned = std::mem::take(&mut state.returned);
         state.waiting.put_before(returned);
         state.returned_why = None;
@@ -566,7 +590,7 @@ impl Waiting {
 
     fn put_before(&mut self, mut first: VecDeque<Pending>) {
         if !first.is_empty() {
-            self.bytes += first.iter().map(Pending::cost).sum::<usize>();
+            self.bytes += total_cost(&first);
             first.append(&mut self.entries);
             self.entries = first;
         }
@@ -574,6 +598,38 @@ impl Waiting {
 }
 
 impl State {
+    /// Checks the invariants of the module's comment, in debug builds.
+    fn assert_invariants(&self) {
+        debug_assert!(
+            self.phase != Phase::Idle || self.sent.is_empty(),
+            "entries were sent without an open stream"
+        );
+        debug_assert!(
+            self.ended.is_none() || self.waiting.is_empty(),
+            "an entry waits for an appender that has ended"
+        );
+        if self.sent.len() <= RECOUNTED_MAX {
+            debug_assert_eq!(self.sent_bytes, total_cost(&self.sent));
+            debug_assert_eq!(self.sent.len(), self.messages.iter().sum::<usize>());
+        }
+        if self.waiting.entries.len() <= RECOUNTED_MAX {
+            debug_assert_eq!(self.waiting.bytes, total_cost(&self.waiting.entries));
+        }
+        debug_assert!(
+            self.numbers_at_ends().is_sorted(),
+            "the entries are not in the order of the calls"
+        );
+    }
+
+    /// The numbers of the first and the last entry of each list.
+    fn numbers_at_ends(&self) -> impl Iterator<Item = u64> {
+        [&self.returned, &self.sent, &self.waiting.entries]
+            .into_iter()
+            .flat_map(|list| [list.front(), list.back()])
+            .flatten()
+            .map(|pending| pending.number)
+    }
+
     /// Whether the waiting entries must wait for answers to earlier messages. Holding them back
     /// forms a larger message.
     fn is_held(&self) -> bool {
@@ -653,6 +709,7 @@ impl State {
         }
         if !entries.is_empty() {
             self.messages.push_back(entries.len());
+            self.assert_invariants();
             // The id is 0 here, because `Requests` has already named the journal in the stream's
             // first message.
             return Poll::Ready(Some(wire::AppendRequest {
@@ -685,6 +742,7 @@ impl State {
             answered -= *first;
             self.messages.pop_front();
         }
+        self.assert_invariants();
         Ok(entries)
     }
 

@@ -158,6 +158,7 @@ impl RemoteTail {
         if self.ended {
             return None;
         }
+        let from = self.reader.next;
         loop {
             let Some(source) = &mut self.source else {
                 if let Err(error) = self.connect().await {
@@ -176,6 +177,8 @@ impl RemoteTail {
                 .await
             {
                 Event::Run(run) => {
+                    assert_eq!(run.from, from, "a run must begin where the last one ended");
+                    debug_assert_eq!(run.to, self.reader.next);
                     self.leader.saw_tail(run.watermark);
                     self.leader.refresh_members_if_due(Some(&source.address));
                     self.backoff.reset();
