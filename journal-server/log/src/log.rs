@@ -558,6 +558,7 @@ impl Outline {
             count += 1;
         }
         self.push(term_start, count);
+        debug_assert_eq!(self.last(), trial_last);
         Ok(())
     }
 }

@@ -107,6 +107,29 @@ impl State {
         self.durable = durable;
         self.ring.evict(durable.map(|id| id.position));
     }
+
+    /// Checks, in debug builds, what must hold after each sync.
+    pub(crate) fn assert_invariants(&self) {
+        // A failure drops the queued requests.
+        if self.failed.is_some() {
+            return;
+        }
+        if self.queue.is_empty() {
+            debug_assert_eq!(self.rewinds_queued, 0);
+            debug_assert_eq!(
+                self.outline.last(),
+                self.written,
+                "the views of the handle and the writer differ"
+            );
+        }
+        let first_unsynced = next_position(self.durable).max(self.outline.first_position());
+        if first_unsynced < next_position(self.outline.last()) {
+            debug_assert!(
+                self.ring.first().is_some_and(|it| it <= first_unsynced),
+                "the unsynced entry at {first_unsynced} is not in the ring"
+            );
+        }
+    }
 }
 
 /// State shared by the log, its writer and its keeper.

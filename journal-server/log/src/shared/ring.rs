@@ -67,6 +67,7 @@ impl Ring {
 
     fn give_back(&mut self, bytes: usize) {
         self.bytes -= bytes;
+        debug_assert!(self.bytes == 0 || !self.entries.is_empty());
         self.budget.give_back(bytes);
     }
 

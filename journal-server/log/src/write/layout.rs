@@ -716,6 +716,10 @@ impl FrameLayout {
             versions: active.versions,
         };
         let number = active.number + 1;
+        assert!(
+            ops.ends_synced(),
+            "a segment must be synced before the next one is written"
+        );
         self.open_segment(ops, number, previous)
     }
 

@@ -93,6 +93,8 @@ pub struct Writer {
     recycled: Option<DiskOps>,
     /// A moving average of the bytes of the batches that hold entries.
     batch_bytes: u64,
+    /// A batch is laid out, and its outcome is not reported yet.
+    is_writing: bool,
     ended: bool,
 }
 
@@ -103,6 +105,7 @@ impl Writer {
             layout,
             recycled: None,
             batch_bytes: 0,
+            is_writing: false,
             ended: false,
         }
     }
@@ -202,6 +205,7 @@ impl Writer {
     /// Reports the outcome of a batch: either its entries are durable, or the log has failed
     /// permanently.
     pub fn done(&mut self, batch: WriteBatch, result: io::Result<()>) {
+        self.is_writing = false;
         // After any failure, even one outside this batch, nothing may be reported as durable.
         let failed_before = self.shared.state.lock().failed.clone();
         let result = match failed_before {
@@ -233,6 +237,10 @@ impl Writer {
             oldest,
             ..
         } = batch;
+        assert!(
+            ops.ends_synced(),
+            "an unsynced write would count as durable"
+        );
         self.count(&ops);
         if ops.entries > 0 {
             self.batch_bytes =
@@ -260,6 +268,7 @@ impl Writer {
         let purge_moved = {
             let mut state = self.shared.state.lock();
             state.settle_durable(last);
+            state.assert_invariants();
             let first = next_position(purged);
             let before = next_position(state.purged_durable);
             assert!(
@@ -367,6 +376,9 @@ impl Writer {
     }
 
     fn empty_batch(&mut self, weight: usize) -> WriteBatch {
+        // The frames of this batch state that all earlier batches are synced.
+        assert!(!self.is_writing, "the previous batch is not synced yet");
+        self.is_writing = true;
         WriteBatch {
             ops: self.recycled.take().unwrap_or_default(),
             error: None,

@@ -77,6 +77,11 @@ impl DiskOps {
         self.ops.is_empty() && self.open.is_none()
     }
 
+    /// Whether a sync follows the last write.
+    pub(crate) fn ends_synced(&self) -> bool {
+        self.open.is_none() && !matches!(self.ops.last(), Some(Op::Write { .. }))
+    }
+
     /// Whether the open write can take a body as a slice of its own, with staged bytes before and
     /// after it. A write must fit into one system call. Between two calls, the kernel could put a
     /// half-filled sector on the disk, which recovery would take for damage.
