@@ -30,6 +30,7 @@ use super::condition::Condition;
 use super::{Group, Leadership, NODE_INFLIGHT_BYTES};
 use crate::process::metrics::{self, Histogram};
 use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
+use crate::raft::promise::assert_promise;
 use crate::refusal::{self, Reason, Refusal};
 use journal_log::{Kind, Stamp};
 
@@ -283,6 +284,7 @@ impl AppendStream {
             permit,
         }: GrantedEntries,
     ) {
+        debug_assert!(self.ended.is_none(), "an entry would follow a refused one");
         if let Some(why) = self.not_leading() {
             return self.end(why);
         }
@@ -475,6 +477,15 @@ impl AppendStream {
         }
         let answered: u64 = runs.iter().map(count).sum();
         self.answered += answered;
+        debug_assert!(self.answered <= self.issued, "an entry is answered twice");
+        for run in &runs {
+            if let Outcomes::Committed { last, .. } = *run {
+                assert_promise!(
+                    last < self.group.progress().tail,
+                    "position {last} is acknowledged, but a tail check would miss it"
+                );
+            }
+        }
         if let Some(last) = runs.last() {
             self.measure(matches!(last, Outcomes::Committed { .. }));
         }

@@ -52,6 +52,10 @@ impl Group {
 
     /// Returns only once this node can propose no entry of `term` after the closing entry.
     async fn propose_closing(&self, term: u64) -> Result<u64, CommandError> {
+        debug_assert!(
+            self.proposals.try_read().is_err(),
+            "a client entry could follow the closing entry"
+        );
         let mut progress = self.progress.watch();
         let mut status = self.replica.watch_status();
         let outcomes = Arc::new(AppendOutcomes::default());

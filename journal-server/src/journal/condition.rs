@@ -174,6 +174,7 @@ impl Condition {
         entries: Vec<Proposal>,
         outcomes: &Arc<AppendOutcomes>,
     ) -> Result<(), Refusal> {
+        debug_assert!(self.count.is_some(), "the log was not checked");
         let mut entries = entries.into_iter();
         while let Some(entry) = entries.next() {
             let slot = entry.0;
@@ -185,6 +186,7 @@ impl Condition {
                 if self.count != Some(activity.count) {
                     return false.into();
                 }
+                debug_assert_eq!(activity.unconditional, 0, "another stream is proposing");
                 proposal.as_mut().poll(cx).map(|()| {
                     activity.count += 1;
                     self.count = Some(activity.count);

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use super::closing::is_closing;
 use super::{Group, Intake};
 use crate::raft::progress::Progress;
+use crate::raft::promise::assert_promise;
 use crate::raft::terms::checksum;
 use crate::refusal::Refusal;
 use journal_log::{Kind, LogEntry};
@@ -154,7 +155,7 @@ impl TailCursor {
 
     /// Moves the cursor back, so that the next run begins at `from`.
     pub fn go_back(&mut self, from: u64) {
-        assert!(from <= self.next, "a tail cursor must not skip positions");
+        assert_promise!(from <= self.next, "a tail cursor must not skip positions");
         self.next = from;
     }
 
@@ -181,13 +182,23 @@ impl TailCursor {
                 "nothing can be read at {from}"
             )));
         };
+        // The log has checked the positions of what it read from the disk.
+        let read_to = last.id.position + 1;
+        assert_promise!(
+            read[0].id.position == from && read_to == from + read.len() as u64,
+            "the run from {from} to {read_to} skips a position"
+        );
+        assert_promise!(
+            read_to <= end,
+            "the run up to {read_to} passes its limit, {end}"
+        );
         // The closing entry may be committed without being applied yet, so `progress` may not show
         // it.
         let closed_at = read
             .iter()
             .find(|entry| is_closing(entry))
             .map(|entry| entry.id.position);
-        let to = closed_at.unwrap_or(last.id.position + 1);
+        let to = closed_at.unwrap_or(read_to);
         let last = read.iter().rfind(|entry| entry.id.position < to);
         let mark = last.and_then(|last| {
             Some(Mark {

@@ -15,6 +15,7 @@ use proto::peer::{self, control_reply, control_request};
 use super::errors::RequestError;
 use super::types::is_majority;
 use super::{ConfirmedTail, Replica, Role};
+use crate::raft::promise::assert_promise;
 use crate::refusal::{self, Refusal};
 
 impl Replica {
@@ -115,6 +116,14 @@ impl Replica {
                 return None;
             }
         }
+        assert_promise!(
+            tail >= reply.announced_tail,
+            "the tail {tail} misses entries that were announced"
+        );
+        assert_promise!(
+            tail == reply.tail || tail <= self.progress.get().tail,
+            "the tail {tail} is above the commit"
+        );
         Some(ConfirmedTail {
             start: reply.start,
             tail,

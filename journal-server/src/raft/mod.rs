@@ -40,6 +40,7 @@ mod notices;
 pub mod outcomes;
 mod peers;
 pub mod progress;
+pub(crate) mod promise;
 pub(crate) mod quarantine;
 mod quorum_loss;
 pub mod reading;
@@ -89,6 +90,7 @@ use crate::process::offload::Offload;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::outcomes::AppendOutcomes;
 use crate::raft::progress::{Progress, ProgressTracker};
+use crate::raft::promise::assert_promise;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{self, Command, GroupState, GroupView, Member, Outcome};
 use journal_log::{Kind, Log, LogEntry, Stamp, Version};
@@ -392,15 +394,8 @@ impl Replica {
         // under load.
         let announced_tail = self.notices.announced_tail(status.term);
         claim.confirm(&status, || self.own_term()).await?;
-        if is_planted!(AnnouncedAnswered) {
-            let Progress { start, tail, .. } = self.progress.get();
-            return Ok(ConfirmedTail {
-                start,
-                tail: tail.max(announced_tail),
-                term: status.term,
-            });
-        }
-        if self.progress.get().tail < announced_tail && !is_planted!(AnnouncedIgnored) {
+        let skips_wait = is_planted!(AnnouncedIgnored) || is_planted!(AnnouncedAnswered);
+        if self.progress.get().tail < announced_tail && !skips_wait {
             let settled = self
                 .notices
                 .settled(status.term, announced_tail, &self.progress);
@@ -411,19 +406,25 @@ impl Replica {
         // Read the tail only after the confirmation. More entries may have been committed
         // meanwhile, and a follower may already have reported that higher tail to a client, who
         // must never see the tail go back.
-        match self.progress.get() {
-            Progress {
-                start,
-                tail,
-                tail_term,
-                ..
-            } if tail_term == status.term => Ok(ConfirmedTail {
-                start,
-                tail,
-                term: status.term,
-            }),
-            _ => Err(refusal::not_leader(None)),
+        let progress = self.progress.get();
+        if progress.tail_term != status.term {
+            return Err(refusal::not_leader(None));
         }
+        let mut tail = progress.tail;
+        if is_planted!(AnnouncedAnswered) {
+            tail = tail.max(announced_tail);
+        }
+        assert_promise!(tail <= progress.tail, "the tail {tail} is above the commit");
+        // Notices to a full follower may have been withdrawn meanwhile.
+        assert_promise!(
+            tail >= announced_tail || tail >= self.notices.announced_tail(status.term),
+            "the tail {tail} misses entries that were announced"
+        );
+        Ok(ConfirmedTail {
+            start: progress.start,
+            tail,
+            term: status.term,
+        })
     }
 
     /// The latest term in which this node has voted or followed.

@@ -36,6 +36,7 @@ use tokio::sync::watch;
 use super::ReplicaStatus;
 use super::progress::ProgressTracker;
 use super::types::{self, ServerMetrics, is_majority};
+use crate::raft::promise::assert_promise;
 use crate::refusal::{Reason, Refusal};
 
 /// What one group's replica needs in order to send notices.
@@ -265,6 +266,11 @@ impl Announcer {
                 own.min(theirs)
             };
             if let Some(notice) = both.filter(|both| self.announce(*both)) {
+                assert_promise!(Some(notice) <= own, "{notice} is announced, but not synced");
+                assert_promise!(
+                    notice.term == self.term,
+                    "{notice} is announced in another term"
+                );
                 return notice;
             }
             tokio::select! {
@@ -376,6 +382,10 @@ impl Delivery {
             .min(known.matched)
             .filter(|both| is_of_term(*both, known.term))
         {
+            assert_promise!(
+                both.term == known.term,
+                "{both} is delivered in another term"
+            );
             self.progress.committed(both);
         }
     }

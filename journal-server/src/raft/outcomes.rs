@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::raft::promise::assert_promise;
 use crate::refusal::Refusal;
 
 /// An outcome other than committed: the entry was rejected, or its outcome is unknown.
@@ -50,6 +51,8 @@ struct Slots {
     pending: VecDeque<Slot>,
     /// Bytes of the entries in `pending`.
     bytes: usize,
+    /// The position of the last entry that was answered as committed.
+    last_committed: Option<u64>,
     /// When the front of the queue was last settled.
     settled: Option<Instant>,
 }
@@ -103,12 +106,25 @@ impl AppendOutcomes {
 
     fn set(&self, slot: u64, outcome: Outcome) {
         let mut slots = self.slots.lock();
+        debug_assert!(
+            slot < slots.base + slots.pending.len() as u64,
+            "slot {slot} was never issued"
+        );
         let Some(index) = slot.checked_sub(slots.base) else {
             return;
         };
         let Some(slot) = slots.pending.get_mut(index as usize) else {
             return;
         };
+        if let Outcome::At(position) = outcome {
+            debug_assert!(
+                matches!(
+                    slot.outcome,
+                    Outcome::Open(_) | Outcome::Settled(Settled::Unknown(_))
+                ),
+                "the entry at {position} was rejected or committed before"
+            );
+        }
         if matches!(slot.outcome, Outcome::Open(_)) {
             slot.outcome = outcome;
             // Wake the stream's task only for the front slot, because answers go out in order, so a
@@ -160,6 +176,14 @@ impl AppendOutcomes {
             let slot = slots.pending.pop_front().expect("the front was just seen");
             slots.base += 1;
             slots.bytes -= slot.bytes;
+            debug_assert!(slots.bytes == 0 || !slots.pending.is_empty());
+            if let Outcome::At(position) = slot.outcome {
+                let previous = slots.last_committed.replace(position);
+                assert_promise!(
+                    previous < Some(position),
+                    "position {position} is acknowledged after {previous:?}"
+                );
+            }
             match (slot.outcome, runs.last_mut()) {
                 (Outcome::At(position), Some(Outcomes::Committed { last, .. }))
                     if *last + 1 == position =>

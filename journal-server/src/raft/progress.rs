@@ -77,6 +77,10 @@ impl ProgressTracker {
     pub fn applied(&self, last: LogId, state: &GroupState) {
         self.watermarks.send_if_modified(|progress| {
             progress.applied = progress.applied.max(last.position + 1);
+            debug_assert!(
+                progress.applied <= progress.tail,
+                "{last} is applied, but not committed"
+            );
             let before = *progress;
             progress.applied_term = progress.applied_term.max(last.term);
             progress.start = progress.start.max(state.start());

@@ -153,6 +153,11 @@ impl StateMachine {
                         let mut next = GroupState::clone(&self.state.borrow());
                         let outcome = next.apply(id.index(), &command);
                         let changed = *self.state.borrow().as_ref() != next;
+                        debug_assert!(
+                            !changed || !matches!(outcome, Outcome::Refused(_)),
+                            "a refused command has changed the state"
+                        );
+                        next.assert_follows(&self.state.borrow());
                         if changed {
                             self.state.send_replace(Arc::new(next));
                         }
@@ -178,6 +183,7 @@ impl StateMachine {
     /// new version. If `may_wait` is set and the last version is recent, the state is saved at a
     /// later entry instead.
     fn note_applied(&mut self, id: LogId, changed: bool, may_wait: bool) {
+        debug_assert!(!self.is_frozen(), "a restart must apply this entry again");
         let is_saved = !changed && self.saved == self.applied;
         self.applied = Some(id);
         let at = types::segment_id(&id);

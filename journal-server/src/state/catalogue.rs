@@ -154,7 +154,7 @@ impl Catalogue {
 
     /// The members that the catalogue lists as voters. This includes a node whose promotion is
     /// still under way.
-    fn voters(&self) -> impl Iterator<Item = (u64, &Member)> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = (u64, &Member)> {
         self.members
             .iter()
             .filter(|(_, record)| record.voter)

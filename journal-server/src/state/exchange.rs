@@ -47,6 +47,7 @@ impl Catalogue {
             },
         };
         let what = what.clone();
+        let voters_before = self.voters().count();
         let votes = |node: &u64| self.members.get(node).map(|record| record.voter);
         match change {
             MemberChange::Exchange { old, new }
@@ -77,6 +78,7 @@ impl Catalogue {
                 ));
             }
         }
+        debug_assert_eq!(self.voters().count(), voters_before);
         self.begin_change(position, what, leaving);
         self.steps.push(step.clone());
         self.steps

@@ -100,6 +100,17 @@ impl GroupState {
         }
     }
 
+    /// Checks, in debug builds, what no command may undo.
+    pub fn assert_follows(&self, before: &GroupState) {
+        debug_assert!(self.start() >= before.start(), "the start has gone back");
+        if before.closed_at().is_some() {
+            debug_assert_eq!(self, before, "a closed journal has changed");
+        }
+        if let (GroupState::Catalogue(now), GroupState::Catalogue(before)) = (self, before) {
+            debug_assert!(now.level >= before.level, "the feature level has fallen");
+        }
+    }
+
     fn trim(&mut self, position: u64, before: u64) -> Outcome {
         let start = match self {
             GroupState::Journal(journal) => &mut journal.start,
