@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use etcd_recovery::archive::archive_of;
 use etcd_recovery::archive::as_of::AsOf;
 use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::moment::{Moment, time};
@@ -13,11 +14,11 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics;
 use etcd_recovery::recover::Recoverer;
 use etcd_recovery::rehearsal::verify_repeatedly;
-use etcd_recovery::restore::{Past, env, ephemeral};
+use etcd_recovery::restore::{Past, env};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
-use etcd_replica::config::{Journal as JournalConfig, LoadError, kind};
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::{Config, Journal as JournalConfig, LoadError, kind};
 use etcd_state::kind::Kind;
 use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
@@ -166,7 +167,7 @@ async fn serve(
     let work = work.begin()?;
     let from = source_of(&from, &journal)?;
     let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
-    let config = ephemeral(flags)?;
+    let config = Config::ephemeral(flags)?;
     let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
     let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
     let mut adapter = unless_stopped(async { starting.await.map_err(End::into_error) }).await?;
@@ -245,7 +246,7 @@ async fn archive(run: Run) -> anyhow::Result<()> {
 
 /// The archive of the main journal, or of one of its kinds.
 pub fn place_of(main: &str, kind: Option<Kind>) -> String {
-    kind.map_or_else(|| main.to_owned(), |kind| kind::archive_of(main, kind))
+    kind.map_or_else(|| main.to_owned(), |kind| archive_of(main, kind))
 }
 
 /// What an archive or `journal:NAME` means with `--kind`. A name other than that of the main journal

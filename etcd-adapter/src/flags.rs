@@ -6,7 +6,7 @@ use anyhow::Context;
 use etcd_recovery::recover;
 use etcd_recovery::restore::env;
 use etcd_recovery::work::WorkDir;
-pub use etcd_replica::config::JournalFlags;
+pub use etcd_server::config::JournalFlags;
 
 #[derive(clap::Args, Clone)]
 pub struct Work {

@@ -13,7 +13,7 @@ use etcd_recovery::restore::env;
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::undelete::history::{self, Deletions, Event};
 use etcd_recovery::undelete::{Selection, Source, Window, printable};
-use etcd_replica::config::LoadError;
+use etcd_server::config::LoadError;
 use proto::Position;
 use proto::tool::TOOL;
 use tokio::sync::mpsc;

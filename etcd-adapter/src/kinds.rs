@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etcd_recovery::transfer::remote::Dialer;
-use etcd_replica::config::kind;
 use etcd_replica::summary::{Summary, address_of};
+use etcd_server::config::kind;
 use etcd_state::kind::Kind;
 use futures::future::join_all;
 

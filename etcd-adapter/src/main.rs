@@ -31,7 +31,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{FromArgMatches, Subcommand};
-use etcd_replica::config::{self, LoadError};
+use etcd_server::config::{self, LoadError};
 use etcd_server::program::{self, USAGE};
 use etcd_server::supervisor::CHILD;
 use journal_service::command_line::{completions, print_completions, with_installed_names};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_member::{ARCHIVER_PATH, place};
-use etcd_replica::config::{Journal, kind};
 use etcd_replica::summary::address_of;
+use etcd_server::config::{Journal, kind};
 use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::pages::PROCESS_SILENT;
 use etcd_server::front::status::{Adapter, AdapterState, Report, System};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::failover::served;
-use etcd_replica::failover::tunnel::{GREETING, Tunnel, TunnelRequest};
+use etcd_server::tunnel::{GREETING, Tunnel, TunnelRequest};
 use futures::future::join_all;
 use journal_client::tls::{FrontTls, Identity, Role, TlsOptions};
 use journal_client::transport::{ChannelOptions, Io, channel};

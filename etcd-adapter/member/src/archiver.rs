@@ -21,7 +21,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::Metrics;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::work::WorkDir;
-use etcd_replica::config::Source;
+use etcd_server::config::Source;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
 use etcd_server::supervisor::restart::{Next, Supervised, keep_running};

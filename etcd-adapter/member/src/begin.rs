@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use etcd_replica::config::{self, Url};
+use etcd_server::config::{self, Url};
 use futures::future::join_all;
 use http::StatusCode;
 use journal_client::{Cluster, NodeStatus, TrimPolicy};

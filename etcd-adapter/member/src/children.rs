@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_replica::config::{self, Config, OwnNode, Source};
+use etcd_server::config::{self, Config, OwnNode, Source};
 use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
 use etcd_server::supervisor::{self, DataSize, Launch, MemberHooks, MemberLaunch, SupervisorError};
 use journal_client::Backoff;

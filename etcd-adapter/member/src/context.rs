@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_replica::config::{Reach, Source, Url};
+use etcd_server::config::{Reach, Source, Url};
 use etcd_server::front::self_signed;
 use journal_client::Cluster;
 use parking_lot::Mutex;

@@ -49,7 +49,7 @@ pub async fn continue_from_copy(member: &Member) {
 async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
     let config = &member.settings.config;
     let env = Env::default();
-    let directory = boot::data_directory(config, &env);
+    let directory = boot::data_directory(&config.replica(), &env);
     // The adapter reports a record that cannot be read.
     let Ok(Some(record)) = directory.record() else {
         return Ok(());
@@ -80,7 +80,7 @@ async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
     log("the journal lacks writes that this member has served");
     member.adapter.stop().await;
     // From now on, an interrupted start is finished by the next one.
-    boot::record_fork(config, &env, &fork);
+    boot::record_fork(&config.replica(), &env, &fork);
     let dir = config.data_dir.clone();
     let open = move || Given::stopped_adapter(&dir).or_else(|_| Given::without_store(&dir));
     let served = spawn_blocking(open).await??;

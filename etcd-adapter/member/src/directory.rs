@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use etcd_replica::config;
+use etcd_server::config;
 use journal_log::disk::real::RealFs;
 use journal_server::config::SpaceThreshold;
 use journal_server::identity::{NodeFile, NodeFileError};

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::ensure;
-use etcd_replica::config;
+use etcd_server::config;
 use tokio::process::Child;
 use tokio::time::sleep;
 

@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use etcd_replica::config;
+use etcd_server::config;
 use journal_service::service_manager::ServiceManager;
 use journal_service::settings::environment;
 use tokio::signal::unix::{SignalKind, signal};

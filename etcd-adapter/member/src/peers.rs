@@ -15,8 +15,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use etcd_replica::config::{self, Place, Url};
 use etcd_replica::env::OwnCluster;
+use etcd_server::config::{self, Place, Url};
 use etcd_server::front::connection::{Certificates, Security, Stream, admitted, certificates};
 use etcd_server::front::passed;
 use journal_client::tls::{FrontTls, Identity, Reloading, is_valid_for, log_refused};

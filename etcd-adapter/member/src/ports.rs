@@ -15,11 +15,11 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use etcd_replica::config::Url;
-use etcd_replica::failover::tunnel::GREETING;
+use etcd_server::config::Url;
 use etcd_server::front::connection::{Stream, TLS_FIRST_BYTE};
 use etcd_server::front::listen::{ACCEPT_AGAIN, ClientListener, Role, connections_max};
 use etcd_server::front::passed;
+use etcd_server::tunnel::GREETING;
 use journal_client::tls::Handshakes;
 use journal_client::transport::Io;
 use journal_client::{Backoff, LONG_DEADLINE};

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use etcd_replica::config::{self, Config, ETCD_FLAGS, FLAGS, LoadError, Place, Source, Url};
 use etcd_replica::process::store_space::FileSystem;
+use etcd_server::config::{self, Config, ETCD_FLAGS, FLAGS, LoadError, Place, Source, Url};
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
 use journal_service::values::{boolean, duration};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::boot::replay::{Findings, replay_once};
+use etcd_replica::config::ReplicaConfig;
 use etcd_replica::divergence::history::Evidence;
 use etcd_replica::env::Env;
 use journal_client::{Description, ReadJournal};
@@ -20,7 +21,7 @@ use crate::archive::journal::{ArchivedJournal, bounds};
 use crate::archive::moment::{Moment, end_in_archive, end_in_journal};
 use crate::archive::store::{Archive, Timeline};
 use crate::metrics::now_ms;
-use crate::restore::{choose, env, replay_config};
+use crate::restore::{choose, env};
 use crate::work::WorkDir;
 
 /// Before the first trial restore, the archiver lists the archive repeatedly, until the archive
@@ -172,7 +173,7 @@ async fn replay(
     history: &Description,
     env: &Env,
 ) -> anyhow::Result<Findings> {
-    let (_, _, findings) = replay_once(&replay_config()?, env, journal, history).await?;
+    let (_, _, findings) = replay_once(&ReplicaConfig::for_replay(), env, journal, history).await?;
     Ok(findings)
 }
 

@@ -17,8 +17,9 @@ use etcd_recovery::archive::journal::ArchivedJournal;
 use etcd_recovery::archive::moment::{Moment, end_in_journal};
 use etcd_recovery::archive::store::{Archive, Contents};
 use etcd_recovery::rehearsal::{self, verify};
-use etcd_recovery::restore::{env, ephemeral};
+use etcd_recovery::restore::env;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use etcd_state::command::{EntryBody, decode, encode};
 use futures::StreamExt;
 use journal_client::{ContentHash, Entry, Journal, ReadJournal, Registered};
@@ -340,7 +341,7 @@ async fn an_earlier_moment_is_served_without_a_change_to_the_cluster() {
         "--listen-client-urls=http://127.0.0.1:0",
         "--advertise-client-urls=http://127.0.0.1:1",
     ];
-    let config = ephemeral(
+    let config = Config::ephemeral(
         flags
             .into_iter()
             .chain([REQUEST_BYTES_MAX])

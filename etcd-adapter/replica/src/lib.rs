@@ -1,10 +1,10 @@
 //! This adapter's copy of the journal's state: the [`Replica`]. This crate owns the store, and
-//! everything that reads or changes it. It may not know etcd's services or the listeners of clients
-//! (`etcd-server`), nor Raft. `start.rs` starts a replica, and wires its parts together.
+//! everything that reads or changes it. It may not know flags, tokens, etcd's services or the
+//! listeners of clients (`etcd-server`), nor Raft. `start.rs` starts a replica, and wires its parts
+//! together.
 //!
 //! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]),
-//! and takes its [`name`]. In the program `etcd`, [`nodes`] keeps the journal's nodes in agreement
-//! with the members.
+//! and takes its [`name`].
 //!
 //! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the
 //! [`store`]. Reads use the [`view`]. A [`linearizable`] read first waits until this adapter has
@@ -16,13 +16,11 @@
 //! `periodic_tasks` drives lease expiry, auto-compaction, feature levels and alarms. [`mod@env`] is
 //! what the simulation replaces. [`end`] lists the reasons for which an adapter ends.
 //!
-//! Five modules lie below all these, and the crates above use them too. [`config`] reads the
-//! settings once, [`metrics`] holds the counters, [`auth`] identifies clients, [`failover`] has
-//! what supervisor and adapter share, and [`process`] has the parts of a process that do not depend
-//! on etcd.
+//! Four modules lie below all these, and the crates above use them too. [`config`] holds the
+//! settings, [`metrics`] holds the counters, [`failover`] has what supervisor and adapter share, and
+//! [`process`] has the parts of a process that do not depend on etcd.
 
 pub mod apply;
-pub mod auth;
 pub mod auto_compaction;
 pub mod boot;
 pub mod checkpoint;
@@ -35,7 +33,6 @@ pub mod lease_clock;
 pub mod linearizable;
 pub mod metrics;
 pub mod name;
-pub mod nodes;
 pub mod partitions;
 mod periodic_tasks;
 pub mod process;
@@ -56,7 +53,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use proto::{Mark, Position};
 
-use crate::config::Config;
+use crate::config::ReplicaConfig;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::{FileSystem, Space, StoreSpace};
@@ -74,7 +71,7 @@ use snapshot::Snapshots;
 use view::{ReadError, View};
 use watch::Hub;
 
-pub use start::{Background, Process};
+pub use start::{Background, Prepared, Process, Started};
 
 /// Lets unit tests share files with `tests/`, because those files refer to the crate by name.
 #[cfg(test)]
@@ -90,15 +87,13 @@ const JOURNAL_LOST_AFTER: Duration = Duration::from_millis(1500);
 /// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`]
 /// lives.
 pub struct Replica {
-    config: Config,
+    config: ReplicaConfig,
     /// The hash that identifies the journal (see [`boot::journal_key`]).
     pub journal_key: u64,
     pub cluster_id: u64,
     /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello`
     /// entry is applied.
     pub member_id: OnceLock<u64>,
-    /// `None` unless the journal is on nodes that this adapter has found itself.
-    pub nodes: Option<Arc<nodes::Nodes>>,
     pub view: View,
     pub proposer: Proposer,
     pub partitions: Partitions,

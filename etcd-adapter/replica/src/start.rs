@@ -1,5 +1,6 @@
 //! Starts a [`Replica`]: replays the journal, takes the adapter's name, and runs the replica's
-//! background tasks.
+//! background tasks. The steps are [`Prepared::replay`], [`Prepared::start`] and
+//! [`Started::wait_for_member_id`]. Between them, the caller can let a member's node join the journal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::apply::{Applier, ApplyStatus, Subscribers};
-use super::boot::progress::{Progress, Step};
+use super::boot::progress::Progress;
 use super::boot::replay::{self, ReplayedReplica};
 use super::checkpoint::due::{ENTRIES_PER_SECOND, Schedule};
 use super::checkpoint::write::Writer;
@@ -23,7 +24,6 @@ use super::env::{Drive, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
-use super::nodes::{self, Nodes};
 use super::partitions::{Defaults, Partitions, Quotas, Refresh};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied,
@@ -33,7 +33,7 @@ use super::proposal::{Proposals, SelfDescription};
 use super::view::View;
 use super::watch::{CatchUpReader, Hub};
 use super::{Replica, boot};
-use crate::config::{Config, Source};
+use crate::config::{ReplicaConfig, Source};
 use crate::end::End;
 use crate::failover::served;
 use crate::metrics::Metrics;
@@ -51,7 +51,7 @@ const HELLO_MAX: Duration = Duration::from_secs(1);
 /// The parts of the process that a replica uses.
 #[derive(Clone, Copy)]
 pub struct Process<'a> {
-    pub config: &'a Config,
+    pub config: &'a ReplicaConfig,
     pub env: &'a Env,
     pub metrics: &'a Arc<Metrics>,
     pub memory: &'a Budget,
@@ -71,15 +71,28 @@ pub struct Background {
     pub journal: Arc<dyn Journal>,
 }
 
-impl Replica {
-    /// Replays the journal, starts all background tasks, proposes `Hello`, and waits until this
-    /// adapter has learned its member id from the journal.
-    pub async fn start(
+/// A replica that has replayed the journal, and has proposed nothing yet.
+pub struct Prepared {
+    refresh: Refresh,
+    partitions: Partitions,
+    replayed: ReplayedReplica,
+    background: Background,
+}
+
+/// A replica whose tasks run, but which may not know its member id yet.
+pub struct Started {
+    pub replica: Arc<Replica>,
+    pub background: Background,
+    has_joined: watch::Receiver<bool>,
+}
+
+impl Prepared {
+    /// Replays the journal, and records that this adapter runs on it.
+    pub async fn replay(
         journal: Arc<dyn Journal>,
         description: Description,
-        nodes: Option<Arc<Nodes>>,
         process: Process<'_>,
-    ) -> Result<(Arc<Replica>, Background), End> {
+    ) -> Result<Prepared, End> {
         let Process {
             config,
             env,
@@ -91,7 +104,7 @@ impl Replica {
         if let Source::Cluster(_) = config.source {
             boot::check_policy(&description)?;
         }
-        let mut background = Background {
+        let background = Background {
             tasks: Tasks::new(stop.clone()),
             applying: Worker::begin(env.drive, "apply")?,
             reading: Worker::begin(env.drive, "catch-up")?,
@@ -137,12 +150,31 @@ impl Replica {
             store_space.warn_if_too_small(needs_bytes);
         }
         boot::record(config, env, &replayed.description)?;
-        let own_node = config.node.zip(nodes.clone());
-        let hello_node = match &own_node {
-            Some((own, nodes)) => Some(nodes.enter(*own, config, &replayed.applier.view).await?),
-            None => None,
-        };
-        let is_joining = hello_node.as_ref().is_some_and(nodes::is_joining);
+        Ok(Prepared {
+            refresh,
+            partitions,
+            replayed,
+            background,
+        })
+    }
+
+    pub fn view(&self) -> &View {
+        &self.replayed.applier.view
+    }
+
+    /// Takes the adapter's name, starts all background tasks, and proposes `Hello`.
+    pub async fn start(
+        self,
+        hello_node: Option<HelloNode>,
+        process: Process<'_>,
+    ) -> Result<Started, End> {
+        let Process { config, env, .. } = process;
+        let Prepared {
+            mut background,
+            mut replayed,
+            partitions,
+            refresh,
+        } = self;
         let (identity, current) =
             take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
 
@@ -154,48 +186,36 @@ impl Replica {
             partitions,
             process,
         );
-        let replica = Arc::new(Replica { nodes, ..replica });
-        if let Some((own, nodes)) = &own_node {
-            background
-                .tasks
-                .until_stop(nodes.clone().follow(*own, replica.clone(), env.clone()));
-            background
-                .tasks
-                .until_stop(nodes.clone().watch_vote(replica.clone()));
-            background.tasks.until_stop(nodes.clone().serve_refreshes());
-        }
+        let replica = Arc::new(replica);
         background.write_checkpoints(&replica, &replayed, process);
-        let mut has_joined = replica.subscribe(&mut replayed.applier);
+        let has_joined = replica.subscribe(&mut replayed.applier);
         background.follow_journal(&replica, replayed, proposals, process);
         background.run_periodic_tasks(&replica, env.drive);
         background.tasks.until_stop(refresh.run());
-        // Wait for the member id, because every response header contains it. If the id and a task's
-        // failure are both ready, the id wins (`biased`): the start succeeds, and the caller gets
-        // the failure from `Adapter::failed`.
+        Ok(Started {
+            replica,
+            background,
+            has_joined,
+        })
+    }
+}
+
+impl Started {
+    /// Waits until this adapter has learned its member id from the journal. Call it before serving,
+    /// because every response header contains the id.
+    pub async fn wait_for_member_id(&mut self) -> Result<(), End> {
+        // If the id and a task's failure are both ready, the id wins (`biased`): the start
+        // succeeds, and the caller gets the failure from `Adapter::failed`.
         tokio::select! {
             biased;
-            Ok(_) = has_joined.wait_for(|joined| *joined) => {}
-            () = hello_is_late(&replica) => {}
-            error = background.tasks.first_failure() => return Err(error),
+            Ok(_) = self.has_joined.wait_for(|joined| *joined) => Ok(()),
+            () = hello_is_late(&self.replica) => Ok(()),
+            error = self.background.tasks.first_failure() => Err(error),
         }
-        // Installers go on as soon as a new member serves. They promote a learner, which is refused
-        // until its node has caught up. They expect a voter to be healthy, which needs its vote.
-        if let Some((own, nodes)) =
-            own_node.filter(|(own, _)| !own.is_retiring && (is_joining || replica.is_learner()))
-        {
-            let finish_joining = async {
-                nodes.wait_as_learner(own.id, &replica).await;
-                replica.wait_for_own_vote().await;
-            };
-            tokio::select! {
-                biased;
-                () = progress.follow(Step::CatchingUp, finish_joining) => {}
-                error = background.tasks.first_failure() => return Err(error),
-            }
-        }
-        Ok((replica, background))
     }
+}
 
+impl Replica {
     /// Opens the store without a journal, to hand it out. Returns `None` if the store holds no
     /// state. The replica's only task, which opens snapshots, is added to `tasks`.
     pub async fn offline(
@@ -313,7 +333,7 @@ impl Replica {
             let ready = reports_ready.clone();
             let view = view.clone();
             let clock = env.wall_clock.clone();
-            let listens = !config.peers.listen.is_empty();
+            let listens = config.listens_for_peers;
             move || {
                 let ApplyStatus {
                     applied,
@@ -367,7 +387,6 @@ impl Replica {
             journal_key: boot::journal_key(description),
             cluster_id: *cluster_id,
             member_id: OnceLock::new(),
-            nodes: None,
             reads: ReadConfirmation::new(proposer.clone(), view.applied(), *tail, timeout),
             hub: Hub::new(view.clone(), memory.watches.clone()),
             view,
@@ -540,7 +559,7 @@ impl Background {
 /// would raise the NOSPACE alarm. A full partition raises no alarm, and so does not delay the
 /// start.
 async fn clear_if_full(
-    config: &Config,
+    config: &ReplicaConfig,
     partitions: &Partitions,
     replayed: &mut ReplayedReplica,
 ) -> Result<(), End> {
@@ -564,14 +583,14 @@ async fn clear_if_full(
     Ok(())
 }
 
-fn own_member<'a>(config: &Config, state: &'a State) -> Option<&'a Member> {
+fn own_member<'a>(config: &ReplicaConfig, state: &'a State) -> Option<&'a Member> {
     state.member_of(&config.name, config.node.map(|node| node.id))
 }
 
 /// Waits until no other adapter uses this adapter's name. Returns this adapter's identity, and the
 /// producer that holds the name now, or `Position::NONE`.
 async fn take_name(
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
     view: &View,
     journal: &dyn Journal,

@@ -10,15 +10,12 @@ use etcd_replica::apply::SharedApplyStatus;
 use etcd_replica::boot::CannotContinue;
 use etcd_replica::boot::find::{Finder, Found, log_refusal};
 use etcd_replica::boot::progress::Step;
-use etcd_replica::config::{Config, Reach, Source, Url};
 use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use etcd_replica::metrics::Metrics;
-use etcd_replica::nodes::Nodes;
-use etcd_replica::process::drain::Drain;
 use etcd_replica::process::tasks::Tasks;
 use etcd_replica::record::Record;
-use etcd_replica::{Background, Process, Replica, boot};
+use etcd_replica::{Background, Process, Started, boot};
 use futures::future::BoxFuture;
 use journal_client::{Description, Journal};
 use journal_view::hosts::PageHosts;
@@ -29,6 +26,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Services, Shared};
+use crate::config::{Config, Reach, Source, Url};
+use crate::drain::Drain;
 use crate::front::capacity;
 use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
@@ -38,6 +37,7 @@ use crate::front::offline::Offline;
 use crate::front::pages::Pages;
 use crate::front::self_signed;
 use crate::front::standby_service::{StandbyService, TunnelPages};
+use crate::nodes::{Nodes, start_replica};
 use etcd_state::command::Command;
 
 /// At shutdown, connections get this long to finish their calls. Then the background tasks get this
@@ -182,7 +182,7 @@ impl Adapter {
             let metrics = metrics.clone();
             async move { metrics.certificates.keep_reading().await }
         });
-        let data_directory = Some(boot::data_directory(&config, &env));
+        let data_directory = Some(boot::data_directory(&config.replica(), &env));
         let health = Arc::new(Health {
             name: config.name.clone(),
             journal: if let Source::Cluster(it) = &config.source {
@@ -363,7 +363,7 @@ impl Adapter {
             }
             End::Forked(fork) => {
                 self.abandon_and_flush().await;
-                boot::record_fork(config, &env, fork);
+                boot::record_fork(&config.replica(), &env, fork);
                 Ok(())
             }
             End::Diverged { position } => {
@@ -373,7 +373,7 @@ impl Adapter {
                     "dropping the store and rebuilding it from the journal: {end}"
                 );
                 self.abandon().await;
-                let dropped = boot::drop_store(config, &env, &*journal).await;
+                let dropped = boot::drop_store(&config.replica(), &env, &*journal).await;
                 dropped
                     .context("the store has diverged and could not be dropped")
                     .map_err(End::Failed)
@@ -387,7 +387,7 @@ impl Adapter {
             }
             End::Removed => {
                 self.abandon().await;
-                boot::leave(config, &env, &*journal).await;
+                boot::leave(&config.replica(), &env, &*journal).await;
                 Err(end)
             }
             // Returned without a graceful shutdown, because answers from a state that may be wrong
@@ -532,9 +532,10 @@ async fn begin(
     // memory. No other adapter reads that journal, so this adapter may trim the entries that it has
     // applied.
     let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
+    let replica_config = config.replica();
     let finder = match journal {
         Some(journal) => Finder::Given(journal),
-        None => Finder::new(config, env, health.metrics.clone())?,
+        None => Finder::new(&replica_config, env, health.metrics.clone())?,
     };
     if let Finder::Cluster(nodes) = &finder {
         // The status page has connections of its own, so that it cannot disturb those of the
@@ -544,7 +545,7 @@ async fn begin(
             .get_or_init(|| LiveView::new(nodes.0.fresh().admin()));
     }
     let process = Process {
-        config,
+        config: &replica_config,
         env,
         metrics: &health.metrics,
         memory,
@@ -552,37 +553,43 @@ async fn begin(
         stop,
     };
     let mut refused = None;
-    let (record, (replica, mut background)) = loop {
+    let (record, nodes, started) = loop {
         let Found {
             journal,
             description,
             cluster,
-        } = wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
+        } = wait_for_journal(&finder, refused.take(), config, process, health, listeners).await?;
         let record = Record::of(&description);
         let tried = description.clone();
         let wrapped = env
             .wrap_journal
             .as_ref()
             .map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
-        let nodes =
-            cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), tried.id, config)));
+        let nodes = cluster.map(|cluster| {
+            Arc::new(Nodes::new(
+                cluster,
+                journal.clone(),
+                tried.id,
+                &replica_config,
+            ))
+        });
         let started = tokio::select! {
             biased;
-            started = Replica::start(wrapped, description, nodes, process) => started,
+            started = start_replica(wrapped, description, nodes.as_ref(), process) => started,
             () = finder.lost(&*journal, &health.progress) => continue,
         };
         let end = match started {
-            Ok(started) => break (record, started),
+            Ok(started) => break (record, nodes, started),
             Err(end) => end,
         };
         let why = match end {
             End::CannotContinue(why) => why,
             End::Forked(fork) => {
-                boot::record_fork(config, env, &fork);
+                boot::record_fork(&config.replica(), env, &fork);
                 CannotContinue(fork.advice())
             }
             End::Removed => {
-                boot::leave(config, env, &*journal).await;
+                boot::leave(&config.replica(), env, &*journal).await;
                 return Err(end);
             }
             // The store stays as it is.
@@ -598,6 +605,11 @@ async fn begin(
         };
         refused = Some((tried, why));
     };
+    let Started {
+        replica,
+        mut background,
+        ..
+    } = started;
     health.progress.enter(Step::Finding);
     let journal = background.journal.clone();
     let replacement = finder.replacement(replica.clone(), journal, record, health.progress.clone());
@@ -609,6 +621,7 @@ async fn begin(
     });
     let shared = Arc::new(Shared::new(
         replica.clone(),
+        nodes,
         config,
         env,
         memory.clone(),
@@ -640,22 +653,18 @@ fn offers_nothing_new(found: &Description, tried: &Description) -> bool {
 async fn wait_for_journal(
     finder: &Finder,
     refused: Option<(Description, CannotContinue)>,
+    config: &Config,
     process: Process<'_>,
     health: &Arc<Health>,
     listeners: &[(Arc<ClientListener>, Front)],
 ) -> anyhow::Result<Found> {
-    let Process {
-        config,
-        env,
-        progress,
-        ..
-    } = process;
+    let Process { env, progress, .. } = process;
     let began = Instant::now();
     let mut offline = None::<Offline>;
     let mut is_opened = false;
     let mut logged = String::new();
     loop {
-        let step = match (finder.find(config, env).await?, &refused) {
+        let step = match (finder.find(process.config, env).await?, &refused) {
             (Ok(found), Some((tried, why))) if offers_nothing_new(&found.description, tried) => {
                 Step::Refused(why.0.clone())
             }
@@ -685,7 +694,7 @@ async fn wait_for_journal(
         progress.enter(step);
         if !is_opened && (is_refused || began.elapsed() >= OFFLINE_AFTER) {
             is_opened = true;
-            offline = Offline::open(process, health, listeners)
+            offline = Offline::open(config, process, health, listeners)
                 .await
                 .unwrap_or_else(|error| {
                     tracing::warn!("the store cannot be handed out: {error:#}");

@@ -10,12 +10,21 @@
 //! as its child, and fails clients over to another machine's adapter while the local adapter cannot
 //! serve them. [`program`] has the main functions of both processes.
 //!
+//! Five modules lie below these. [`config`] reads the settings once, [`auth`] identifies clients,
+//! [`drain`] ends their connections, and the [`tunnel`] carries them to a standby adapter. In the
+//! program `etcd`, [`nodes`] keeps the journal's nodes in agreement with the members.
+//!
 //! Imports go one way: `program → {supervisor, adapter} → front → gateway → api`.
 
 pub mod adapter;
 pub mod api;
+pub mod auth;
 pub mod client;
+pub mod config;
+pub mod drain;
 pub mod front;
 pub mod gateway;
+pub mod nodes;
 pub mod program;
 pub mod supervisor;
+pub mod tunnel;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_replica::config::LoadError;
+use etcd_server::config::LoadError;
 use futures::future::join_all;
 use journal_service::values::duration;
 use tokio::time::{Instant, sleep};

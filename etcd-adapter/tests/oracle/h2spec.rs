@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
-use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use local_cluster::peer;
 
 /// The h2spec tests that may fail. Each is given by its section and the beginning of its

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::apply::SharedApplyStatus;
-use etcd_replica::config::kind::journal_of;
-use etcd_replica::config::{Config, OwnNode, Source, Url};
 use etcd_replica::end::End as AdapterEnd;
 use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::kind::journal_of;
+use etcd_server::config::{Config, OwnNode, Source, Url};
 use etcd_server::front::listen::ClientListener;
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::At;

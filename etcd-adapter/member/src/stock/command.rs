@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context;
-use etcd_replica::config::{Config, Url, load_yaml};
+use etcd_server::config::{Config, Url, load_yaml};
 use journal_service::settings::variable;
 use yaml_rust2::{Yaml, YamlEmitter};
 

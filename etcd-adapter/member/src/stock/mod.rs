@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::config::{Place, program};
+use etcd_server::config::{Place, program};
 use journal_client::transport::check_address;
 use rustix::process::{
     Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,

@@ -11,10 +11,10 @@ use anyhow::{Context, bail, ensure};
 use etcd_file::Live;
 use etcd_replica::boot::progress::Progress;
 use etcd_replica::boot::{self, Boot};
-use etcd_replica::config::Config;
 use etcd_replica::end::End;
 use etcd_replica::env::{Env, OpenStore};
 use etcd_replica::store::{Batch, Staged};
+use etcd_server::config::Config;
 use etcd_state::command::{decode, decoded_len};
 use etcd_state::mvcc::{Revision, Version, apply};
 use futures::StreamExt;
@@ -56,7 +56,14 @@ impl LocalCopy {
         let pace = Pace::new(bytes as f64 / seconds).reporting(bytes, report);
         let unpaced: Arc<dyn ReadJournal> = journal.clone();
         let paced: Arc<dyn ReadJournal> = Arc::new(Paced::new(unpaced, pace));
-        let booted = boot::boot(config, env, &paced, &description, &Progress::default()).await;
+        let booted = boot::boot(
+            &config.replica(),
+            env,
+            &paced,
+            &description,
+            &Progress::default(),
+        )
+        .await;
         let Boot { store, state, .. } = booted.map_err(End::into_error)?;
         let origin = store.origin()?.context("the store is empty")?;
         let open = OpenStore {

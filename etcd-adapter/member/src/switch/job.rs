@@ -18,10 +18,10 @@ use etcd_file::{Live, Reader};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::boot;
-use etcd_replica::config::Source;
 use etcd_replica::env::{Env, OpenStore};
 use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
+use etcd_server::config::Source;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{ContentHash, Imported, Member, State};
 use journal_client::transport::ChannelOptions;
@@ -375,8 +375,13 @@ impl Worker<'_> {
     async fn replay(&self, dir: &Path) -> anyhow::Result<Content> {
         let journal: Arc<dyn ReadJournal> = Arc::new(self.cluster.journal(&self.name).await?);
         let description = journal.describe().await?;
-        let content =
-            Content::replay(&self.settings.config, &env_in(dir), journal, &description).await?;
+        let content = Content::replay(
+            &self.settings.config.replica(),
+            &env_in(dir),
+            journal,
+            &description,
+        )
+        .await?;
         let members: Vec<_> = content.state().members().cloned().collect();
         if let Some(plain) = members.iter().find(|member| member.node.is_none()) {
             bail!("{} has no node: remove it first", label(plain));

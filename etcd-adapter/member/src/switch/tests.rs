@@ -502,6 +502,13 @@ async fn the_first_adapter_takes_the_open_store_over() {
     *env.open_store.lock() = Some(copy.open);
     let config = load("", &[]).unwrap().config;
     let description = journal.describe().await.unwrap();
-    let booted = boot::boot(&config, &env, &journal, &description, &Progress::default()).await;
+    let booted = boot::boot(
+        &config.replica(),
+        &env,
+        &journal,
+        &description,
+        &Progress::default(),
+    )
+    .await;
     assert_eq!(booted.unwrap().state.revision(), etcd.state.revision());
 }

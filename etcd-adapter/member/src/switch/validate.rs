@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_file::Live;
-use etcd_replica::config;
+use etcd_server::config;
 use futures::future::join_all;
 use http::StatusCode;
 use journal_client::{Cluster, NodeStatus};

@@ -14,3 +14,11 @@ pub mod journal;
 pub mod key;
 pub mod moment;
 pub mod store;
+
+use etcd_state::kind::Kind;
+
+/// The archive of a kind, given that of the main journal. It lies inside the main archive, which
+/// ignores a folder that is not named like a timeline.
+pub fn archive_of(main: &str, kind: Kind) -> String {
+    format!("{}/{kind}", main.trim_end_matches('/'))
+}

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use etcd_replica::boot::Directory;
-use etcd_replica::config::Config;
+use etcd_replica::config::ReplicaConfig;
 use etcd_replica::env::Env;
 use journal_client::{Description, Published, ReadJournal};
 use proto::tool::TOOL;
@@ -145,30 +145,7 @@ pub async fn restore(
     history: &Description,
     env: &Env,
 ) -> anyhow::Result<Content> {
-    Content::replay(&replay_config()?, env, journal, history).await
-}
-
-pub(crate) fn replay_config() -> anyhow::Result<Config> {
-    let mut config = ephemeral([])?;
-    // An adapter refuses to start if its largest allowed request does not fit into an entry of the
-    // journal. A request limit of 0 passes that check with any journal, and does no harm, because a
-    // replay serves no clients.
-    config.limits.request_bytes = 0;
-    Ok(config)
-}
-
-/// The configuration of an adapter that connects to no journal cluster, because the caller supplies
-/// the journal.
-pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> anyhow::Result<Config> {
-    let args = ["etcd-adapter", "--ephemeral"]
-        .map(String::from)
-        .into_iter()
-        .chain(flags);
-    // Disable checkpoints, because this adapter has nowhere to store them.
-    Ok(Config {
-        checkpoint_tail_bytes: None,
-        ..Config::load(args, Default::default())?
-    })
+    Content::replay(&ReplicaConfig::for_replay(), env, journal, history).await
 }
 
 /// The environment of an adapter that keeps its store in a directory below `work`.

@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, bail, ensure};
-use etcd_replica::config::kind::archive_of;
 use etcd_state::kind::Kind;
 use journal_client::Cluster;
 use proto::JournalName;
 
 use super::{Held, Journals, NewWork, is_split_of};
+use crate::archive::archive_of;
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
 use crate::restore::{Past, Print, choose};

@@ -29,7 +29,7 @@ use etcd_file::{Checksum, LogEnd, Reader, Stamp, Tail, Writer};
 use etcd_replica::boot::replay::replay_once;
 use etcd_replica::boot::{cluster_id, generation};
 use etcd_replica::checkpoint::write::bytes_max;
-use etcd_replica::config::Config;
+use etcd_replica::config::ReplicaConfig;
 use etcd_replica::env::Env;
 use etcd_replica::partitions::{self, Defaults, InForce};
 use etcd_replica::store::{Batch, Origin, Staged, Store};
@@ -361,7 +361,7 @@ impl Content {
     /// that the journal's adapters reported at the time, and with each checkpoint in `history` that
     /// it passes. Fails if they differ.
     pub async fn replay(
-        config: &Config,
+        config: &ReplicaConfig,
         env: &Env,
         journal: Arc<dyn ReadJournal>,
         history: &Description,

@@ -27,7 +27,7 @@ use tokio::time::sleep;
 use super::progress::{Progress, Step};
 use super::{LOOK_EVERY, data_directory, record_fork};
 use crate::Replica;
-use crate::config::{self, Config, Source};
+use crate::config::{self, ReplicaConfig, Source};
 use crate::end::End;
 use crate::env::{Env, OwnCluster};
 use crate::metrics::Metrics;
@@ -86,7 +86,7 @@ pub struct Found {
 impl Finder {
     /// Nodes are reached through `env.connector`, or by TCP if there is none. The traffic to them
     /// is counted.
-    pub fn new(config: &Config, env: &Env, metrics: Arc<Metrics>) -> anyhow::Result<Finder> {
+    pub fn new(config: &ReplicaConfig, env: &Env, metrics: Arc<Metrics>) -> anyhow::Result<Finder> {
         let Source::Cluster(source) = &config.source else {
             return Ok(Finder::Given(Arc::new(
                 MemoryJournal::with_entry_bytes_max("ephemeral", EPHEMERAL_ENTRY_BYTES),
@@ -127,7 +127,11 @@ impl Finder {
 
     /// Looks for the journal once. If the adapter cannot run yet, returns the step in which it
     /// waits.
-    pub async fn find(&self, config: &Config, env: &Env) -> anyhow::Result<Result<Found, Step>> {
+    pub async fn find(
+        &self,
+        config: &ReplicaConfig,
+        env: &Env,
+    ) -> anyhow::Result<Result<Found, Step>> {
         let past = Past::read(config, env)?;
         let mark = past
             .own()
@@ -371,7 +375,7 @@ pub fn log_refusal(progress: &Progress, why: &str) {
 }
 
 impl Past {
-    fn read(config: &Config, env: &Env) -> anyhow::Result<Past> {
+    fn read(config: &ReplicaConfig, env: &Env) -> anyhow::Result<Past> {
         let data_directory = data_directory(config, env);
         Ok(
             match data_directory
@@ -383,7 +387,7 @@ impl Past {
                 None if data_directory.has_etcd_files() => Past::Etcd,
                 // A kind's adapter shares this flag with the main adapter, and its journal may be
                 // yet to come. It never begins an empty journal anyway.
-                None if config.joins_existing && config.kind().is_none() => Past::Existing,
+                None if config.joins_existing && config.source.kind().is_none() => Past::Existing,
                 None => Past::Nothing,
             },
         )
@@ -489,13 +493,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_kind_without_a_journal_is_never_told_to_create_one() {
-        let flags = [
-            "etcd-adapter",
-            "--journal-endpoints=127.0.0.1:1",
-            "--initial-cluster-state=existing",
-            "--kind=pods",
-        ];
-        let config = Config::load(flags, Default::default()).unwrap();
+        let config = ReplicaConfig {
+            joins_existing: true,
+            ..ReplicaConfig::on_journal("kubernetes-pods", Some(Kind::Pods))
+        };
         let env = Env {
             data_directory: Some(Arc::new(InMemory::default())),
             ..Env::default()

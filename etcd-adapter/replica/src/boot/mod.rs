@@ -22,7 +22,7 @@ use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use crate::boot::progress::Progress;
-use crate::config::{Config, Source, request_bytes_max};
+use crate::config::{ReplicaConfig, Source, request_bytes_max};
 use crate::end::End;
 use crate::env::{DataDirectory, Env, InMemory};
 use crate::failover::served::{self, ServedPosition, Writer};
@@ -77,7 +77,7 @@ pub fn check_policy(description: &Description) -> anyhow::Result<()> {
 
 /// Checks that a replayed state is the one that this adapter's clients expect: that of its kind, or
 /// else a main store. Any other would lack their objects.
-pub fn check_kind(config: &Config, state: &State) -> Result<(), CannotContinue> {
+pub fn check_kind(config: &ReplicaConfig, state: &State) -> Result<(), CannotContinue> {
     // An ephemeral adapter shows any archived state.
     let Source::Cluster(journal) = &config.source else {
         return Ok(());
@@ -114,7 +114,7 @@ pub fn check_kind(config: &Config, state: &State) -> Result<(), CannotContinue> 
 /// Opens a store with the state to begin with. Uses `env.data_directory` if it is set, and
 /// otherwise the configured data directory.
 pub async fn boot(
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
     journal: &Arc<dyn ReadJournal>,
     description: &Description,
@@ -203,7 +203,7 @@ pub fn journal_key(description: &Description) -> u64 {
 /// whether a new store can be filled, from a checkpoint or from the first entry. If the journal
 /// does not confirm this, returns an error and keeps the store.
 pub async fn drop_store(
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
     journal: &dyn ReadJournal,
 ) -> anyhow::Result<()> {
@@ -218,7 +218,7 @@ pub async fn drop_store(
 /// Empties the data directory of a member that was removed, because kubeadm needs an empty
 /// directory to add the machine again. Keeps everything unless the journal confirms that it can
 /// fill a store, because the store might otherwise be the last copy.
-pub async fn leave(config: &Config, env: &Env, journal: &dyn ReadJournal) {
+pub async fn leave(config: &ReplicaConfig, env: &Env, journal: &dyn ReadJournal) {
     let left = async {
         check_refills(journal).await?;
         delete(&*data_directory(config, env), |data_directory| {
@@ -263,14 +263,14 @@ async fn delete(
 
 /// Records the journal that the adapter runs on. Call it before the adapter serves or proposes
 /// anything.
-pub fn record(config: &Config, env: &Env, description: &Description) -> anyhow::Result<()> {
+pub fn record(config: &ReplicaConfig, env: &Env, description: &Description) -> anyhow::Result<()> {
     data_directory(config, env)
         .keep_record(&Record::of(description))
         .context("cannot write the record")
 }
 
 /// Records that the recorded journal has another history than this adapter has served.
-pub fn record_fork(config: &Config, env: &Env, fork: &Forked) {
+pub fn record_fork(config: &ReplicaConfig, env: &Env, fork: &Forked) {
     let data_directory = data_directory(config, env);
     let recorded = data_directory.record().and_then(|record| match record {
         Some(record) => data_directory.keep_record(&record.with_fork(fork.clone())),
@@ -294,7 +294,7 @@ pub fn is_forked(data_dir: &std::path::Path) -> bool {
 /// Opens the store without a journal. Returns `None` unless it holds a state of the recorded
 /// journal.
 pub async fn open_offline(
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
 ) -> anyhow::Result<Option<(Record, Store, State)>> {
     let data_directory = data_directory(config, env);
@@ -313,7 +313,7 @@ pub async fn open_offline(
 
 /// The identity, which distinguishes this adapter after a restart from a different adapter with the
 /// same name.
-pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
+pub fn identity(config: &ReplicaConfig, env: &Env) -> std::io::Result<Identity> {
     // The node's directory is locked, and outlasts a store on a tmpfs.
     if let Some(node) = config.node {
         return Ok(Identity(node.id.0 as u32));
@@ -325,7 +325,7 @@ pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
     }
 }
 
-pub fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
+pub fn data_directory(config: &ReplicaConfig, env: &Env) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
         (None, Source::Ephemeral) => Arc::new(InMemory::default()),

@@ -23,7 +23,7 @@ use crate::apply::{Applier, JournalSource};
 use crate::boot::generation;
 use crate::boot::progress::{Progress, Replay, Step};
 use crate::boot::{self, Boot, LOOK_EVERY, tail_of};
-use crate::config::Config;
+use crate::config::ReplicaConfig;
 use crate::divergence::history::{Dispute, Evidence};
 use crate::end::End;
 use crate::env::{Drive, Env, WallClock, Worker};
@@ -54,7 +54,7 @@ pub struct ReplayedReplica {
 /// Opens the store and applies the entries that it lacks, until the state matches the journal's
 /// history.
 pub async fn replay(
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
     journal: Arc<dyn Journal>,
     description: Description,
@@ -143,7 +143,7 @@ pub struct Findings {
 /// Applies a journal to its end without serving it. Fails if the result differs from the journal's
 /// history, or from a checkpoint that `history` lists at one of the replayed positions.
 pub async fn replay_once(
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
     journal: Arc<dyn ReadJournal>,
     history: &Description,
@@ -226,7 +226,7 @@ async fn enter_generation(
 /// may lead to a different state.
 async fn catch_up_until_undisputed(
     applier: Applier,
-    config: &Config,
+    config: &ReplicaConfig,
     env: &Env,
     journal: &Arc<dyn Journal>,
     entries: &Arc<dyn ReadJournal>,

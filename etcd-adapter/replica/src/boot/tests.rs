@@ -576,13 +576,12 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
 fn a_member_refuses_a_state_with_a_marker_or_a_label() {
     use etcd_state::mvcc::{At, Imported, Restore};
 
-    let flags = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1"];
-    let adapter = Config::load(flags, Default::default()).unwrap();
+    let adapter = ReplicaConfig::on_journal("kubernetes", None);
     let node = crate::config::OwnNode {
         id: proto::NodeId(1),
         is_retiring: false,
     };
-    let member = Config {
+    let member = ReplicaConfig {
         node: Some(node),
         ..adapter.clone()
     };
@@ -606,8 +605,7 @@ fn a_member_refuses_a_state_with_a_marker_or_a_label() {
         restore.finish().unwrap()
     };
     assert!(check_kind(&member, &with_key("/registry/pods/p")).is_ok());
-    let flags = flags.into_iter().chain(["--journal=kubernetes-events"]);
-    let namesake = Config::load(flags, Default::default()).unwrap();
+    let namesake = ReplicaConfig::on_journal("kubernetes-events", None);
     assert!(check_kind(&namesake, &with_key("/registry/pods/p")).is_err());
     assert!(check_kind(&adapter, &with_key(Kind::Pods.marker_key())).is_ok());
     for key in [Kind::Pods.marker_key(), Kind::Pods.label_key()] {

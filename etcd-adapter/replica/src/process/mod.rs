@@ -1,8 +1,7 @@
-//! Process infrastructure that is independent of etcd's semantics. For clients: [`drain`] and
-//! [`per_client`]. For the machine and its operator: [`store_space`], [`memory_limits`],
+//! Process infrastructure that is independent of etcd's semantics. For clients: [`per_client`].
+//! For the machine and its operator: [`store_space`], [`memory_limits`],
 //! [`liveness`] and [`progress_bar`]. Background [`tasks`] stop together.
 
-pub mod drain;
 pub mod liveness;
 pub mod memory_limits;
 pub mod per_client;

@@ -353,9 +353,6 @@ mod tests {
 
     #[test]
     fn the_shipped_file_systems_fit_the_default_quota() {
-        let config =
-            crate::config::Config::load(["etcd-adapter", "--ephemeral"], Default::default())
-                .unwrap();
         for (file, before) in [
             ("store.mount", "size="),
             ("chart/values.yaml", "storeSize: "),
@@ -371,7 +368,7 @@ mod tests {
                 let total = size.split_once('G').unwrap().0.parse::<u64>().unwrap() << 30;
                 assert!(
                     Space { total, free: total }.room(FileSystem::Own)
-                        >= config.limits.quota_bytes.unwrap(),
+                        >= crate::config::QUOTA_DEFAULT,
                     "{file}"
                 );
             }

@@ -1,12 +1,10 @@
 //! etcd's Cluster service, the membership API. The members are the adapters that have run at some
-//! time, plus those that an operator has added. [`etcd_replica::nodes`] explains the order of the
+//! time, plus those that an operator has added. [`crate::nodes`] explains the order of the
 //! changes for a member that has a node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::auth::Credentials;
-use etcd_replica::nodes::NotRemoved;
 use prost::Message;
 use proto::etcd::cluster_server::Cluster;
 use proto::etcd::*;
@@ -15,6 +13,8 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::{Shared, answer_of, status, unexpected};
+use crate::auth::Credentials;
+use crate::nodes::NotRemoved;
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Member as StateMember};
 
@@ -109,7 +109,7 @@ impl ClusterService {
             .view
             .with_state(|state| state.members().filter(|it| it.node.is_some()).count() > 1);
         let needs_tls = urls.first().is_some_and(|url| url.starts_with("https://"));
-        if needs_tls && has_peers && replica.has_node() && config.peers.tls.is_none() {
+        if needs_tls && has_peers && self.0.has_node() && config.peers.tls.is_none() {
             self.0.check_root(client).await?;
             return Err(Status::failed_precondition(
                 "the members could not connect to an https peer URL: first restart each of them with \
@@ -184,7 +184,7 @@ impl ClusterService {
             .replica
             .view
             .with_state(|state| state.member(id).filter(|member| member.learner)?.node);
-        let node = node.zip(self.0.replica.nodes.as_ref());
+        let node = node.zip(self.0.nodes.as_ref());
         if let Some((node, nodes)) = node
             && timeout(NODE_WAIT_MAX, nodes.has_caught_up(node)).await != Ok(true)
         {
@@ -210,7 +210,7 @@ impl ClusterService {
                 state.members().any(|member| member.node.is_some()),
             )
         });
-        let (Some(member), Some(nodes), true) = (member, &replica.nodes, any_node) else {
+        let (Some(member), Some(nodes), true) = (member, &self.0.nodes, any_node) else {
             return Ok(None);
         };
         let Err(error) = nodes
@@ -285,7 +285,7 @@ impl Cluster for ClusterService {
                 return Err(status::NOT_ENOUGH_STARTED.into());
             }
             let replica = &self.0.replica;
-            if let Some(nodes) = replica.nodes_of_member()
+            if let Some(nodes) = self.0.nodes_of_member()
                 && timeout(NODE_WAIT_MAX, nodes.may_add(&replica.view)).await != Ok(true)
             {
                 return Err(status::UNHEALTHY.into());

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use etcd_memory::{Charge, Hold};
-use etcd_replica::auth::Credentials;
 use etcd_replica::view::key_value;
 use etcd_replica::watch::{Item, Keys, WatchOptions};
 use proto::etcd::request_op::Request as Op;
@@ -22,6 +21,7 @@ use super::session::{
     contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier, watch_for,
 };
 use super::{BuiltResponse, Shared, drain_of, status};
+use crate::auth::Credentials;
 
 /// An observer is charged this many times the size of its largest response, until its stream ends.
 /// One response may be queued while the next one waits, and tonic keeps the buffer of the largest.

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use etcd_replica::boot::progress::Step;
-use etcd_replica::config::kind::address_of;
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Refusal, State};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Shared, status, status_of_refusal};
+use crate::config::kind::address_of;
 
 /// Requests for a moved kind are a trouble once they have gone on for this long, and until they
 /// pause for this long. An API server renews its lease three times as often.

@@ -6,7 +6,6 @@ use std::task::{Context, Poll, ready};
 
 use etcd_memory::answers::with_current_payer;
 use etcd_memory::{Claim, ResponseMemory, Sending};
-use etcd_replica::auth::Credentials;
 use etcd_replica::metrics::Kind;
 use etcd_replica::metrics::slow_requests;
 use etcd_replica::view::{Page, TxnRead};
@@ -23,6 +22,7 @@ use super::{
     Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, status_of_read,
     unexpected, watch_cache,
 };
+use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
 

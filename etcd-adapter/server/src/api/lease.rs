@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_memory::{Charge, Claim, Hold};
-use etcd_replica::auth::Credentials;
 use futures::StreamExt;
 use proto::etcd::lease_server::Lease;
 use proto::etcd::*;
@@ -16,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::leadership::require_leader;
 use super::{BuiltResponse, Shared, answer_of, drain_of, status, status_of_refusal, unexpected};
+use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Caller, Command};
 use etcd_state::mvcc::{Answer, AuthRefusal, Key, State};
 

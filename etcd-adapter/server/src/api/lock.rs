@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_memory::Charge;
-use etcd_replica::auth::Credentials;
 use proto::etcd::{DeleteRangeRequest, RangeRequest};
 use proto::v3lockpb::lock_server::Lock;
 use proto::v3lockpb::*;
@@ -13,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::session::{contend, key_of, lease_or_own, prefix_of, wait_for_earlier};
 use super::{Shared, drain_of, status};
+use crate::auth::Credentials;
 
 #[derive(Clone)]
 pub struct LockService(pub Arc<Shared>);

@@ -4,9 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_file::{CRC_METADATA, Checksum};
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::{STORAGE_VERSION, VERSION};
-use etcd_replica::nodes::Nodes;
 use etcd_replica::summary::SUMMARY_METADATA;
 use etcd_replica::view::ReadError;
 use proto::etcd::alarm_request::AlarmAction as WireAction;
@@ -19,6 +16,9 @@ use tonic::{Request, Response, Status};
 
 use super::convert::alarm_kind;
 use super::{Shared, answer_of, calls, drain_of, snapshot, status, status_of_read, unexpected};
+use crate::auth::Credentials;
+use crate::config::{STORAGE_VERSION, VERSION};
+use crate::nodes::Nodes;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 
@@ -48,9 +48,9 @@ impl MaintenanceService {
         let member_id = if client.forwarded.is_some() {
             // The member's id is unknown here. With 0, etcd's client would repeat `alarm disarm`
             // without end.
-            replica.has_node().then_some(u64::MAX)?
+            self.0.has_node().then_some(u64::MAX)?
         } else {
-            replica
+            self.0
                 .missing_vote()
                 .and(replica.member_id.get().copied())?
         };
@@ -74,7 +74,7 @@ impl MaintenanceService {
     async fn move_leader_of_members(&self, nodes: &Nodes, target: u64) -> Result<(), Status> {
         let replica = &self.0.replica;
         nodes.refresh_leader().await;
-        let leader = replica.view.with_state(|state| replica.shown_leader(state));
+        let leader = replica.view.with_state(|state| self.0.shown_leader(state));
         if replica.member_id.get() != Some(&leader.member) {
             return Err(status::NOT_LEADER.into());
         }
@@ -245,7 +245,7 @@ impl Maintenance for MaintenanceService {
         };
         let mut alarms: Vec<_> = alarms.into_iter().map(alarm_member).collect();
         if action.is_none() && kind.is_none() {
-            let _ = timeout(vote_wait, self.0.replica.wait_for_own_vote()).await;
+            let _ = timeout(vote_wait, self.0.wait_for_own_vote()).await;
             alarms.extend(self.vote_alarm(&client));
         }
         Ok(Response::new(AlarmResponse {
@@ -263,7 +263,7 @@ impl Maintenance for MaintenanceService {
         if !shared.is_local_root(&client) {
             shared.check_known(&client).await?;
         }
-        if let Some(nodes) = shared.replica.nodes_of_member() {
+        if let Some(nodes) = shared.nodes_of_member() {
             nodes.refresh_leader().await;
         }
         let own_alarm = shared.replica.own_alarm();
@@ -272,7 +272,7 @@ impl Maintenance for MaintenanceService {
             // Never 0, because etcdctl divides by it.
             let size = state.logical_bytes().max(1) as i64;
             (
-                shared.replica.shown_leader(state),
+                shared.shown_leader(state),
                 size,
                 state.downgrade().map(str::to_owned),
                 alarms,
@@ -287,12 +287,7 @@ impl Maintenance for MaintenanceService {
             .last_answer()
             .map_or(applied, |answer| answer.tail.max(applied));
         let mut errors = errors(has_leader, &alarms);
-        errors.extend(
-            shared
-                .replica
-                .missing_vote()
-                .map(|missing| missing.to_string()),
-        );
+        errors.extend(shared.missing_vote().map(|missing| missing.to_string()));
         Ok(Response::new(StatusResponse {
             header: self.header(),
             version: VERSION.into(),
@@ -409,7 +404,7 @@ impl Maintenance for MaintenanceService {
         let target = request.into_inner().target_id;
         self.0.check_root(&client).await?;
         self.0.confirm().await?;
-        if let Some(nodes) = self.0.replica.nodes_of_member() {
+        if let Some(nodes) = self.0.nodes_of_member() {
             self.move_leader_of_members(nodes, target).await?;
             return Ok(Response::new(MoveLeaderResponse { header: None }));
         }

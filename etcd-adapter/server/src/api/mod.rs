@@ -16,6 +16,7 @@ mod leadership;
 mod lease;
 mod lock;
 mod maintenance;
+mod own_node;
 mod quota;
 mod refusals;
 mod request_message;
@@ -38,20 +39,22 @@ use tonic::Status;
 
 use etcd_memory::{Budget, Claim, NoMemory};
 use etcd_replica::Replica;
-use etcd_replica::auth::Credentials;
 use etcd_replica::boot::progress::Progress;
-use etcd_replica::config::Config;
 use etcd_replica::env::{Drive, Env, Random};
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::slow_requests::{self, LogLimit};
 use etcd_replica::metrics::{Count, Kind, Metrics};
 use etcd_replica::partitions::Partition;
-use etcd_replica::process::drain::Drain;
 use etcd_replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{Refusal, Reply, Revision};
 use refusals::Refusals;
 use status::{answer_of, status_of_invalid, status_of_read, status_of_refusal, unexpected};
+
+use crate::auth::Credentials;
+use crate::config::Config;
+use crate::drain::Drain;
+use crate::nodes::Nodes;
 
 pub use auth::{Passwords, Tokens};
 pub use calls::Calls;
@@ -66,6 +69,8 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// The state that all services of an adapter share: the replica, and what belongs to the process.
 pub struct Shared {
     pub replica: Arc<Replica>,
+    /// `None` unless the journal is on nodes that this adapter has found itself.
+    nodes: Option<Arc<Nodes>>,
     pub(crate) config: Config,
     pub(crate) calls: Arc<Calls>,
     pub memory: Budget,
@@ -88,6 +93,7 @@ pub struct Shared {
 impl Shared {
     pub(crate) fn new(
         replica: Arc<Replica>,
+        nodes: Option<Arc<Nodes>>,
         config: &Config,
         env: &Env,
         memory: Budget,
@@ -96,6 +102,7 @@ impl Shared {
     ) -> Shared {
         Shared {
             replica,
+            nodes,
             config: config.clone(),
             calls: Arc::new(Calls::new(config.extensive_metrics)),
             refusals: Refusals::new(memory.connections.bytes_max()),

@@ -2,11 +2,11 @@
 //! guards the partition table. Without partitions there is one quota, which raises the NOSPACE
 //! alarm. A partition's quota raises none.
 
-use etcd_replica::auth::Credentials;
 use etcd_replica::partitions::{self, DELETED_KEYS_MAX, InForce, Partition, Source, TableWrites};
 use tonic::Status;
 
 use super::{Shared, status};
+use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command};
 
 impl Shared {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use etcd_http2::grpc::GRPC_PREFIX_BYTES;
 use etcd_memory::Charge;
-use etcd_replica::auth::Credentials;
 use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
@@ -31,6 +30,7 @@ use super::{
     Shared, auth, calls, cluster, election, headers, health, kv, lease, lock, maintenance, status,
     watch,
 };
+use crate::auth::Credentials;
 
 /// Bytes of memory that a call which may wait is charged apart from its request: for its task, its
 /// channels and tonic's buffers.

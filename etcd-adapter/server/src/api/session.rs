@@ -8,8 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_memory::{Charge, Tenant};
-use etcd_replica::auth::Credentials;
-use etcd_replica::process::drain::Drain;
 use etcd_replica::watch::{Keys, Session, WatchOptions};
 use etcd_state::command::Caller;
 use proto::etcd::range_request::{SortOrder, SortTarget};
@@ -19,6 +17,8 @@ use proto::mvccpb::KeyValue;
 use tonic::Status;
 
 use super::Shared;
+use crate::auth::Credentials;
+use crate::drain::Drain;
 
 /// TTL, in seconds, of the lease that is granted when the request names none. The same as in etcd's
 /// client.

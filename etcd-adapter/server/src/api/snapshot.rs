@@ -16,7 +16,6 @@ use bytes::Bytes;
 use etcd_file::{Checksum, Stamp, Writer};
 use etcd_memory::answers::with_current_payer;
 use etcd_memory::{Claim, ResponseMemory, Sending};
-use etcd_replica::config::STORAGE_VERSION;
 use etcd_replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
 use etcd_replica::store::{StoreError, origin_among};
 use etcd_replica::view::ReadError;
@@ -27,6 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
 use super::{Shared, status, status_of_read};
+use crate::config::STORAGE_VERSION;
 use etcd_state::mvcc::{MetaKey, Restore};
 
 /// Bytes of the file in one message, as in etcd.

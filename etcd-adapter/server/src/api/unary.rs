@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use etcd_replica::auth::{Credentials, token_of};
 use futures::future::BoxFuture;
 use prost::Message;
 use proto::codec::{self, ELEMENT_BYTES, TXN_OPERATIONS_MAX};
@@ -19,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
 use super::{BuiltResponse, Services, Shared, calls, headers, status};
+use crate::auth::{Credentials, token_of};
 
 /// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and
 /// does not charge it to the memory budget, so the copy must be small.

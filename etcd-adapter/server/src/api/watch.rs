@@ -17,8 +17,6 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use etcd_memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending, Tenant};
-use etcd_replica::auth::Credentials;
-use etcd_replica::process::drain::Drain;
 use etcd_replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, WatchOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -37,6 +35,8 @@ use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
 use super::watch_body::{self, Counted, Responses};
 use super::{Shared, drain_of};
+use crate::auth::Credentials;
+use crate::drain::Drain;
 use etcd_state::command::Caller;
 use etcd_state::mvcc::{Revision, State};
 

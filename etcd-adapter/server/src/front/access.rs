@@ -8,12 +8,12 @@
 //! `Host`. TLS requests skip the host check, because the browser has already compared the host name
 //! with the adapter's certificate.
 
-use etcd_replica::config::Http;
 use http::uri::Authority;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use tonic::body::Body;
 
 use super::pages::text;
+use crate::config::Http;
 
 /// Whether a list allows a name. An empty list allows all, as in etcd.
 fn allows(list: &[String], name: &str) -> bool {

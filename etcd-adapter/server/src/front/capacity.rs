@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use etcd_replica::config::{self, Source};
 use etcd_replica::metrics::recent::{SAMPLE_EVERY, Sample};
 use etcd_replica::partitions::{Origin, Partition, Tier, Usage};
 use proto::Trouble;
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::api::Shared;
+use crate::config::{self, Source};
 
 /// From this part of any dimension of its tier on, an adapter warns. The alert in
 /// `deploy/alerts.yaml` follows it.

@@ -14,12 +14,8 @@ use bytes::Bytes;
 use etcd_http2::PREFACE;
 use etcd_http2::connection::Transport;
 use etcd_memory::Budget;
-use etcd_replica::auth::{CommonName, Credentials};
-use etcd_replica::config::Http;
-use etcd_replica::failover::tunnel;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::metrics::traffic::CountingIo;
-use etcd_replica::process::drain::{Drain, SPREAD};
 use futures::future::BoxFuture;
 use http::{Request, Response, header};
 use journal_client::LONG_DEADLINE;
@@ -35,7 +31,11 @@ use super::replaying::Replaying;
 use super::standby_service::StandbyService;
 use super::{access, http1};
 use crate::api::{Services, Unary, is_of_service};
+use crate::auth::{CommonName, Credentials};
+use crate::config::Http;
+use crate::drain::{Drain, SPREAD};
 use crate::gateway;
+use crate::tunnel;
 
 /// Timeout for receiving a client's first bytes.
 const BEGIN_MAX: Duration = Duration::from_secs(30);

@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use etcd_replica::apply::ApplyStatus;
-use etcd_replica::auth::Credentials;
 use etcd_replica::boot::progress::{Progress, Step};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::supervisor_stats;
@@ -26,6 +25,7 @@ use super::pages::{Check, HealthSource};
 use super::status::{Report, System};
 use super::usage::Usage;
 use crate::api::Shared;
+use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Command};
 use etcd_state::mvcc::{Member, State};
 
@@ -161,12 +161,7 @@ impl Health {
                         has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0),
                     ),
                 ]);
-                all.extend(
-                    shared
-                        .replica
-                        .missing_vote()
-                        .map(|missing| (missing.trouble, true)),
-                );
+                all.extend(shared.missing_vote().map(|missing| (missing.trouble, true)));
             }
         }
         all.into_iter()
@@ -293,7 +288,6 @@ impl HealthSource for Health {
                 }
             }
             Check::Vote => shared
-                .replica
                 .missing_vote()
                 .map_or(Ok(()), |missing| Err(missing.to_string())),
             Check::Leader => {

@@ -18,8 +18,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_replica::config::{Place, Url};
-use etcd_replica::process::drain::Drain;
 use etcd_replica::process::liveness::Liveness;
 use journal_client::transport::{self, Io};
 use rustix::net::sockopt;
@@ -32,6 +30,8 @@ use tokio_util::task::TaskTracker;
 
 use super::connection::{Front, Stream};
 use super::passed;
+use crate::config::{Place, Url};
+use crate::drain::Drain;
 
 /// Accepted connections that may wait for each serving thread.
 const ASSIGNED_MAX: usize = 1024;
@@ -553,7 +553,7 @@ mod tests {
     async fn a_wildcard_accepts_ipv4_and_ipv6() {
         let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
         for url in ["http://0.0.0.0:0", "http://[::]:0"] {
-            let listener = ClientListener::open(&etcd_replica::config::url(url).unwrap())
+            let listener = ClientListener::open(&crate::config::url(url).unwrap())
                 .await
                 .unwrap()
                 .remove(0);

@@ -5,20 +5,19 @@
 //! caller.
 
 use etcd_memory::Budget;
-use etcd_replica::Replica;
 use etcd_replica::apply::ApplyStatus;
 use etcd_replica::boot::progress::Step;
-use etcd_replica::config::VERSION;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use etcd_replica::metrics::declared::*;
 use etcd_replica::metrics::{DEFRAGMENTATIONS, Histogram, Kind, Requests, TRANSFERS};
-use etcd_replica::nodes::Nodes;
 use journal_service::metrics::{Page, Process};
 use proto::{Position, Trouble};
 
 use super::capacity;
 use super::health::Health;
 use crate::api::{NOT_PROMOTED, Shared};
+use crate::config::VERSION;
+use crate::nodes::Nodes;
 use etcd_state::command::{AlarmKind, LEVEL};
 use etcd_state::mvcc::State;
 
@@ -159,9 +158,9 @@ fn starting(page: &mut Page, step: &Step) {
 /// The value of `etcd_server_has_leader`. A member whose node has failed shows no leader, although
 /// it serves through the other nodes. etcd would be down in its place, and no other alert of etcd
 /// would notice that the next failure costs the majority.
-fn shows_a_leader(replica: &Replica) -> bool {
-    let missing = replica.missing_vote();
-    replica.has_leader() && missing.is_none_or(|it| it.trouble == Trouble::FOLLOWER_BEHIND)
+fn shows_a_leader(shared: &Shared) -> bool {
+    let missing = shared.missing_vote();
+    shared.replica.has_leader() && missing.is_none_or(|it| it.trouble == Trouble::FOLLOWER_BEHIND)
 }
 
 fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
@@ -171,13 +170,10 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
     let (leader, alarms) = shared
         .replica
         .view
-        .with_state(|state| (shared.replica.shown_leader(state).member, alarms_of(state)));
+        .with_state(|state| (shared.shown_leader(state).member, alarms_of(state)));
     let tail = tail_of(shared, apply_status);
     let (unresolved, _) = shared.replica.proposer.depth();
-    page.one(
-        etcd_server_has_leader,
-        u8::from(shows_a_leader(&shared.replica)),
-    );
+    page.one(etcd_server_has_leader, u8::from(shows_a_leader(shared)));
     // A leader that has lost its quorum may still name itself.
     let is_leader = leader == member && shared.replica.has_leader();
     page.one(etcd_server_is_leader, u8::from(is_leader));
@@ -260,7 +256,7 @@ fn store(page: &mut Page, shared: &Shared) {
     // etcd syncs its disk for both its log and its database, and its alerts on these two find a
     // slow disk. On a member, only the node syncs. Without a node, an append to the journal takes
     // the place of etcd's WAL sync, because the journal makes entries durable.
-    let syncs = shared.replica.nodes_of_member().map(Nodes::own_syncs);
+    let syncs = shared.nodes_of_member().map(Nodes::own_syncs);
     page.one(
         etcd_disk_wal_fsync_duration_seconds,
         syncs.as_ref().unwrap_or(&m.append),

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use etcd_replica::env::Drive;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::process::drain::Drain;
 use etcd_replica::process::liveness::Liveness;
 use etcd_replica::process::tasks::Tasks;
 use etcd_replica::{Process, Replica};
@@ -18,6 +17,8 @@ use super::connection::Front;
 use super::health::Health;
 use super::listen::{ClientListener, Threads};
 use crate::api::{Services, Shared};
+use crate::config::Config;
+use crate::drain::Drain;
 
 /// Interval between two checks whether a standby adapter is ready.
 const STANDBY_EVERY: Duration = Duration::from_millis(200);
@@ -38,12 +39,12 @@ impl Offline {
     /// Opens the store, and accepts clients on `listeners`. Returns `None` if there is no store to
     /// hand out.
     pub async fn open(
+        config: &Config,
         process: Process<'_>,
         health: &Arc<Health>,
         listeners: &[(Arc<ClientListener>, Front)],
     ) -> anyhow::Result<Option<Offline>> {
         let Process {
-            config,
             env,
             metrics,
             memory,
@@ -56,6 +57,7 @@ impl Offline {
         };
         let shared = Arc::new(Shared::new(
             replica,
+            None,
             config,
             env,
             memory.clone(),

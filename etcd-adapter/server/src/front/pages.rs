@@ -16,8 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::{STORAGE_VERSION, VERSION};
 use etcd_replica::env::ReadMetrics;
 use etcd_replica::failover::supervisor_stats;
 use etcd_replica::metrics::Count;
@@ -29,6 +27,9 @@ use journal_view::hosts::PageHosts;
 use journal_view::live::{PAGE_POLICY, page_with};
 use proto::tool::TOOL;
 use tonic::body::Body;
+
+use crate::auth::Credentials;
+use crate::config::{STORAGE_VERSION, VERSION};
 
 /// The state of the adapter that the pages show.
 #[async_trait]

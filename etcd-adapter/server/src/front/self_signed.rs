@@ -9,7 +9,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::Context;
-use etcd_replica::config::{Config, SelfSigned};
 use journal_client::tls::Identity;
 use openssl::asn1::Asn1Time;
 use openssl::bn::{BigNum, MsbOption};
@@ -21,6 +20,8 @@ use openssl::pkey::{PKey, Private};
 use openssl::x509::extension::{BasicConstraints, ExtendedKeyUsage, SubjectAlternativeName};
 use openssl::x509::{X509, X509Name};
 use rustls::pki_types::ServerName;
+
+use crate::config::{Config, SelfSigned};
 
 /// Makes the certificates that the configuration asks for, unless valid ones are there.
 pub fn ensure(config: &Config) -> anyhow::Result<()> {

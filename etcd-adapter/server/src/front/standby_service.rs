@@ -4,10 +4,6 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::{Url, url};
-use etcd_replica::failover::tunnel::{Answer, Host, TunnelRequest};
-use etcd_replica::process::drain::Drain;
 use journal_client::tls::is_valid_for;
 use journal_service::metrics::Page;
 use parking_lot::Mutex;
@@ -16,6 +12,10 @@ use rustls::pki_types::CertificateDer;
 
 use super::pages::{Check, HealthSource};
 use crate::api::Shared;
+use crate::auth::Credentials;
+use crate::config::{Url, url};
+use crate::drain::Drain;
+use crate::tunnel::{Answer, Host, TunnelRequest};
 
 /// This adapter in its role as standby adapter. Cheap to clone.
 #[derive(Clone)]

@@ -19,14 +19,14 @@ mod to_json;
 
 use bytes::Bytes;
 use etcd_memory::Charge;
-use etcd_replica::auth::Credentials;
-use etcd_replica::process::drain::Drain;
 use http::header::CONTENT_LENGTH;
 use http::{Method, Request, Response, Uri};
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::Services;
+use crate::auth::Credentials;
+use crate::drain::Drain;
 use requests::Requests;
 pub use routes::ROUTES;
 

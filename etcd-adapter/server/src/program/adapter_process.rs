@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use crate::adapter::Adapter;
 use crate::api::Shared;
+use crate::config::{Config, Url};
 use crate::front::listen::ClientListener;
 use crate::front::listen::{OpenListeners, Role};
 use crate::supervisor::{self, DataSize, Inside, Link, Order, Report};
 use anyhow::Context;
 use etcd_replica::boot;
-use etcd_replica::config::{Config, Url};
 use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use etcd_replica::failover::supervisor_stats::NOTES;
@@ -237,7 +237,7 @@ impl AdapterProcess {
                     // The supervisor forwards the clients after the next report, unless it finds
                     // the fork in the record by then.
                     if let End::Forked(fork) = &end {
-                        boot::record_fork(config, &self.env, fork);
+                        boot::record_fork(&config.replica(), &self.env, fork);
                     }
                     self.status.change(|state| (state.accepts, state.adapter) = (false, None));
                     adapter.replace_store(config, end).await?;

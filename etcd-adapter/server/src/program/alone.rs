@@ -1,7 +1,7 @@
 //! An adapter without a supervisor. It runs until a signal stops it.
 
 use crate::adapter::Adapter;
-use etcd_replica::config::Config;
+use crate::config::Config;
 use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use journal_service::service_manager::ServiceManager;

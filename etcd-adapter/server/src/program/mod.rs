@@ -10,9 +10,9 @@ mod alone;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use crate::config::{Config, Source, VERSION};
 use crate::supervisor::{self, Launch, SupervisorError};
 use clap::ArgMatches;
-use etcd_replica::config::{Config, Source, VERSION};
 use etcd_replica::end::End;
 use journal_service::command_line::RELEASE;
 use journal_service::log::Log;

@@ -7,10 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use etcd_replica::auth::CommonName;
-use etcd_replica::config::{Config, Url};
 use etcd_replica::failover::served::{self, ServedPosition, Writer};
-use etcd_replica::failover::tunnel::{Client, Tunnel};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::{Semaphore, watch};
@@ -19,8 +16,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::peers::StandbyAdapters;
+use crate::auth::CommonName;
+use crate::config::{Config, Url};
 use crate::front::connection::{Certificates, Stream, admitted, certificates};
 use crate::front::listen::{ClientListener, connections_max};
+use crate::tunnel::{Client, Tunnel};
 
 /// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel
 /// is replaced, because its standby adapter may not be ready any more.
@@ -193,7 +193,7 @@ impl Failover {
 mod tests {
     use std::collections::BTreeMap;
 
-    use etcd_replica::failover::tunnel::Answer;
+    use crate::tunnel::Answer;
     use local_cluster::PATIENCE;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpStream, UnixListener};

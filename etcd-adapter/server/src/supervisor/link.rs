@@ -12,7 +12,6 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-use etcd_replica::config::{Url, url};
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
@@ -22,6 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
+use crate::config::{Url, url};
 use crate::front::listen::{ClientListener, Role};
 
 /// Maximum number of file descriptors in one message. The kernel accepts at most 253.

@@ -5,7 +5,7 @@
 //! Only one of the two processes accepts clients at a time, except during the handover. The adapter
 //! process accepts them while it is ready. While the adapter process is starting, dead, or cut off
 //! from the journal, the supervisor accepts the clients and forwards them to a standby adapter on
-//! another machine. This is the failover; see [`tunnel`](etcd_replica::failover::tunnel). If no
+//! another machine. This is the failover; see [`tunnel`](crate::tunnel). If no
 //! standby adapter is ready, clients wait in the sockets' accept queues, with one exception: an
 //! adapter process that is merely cut off from the journal then keeps its clients, and serves the
 //! requests that work without the journal. `policy` makes these decisions.
@@ -28,7 +28,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_replica::config::Config;
 use etcd_replica::failover::served;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use futures::future::join;
@@ -42,6 +41,7 @@ use tokio_util::sync::CancellationToken;
 pub use crate::supervisor::process::{CHILD, Launch, MemberLaunch};
 pub use link::{DataSize, Inside, Link, Order, Report, inherited, take};
 
+use crate::config::Config;
 use crate::front::listen::{ClientListener, Role};
 use crate::front::self_signed;
 use crate::supervisor::failover::{Failover, Forwarding};

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use etcd_replica::config::{Config, Peers, Place, Url};
 use etcd_replica::failover::served;
-use etcd_replica::failover::tunnel::{Answer, GREETING, Tunnel, TunnelRequest};
 use futures::future::join_all;
 use journal_client::tls::{FrontTls, Reloading, TlsError};
 use journal_client::transport::Io;
@@ -23,6 +21,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::config::{Config, Peers, Place, Url};
+use crate::tunnel::{Answer, GREETING, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -241,7 +242,7 @@ impl StandbyAdapters {
     }
 
     async fn open(&self, url: &str) -> io::Result<Tunnel> {
-        let url = etcd_replica::config::url(url).map_err(io::Error::other)?;
+        let url = crate::config::url(url).map_err(io::Error::other)?;
         self.peers
             .check(&url, self.has_users.load(Ordering::Relaxed))
             .map_err(io::Error::other)?;
@@ -310,7 +311,7 @@ mod tests {
             .unwrap()
             .advance(Position(1))
             .unwrap();
-        let url = etcd_replica::config::url(&in_dir(url)).unwrap();
+        let url = crate::config::url(&in_dir(url)).unwrap();
         let listener = ClientListener::open_all(std::slice::from_ref(&url))
             .await
             .unwrap()

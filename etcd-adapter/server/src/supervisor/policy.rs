@@ -28,12 +28,12 @@
 
 use std::time::Duration;
 
-use etcd_replica::process::drain::SPREAD;
 use journal_client::Backoff;
 use proto::Position;
 use tokio::time::Instant;
 
 use super::link::Report;
+use crate::drain::SPREAD;
 
 /// Consecutive checks without a report after which the adapter process counts as dead: ten seconds.
 /// The supervisor counts checks instead of seconds because the whole machine may be paused. No

@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
-use etcd_replica::config::{Config, program};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::{Child as Process, Command};
 
 use super::link::{self, Link, Order, Report};
+use crate::config::{Config, program};
 use crate::front::listen::ClientListener;
 use crate::front::passed;
 

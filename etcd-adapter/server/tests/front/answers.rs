@@ -1,8 +1,8 @@
 //! Tests of the answer memory (the budget for responses), with clients that request large responses
 //! and do not read them.
 
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::Config;
+use etcd_server::auth::Credentials;
+use etcd_server::config::Config;
 use h2::client::SendRequest;
 use local_cluster::{PATIENCE, eventually};
 use prost::Message;

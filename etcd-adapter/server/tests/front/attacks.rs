@@ -3,7 +3,7 @@
 
 use etcd_http2::fuzz::frame::{self, PREFACE, Reason, flag, kind, setting};
 use etcd_http2::fuzz::{self, hpack};
-use etcd_replica::config::Config;
+use etcd_server::config::Config;
 use local_cluster::eventually;
 use proto::etcd::RangeRequest;
 use tokio::io::AsyncWriteExt;

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::Config;
 use etcd_replica::env::Env;
 use etcd_server::adapter::Adapter;
+use etcd_server::auth::Credentials;
+use etcd_server::config::Config;
 use futures::StreamExt;
 use journal_client::MemoryJournal;
 use proto::etcd::kv_client::KvClient;

@@ -9,9 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_replica::env::{DataDirectory, InMemory};
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
 use etcd_state::command::{Command, DeleteRange, Put};
 use etcd_state::mvcc::{At, ContentHash, HashKv, Restore, Row, State};

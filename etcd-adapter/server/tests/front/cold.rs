@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_replica::env::{Env, WallClock};
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use etcd_state::command::{Command, EntryBody, Hello, Put, StatusReport, encode};
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal};
 use local_cluster::{PATIENCE, eventually};

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_replica::config::Config;
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use journal_client::{Journal, MemoryJournal};
 use local_cluster::{PATIENCE, eventually};
 use proto::Position;

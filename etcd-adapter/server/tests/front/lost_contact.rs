@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_replica::failover::served::{self, ServedPosition, Writer};
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::cluster_client::ClusterClient;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etcd_replica::failover::served::{ServedPosition, Writer};
-use etcd_replica::failover::tunnel::{Answer, Tunnel, TunnelRequest};
 use etcd_server::adapter::Adapter;
+use etcd_server::tunnel::{Answer, Tunnel, TunnelRequest};
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};
 use openssl::ssl::SslVersion;

@@ -419,7 +419,7 @@ fn the_version_has_etcds_lines_first_and_then_the_product() {
             ]
         );
         assert!(
-            output.status.success() && fields[0].1 == etcd_replica::config::VERSION,
+            output.status.success() && fields[0].1 == etcd_server::config::VERSION,
             "{text}"
         );
     }

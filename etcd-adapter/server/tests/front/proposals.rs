@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use journal_client::{Fate, Journal, MemoryJournal, Reason};
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;

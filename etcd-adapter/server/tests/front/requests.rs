@@ -6,7 +6,7 @@ use std::io::Write;
 use bytes::Bytes;
 use etcd_http2::fuzz;
 use etcd_http2::fuzz::frame::{self, PREFACE, flag, kind};
-use etcd_replica::config::Config;
+use etcd_server::config::Config;
 use futures::future::join_all;
 use local_cluster::{PATIENCE, eventually};
 use prost::Message;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use etcd_replica::auth::Credentials;
 use etcd_replica::partitions::{COMPACTOR_KEY, KUBERNETES_KEY, TABLE_KEY, Write, writes};
 use etcd_server::adapter::Adapter;
+use etcd_server::auth::Credentials;
 use etcd_state::command::decode;
 use futures::StreamExt;
 use journal_client::{MemoryJournal, ReadJournal};

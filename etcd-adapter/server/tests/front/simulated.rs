@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use etcd_replica::config::Config;
 use etcd_replica::env::{Drive, Env, InMemory};
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use etcd_server::front::listen::ClientListener;
 use etcd_state::command::{Command, Put};
 use hyper_util::rt::TokioIo;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::config::Config;
 use etcd_replica::process::store_space::Space;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use journal_client::{Fate, MemoryJournal, Reason};
 use local_cluster::eventually;
 use proto::etcd::kv_client::KvClient;

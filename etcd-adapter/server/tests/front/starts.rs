@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_replica::env::{DataDirectory, Env, InMemory};
 use etcd_replica::store::{Store, StoreError};
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use futures::StreamExt;
 use journal_client::{Journal, MemoryJournal, ReadJournal, Registered};
 use local_cluster::{PATIENCE, eventually};
@@ -135,7 +135,7 @@ async fn the_identity_in_the_data_directory_survives_a_crash() {
         let answer = ask_http1(&adapter.addresses[0], "/readyz").await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         adapter.abandon().await;
-        identities.push(etcd_replica::boot::identity(&config, &Env::default()).unwrap());
+        identities.push(etcd_replica::boot::identity(&config.replica(), &Env::default()).unwrap());
     }
     assert_eq!(identities[0], identities[1]);
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_memory::Pool;
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::Config;
 use etcd_replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions};
 use etcd_server::adapter::Adapter;
+use etcd_server::auth::Credentials;
+use etcd_server::config::Config;
 use etcd_state::mvcc::{At, Row};
 use journal_client::MemoryJournal;
 use proto::etcd::request_op::Request;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::auth::CommonName;
 use etcd_server::adapter::Adapter;
+use etcd_server::auth::CommonName;
 use etcd_server::front::connection::{Stream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;

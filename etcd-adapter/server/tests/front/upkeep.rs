@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use etcd_state::command::LEVEL;
 use etcd_state::mvcc::State;
 use journal_client::{MemoryJournal, ReadJournal};

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_replica::auth::Credentials;
-use etcd_replica::config::Config;
 use etcd_replica::env::{Env, WallClock};
 use etcd_server::adapter::Adapter;
+use etcd_server::auth::Credentials;
+use etcd_server::config::Config;
 use http_body_util::{BodyExt, Full};
 use journal_client::MemoryJournal;
 use prost::Message;
@@ -687,7 +687,7 @@ async fn au_10_a_new_password_ends_roots_signed_tokens() {
 /// etcd's own tests give a certificate as `pub-key`.
 #[test]
 fn au_10_a_public_key_may_be_a_certificate_or_pkcs_1() {
-    let pem = include_str!("../../../replica/src/auth/test-rsa-key.pem");
+    let pem = include_str!("../../src/auth/test-rsa-key.pem");
     let key = rcgen::KeyPair::from_pem(pem).unwrap();
     let certificate = rcgen::CertificateParams::default()
         .self_signed(&key)

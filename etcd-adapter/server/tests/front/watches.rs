@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use etcd_replica::config::Config;
+use etcd_server::config::Config;
 use futures::StreamExt;
 use prost::Message;
 use proto::etcd::watch_create_request::FilterType;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
+use etcd_server::config::Config;
 use etcd_state::mvcc::State;
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};

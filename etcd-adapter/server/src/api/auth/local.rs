@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use etcd_replica::auth::Credentials;
 use etcd_replica::env::Random;
 use etcd_state::command::Caller;
 use ring::hmac;
@@ -18,6 +17,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::{Shared, status};
+use crate::auth::Credentials;
 
 /// How long a local token is valid. A client needs it only to begin its call.
 const TTL: Duration = Duration::from_secs(60);

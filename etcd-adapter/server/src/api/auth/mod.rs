@@ -9,7 +9,6 @@ mod tokens;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use etcd_replica::auth::Credentials;
 use proto::authpb;
 use proto::etcd::auth_server::Auth;
 use proto::etcd::*;
@@ -17,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Shared, answer_of, status, status_of_refusal};
+use crate::auth::Credentials;
 use etcd_state::command::{
     Access, AuthCommand, Caller, Command, PasswordHash, Permission, convert,
 };

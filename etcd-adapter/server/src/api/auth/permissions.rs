@@ -10,13 +10,13 @@
 //! all methods.
 
 use etcd_memory::Rank;
-use etcd_replica::auth::Credentials;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};
 use futures::FutureExt;
 use tonic::Status;
 
 use crate::api::{Shared, status, status_of_refusal};
+use crate::auth::Credentials;
 
 impl Shared {
     /// Identifies the client of a call: by its token, or else by its certificate. Returns a

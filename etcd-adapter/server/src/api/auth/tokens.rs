@@ -8,8 +8,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etcd_replica::auth::jwt::Claims;
-use etcd_replica::config;
 use etcd_replica::env::{Random, WallClock};
 use etcd_state::command::{AuthCommand, Caller, Command};
 use etcd_state::mvcc::{Auth, AuthRefusal, Refusal};
@@ -19,6 +17,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::api::{Shared, answer_of, status};
+use crate::auth::jwt::Claims;
+use crate::config;
 
 /// A login that is in use is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal.
 /// A use within that interval renews nothing, but the token must still stay valid for a full TTL

@@ -1,6 +1,6 @@
 //! The memory budget for clients, derived from the memory of this machine or container.
 
-use crate::process::memory_limits::MemoryLimits;
+use etcd_replica::process::memory_limits::MemoryLimits;
 
 /// The budget is the size of the memory divided by this number.
 const SHARE: usize = 4;

@@ -23,13 +23,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcd_http2::connection::Transport;
+use etcd_replica::config::{
+    CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER, QUOTA_DEFAULT, ReplicaConfig, SILENT_MAX,
+};
+use etcd_replica::process::store_space::{self, FileSystem};
 use etcd_state::kind::Kind;
-
-use crate::process::store_space::FileSystem;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
 pub use commands::JournalFlags;
+pub use etcd_replica::config::{AutoCompaction, Journal, Limits, OwnNode, Source};
 pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
 use journal_client::tls::{FrontTls, Identity};
@@ -38,7 +41,7 @@ pub use journal_service::settings::LoadError;
 use journal_service::settings::{GivenValues, environment};
 pub use memory::machine_memory;
 pub use peers::{Peers, Unsafe};
-use proto::{JournalName, NodeId, Position};
+use proto::{JournalName, Position};
 pub use tls::SelfSigned;
 pub use values::{Place, Reach, Url, url};
 
@@ -47,46 +50,40 @@ pub const VERSION: &str = "3.7.3";
 /// The etcd storage version that this adapter reports to clients.
 pub const STORAGE_VERSION: &str = "3.7.0";
 
-/// The value of `quota-backend-bytes` when the flag is 0, in bytes.
-const QUOTA_DEFAULT: i64 = 2 << 30;
-/// If an adapter writes no journal entry for this long, the other adapters propose a command that
-/// records the silent adapter as gone. Tests use a shorter time.
-pub const SILENT_MAX: Duration = Duration::from_secs(30);
-/// How long compacted rows are kept for reads that are in progress. Tests use a shorter time.
-pub const FORGET_AFTER: Duration = Duration::from_secs(10);
-/// Mean interval between checks whether a checkpoint is due. Each check sends a request to the
-/// journal.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
-/// An unfinished checkpoint that has not grown for this long is replaced by a new checkpoint. The
-/// simulation uses a shorter time.
-const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
 /// The value of `watch-progress-notify-interval` when the flag is 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// gRPC's default keepalive interval and timeout. As in etcd, both defaults are used if either
 /// `grpc-keepalive-interval` or `grpc-keepalive-timeout` is 0.
 const KEEPALIVE: [Duration; 2] = [Duration::from_secs(2 * 3600), Duration::from_secs(20)];
-/// A journal entry may be this many bytes larger than the request that it contains.
-const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 
 /// Everything that an operator can configure.
 #[derive(Debug, Clone)]
 pub struct Config {
+    // `ReplicaConfig` explains this first group of fields.
     pub name: String,
     pub data_dir: PathBuf,
-    /// Where a second copy of the record is kept, because a reboot empties a data directory on
-    /// tmpfs.
     pub record_dir: Option<PathBuf>,
-    /// A member's file system counts as shared. There is no flag for it.
     pub file_system: FileSystem,
     pub source: Source,
-    /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
     pub joins_existing: bool,
-    /// The journal node beside this adapter. There is no flag for it: the program `etcd` sets it.
     pub node: Option<OwnNode>,
-    pub listen_client: Vec<Url>,
-    pub listen_metrics: Vec<Url>,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
+    pub limits: Limits,
+    pub compaction: AutoCompaction,
+    pub auto_disarm: bool,
+    pub checkpoint_tail_bytes: Option<u64>,
+    pub checkpoint_every: Duration,
+    pub checkpoint_idle: Duration,
+    pub accept_replay: Option<Position>,
+    pub silence: Duration,
+    pub forget_after: Duration,
+    pub level: u32,
+    pub level_wait: Duration,
+    pub space: store_space::Measure,
+
+    pub listen_client: Vec<Url>,
+    pub listen_metrics: Vec<Url>,
     /// TLS of client connections.
     pub tls: Option<FrontTls>,
     /// The certificate of `--auto-tls`.
@@ -96,22 +93,6 @@ pub struct Config {
     pub peers: Peers,
     pub transport: Transport,
     pub http: Http,
-    pub limits: Limits,
-    pub compaction: AutoCompaction,
-    pub auto_disarm: bool,
-    /// A checkpoint is written only after the journal has grown by at least this many bytes since
-    /// the last one. The exception is a smaller growth whose entries would take long to replay.
-    /// `None`: this adapter writes no checkpoints.
-    pub checkpoint_tail_bytes: Option<u64>,
-    /// Mean interval between checks whether a checkpoint is due. There is no flag for it.
-    pub checkpoint_every: Duration,
-    /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is
-    /// no flag for it.
-    pub checkpoint_idle: Duration,
-    /// A replay of the journal is disputed, and stops, if its state hash differs from the hashes
-    /// that other adapters wrote into the journal. To let the replay continue, the operator sets
-    /// this to the position of that difference.
-    pub accept_replay: Option<Position>,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
     /// Number of threads that serve connections. With 0, connections stay on the main thread.
@@ -119,58 +100,16 @@ pub struct Config {
     pub log: Log,
     /// Requests that take at least this long are logged.
     pub slow: Duration,
-    /// If an adapter writes no journal entry for this long, the other adapters propose a command
-    /// that records the silent adapter as gone. There is no flag, because all adapters of a journal
-    /// must use the same value.
-    pub silence: Duration,
-    /// How long compacted rows are kept for reads that are in progress. There is no flag for it.
-    pub forget_after: Duration,
-    /// The highest feature level that this adapter reports as supported. There is no flag for it.
-    pub level: u32,
-    /// How long all members must support a level before it rises by itself. There is no flag for
-    /// it.
-    pub level_wait: Duration,
     /// Budget for memory that the process holds on behalf of clients, in bytes.
     pub memory_bytes: usize,
     /// The socket on which the service manager waits for readiness (systemd's `NOTIFY_SOCKET`).
     pub notify_socket: Option<String>,
-    /// Measures the disk space of a file system.
-    pub space: crate::process::store_space::Measure,
     /// Whether the metrics include the duration of gRPC calls.
     pub extensive_metrics: bool,
     /// Flags and variables that were given but have no effect.
     pub ignored: Vec<String>,
     /// The text of the configuration file, if there is one.
     pub file: Option<String>,
-}
-
-/// The journal node that runs beside an adapter, and belongs to the same member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OwnNode {
-    pub id: NodeId,
-    /// The operator has named separate journal nodes. So this node is about to be removed, or was
-    /// removed, and the adapter never adds it to the journal.
-    pub is_retiring: bool,
-}
-
-/// Where the entries come from.
-#[derive(Debug, Clone)]
-pub enum Source {
-    /// A journal in the memory of this process.
-    Ephemeral,
-    Cluster(Journal),
-}
-
-#[derive(Debug, Clone)]
-pub struct Journal {
-    /// With `--kind`, this is the name of the kind's journal.
-    pub name: JournalName,
-    /// The value of `--journal`. It differs from `name` only with `--kind`.
-    pub main_name: JournalName,
-    pub kind: Option<Kind>,
-    pub endpoints: Vec<String>,
-    pub tls: Option<journal_client::Tls>,
-    pub allow_plaintext: bool,
 }
 
 /// Rules for HTTP requests other than gRPC calls.
@@ -184,45 +123,6 @@ pub struct Http {
     pub hosts: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    pub request_bytes: usize,
-    pub txn_ops: usize,
-    /// Limit for the logical size of the data, in bytes. `None` means no limit.
-    pub quota_bytes: Option<u64>,
-    pub learners: usize,
-    /// Whether adding a voter requires that enough of the current voters have started.
-    pub strict_members: bool,
-    /// etcd's election timeout. The request timeout and the minimum lease TTL are derived from it.
-    pub election_timeout: Duration,
-}
-
-impl Limits {
-    /// The quota as etcd reports it. "No limit" is -1 rather than 0, because monitoring alerts
-    /// divide the data's size by the quota.
-    pub fn reported_quota(&self) -> i64 {
-        self.quota_bytes.map_or(-1, |quota| quota as i64)
-    }
-
-    /// How long a request may take, by etcd's formula.
-    pub fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.election_timeout
-    }
-
-    /// The minimum TTL of a lease, in seconds, by etcd's formula.
-    pub fn lease_ttl_min(&self) -> i64 {
-        let ticks = (3 * self.election_timeout.as_millis() as i64 + 1) / 2;
-        (ticks + 999) / 1000
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AutoCompaction {
-    Off,
-    Periodic(Duration),
-    Revisions(i64),
-}
-
 /// The flags that select a journal, for subcommands that operate on one.
 pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
     flags::FLAGS
@@ -231,33 +131,52 @@ pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
         .map(flags::arg)
 }
 
-impl Journal {
-    /// The journal that a subcommand's [`journal_flags`] name. Environment variables count as for
-    /// an adapter.
-    pub fn from_matches(matches: &ArgMatches) -> Result<Journal, LoadError> {
-        Journal::from_matches_or(matches, BTreeMap::new())
-    }
-
-    /// Like [`Journal::from_matches`], with defaults for the variables that are not set.
-    pub fn from_matches_or(
-        matches: &ArgMatches,
-        mut variables: BTreeMap<String, String>,
-    ) -> Result<Journal, LoadError> {
-        variables.extend(environment());
-        let (mut given, _) = flags::collect(matches, &variables);
-        let kind = kind::parse(&mut given);
-        let journal = build_journal(&mut given, kind, "");
-        given.finish(journal)
-    }
-}
-
 impl Config {
     /// The kind whose journal this adapter serves. `None` for the main adapter.
     pub fn kind(&self) -> Option<Kind> {
-        match &self.source {
-            Source::Cluster(journal) => journal.kind,
-            Source::Ephemeral => None,
+        self.source.kind()
+    }
+
+    /// The settings that the replica needs.
+    pub fn replica(&self) -> ReplicaConfig {
+        ReplicaConfig {
+            name: self.name.clone(),
+            data_dir: self.data_dir.clone(),
+            record_dir: self.record_dir.clone(),
+            file_system: self.file_system,
+            source: self.source.clone(),
+            joins_existing: self.joins_existing,
+            node: self.node,
+            client_urls: self.client_urls.clone(),
+            peer_urls: self.peer_urls.clone(),
+            limits: self.limits,
+            compaction: self.compaction,
+            auto_disarm: self.auto_disarm,
+            checkpoint_tail_bytes: self.checkpoint_tail_bytes,
+            checkpoint_every: self.checkpoint_every,
+            checkpoint_idle: self.checkpoint_idle,
+            accept_replay: self.accept_replay,
+            silence: self.silence,
+            forget_after: self.forget_after,
+            level: self.level,
+            level_wait: self.level_wait,
+            space: self.space,
+            listens_for_peers: !self.peers.listen.is_empty(),
         }
+    }
+
+    /// The configuration of an adapter that connects to no journal cluster, because the caller
+    /// supplies the journal.
+    pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> Result<Config, LoadError> {
+        let args = ["etcd-adapter", "--ephemeral"]
+            .map(String::from)
+            .into_iter()
+            .chain(flags);
+        // Disable checkpoints, because this adapter has nowhere to store them.
+        Ok(Config {
+            checkpoint_tail_bytes: None,
+            ..Config::load(args, BTreeMap::new())?
+        })
     }
 
     /// Loads the configuration from a parsed [`command`] and this process's environment.
@@ -404,7 +323,7 @@ fn build(
         },
         slow: slow
             .filter(|slow| !slow.is_zero())
-            .unwrap_or(crate::metrics::slow_requests::TOO_LONG),
+            .unwrap_or(etcd_replica::metrics::slow_requests::TOO_LONG),
         silence: SILENT_MAX,
         forget_after: FORGET_AFTER,
         level: etcd_state::command::LEVEL,
@@ -417,7 +336,7 @@ fn build(
             bytes => bytes,
         },
         notify_socket: environment.get("NOTIFY_SOCKET").cloned(),
-        space: crate::process::store_space::measure,
+        space: store_space::measure,
         extensive_metrics: g.get("metrics", extensive).unwrap_or(false),
         name,
         data_dir,
@@ -488,7 +407,7 @@ fn build_limits(g: &mut GivenValues) -> Limits {
         request_bytes: g.get("max-request-bytes", values::size).unwrap_or_default(),
         txn_ops: g.get("max-txn-ops", values::number).unwrap_or_default(),
         quota_bytes: match quota {
-            0 => Some(QUOTA_DEFAULT as u64),
+            0 => Some(QUOTA_DEFAULT),
             quota => u64::try_from(quota).ok(),
         },
         learners: g.get("max-learners", values::number).unwrap_or_default(),
@@ -505,11 +424,6 @@ fn build_limits(g: &mut GivenValues) -> Limits {
             .push("election-timeout: it must lie between 10 and 50000 milliseconds".into());
     }
     limits
-}
-
-/// The size in bytes of the largest request that fits into an entry of `entry_bytes_max` bytes.
-pub fn request_bytes_max(entry_bytes_max: u64) -> u64 {
-    entry_bytes_max.saturating_sub(ENTRY_OVERHEAD_BYTES)
 }
 
 fn build_source(g: &mut GivenValues, kind: Option<Kind>) -> Source {

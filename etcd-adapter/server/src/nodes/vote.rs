@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use etcd_replica::Replica;
+use etcd_replica::failover::supervisor_stats;
 use journal_client::{Error, NodeStatus};
 use proto::{JournalId, NodeId, Trouble};
 use tokio::time::{Instant, sleep};
 
 use super::{LOG_AFTER, LOOK_EVERY, Nodes, STEP_EVERY};
-use crate::Replica;
-use crate::failover::supervisor_stats;
 
 /// Time between two questions to the own node. The node updates its own readiness at the same rate.
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -138,41 +138,35 @@ pub(super) fn counts(answer: Result<NodeStatus, Error>, id: NodeId) -> bool {
     })
 }
 
-impl Replica {
+impl Nodes {
     /// Whether this adapter belongs to a member whose node is, or will be, a node of the journal.
-    pub fn has_node(&self) -> bool {
-        self.config.node.is_some()
-            && self
-                .nodes
-                .as_ref()
-                .is_some_and(|nodes| !nodes.has_grown.load(Ordering::Relaxed))
+    pub fn has_own_node(&self) -> bool {
+        self.is_member && !self.has_grown.load(Ordering::Relaxed)
     }
 
     /// Why this member has no vote, although it is listed as a voter. `None` for an adapter that
     /// needs no vote.
-    pub fn missing_vote(&self) -> Option<MissingVote> {
-        let missing = self.nodes.as_ref()?.missing_vote.lock().clone();
-        missing.filter(|_| self.has_node() && !self.is_learner())
+    pub fn missing_vote(&self, replica: &Replica) -> Option<MissingVote> {
+        let missing = self.missing_vote.lock().clone();
+        missing.filter(|_| self.has_own_node() && !replica.is_learner())
     }
 
     /// Returns once this member lacks no vote, or lacks it for a reason that does not pass by
     /// itself.
-    pub async fn wait_for_own_vote(&self) {
-        while self.missing_vote().is_some_and(|it| it.may_pass()) {
+    pub async fn wait_for_own_vote(&self, replica: &Replica) {
+        while self.missing_vote(replica).is_some_and(|it| it.may_pass()) {
             sleep(STEP_EVERY).await;
         }
     }
-}
 
-impl Nodes {
-    /// Runs for ever, and keeps [`Replica::missing_vote`] up to date.
+    /// Runs for ever, and keeps [`Nodes::missing_vote`] up to date.
     pub async fn watch_vote(self: Arc<Self>, replica: Arc<Replica>) {
         let admin = self.cluster.admin();
         let mut doubted_since = Instant::now();
         let mut missing_since = Instant::now();
         let mut logged = None;
         loop {
-            if !replica.has_node() {
+            if !self.has_own_node() {
                 sleep(ASK_EVERY).await;
                 continue;
             }
@@ -198,8 +192,9 @@ impl Nodes {
                     replica.view.membership().notify_one();
                 }
             }
-            let Some(missing) = replica.missing_vote() else {
-                (missing_since, logged) = (Instant::now(), None);
+            let Some(missing) = self.missing_vote(&replica) else {
+                missing_since = Instant::now();
+                logged = None;
                 sleep(ASK_EVERY).await;
                 continue;
             };

@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use etcd_state::kind::Kind;
 
-use super::{Journal, LoadError, environment, flags, journal_flags, kind};
+use super::{Journal, LoadError, build_journal, environment, flags, journal_flags, kind};
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because
 /// some subcommands do not always need a journal.
 pub struct JournalFlags(ArgMatches);
 
 impl JournalFlags {
+    /// The journal that the flags name. Environment variables count as for an adapter.
     pub fn journal(&self) -> Result<Journal, LoadError> {
-        Journal::from_matches(&self.0)
+        self.journal_or(BTreeMap::new())
     }
 
     /// The value of `--kind`, for a command that may name no nodes.
@@ -26,8 +27,15 @@ impl JournalFlags {
     }
 
     /// With defaults for the variables that are not set.
-    pub fn journal_or(&self, variables: BTreeMap<String, String>) -> Result<Journal, LoadError> {
-        Journal::from_matches_or(&self.0, variables)
+    pub fn journal_or(
+        &self,
+        mut variables: BTreeMap<String, String>,
+    ) -> Result<Journal, LoadError> {
+        variables.extend(environment());
+        let (mut given, _) = flags::collect(&self.0, &variables);
+        let kind = kind::parse(&mut given);
+        let journal = build_journal(&mut given, kind, "");
+        given.finish(journal)
     }
 }
 

@@ -42,7 +42,7 @@ pub struct Credentials {
     pub charges: Option<Charges>,
     /// Set if the client has connected to another adapter's address, and this adapter serves it as
     /// a standby adapter.
-    pub forwarded: Option<crate::failover::tunnel::Seen>,
+    pub forwarded: Option<crate::tunnel::Seen>,
 }
 
 impl Credentials {

@@ -37,7 +37,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::process::drain::{Drain, SPREAD};
+use crate::drain::{Drain, SPREAD};
 
 /// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows. With TLS,
 /// these bytes are also the name of the protocol (ALPN), by which a member's peer port tells a
@@ -483,7 +483,7 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
-    use crate::failover::served::{self, ServedPosition, Writer};
+    use etcd_replica::failover::served::{self, ServedPosition, Writer};
 
     const REQUEST: TunnelRequest = TunnelRequest {
         journal: 7,

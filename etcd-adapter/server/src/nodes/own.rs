@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::vote::ASK_EVERY;
 use super::{Nodes, RETRY};
-use crate::Replica;
 
 /// Pause after a question that clients have caused, so that a flood of calls asks the node at most a
 /// hundred times a second.
@@ -44,34 +43,21 @@ pub struct ShownLeader {
     pub term: Option<u64>,
 }
 
-impl Replica {
-    /// The journal's nodes, if this adapter's member has one of them.
-    pub fn nodes_of_member(&self) -> Option<&Nodes> {
-        self.nodes.as_deref().filter(|_| self.has_node())
-    }
-
+impl Nodes {
     /// If the leading node belongs to no member, clients see the adapters' leader, because tools
     /// expect a member.
     pub fn shown_leader(&self, state: &State) -> ShownLeader {
-        let Some(nodes) = self.nodes_of_member() else {
-            return ShownLeader {
-                member: state.leader(),
-                term: None,
-            };
-        };
         let member_of = |node| {
             let member = state.members().find(|member| member.node == Some(node));
             member.map_or(state.leader(), |member| member.id)
         };
-        let seen = nodes.seen.borrow();
+        let seen = self.seen.borrow();
         ShownLeader {
             member: seen.leader.map_or(0, member_of),
             term: seen.term,
         }
     }
-}
 
-impl Nodes {
     pub(super) fn own_address(&self) -> &str {
         self.endpoints.first().map_or("", String::as_str)
     }
@@ -110,7 +96,7 @@ impl Nodes {
         Histogram::of_counts(SYNC_BOUNDS, &seen.disk.sync_counts, sum)
     }
 
-    /// Brings [`Replica::shown_leader`] up to date, unless the own node is slow to answer.
+    /// Brings [`Nodes::shown_leader`] up to date, unless the own node is slow to answer.
     pub async fn refresh_leader(&self) {
         let called = Some(Instant::now());
         self.refresh_wanted.notify_one();

@@ -23,6 +23,7 @@
 
 mod own;
 mod roster;
+mod start;
 mod vote;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use etcd_replica::Replica;
+use etcd_replica::config::{OwnNode, ReplicaConfig, Source};
+use etcd_replica::end::End;
+use etcd_replica::env::Env;
+use etcd_replica::view::View;
 use etcd_state::command::{Command, Hello, HelloNode};
 use etcd_state::mvcc::{Member, Refusal};
 use futures::StreamExt;
@@ -40,14 +46,10 @@ use proto::{JournalId, NodeId, Position};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::Replica;
-use crate::config::{Config, OwnNode, Source};
-use crate::end::End;
-use crate::env::Env;
-use crate::view::View;
 use own::Seen;
 pub use own::ShownLeader;
 use roster::{Roster, Step};
+pub use start::start_replica;
 pub use vote::MissingVote;
 
 /// Pause between two steps of a change, which takes about 250 ms in all.
@@ -72,6 +74,8 @@ pub struct Nodes {
     cluster: Cluster,
     journal: Arc<dyn Journal>,
     journal_id: JournalId,
+    /// Whether the adapter belongs to a member, which runs a node beside it.
+    is_member: bool,
     /// A member's own node comes first.
     endpoints: Vec<String>,
     /// Opened at its first use, because most plain adapters never need it.
@@ -102,7 +106,7 @@ impl Nodes {
         cluster: Cluster,
         journal: Arc<dyn Journal>,
         journal_id: JournalId,
-        config: &Config,
+        config: &ReplicaConfig,
     ) -> Nodes {
         let endpoints = match &config.source {
             Source::Cluster(source) => source.endpoints.clone(),
@@ -113,6 +117,7 @@ impl Nodes {
             cluster,
             journal,
             journal_id,
+            is_member: config.node.is_some(),
             endpoints,
             catalogue: OnceLock::new(),
             missing_vote,
@@ -128,7 +133,7 @@ impl Nodes {
     pub async fn enter(
         &self,
         own: OwnNode,
-        config: &Config,
+        config: &ReplicaConfig,
         view: &View,
     ) -> Result<HelloNode, End> {
         if view.with_state(|state| state.member_of(&config.name, Some(own.id)).is_some()) {
@@ -411,7 +416,7 @@ impl Nodes {
 
 /// Whether [`Nodes::enter`] has added this node to a cluster, in which it has no vote yet. The list
 /// of founders is empty for a node that had its record already.
-pub(crate) fn is_joining(node: &HelloNode) -> bool {
+fn is_joining(node: &HelloNode) -> bool {
     !node.founders.is_empty() && node.founders.iter().all(|(id, _)| *id != node.id)
 }
 
@@ -420,7 +425,7 @@ fn members_of(view: &View) -> Vec<Member> {
 }
 
 /// A `Hello` that is only tried on the local state.
-fn hello_of(config: &Config, node: &HelloNode) -> Hello {
+fn hello_of(config: &ReplicaConfig, node: &HelloNode) -> Hello {
     Hello {
         name: config.name.clone(),
         peer_urls: config.peer_urls.clone(),

@@ -37,12 +37,6 @@ pub fn path_of(main: &str, kind: Kind) -> String {
     format!("{}-{kind}", main.trim_end_matches('/'))
 }
 
-/// The archive of a kind, given that of the main journal. It lies inside the main archive, which
-/// ignores a folder that is not named like a timeline.
-pub fn archive_of(main: &str, kind: Kind) -> String {
-    format!("{}/{kind}", main.trim_end_matches('/'))
-}
-
 /// The address or URL of a kind's adapter, given that of the main adapter. `None` if it has no
 /// port, or if the port would be too high.
 pub fn address_of(main: &str, kind: Kind) -> Option<String> {
