@@ -20,7 +20,7 @@ use etcd_recovery::split::merge::{Beside, Merge, check_archive_is_older};
 use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::boot::{Directory, is_data_directory, read_stopped};
+use etcd_replica::directory::{Directory, is_data_directory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::summary::{Summary, reported_ms};

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use etcd_replica::boot::Directory;
+use etcd_replica::directory::Directory;
 use etcd_replica::env::DataDirectory;
 use etcd_replica::record::Forked;
 use local_cluster::{Deployment, Timers, run};

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use etcd_replica::boot::{Directory, read_stopped};
+use etcd_replica::directory::{Directory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use local_cluster::{Adapter, Deployment, Options, PATIENCE, eventually, run};
 use proto::etcd::auth_client::AuthClient;

@@ -7,7 +7,6 @@ use std::fmt;
 use etcd_state::mvcc::Refusal;
 use proto::Position;
 
-use crate::boot::CannotContinue;
 use crate::record::Forked;
 
 /// Why an adapter ends, or fails to start.
@@ -42,6 +41,11 @@ pub enum End {
     /// Any other error, such as a failure of the store.
     Failed(anyhow::Error),
 }
+
+/// The adapter cannot continue its cluster on this journal. The text says why, and what ends the
+/// trouble.
+#[derive(Debug, Clone)]
+pub struct CannotContinue(pub String);
 
 impl End {
     /// The end of an adapter whose `Hello` is refused for good.

@@ -3,8 +3,8 @@
 //! listeners of clients (`etcd-server`), nor Raft. `start.rs` starts a replica, and wires its parts
 //! together.
 //!
-//! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]),
-//! and takes its [`name`].
+//! At its start, an adapter opens the store in its [`directory`], applies the entries that the
+//! store lacks ([`boot`]), and takes its [`name`].
 //!
 //! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the
 //! [`store`]. Reads use the [`view`]. A [`linearizable`] read first waits until this adapter has
@@ -25,6 +25,7 @@ pub mod auto_compaction;
 pub mod boot;
 pub mod checkpoint;
 pub mod config;
+pub mod directory;
 pub mod divergence;
 pub mod end;
 pub mod env;

@@ -21,8 +21,8 @@ use journal_client::{Journal, LONG_DEADLINE};
 use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::apply::RETRY;
 use crate::end::End;
+use crate::process::tasks::RETRY;
 use etcd_state::command::{self, Command};
 
 /// How long a process waits for a sign of life from the name's holder before it takes the name.

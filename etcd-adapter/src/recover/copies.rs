@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::recover::{Given, Place, Recoverer};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::boot::is_data_directory;
+use etcd_replica::directory::is_data_directory;
 use etcd_server::config::Journal;
 use etcd_state::kind::Kind;
 use journal_client::RetiredJournal;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_replica::boot;
+use etcd_replica::directory::Directory as StoreDirectory;
 use etcd_replica::env::DataDirectory;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
@@ -211,8 +211,8 @@ impl<'a> Files<'a> {
         }
     }
 
-    fn adapter(&self) -> boot::Directory {
-        boot::Directory::below(&self.settings.config.data_dir)
+    fn adapter(&self) -> StoreDirectory {
+        StoreDirectory::below(&self.settings.config.data_dir)
     }
 
     /// Empties the adapter's directory. A store that has served is set aside, because after

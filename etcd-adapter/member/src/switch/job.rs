@@ -17,7 +17,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_file::{Live, Reader};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination};
-use etcd_replica::boot;
+use etcd_replica::directory::Directory as StoreDirectory;
 use etcd_replica::env::{Env, OpenStore};
 use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
@@ -567,7 +567,7 @@ fn check_database(path: &Path, state: &State) -> anyhow::Result<()> {
 
 fn env_in(dir: &Path) -> Env {
     Env {
-        data_directory: Some(Arc::new(boot::Directory::below(dir))),
+        data_directory: Some(Arc::new(StoreDirectory::below(dir))),
         ..Env::default()
     }
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use etcd_replica::boot::{Directory, read_stopped};
+use etcd_replica::directory::{Directory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::record::Record;

@@ -15,8 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
-use etcd_replica::boot::Directory;
 use etcd_replica::config::ReplicaConfig;
+use etcd_replica::directory::Directory;
 use etcd_replica::env::Env;
 use journal_client::{Description, Published, ReadJournal};
 use proto::tool::TOOL;

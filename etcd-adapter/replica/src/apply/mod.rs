@@ -39,6 +39,7 @@ use crate::linearizable::ReadConfirmation;
 use crate::metrics::Metrics;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
+use crate::process::tasks::RETRY;
 use crate::proposal::{AppliedEntry, Proposer};
 use crate::record::Forked;
 use crate::snapshot::Snapshots;
@@ -67,8 +68,6 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// A long entry is applied in steps, and the state is unlocked for readers between them. One step
 /// changes this many keys. A step of this size takes about a millisecond.
 const STEP_KEYS: usize = 1000;
-/// Pause between attempts to read the tail.
-pub(crate) const RETRY: Duration = Duration::from_millis(100);
 /// If a tail stream delivers no entry for this long although the journal has more entries, apply
 /// opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);

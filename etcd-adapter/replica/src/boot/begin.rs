@@ -29,9 +29,9 @@ use tokio::time::sleep;
 
 use super::find::{is_unused, is_whole, recover_advice};
 use super::load::{self, CheckpointError, Mismatch};
-use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
+use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{Loading, Progress, Step};
-use crate::end::End;
+use crate::end::{CannotContinue, End};
 use crate::env::{DataDirectory, Drive, OpenStore};
 use crate::process::store_space::StoreSpace;
 use crate::record::{Forked, Record};

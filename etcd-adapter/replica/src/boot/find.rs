@@ -28,7 +28,7 @@ use super::progress::{Progress, Step};
 use super::{LOOK_EVERY, data_directory, record_fork};
 use crate::Replica;
 use crate::config::{self, ReplicaConfig, Source};
-use crate::end::End;
+use crate::end::{CannotContinue, End};
 use crate::env::{Env, OwnCluster};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
@@ -50,11 +50,6 @@ pub(super) fn recover_advice() -> String {
 fn import_advice() -> String {
     format!("move etcd's data into a journal with `{TOOL} import`")
 }
-
-/// The adapter cannot continue its cluster on this journal. The text says why, and what ends the
-/// trouble.
-#[derive(Debug, Clone)]
-pub struct CannotContinue(pub String);
 
 /// What an adapter knows about an earlier cluster.
 #[derive(Debug, Clone)]

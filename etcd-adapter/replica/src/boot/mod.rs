@@ -4,7 +4,6 @@
 //! meanwhile.
 
 mod begin;
-mod directory;
 pub mod find;
 mod follow;
 pub mod generation;
@@ -23,7 +22,8 @@ use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use crate::boot::progress::Progress;
 use crate::config::{ReplicaConfig, Source, request_bytes_max};
-use crate::end::End;
+use crate::directory::{self, Directory};
+use crate::end::{CannotContinue, End};
 use crate::env::{DataDirectory, Env, InMemory};
 use crate::failover::served::{self, ServedPosition, Writer};
 use crate::name::Identity;
@@ -32,10 +32,8 @@ use crate::record::{Forked, Record};
 use crate::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
-pub use directory::{Directory, is_data_directory, read_stopped};
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
-pub use find::CannotContinue;
 
 /// Interval at which an adapter looks again for what it waits for: a replacement of its journal,
 /// the end of a dispute, or the entry that raises the revision. A start checks at the same interval

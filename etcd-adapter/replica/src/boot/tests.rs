@@ -5,7 +5,6 @@ use journal_client::{Entry, Journal, MemoryJournal};
 use parking_lot::Mutex;
 
 use self::checkpoint::Checkpoints;
-use super::directory::Directory;
 use super::find::recover_advice;
 use super::*;
 use crate::apply::Applier;

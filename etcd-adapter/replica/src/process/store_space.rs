@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proto::Trouble;
 
-use crate::boot::Directory;
+use crate::directory::{BALLAST, Directory};
 use crate::env::DataDirectory;
 
 /// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction
@@ -35,7 +35,6 @@ const BALLAST_PERCENT: u64 = 5;
 /// replays: those that the store had not flushed. The store is flushed whenever this much is
 /// unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
-pub(crate) const BALLAST: &str = "ballast";
 /// An empty file in a kept store whose data a journal was shown to hold.
 const REDUNDANT: &str = "redundant";
 /// The size in bytes up to which RocksDB merges the store's files.

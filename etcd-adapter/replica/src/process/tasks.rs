@@ -1,9 +1,14 @@
 //! A set of background tasks that stop together, and whose first failure ends the adapter.
 
+use std::time::Duration;
+
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::end::End;
+
+/// Pause between a task's attempts to read the journal's tail.
+pub(crate) const RETRY: Duration = Duration::from_millis(100);
 
 /// Dropping the set aborts its tasks.
 pub struct Tasks {

@@ -11,10 +11,11 @@ use journal_client::JournalIdentity;
 use crate::env::DataDirectory;
 use crate::failover::served;
 use crate::name::Identity;
-use crate::process::store_space::BALLAST;
 use crate::record::Record;
 use crate::store::{RocksOptions, Store, StoreError};
 
+/// The file that reserves space for a restart. `process/store_space.rs` manages it.
+pub(crate) const BALLAST: &str = "ballast";
 const IDENTITY: &str = "identity";
 const RECORD: &str = "record.json";
 /// A record that is being written.
