@@ -17,6 +17,7 @@ use journal_server::raft::Role;
 use parking_lot::Mutex;
 use proto::Position;
 
+use super::panics;
 use super::trace::Trace;
 
 /// Clones share their state.
@@ -59,6 +60,7 @@ impl Invariants {
 
     /// Records a violated invariant.
     pub fn violated(&self, why: String) {
+        panics::on_violation();
         self.0.trace.event(format_args!("BROKEN: {why}"));
         self.0.state.lock().violations.push(why);
     }

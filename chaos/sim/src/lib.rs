@@ -21,6 +21,7 @@ mod flip;
 mod invariants;
 mod node;
 mod operator;
+mod panics;
 mod pipe;
 mod planted_bugs;
 mod profile;

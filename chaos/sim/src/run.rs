@@ -13,6 +13,7 @@ use super::clock;
 use super::cluster::TestCluster;
 use super::etcd;
 use super::faults::Faults;
+use super::panics;
 use super::planted_bugs::PlantedBug;
 use super::profile::Profile;
 use super::scenarios::Scenario;
@@ -52,6 +53,7 @@ const ZONES_SEED_MASK: u64 = 0x7a_6f6e_6573;
 /// (see [`super::clock`]), the process keeps the simulated clock even after this function returns.
 pub fn run(seed: u64, options: Options) -> Outcome {
     clock::begin(seed);
+    panics::record();
     // Run each seed on a new thread, because some random state is initialized only once per thread.
     // On a reused thread, that state would not come from this seed.
     let world = std::thread::Builder::new()
@@ -105,13 +107,12 @@ fn run_here(seed: u64, options: Options) -> Outcome {
                 .invariants
                 .violated("a fork was reported, although no majority has gone back in time".into());
         }
+        let mut why = world.invariants.violations();
+        why.extend(panics::first());
         let verdict = match ended {
-            Ok(verdict) => match world.invariants.violations() {
-                broken if broken.is_empty() => Ok(verdict),
-                broken => Err(broken),
-            },
+            Ok(verdict) if why.is_empty() => Ok(verdict),
+            Ok(_) => Err(why),
             Err(error) => {
-                let mut why = world.invariants.violations();
                 why.push(format!("{error:#}"));
                 Err(why)
             }

@@ -86,22 +86,37 @@ fn run_scenario(scenario: &str, times: u64) {
     assert!(output.status.success(), "{output_text}");
 }
 
-/// Plants a bug in one world after the other, until one of them reports an expected violation.
-fn assert_found(bug: &str, world: &[&str], worlds: u64, expected_texts: &[&str]) {
-    let found = (0..worlds).find(|seed| {
-        let output = sim(&[
-            world,
-            &["--seeds", &format!("{seed}..{}", seed + 1), "--bug", bug],
-        ]
-        .concat());
-        !output.status.success()
-            && expected_texts
-                .iter()
-                .any(|expected| text(&output).contains(expected))
-    });
-    let seed = found
-        .unwrap_or_else(|| panic!("{bug} caused none of {expected_texts:?} in {worlds} worlds"));
-    println!("{bug}: found with seed {seed}");
+/// What has noticed a planted bug first.
+#[derive(Debug, PartialEq, Eq)]
+enum Finder {
+    Assertion,
+    Checker,
+}
+
+/// Plants a bug in one world after the other, until the checker reports an expected violation. A
+/// failed assertion is not enough, because the checker must be shown to work, too.
+fn assert_found(bug: &str, world: &[&str], worlds: u64, expected_texts: &[&str]) -> Finder {
+    let is_expected = |line: &str| {
+        !line.contains("an assertion failed") && expected_texts.iter().any(|it| line.contains(it))
+    };
+    let mut first = Finder::Checker;
+    for seed in 0..worlds {
+        let seeds = format!("{seed}..{}", seed + 1);
+        let output = sim(&[world, &["--seeds", &seeds, "--bug", bug]].concat());
+        let output_text = text(&output);
+        let assertion = output_text
+            .lines()
+            .find(|line| line.contains("an assertion failed first"));
+        if let Some(line) = assertion {
+            println!("{bug}: {line}");
+            first = Finder::Assertion;
+        }
+        if !output.status.success() && output_text.lines().any(is_expected) {
+            println!("{bug}: found first by: {first:?}; the checker finds it with seed {seed}");
+            return first;
+        }
+    }
+    panic!("{bug} caused none of {expected_texts:?} in {worlds} worlds");
 }
 
 #[test]

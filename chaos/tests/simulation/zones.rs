@@ -1,6 +1,6 @@
 //! Followers that deliver entries and answer tail checks, with latency between zones.
 
-use super::{assert_found, run_scenario};
+use super::{Finder, assert_found, run_scenario};
 
 #[test]
 fn a_tail_check_includes_what_a_follower_has_delivered() {
@@ -58,7 +58,6 @@ fn a_near_follower_does_not_hide_an_unreachable_leader() {
 #[ignore = "tests the simulation itself: make test-all"]
 fn bugs_in_early_delivery_are_found() {
     for (bug, scenario, expected) in [
-        ("announced-ignored", "late-reply", "is stale"),
         ("unsynced-announced", "unsynced", "was committed there"),
         ("quorum-read", "lost-batch", "is stale"),
         // The node that has delivered the entries takes their replacement for a fork.
@@ -67,4 +66,12 @@ fn bugs_in_early_delivery_are_found() {
     ] {
         assert_found(bug, &["--scenario", scenario], 4, &[expected]);
     }
+}
+
+#[test]
+#[ignore = "tests the simulation itself: make test-all"]
+fn an_assertion_finds_a_stale_tail_before_the_checker() {
+    let world = ["--scenario", "late-reply"];
+    let first = assert_found("announced-ignored", &world, 4, &["is stale"]);
+    assert_eq!(first, Finder::Assertion);
 }
