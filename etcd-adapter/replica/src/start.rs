@@ -400,7 +400,8 @@ impl Replica {
             work: env.liveness.work.clone(),
             store_space: store_space.take(),
             forwarded: applier
-                .served_position
+                .served
+                .position
                 .as_ref()
                 .map(|served| served.forwarded()),
             reports_ready,
@@ -480,7 +481,7 @@ impl Background {
             view: replica.view.clone(),
             snapshots: replica.snapshots.clone(),
             proposer: replica.proposer.clone(),
-            votes: replayed.applier.votes.clone(),
+            votes: replayed.applier.markers.votes.clone(),
             progress: replica.checkpoints.clone(),
             has_space: {
                 let replica = replica.clone();
@@ -578,7 +579,7 @@ async fn clear_if_full(
             .as_ref()
             .is_some_and(|store_space| store_space.falls_short(1).unwrap_or(false))
     {
-        applier.clear().await?;
+        applier.garbage.clear().await?;
     }
     Ok(())
 }

@@ -4,11 +4,12 @@
 use proto::{Position, Trouble};
 use tokio::time::Instant;
 
-use super::Applier;
-use crate::divergence::agreement::Verdict;
-use crate::divergence::history::{Dispute, Evidence};
+use super::SharedApplyStatus;
+use crate::divergence::agreement::{Agreement, Verdict};
+use crate::divergence::history::{Dispute, Evidence, History};
 use crate::end::End;
-use crate::env::Hashes;
+use crate::env::{Hashes, Replays};
+use crate::view::View;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 
@@ -16,7 +17,30 @@ use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 /// the state. A disagreement that survives this many replays would survive further replays too.
 const REPLAYS_MAX: u32 = 2;
 
-impl Applier {
+/// This adapter's recent state hashes, and the results of comparing them with those of others.
+pub struct Comparison {
+    view: View,
+    apply_status: SharedApplyStatus,
+    agreement: Agreement,
+    /// Compares the replayed state with the hashes that adapters reported earlier. Used until the
+    /// adapter serves clients.
+    history: History,
+    pub(super) replays: Replays,
+    hashes: Option<Hashes>,
+}
+
+impl Comparison {
+    pub(super) fn new(view: View, apply_status: SharedApplyStatus, replays: Replays) -> Comparison {
+        view.with_state(|state| Comparison {
+            view: view.clone(),
+            apply_status,
+            agreement: Agreement::new(state.applied(), state.hash()),
+            history: History::new(state.applied(), state.producers().keys().copied()),
+            replays,
+            hashes: None,
+        })
+    }
+
     /// The dispute, if the replayed state differs from the state that adapters reported when they
     /// first applied the same entries.
     pub fn dispute(&self) -> Option<Dispute> {
@@ -74,14 +98,18 @@ impl Applier {
         self.apply_status.lock().dispute = self.history.dispute();
     }
 
-    /// Remembers this adapter's state hashes, and compares them with the status reports of other
-    /// adapters.
-    pub(super) fn compare_with_others(
+    /// Records whether the replayed content is that of the checkpoint at this marker.
+    pub(super) fn on_checkpoint(&mut self, marker: Position, agrees: bool) {
+        self.history.on_checkpoint(marker, agrees);
+    }
+
+    /// Remembers this adapter's state hashes after each entry of a batch, and at the batch's end.
+    pub(super) fn record_hashes(
         &mut self,
         all: &[(EntryBody, Applied)],
         end: Position,
         hash: u128,
-    ) -> Result<(), End> {
+    ) {
         for (_, applied) in all {
             self.agreement
                 .record_hash(applied.position.next(), applied.hash);
@@ -90,39 +118,43 @@ impl Applier {
         if all.iter().any(|(_, applied)| !applied.ended.is_empty()) {
             self.update_agreement_status();
         }
-        for (body, applied) in all {
-            // Compare only reports of other producers, and only once this process's `Hello` has set
-            // `own`. Older reports are the job of `compare_with_history`.
-            if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
-                && self.own.is_some_and(|own| own != body.producer)
-            {
-                self.compare(body.producer, status_report)?;
-            }
-            if applied.outcome == Outcome::Taken && self.subscribers.is_some() {
-                self.compare_content_hashes(body)?;
-            }
-            if begins_producer(applied) {
-                let mut votes = self.votes.lock();
-                applied
-                    .ended
-                    .iter()
-                    .for_each(|replaced| votes.replace_producer(*replaced, applied.position));
-            }
-        }
-        Ok(())
     }
 
     /// Compares another adapter's status report with this adapter's state hash at that position.
-    fn compare(&mut self, reporter: Position, status_report: StatusReport) -> Result<(), End> {
+    pub(super) fn compare(
+        &mut self,
+        own: Option<Position>,
+        reporter: Position,
+        status_report: StatusReport,
+    ) -> Result<(), End> {
+        // Compare only reports of other producers, and only once this process's `Hello` has set
+        // `own`. Older reports are the job of `compare_with_history`.
+        if own.is_none_or(|own| own == reporter) {
+            return Ok(());
+        }
         let verdict = self
             .agreement
-            .compare(self.own, reporter, status_report, Instant::now());
+            .compare(own, reporter, status_report, Instant::now());
         self.act_on(verdict, reporter, status_report.applied)
+    }
+
+    /// Takes the result of comparing two content hashes at a marker.
+    pub(super) fn on_content(
+        &mut self,
+        own: Option<Position>,
+        reporter: Position,
+        marker: Position,
+        agrees: bool,
+    ) -> Result<(), End> {
+        let verdict = self
+            .agreement
+            .compare_content(own, reporter, agrees, Instant::now());
+        self.act_on(verdict, reporter, marker)
     }
 
     /// Acts on the verdict from comparing this adapter's state at `position` with the state of
     /// `reporter`.
-    pub(super) fn act_on(
+    fn act_on(
         &mut self,
         verdict: Verdict,
         reporter: Position,
@@ -136,12 +168,10 @@ impl Applier {
             // must investigate.
             replay = rebuild && self.replays.begin(REPLAYS_MAX);
             let is_other = |member: &&Member| member.producer == Some(reporter);
-            let member = self
-                .state
-                .read()
-                .members()
-                .find(is_other)
-                .map(|member| member.name.clone());
+            let member = self.view.with_state(|state| {
+                let member = state.members().find(is_other)?;
+                Some(member.name.clone())
+            });
             tracing::error!(
                 trouble = %Trouble::DISAGREES,
                 member,
@@ -159,9 +189,8 @@ impl Applier {
         // agreeing adapter is not enough: it may run the same release as this one, while the others
         // run a release that computes a different state. If its report reset the count after each
         // replay, this adapter would replay for ever.
-        if self.agreement.is_unanimous()
-            && self.agreement.compared_producers() + 1 >= self.state.read().producers().len()
-        {
+        let producers = self.view.with_state(|state| state.producers().len());
+        if self.agreement.is_unanimous() && self.agreement.compared_producers() + 1 >= producers {
             self.replays.reset();
         }
         if replay {
@@ -173,11 +202,10 @@ impl Applier {
 
     /// Updates the status from all comparisons. Producers that are gone no longer count.
     fn update_agreement_status(&mut self) {
-        {
-            let state = self.state.read();
+        self.view.with_state(|state| {
             self.agreement
                 .retain(|producer| state.producer(producer).is_some());
-        }
+        });
         let mut apply_status = self.apply_status.lock();
         apply_status.doubtful = self.agreement.is_doubtful();
         if self.agreement.is_unanimous()
@@ -189,7 +217,7 @@ impl Applier {
 }
 
 /// Whether the entry is a `Hello` that was accepted.
-fn begins_producer(applied: &Applied) -> bool {
+pub(super) fn begins_producer(applied: &Applied) -> bool {
     matches!(
         applied.replies[..],
         [Reply {

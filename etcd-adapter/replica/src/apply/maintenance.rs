@@ -11,21 +11,25 @@
 //!    that hold little garbage, unless the store is short of space or a client has called
 //!    Defragment.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use proto::Position;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Applier, STARVED_AFTER};
+use super::{Applier, ApplyOptions, STARVED_AFTER, SharedApplyStatus};
 use crate::end::End;
 use crate::env::Drive;
 use crate::metrics::Metrics;
+use crate::process::store_space::StoreSpace;
+use crate::snapshot::Snapshots;
 use crate::store::{Depth, StoreError};
 use crate::view::{ReadError, View};
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::{Revision, State};
 
 /// The store is flushed when more than this many bytes are unflushed.
 const FLUSH_BYTES: u64 = 64 << 20;
@@ -56,14 +60,180 @@ pub(super) const REST_MIN: Duration = Duration::from_millis(1);
 const REST_MAX: Duration = Duration::from_secs(1);
 
 impl Applier {
+    /// When the next round of maintenance is due. Each batch of entries and each request for a
+    /// snapshot causes a round, too. So without compacted versions, a round is needed only to
+    /// notice that no entries arrive.
+    pub(super) fn next_round(&self) -> Instant {
+        let pause = if self.garbage.has_work() {
+            FORGET_EVERY
+        } else {
+            STARVED_AFTER / 4
+        };
+        Instant::now() + pause
+    }
+
+    /// Background maintenance in small steps: flushes, forgets and sweeps.
+    pub(super) fn maintain(&mut self) -> Result<(), End> {
+        if let Some(why) = self.view.broken() {
+            // The store failed in another task: one that answers a client, flushes or sweeps.
+            return Err(End::Failed(anyhow::anyhow!("the store failed: {why}")));
+        }
+        self.flusher
+            .flush_if_due(&self.view, &self.apply_status, &self.metrics);
+        // There are no subscribers until the adapter serves clients. Until then, `clear` does the
+        // forgetting and sweeping.
+        if self.subscribers.is_none() {
+            return Ok(());
+        }
+        // Open requested snapshots here, because a snapshot needs a store that holds everything
+        // that was applied, which is true between two batches.
+        self.snapshots.serve(None, &self.view)?;
+        if self.snapshots.may_forget() {
+            let is_quiet = self.apply_status.lock().since.elapsed() >= FORGET_EVERY;
+            self.garbage.forget(&mut self.flusher, is_quiet)?;
+        }
+        self.garbage.sweep_if_due(&self.flusher, &self.snapshots);
+        Ok(())
+    }
+}
+
+/// Flushes the store in the background, one flush at a time.
+pub(super) struct Flusher {
+    drive: Drive,
+    last_flush: Instant,
+    flushing: Arc<AtomicBool>,
+}
+
+impl Flusher {
+    pub(super) fn new(drive: Drive) -> Flusher {
+        Flusher {
+            drive,
+            last_flush: Instant::now(),
+            flushing: Arc::default(),
+        }
+    }
+
+    fn flush_if_due(
+        &mut self,
+        view: &View,
+        apply_status: &SharedApplyStatus,
+        metrics: &Arc<Metrics>,
+    ) {
+        let due =
+            view.store().unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
+        if due && !self.flushing.swap(true, Ordering::AcqRel) {
+            self.last_flush = Instant::now();
+            let store = view.store().clone();
+            let apply_status = apply_status.clone();
+            let flushing = self.flushing.clone();
+            let view = view.clone();
+            let metrics = metrics.clone();
+            // Flush in the background, because apply must not wait for it.
+            self.drive.begin(move || {
+                let began = Instant::now();
+                let flushed = store.flush().and_then(|()| store.flushed());
+                metrics.flush.observe(began.elapsed());
+                if let Ok(flushed) = view.record_failure(flushed.map_err(ReadError::from)) {
+                    apply_status.lock().flushed =
+                        flushed.map_or(Position::NONE.next(), |flushed| flushed.applied);
+                }
+                flushing.store(false, Ordering::Release);
+            });
+        }
+    }
+
+    /// Backdates the last flush, so that the next round flushes.
+    fn flush_soon(&mut self) {
+        if let Some(earlier) = self.last_flush.checked_sub(FLUSH_EVERY) {
+            self.last_flush = earlier;
+        }
+    }
+}
+
+/// A compaction whose versions are not all dropped yet.
+#[derive(Clone, Copy)]
+struct Compaction {
+    /// The compaction's revision.
+    floor: Revision,
+    /// When the compaction was applied, or else when the work of dropping its versions began.
+    since: Instant,
+}
+
+impl Compaction {
+    fn now(floor: Revision) -> Compaction {
+        Compaction {
+            floor,
+            since: Instant::now(),
+        }
+    }
+}
+
+/// Garbage collection: drops the versions that compactions have made unreadable.
+pub struct Collector {
+    state: Arc<RwLock<State>>,
+    view: View,
+    drive: Drive,
+    metrics: Arc<Metrics>,
+    pub(super) forget_after: Duration,
+    /// Compactions whose old versions are still in the index.
+    compactions: VecDeque<Compaction>,
+    /// The compaction whose versions the index is forgetting now.
+    forgetting: Option<Compaction>,
+    /// Earliest time of the next step of forgetting.
+    forget_next: Instant,
+    /// A compaction whose versions the index has forgotten, and whose rows still wait for a sweep.
+    forgotten: Option<Compaction>,
+    /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store
+    /// open.
+    sweep: Option<AbortOnDropHandle<()>>,
+    /// The floor of the last sweep that began with [`Depth::Full`].
+    full_sweep_floor: Revision,
+    /// The state's logical size in bytes after the last [`Collector::clear`].
+    cleared: u64,
+    /// The disk space of the store. `None` if the store is not in a data directory.
+    pub(super) store_space: Option<StoreSpace>,
+}
+
+impl Collector {
+    pub(super) fn new(
+        state: Arc<RwLock<State>>,
+        view: View,
+        drive: Drive,
+        options: &ApplyOptions,
+    ) -> Collector {
+        let mut compactions = VecDeque::new();
+        if view.compact_revision() > 0 {
+            compactions.push_back(Compaction::now(view.compact_revision()));
+        }
+        Collector {
+            cleared: view.logical_bytes(),
+            state,
+            view,
+            drive,
+            metrics: options.metrics.clone(),
+            forget_after: options.forget_after,
+            compactions,
+            forgetting: None,
+            forget_next: Instant::now(),
+            forgotten: None,
+            sweep: None,
+            full_sweep_floor: 0,
+            store_space: options.store_space.clone(),
+        }
+    }
+
+    pub(super) fn on_compaction(&mut self, floor: Revision) {
+        self.compactions.push_back(Compaction::now(floor));
+    }
+
     /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before
     /// the adapter serves clients, because afterwards a client might still be reading that data.
     pub async fn clear(&mut self) -> Result<(), End> {
-        let Some((_, floor)) = self.compactions.drain(..).next_back() else {
+        let Some(Compaction { floor, .. }) = self.compactions.drain(..).next_back() else {
             return Ok(());
         };
         let state = self.state.clone();
-        let store = self.store.clone();
+        let store = self.view.store().clone();
         let metrics = self.metrics.clone();
         let depth = if self.is_short_of_space() {
             Depth::Full
@@ -86,12 +256,11 @@ impl Applier {
         Ok(())
     }
 
-    /// Whether a replay should call [`Applier::clear`] now. Nothing else drops compacted data until
-    /// the adapter serves clients, so a long replay could otherwise fill the disk.
+    /// Whether a replay should call [`Collector::clear`] now. Nothing else drops compacted data
+    /// until the adapter serves clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
-        self.subscribers.is_none()
-            && !self.compactions.is_empty()
+        !self.compactions.is_empty()
             && (grown > GROWN_BYTES.max(self.cleared / 2) || self.is_short_of_space())
     }
 
@@ -101,93 +270,47 @@ impl Applier {
             .is_some_and(|space| space.falls_short(1).unwrap_or(false))
     }
 
-    /// When the next round of maintenance is due. Each batch of entries and each request for a
-    /// snapshot causes a round, too. So without compacted versions, a round is needed only to
-    /// notice that no entries arrive.
-    pub(super) fn next_round(&self) -> Instant {
-        let has_work = !self.compactions.is_empty()
+    fn has_work(&self) -> bool {
+        !self.compactions.is_empty()
             || self.forgetting.is_some()
             || self.forgotten.is_some()
-            || self.sweep.as_ref().is_some_and(|it| !it.is_finished());
-        let pause = if has_work {
-            FORGET_EVERY
-        } else {
-            STARVED_AFTER / 4
-        };
-        Instant::now() + pause
+            || self.is_sweeping()
     }
 
-    /// Background maintenance in small steps: flushes, forgets and sweeps.
-    pub(super) fn maintain(&mut self) -> Result<(), End> {
-        if let Some(why) = self.view.broken() {
-            // The store failed in another task: one that answers a client, flushes or sweeps.
-            return Err(End::Failed(anyhow::anyhow!("the store failed: {why}")));
-        }
-        let due =
-            self.store.unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
-        if due && !self.flushing.swap(true, Ordering::AcqRel) {
-            self.last_flush = Instant::now();
-            let store = self.store.clone();
-            let apply_status = self.apply_status.clone();
-            let flushing = self.flushing.clone();
-            let view = self.view.clone();
-            let metrics = self.metrics.clone();
-            // Flush in the background, because apply must not wait for it.
-            self.drive.begin(move || {
-                let began = Instant::now();
-                let flushed = store.flush().and_then(|()| store.flushed());
-                metrics.flush.observe(began.elapsed());
-                if let Ok(flushed) = view.record_failure(flushed.map_err(ReadError::from)) {
-                    apply_status.lock().flushed =
-                        flushed.map_or(Position::NONE.next(), |flushed| flushed.applied);
-                }
-                flushing.store(false, Ordering::Release);
-            });
-        }
-        // There are no subscribers until the adapter serves clients. Until then, `clear` does the
-        // forgetting and sweeping.
-        if self.subscribers.is_none() {
-            return Ok(());
-        }
-        // Open requested snapshots here, because a snapshot needs a store that holds everything
-        // that was applied, which is true between two batches.
-        self.snapshots.serve(None, &self.view)?;
-        if self.snapshots.may_forget() {
-            self.forget()?;
-        }
-        // Only one sweep runs at a time. Versions that the index forgets during a sweep wait for
-        // the next one.
-        if self.sweep.as_ref().is_none_or(|sweep| sweep.is_finished())
-            && let Some((since, floor, depth)) = self.next_sweep()
+    fn is_sweeping(&self) -> bool {
+        self.sweep.as_ref().is_some_and(|it| !it.is_finished())
+    }
+
+    /// Only one sweep runs at a time. Versions that the index forgets during a sweep wait for the
+    /// next one.
+    fn sweep_if_due(&mut self, flusher: &Flusher, snapshots: &Snapshots) {
+        if !self.is_sweeping()
+            && let Some((compaction, depth)) = self.next_sweep(snapshots)
         {
-            let flushing = self.flushing.clone();
-            let metrics = self.metrics.clone();
             let sweep = sweep(
                 self.view.clone(),
-                (floor, depth),
-                since,
-                flushing,
-                metrics,
+                compaction,
+                depth,
+                flusher.flushing.clone(),
+                self.metrics.clone(),
                 self.drive,
             );
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
-        Ok(())
     }
 
-    /// The sweep that should begin now, if any: when the work for it began, its floor, and its
-    /// depth.
-    fn next_sweep(&mut self) -> Option<(Instant, i64, Depth)> {
+    /// The sweep that should begin now, if any.
+    fn next_sweep(&mut self, snapshots: &Snapshots) -> Option<(Compaction, Depth)> {
         let floor = self
             .forgotten
-            .map_or(self.store.swept(), |(_, floor)| floor);
+            .map_or(self.view.store().swept(), |it| it.floor);
         let is_short = self
             .store_space
             .as_ref()
             .is_some_and(|space| space.is_below_reserve());
-        let depth = if self.snapshots.any_open() {
+        let depth = if snapshots.any_open() {
             Depth::Shallow
-        } else if is_short || self.store.is_full_sweep_requested(floor) {
+        } else if is_short || self.view.store().is_full_sweep_requested(floor) {
             Depth::Full
         } else {
             Depth::Normal
@@ -195,54 +318,48 @@ impl Applier {
         // A full sweep does not wait for the next compaction to drop the garbage that earlier
         // sweeps have skipped. It is tried once for each floor, because it may fail for lack of
         // space.
-        let repeats =
-            depth == Depth::Full && floor > self.store.fully_swept().max(self.full_sweep_floor);
-        let since = self
+        let repeats = depth == Depth::Full
+            && floor > self.view.store().fully_swept().max(self.full_sweep_floor);
+        let compaction = self
             .forgotten
             .take()
-            .map(|(since, _)| since)
-            .or_else(|| repeats.then(Instant::now))?;
+            .or_else(|| repeats.then(|| Compaction::now(floor)))?;
         if depth == Depth::Full {
             self.full_sweep_floor = floor;
         }
-        Some((since, floor, depth))
+        Some((compaction, depth))
     }
 
     /// Lets the index forget some of the revisions that a compaction made unreadable.
-    fn forget(&mut self) -> Result<(), End> {
+    /// `is_quiet` says that no entries arrive.
+    fn forget(&mut self, flusher: &mut Flusher, is_quiet: bool) -> Result<(), End> {
         let after = self.forget_after;
-        let requested = self.store.requested_sweep();
-        let is_due =
-            |&(applied, floor): &(Instant, i64)| applied.elapsed() >= after || floor <= requested;
+        let requested = self.view.store().requested_sweep();
+        let is_due = |it: &Compaction| it.since.elapsed() >= after || it.floor <= requested;
         if self.forgetting.is_none() && self.compactions.front().is_some_and(is_due) {
             // A compaction is ready only once it is flushed. Otherwise a crash could undo the
             // compaction, and leave revisions readable whose rows are gone.
             let flushed = self
-                .store
+                .view
+                .store()
                 .flushed()?
                 .map_or(0, |flushed| flushed.compact_revision);
             let ready = self
                 .compactions
-                .partition_point(|compaction| is_due(compaction) && compaction.1 <= flushed);
+                .partition_point(|compaction| is_due(compaction) && compaction.floor <= flushed);
             // Take only the newest ready compaction, because it covers all earlier ones. If none is
-            // ready, the oldest one is due but not flushed yet, so backdate `last_flush` to make
-            // the next round flush.
+            // ready, the oldest one is due but not flushed yet.
             match self.compactions.drain(..ready).next_back() {
-                Some((_, floor)) => self.forgetting = Some((Instant::now(), floor)),
-                None => {
-                    self.last_flush = self
-                        .last_flush
-                        .checked_sub(FLUSH_EVERY)
-                        .unwrap_or(self.last_flush)
-                }
+                Some(newest) => self.forgetting = Some(Compaction::now(newest.floor)),
+                None => flusher.flush_soon(),
             }
         }
         let began = Instant::now();
-        let Some((_, floor)) = self.forgetting.filter(|_| began >= self.forget_next) else {
+        let Some(Compaction { floor, .. }) = self.forgetting.filter(|_| began >= self.forget_next)
+        else {
             return Ok(());
         };
         self.view.will_forget(floor);
-        let is_quiet = self.apply_status.lock().since.elapsed() >= FORGET_EVERY;
         loop {
             let forgotten = self.state.write().forget(floor, FORGET_STEPS);
             self.metrics.forgotten.add(forgotten as u64);
@@ -267,8 +384,8 @@ impl Applier {
 /// and writes may be waiting for the flush.
 async fn sweep(
     view: View,
-    (floor, depth): (i64, Depth),
-    since: Instant,
+    Compaction { floor, since }: Compaction,
+    depth: Depth,
     flushing: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
     drive: Drive,

@@ -6,14 +6,26 @@
 //! The content hash is computed on another thread, because it visits every key. The index drops no
 //! compacted versions meanwhile.
 
-use journal_client::Description;
-use proto::JournalId;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use super::*;
+use journal_client::Description;
+use parking_lot::Mutex;
+use proto::{JournalId, Position};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::STEP_KEYS;
+use super::comparison::Comparison;
 use crate::checkpoint::note::Note;
-use etcd_state::mvcc::ContentHash;
+use crate::checkpoint::votes::Votes;
+use crate::end::End;
+use crate::env::Drive;
+use crate::process::liveness::Work;
+use crate::proposal::Proposer;
+use crate::snapshot::IndexHold;
+use crate::view::View;
+use etcd_state::command::EntryBody;
+use etcd_state::mvcc::{Applied, ContentHash, Outcome};
 
 /// The checkpoint whose marker is in this entry, if the entry took effect.
 pub(super) fn marker(body: &EntryBody, applied: &Applied) -> Option<JournalId> {
@@ -28,7 +40,31 @@ pub(super) fn marker(body: &EntryBody, applied: &Applied) -> Option<JournalId> {
         })
 }
 
-impl Applier {
+/// The content hashes at the markers of checkpoints.
+pub struct Markers {
+    view: View,
+    drive: Drive,
+    /// The content hashes that adapters report after the markers of checkpoints.
+    pub votes: Arc<Mutex<Votes>>,
+    /// The running computation of this adapter's own content hash. Dropping the guard cancels the
+    /// computation.
+    hashing: Option<DropGuard>,
+    /// Content hashes of the checkpoints that were registered at the start, by the positions of
+    /// their markers.
+    registered: BTreeMap<Position, u128>,
+}
+
+impl Markers {
+    pub(super) fn new(view: View, drive: Drive) -> Markers {
+        Markers {
+            view,
+            drive,
+            votes: Arc::default(),
+            hashing: None,
+            registered: BTreeMap::new(),
+        }
+    }
+
     /// Remembers the checkpoints that are registered now, so that the replayed state can be
     /// compared with each checkpoint at that checkpoint's position.
     pub fn check_against(&mut self, journal: &Description) {
@@ -45,42 +81,31 @@ impl Applier {
     /// there is one. Called before the batch is written, so that a mismatch is stored as a dispute
     /// in the same batch. Hashing the content blocks this thread for long. That delays no client,
     /// because the comparison is skipped once the adapter serves clients (has subscribers).
-    pub(super) fn compare_with_checkpoint(&mut self, marker: Position) {
-        let Some(registered) = self
-            .registered
-            .get(&marker)
-            .filter(|_| self.subscribers.is_none())
-        else {
-            return;
-        };
+    pub(super) fn agrees_with_checkpoint(&self, marker: Position, work: &Work) -> Option<bool> {
+        let registered = self.registered.get(&marker)?;
         let mut hash = self.view.with_state(ContentHash::new);
         while let Ok(false) = self
             .view
             .with_state(|state| hash.step(state.index(), STEP_KEYS))
         {
-            self.work.advance(STEP_KEYS);
+            work.advance(STEP_KEYS);
         }
         let agrees = hash.finish() == *registered;
         tracing::info!(position = %marker, agrees, "the replay is compared with a checkpoint");
-        self.history.on_checkpoint(marker, agrees);
+        Some(agrees)
     }
 
-    /// Opens the snapshot for a checkpoint, if one is requested, and starts computing the content
-    /// hash. Called when everything up to the checkpoint's marker is written.
-    pub(super) fn pass_marker(
+    /// Computes the content hash in the background, and then proposes it. Called when everything up
+    /// to the checkpoint's marker is written.
+    pub(super) fn report_content_hash(
         &mut self,
-        checkpoint: JournalId,
         marker: Position,
-    ) -> Result<(), End> {
-        let Some(subscribers) = &self.subscribers else {
-            return Ok(());
-        };
-        self.snapshots.serve(Some(checkpoint), &self.view)?;
+        walk: IndexHold,
+        proposer: Proposer,
+    ) {
         self.votes.lock().begin(marker);
         let mut hash = self.view.with_state(ContentHash::new);
         let view = self.view.clone();
-        let proposer = subscribers.proposer.clone();
-        let walk = self.snapshots.walk();
         let stop = CancellationToken::new();
         // Replacing the guard cancels the hash computation for an earlier marker, if it is still
         // running. That hash is no longer needed, because this checkpoint replaces the earlier one.
@@ -105,11 +130,23 @@ impl Applier {
                 }
             }
         });
-        Ok(())
+    }
+
+    /// Lets the reports of the producers that a `Hello` has ended count for the new producer.
+    pub(super) fn on_hello(&self, hello: &Applied) {
+        let mut votes = self.votes.lock();
+        for replaced in &hello.ended {
+            votes.replace_producer(*replaced, hello.position);
+        }
     }
 
     /// Takes the content hashes that an entry reports, and compares them with this adapter's own.
-    pub(super) fn compare_content_hashes(&mut self, body: &EntryBody) -> Result<(), End> {
+    pub(super) fn compare_content_hashes(
+        &self,
+        body: &EntryBody,
+        own: Option<Position>,
+        comparison: &mut Comparison,
+    ) -> Result<(), End> {
         for note in body.commands.iter().filter_map(Note::read) {
             let Note::Content { marker, hash } = note else {
                 continue;
@@ -117,12 +154,9 @@ impl Applier {
             let compared = self
                 .votes
                 .lock()
-                .on_report(marker, body.producer, hash, self.own);
+                .on_report(marker, body.producer, hash, own);
             for (reporter, agrees) in compared {
-                let verdict =
-                    self.agreement
-                        .compare_content(self.own, reporter, agrees, Instant::now());
-                self.act_on(verdict, reporter, marker)?;
+                comparison.on_content(own, reporter, marker, agrees)?;
             }
         }
         Ok(())

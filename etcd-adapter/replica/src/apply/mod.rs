@@ -6,6 +6,10 @@
 //! watchers, and answers the waiting clients, always in this order. A store failure ends the
 //! process. If an entry needs a higher feature level than this program supports, apply stops before
 //! that entry.
+//!
+//! The [`Applier`] has a part for each of its other jobs. `Flusher` and `Collector` maintain the
+//! store, `Comparison` compares the state with that of other adapters, and `Markers` takes part in
+//! checkpoints.
 
 mod alarms;
 mod comparison;
@@ -14,9 +18,7 @@ mod markers;
 mod observer;
 mod source;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -24,15 +26,12 @@ use journal_client::{ReadJournal, Run, TailEntry, TailError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use proto::{Mark, NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::CancellationToken;
 
-use crate::checkpoint::votes::Votes;
 use crate::config::FORGET_AFTER;
-use crate::divergence::agreement::Agreement;
-use crate::divergence::history::{Dispute, History};
+use crate::divergence::history::Dispute;
 use crate::end::End;
-use crate::env::{DataDirectory, Drive, Hashes, Observer, Replays};
+use crate::env::{DataDirectory, Drive, Observer, Replays};
 use crate::failover::served::ServedPosition;
 use crate::lease_clock::LeaseClock;
 use crate::linearizable::ReadConfirmation;
@@ -47,12 +46,14 @@ use crate::store::{Batch, Origin, Staged, Store, StoreError};
 use crate::view::{Published, View};
 use crate::watch::Hub;
 use alarms::Alarms;
+use comparison::Comparison;
+use maintenance::{Collector, Flusher};
+use markers::Markers;
 pub use source::JournalSource;
 
 use etcd_state::command::{self, Command, DecodeError, EntryBody};
 use etcd_state::mvcc::{
-    Answer, Application, Applied, MetaKey, Outcome, Refusal, Revision, Skipped, State, Step,
-    ValueLost,
+    Answer, Application, Applied, MetaKey, Outcome, Refusal, Skipped, State, Step, ValueLost,
 };
 
 /// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply
@@ -98,6 +99,23 @@ pub struct ApplyStatus {
     pub last_term: u64,
 }
 
+impl ApplyStatus {
+    /// Records a published batch. Returns whether the journal has a new leader.
+    fn advance(&mut self, applied: Position, hash: u128, term: u64) -> bool {
+        if applied > self.applied {
+            self.since = Instant::now();
+        }
+        self.applied = applied;
+        self.hash = hash;
+        let has_new_leader = term > self.last_term;
+        if has_new_leader {
+            self.terms += u64::from(self.last_term > 0);
+            self.last_term = term;
+        }
+        has_new_leader
+    }
+}
+
 /// Shared between the apply task and the tasks that report its status.
 pub type SharedApplyStatus = Arc<Mutex<ApplyStatus>>;
 
@@ -115,6 +133,60 @@ pub struct Subscribers {
     pub member: Box<dyn Fn(u64) -> bool + Send>,
 }
 
+/// What an [`Applier`] shares with the rest of its adapter. The default shares nothing.
+pub struct ApplyOptions {
+    pub metrics: Arc<Metrics>,
+    pub work: Work,
+    pub replays: Replays,
+    /// How long the index keeps the versions that a compaction has made unreadable.
+    pub forget_after: Duration,
+    /// The disk space of the store. `None` if the store is not in a data directory.
+    pub store_space: Option<StoreSpace>,
+    pub served: ServedRecord,
+}
+
+impl Default for ApplyOptions {
+    fn default() -> ApplyOptions {
+        ApplyOptions {
+            metrics: Arc::default(),
+            work: Work::default(),
+            replays: Replays::default(),
+            forget_after: FORGET_AFTER,
+            store_space: None,
+            served: ServedRecord::default(),
+        }
+    }
+}
+
+/// Where apply records how far clients may have seen the journal.
+#[derive(Default)]
+pub struct ServedRecord {
+    /// The file that records the served position. Apply updates it before clients can see a new
+    /// state. `None` for an ephemeral adapter, and if the environment (`Env`) replaces the data
+    /// directory, as tests do.
+    pub position: Option<ServedPosition>,
+    /// The environment's data directory, which records the marks if there is no `position`.
+    pub data_directory: Option<Arc<dyn DataDirectory>>,
+}
+
+impl ServedRecord {
+    /// Notes how far this adapter has read the journal's history, before clients can see any of it.
+    fn note_mark(&mut self, journal: u64, mark: Mark) {
+        match (&mut self.position, &self.data_directory) {
+            (Some(served), _) => served.set_mark(mark),
+            (None, Some(data_directory)) => data_directory.keep_mark(journal, mark),
+            (None, None) => {}
+        }
+    }
+
+    fn advance(&mut self, applied: Position) -> Result<(), StoreError> {
+        match &mut self.position {
+            Some(served) => served.advance(applied).map_err(StoreError::ServedPosition),
+            None => Ok(()),
+        }
+    }
+}
+
 /// The task's state.
 pub struct Applier {
     state: Arc<RwLock<State>>,
@@ -122,73 +194,41 @@ pub struct Applier {
     pub view: View,
     /// The hash that identifies the journal (see `boot::journal_key`).
     journal: u64,
-    drive: Drive,
     pub apply_status: SharedApplyStatus,
     pub metrics: Arc<Metrics>,
     /// Reports progress within a long entry, so that the supervisor does not mistake that entry for
     /// a hang.
-    pub work: Work,
+    work: Work,
     pub snapshots: Snapshots,
-    /// The content hashes that adapters report after the markers of checkpoints.
-    pub votes: Arc<Mutex<Votes>>,
-    /// The running computation of this adapter's own content hash. Dropping the guard cancels the
-    /// computation.
-    hashing: Option<DropGuard>,
-    /// Content hashes of the checkpoints that were registered at the start, by the positions of
-    /// their markers.
-    registered: BTreeMap<Position, u128>,
     subscribers: Option<Subscribers>,
     /// This adapter's newest producer.
     own: Option<Position>,
-    agreement: Agreement,
+    pub served: ServedRecord,
+    flusher: Flusher,
+    pub garbage: Collector,
+    pub comparison: Comparison,
+    pub markers: Markers,
     alarms: Alarms,
-    /// Compares the replayed state with the hashes that adapters reported earlier. Used until the
-    /// adapter serves clients.
-    history: History,
-    pub replays: Replays,
-    hashes: Option<Hashes>,
     observer: Option<Arc<dyn Observer>>,
     /// The time and position of the replayed entry that took longest, without the write to the
     /// store.
     pub slowest: (Duration, Position),
-    last_flush: Instant,
-    flushing: Arc<AtomicBool>,
-    pub forget_after: Duration,
-    /// The file that records the served position. Apply updates it before clients can see a new
-    /// state. `None` for an ephemeral adapter, and if the environment (`Env`) replaces the data
-    /// directory, as tests do.
-    pub served_position: Option<ServedPosition>,
-    /// The environment's data directory, which records the marks if there is no `served_position`.
-    pub data_directory: Option<Arc<dyn DataDirectory>>,
-    /// Compactions whose old versions are still in the index. Holds the time when each was applied,
-    /// and its revision.
-    compactions: VecDeque<(Instant, Revision)>,
-    /// The compaction whose versions the index is forgetting now. Holds the time when forgetting
-    /// began, and the compaction's revision.
-    forgetting: Option<(Instant, Revision)>,
-    /// Earliest time of the next step of forgetting.
-    forget_next: Instant,
-    /// A compaction whose versions the index has forgotten, and whose rows still wait for a sweep.
-    /// Holds the time when forgetting began, and the compaction's revision.
-    forgotten: Option<(Instant, Revision)>,
-    /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store
-    /// open.
-    sweep: Option<AbortOnDropHandle<()>>,
-    /// The floor of the last sweep that began with [`Depth::Full`](crate::store::Depth::Full).
-    full_sweep_floor: Revision,
-    /// The state's logical size in bytes after the last [`Applier::clear`].
-    cleared: u64,
-    /// The disk space of the store. `None` if the store is not in a data directory.
-    pub store_space: Option<StoreSpace>,
 }
 
 impl Applier {
     pub fn new(state: State, store: Store, journal: u64, drive: Drive) -> Applier {
+        Applier::with_options(state, store, journal, drive, ApplyOptions::default())
+    }
+
+    pub fn with_options(
+        state: State,
+        store: Store,
+        journal: u64,
+        drive: Drive,
+        options: ApplyOptions,
+    ) -> Applier {
         let applied = state.applied();
         let hash = state.hash();
-        let compacted = state.compact_revision();
-        let cleared = state.logical_bytes();
-        let history = History::new(applied, state.producers().keys().copied());
         let state = Arc::new(RwLock::new(state));
         store.attach(state.clone());
         let apply_status = ApplyStatus {
@@ -205,41 +245,27 @@ impl Applier {
             terms: 0,
             last_term: 0,
         };
+        let apply_status = Arc::new(Mutex::new(apply_status));
+        let view = View::new(state.clone(), store.clone());
         Applier {
-            view: View::new(state.clone(), store.clone()),
+            flusher: Flusher::new(drive),
+            garbage: Collector::new(state.clone(), view.clone(), drive, &options),
+            comparison: Comparison::new(view.clone(), apply_status.clone(), options.replays),
+            markers: Markers::new(view.clone(), drive),
             state,
             store,
+            view,
             journal,
-            drive,
-            apply_status: Arc::new(Mutex::new(apply_status)),
-            metrics: Arc::default(),
-            work: Work::default(),
+            apply_status,
+            metrics: options.metrics,
+            work: options.work,
             snapshots: Snapshots::default(),
-            votes: Arc::default(),
-            hashing: None,
-            registered: BTreeMap::new(),
             subscribers: None,
             own: None,
-            agreement: Agreement::new(applied, hash),
+            served: options.served,
             alarms: Alarms::default(),
-            history,
-            replays: Replays::default(),
-            hashes: None,
             observer: None,
             slowest: (Duration::ZERO, Position::NONE),
-            last_flush: Instant::now(),
-            flushing: Arc::default(),
-            forget_after: FORGET_AFTER,
-            served_position: None,
-            data_directory: None,
-            compactions: VecDeque::from_iter((compacted > 0).then(|| (Instant::now(), compacted))),
-            forgetting: None,
-            forget_next: Instant::now(),
-            forgotten: None,
-            sweep: None,
-            full_sweep_floor: 0,
-            cleared,
-            store_space: None,
         }
     }
 
@@ -275,7 +301,7 @@ impl Applier {
         // above 0. In that case, call `clear` once more, so that the adapter begins to serve with
         // little compacted data in its store.
         if self.store.swept() > 0 {
-            self.clear().await?;
+            self.garbage.clear().await?;
         }
         Ok(())
     }
@@ -384,8 +410,8 @@ impl Applier {
             applied?;
             self.maintain()?;
             round = round.min(self.next_round());
-            if self.needs_clearing() {
-                self.clear().await?;
+            if self.subscribers.is_none() && self.garbage.needs_clearing() {
+                self.garbage.clear().await?;
             }
             if ended {
                 sleep(RETRY).await;
@@ -426,7 +452,7 @@ impl Applier {
         for run in runs {
             pending.term = pending.term.max(run.term);
             if let Some(mark) = run.mark {
-                self.note_mark(mark);
+                self.served.note_mark(self.journal, mark);
             }
             for entry in run.entries {
                 self.work.enter(entry.position);
@@ -450,29 +476,32 @@ impl Applier {
                 pending.origin = Some((entry.position, entry.crc));
                 pending.applied = entry.position.next();
                 pending.decoded_bytes += command::decoded_len(&entry.payload);
-                if marker.is_some() {
-                    self.compare_with_checkpoint(entry.position);
+                if marker.is_some()
+                    && self.subscribers.is_none()
+                    && let Some(agrees) = self
+                        .markers
+                        .agrees_with_checkpoint(entry.position, &self.work)
+                {
+                    self.comparison.on_checkpoint(entry.position, agrees);
                 }
                 if marker.is_some() || pending.is_full() {
                     let next = PendingBatch::begin(pending.applied);
                     self.write_and_publish(std::mem::replace(&mut pending, next))?;
                 }
-                if let Some(checkpoint) = marker {
-                    self.pass_marker(checkpoint, entry.position)?;
+                if let Some(checkpoint) = marker
+                    && let Some(subscribers) = &self.subscribers
+                {
+                    self.snapshots.serve(Some(checkpoint), &self.view)?;
+                    self.markers.report_content_hash(
+                        entry.position,
+                        self.snapshots.walk(),
+                        subscribers.proposer.clone(),
+                    );
                 }
             }
             pending.applied = run.to;
         }
         self.write_and_publish(pending)
-    }
-
-    /// Notes how far this adapter has read the journal's history, before clients can see any of it.
-    fn note_mark(&mut self, mark: Mark) {
-        match (&mut self.served_position, &self.data_directory) {
-            (Some(served), _) => served.set_mark(mark),
-            (None, Some(data_directory)) => data_directory.keep_mark(self.journal, mark),
-            (None, None) => {}
-        }
     }
 
     /// Writes what was applied, then publishes it and notifies the services.
@@ -487,7 +516,7 @@ impl Applier {
             decoded_bytes: _,
         } = pending;
         if self.subscribers.is_none() {
-            self.compare_with_history(&all);
+            self.comparison.compare_with_history(&all);
         }
         let mut rows = Vec::new();
         let (published, hash) = {
@@ -501,7 +530,7 @@ impl Applier {
                     journal: self.journal,
                     entry,
                     checksum,
-                    dispute: self.history.dispute(),
+                    dispute: self.comparison.dispute(),
                 };
                 let sealed = batch.seal(&state, origin);
                 drop(state);
@@ -517,30 +546,14 @@ impl Applier {
         };
         let revision = published.revision;
         if published.compact_revision > self.view.compact_revision() {
-            self.compactions
-                .push_back((Instant::now(), published.compact_revision));
+            self.garbage.on_compaction(published.compact_revision);
         }
-        if let Some(last) = &mut self.served_position {
-            last.advance(applied)
-                .map_err(|error| StoreError::ServedPosition(error.to_string()))?;
-        }
+        self.served.advance(applied)?;
         self.view.publish(published);
         if !all.is_empty() {
             self.metrics.applied(began.elapsed());
         }
-        let has_new_leader = {
-            let mut apply_status = self.apply_status.lock();
-            if applied > apply_status.applied {
-                apply_status.since = Instant::now();
-            }
-            (apply_status.applied, apply_status.hash) = (applied, hash);
-            let newer = term > apply_status.last_term;
-            if newer {
-                apply_status.terms += u64::from(apply_status.last_term > 0);
-                apply_status.last_term = term;
-            }
-            newer
-        };
+        let has_new_leader = self.apply_status.lock().advance(applied, hash, term);
         self.compare_with_others(&all, applied, hash)?;
         let Some(subscribers) = &self.subscribers else {
             return Ok(());
@@ -574,6 +587,33 @@ impl Applier {
         }
         if self.apply_status.lock().stopped_by_level.is_some() {
             subscribers.proposer.refuse();
+        }
+        Ok(())
+    }
+
+    /// Compares this adapter's hashes with those that other adapters report in these entries.
+    fn compare_with_others(
+        &mut self,
+        all: &[(EntryBody, Applied)],
+        end: Position,
+        hash: u128,
+    ) -> Result<(), End> {
+        self.comparison.record_hashes(all, end, hash);
+        for (body, applied) in all {
+            if applied.outcome != Outcome::Taken {
+                continue;
+            }
+            if let Some(status_report) = applied.status_report {
+                self.comparison
+                    .compare(self.own, body.producer, status_report)?;
+            }
+            if self.subscribers.is_some() {
+                self.markers
+                    .compare_content_hashes(body, self.own, &mut self.comparison)?;
+            }
+            if comparison::begins_producer(applied) {
+                self.markers.on_hello(applied);
+            }
         }
         Ok(())
     }

@@ -236,7 +236,7 @@ async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
     let memory = Arc::new(Memory::new());
     let mut applier = applier(memory.clone());
     applier.notify(subscribers(&proposer));
-    applier.forget_after = Duration::ZERO;
+    applier.garbage.forget_after = Duration::ZERO;
     let puts = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "a"].map(put);
     applier
         .apply(vec![run(
@@ -346,7 +346,7 @@ async fn a_replay_drops_compacted_rows_when_space_is_short() {
     for (measure, rows) in [(plenty, 10), (little, 1)] {
         let memory = Arc::new(Memory::new());
         let mut applier = applier(memory.clone());
-        applier.store_space = Some(StoreSpace::begin(dir.path(), measure).unwrap());
+        applier.garbage.store_space = Some(StoreSpace::begin(dir.path(), measure).unwrap());
         applier.catch_up(&journal, Position(4)).await.unwrap();
         assert_eq!(memory.len(), rows);
     }
@@ -362,7 +362,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("holding")));
         let mut applier = Applier::new(State::new(1), store, 1, Drive::Tasks);
         applier.notify(subscribers(&proposer));
-        applier.forget_after = Duration::ZERO;
+        applier.garbage.forget_after = Duration::ZERO;
         let puts = (0..KEYS).map(|n| {
             Command::Put(Put {
                 key: format!("k{n}").into(),
@@ -531,7 +531,7 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
     let replays = Replays::default();
     let apply_report = |hash| {
         let mut applier = applier(Arc::new(Memory::new()));
-        applier.replays = replays.clone();
+        applier.comparison.replays = replays.clone();
         applier
             .apply(vec![run(Position(1), &payloads([]))])
             .unwrap();
@@ -607,7 +607,7 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
         )])
         .unwrap();
     applier.own = Some(Position(1));
-    assert!(applier.replays.begin(1));
+    assert!(applier.comparison.replays.begin(1));
     let apply_report_of = |applier: &mut Applier, producer| {
         let applied = applier.view.applied();
         let hash = applier.apply_status.lock().hash;
@@ -635,11 +635,14 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     };
     apply_report_of(&mut applier, Position(2));
     assert!(
-        !applier.replays.begin(1),
+        !applier.comparison.replays.begin(1),
         "the third adapter has not reported yet"
     );
     apply_report_of(&mut applier, Position(3));
-    assert!(applier.replays.begin(1), "all have the same state");
+    assert!(
+        applier.comparison.replays.begin(1),
+        "all have the same state"
+    );
 }
 
 /// If the process is killed, the next process must know that this store is disputed.
@@ -678,7 +681,7 @@ async fn a_dispute_is_saved_in_the_store() {
         past: false,
     });
     assert_eq!(applier.store.origin().unwrap().unwrap().dispute, dispute);
-    assert_eq!(applier.dispute(), dispute);
+    assert_eq!(applier.comparison.dispute(), dispute);
 }
 
 /// State hashes do not cover old versions, so only the comparison with a checkpoint detects a wrong
@@ -728,12 +731,12 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
         };
         let mut replica = applier(Arc::new(Memory::new()));
         let description = journal.describe().await.unwrap();
-        replica.check_against(&Description {
+        replica.markers.check_against(&Description {
             checkpoints: vec![checkpoint],
             ..description
         });
         replica.catch_up(&journal, Position(5)).await.unwrap();
-        assert_eq!(replica.dispute(), dispute);
+        assert_eq!(replica.comparison.dispute(), dispute);
         replica.store.flush().unwrap();
         assert_eq!(
             replica.store.origin().unwrap().unwrap().dispute,
@@ -780,7 +783,7 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
         .with_state(|state| state.producers().keys().copied().collect());
     assert_eq!(live, [next]);
     assert_eq!(
-        applier.votes.lock().verdict(marker, next, &live),
+        applier.markers.votes.lock().verdict(marker, next, &live),
         Verdict::Alone(hash)
     );
 }

@@ -19,7 +19,7 @@ use journal_client::{Description, Journal, ReadJournal, Tail};
 use proto::{Position, Trouble};
 use tokio::time::{Instant, sleep};
 
-use crate::apply::{Applier, JournalSource};
+use crate::apply::{Applier, ApplyOptions, JournalSource, ServedRecord};
 use crate::boot::generation;
 use crate::boot::progress::{Progress, Replay, Step};
 use crate::boot::{self, Boot, LOOK_EVERY, tail_of};
@@ -77,24 +77,29 @@ pub async fn replay(
             served_position,
         } = boot::boot(config, env, &reader, &description, progress).await?;
         let dispute = store.origin()?.and_then(|origin| origin.dispute);
-        let mut applier = Applier::new(state, store, boot::journal_key(&description), env.drive);
-        applier.metrics = metrics.clone();
-        applier.forget_after = config.forget_after;
-        applier.served_position = served_position;
-        applier.data_directory = env.data_directory.clone();
-        applier.store_space = store_space.clone();
-        applier.resume(dispute);
-        applier.replays = env.replays.clone();
+        let options = ApplyOptions {
+            metrics: metrics.clone(),
+            work: env.liveness.work.clone(),
+            replays: env.replays.clone(),
+            forget_after: config.forget_after,
+            store_space: store_space.clone(),
+            served: ServedRecord {
+                position: served_position,
+                data_directory: env.data_directory.clone(),
+            },
+        };
+        let journal_key = boot::journal_key(&description);
+        let mut applier = Applier::with_options(state, store, journal_key, env.drive, options);
+        applier.comparison.resume(dispute);
         // Fetch the list of checkpoints again, because `boot` may have loaded a checkpoint that is
         // newer than `description`.
-        applier.check_against(
+        applier.markers.check_against(
             &journal
                 .describe()
                 .await
                 .unwrap_or_else(|_| description.clone()),
         );
-        applier.work = env.liveness.work.clone();
-        applier.work.rest();
+        env.liveness.work.rest();
         match catch_up_until_undisputed(applier, config, env, &journal, &entries, progress, worker)
             .await
         {
@@ -158,8 +163,8 @@ pub async fn replay_once(
         boot::journal_key(&description),
         env.drive,
     );
-    applier.check_against(history);
-    applier.note_hashes(env.hashes.clone());
+    applier.markers.check_against(history);
+    applier.comparison.note_hashes(env.hashes.clone());
     applier.observe(env.observer.clone());
     let target = journal.check_tail().await?.tail;
     let entries: Arc<dyn ReadJournal> = Arc::new(JournalSource::new(journal));
@@ -170,18 +175,18 @@ pub async fn replay_once(
         .await;
     let applier = applier.map_err(End::into_error)?;
     check_level(&applier)?;
-    if let Some(position) = applier.foreign_entry() {
+    if let Some(position) = applier.comparison.foreign_entry() {
         bail!(
             "the entry at {position} belongs to another history, because its producer never existed in this one"
         );
     }
-    if let Some(dispute) = applier.dispute() {
+    if let Some(dispute) = applier.comparison.dispute() {
         bail!("{dispute}");
     }
     let findings = Findings {
         from,
         to: target,
-        evidence: applier.evidence(),
+        evidence: applier.comparison.evidence(),
         slowest: applier.slowest,
     };
     drop(applier);
@@ -248,13 +253,13 @@ async fn catch_up_until_undisputed(
         tracing::info!(entries = replay.replayed(), took = ?replay.took(), "the journal is replayed");
     }
     let mut logged: Option<Instant> = None;
-    while let Some(dispute) = applier.dispute() {
+    while let Some(dispute) = applier.comparison.dispute() {
         if config
             .accept_replay
             .is_some_and(|position| dispute.contains(position))
         {
             tracing::warn!("disputed replay accepted by --accept-replay: {dispute}");
-            applier.resume(None);
+            applier.comparison.resume(None);
             break;
         }
         // Replay once more, to find out whether a fault in this machine's memory caused the

@@ -23,7 +23,7 @@ pub enum StoreError {
     Files(#[from] std::io::Error),
     /// The file that holds the served position cannot be written. The engine is not involved.
     #[error("the served position cannot be saved: {0}")]
-    ServedPosition(String),
+    ServedPosition(std::io::Error),
     #[error("the store's files are damaged: {0}")]
     Damaged(String),
     #[error("the row {0} is missing")]
