@@ -3,7 +3,7 @@
 //!
 //! Each command has two phases. `decide` computes the command's result and changes from the state,
 //! without modifying the state. A panic in `decide` becomes the command's result. `commit` then
-//! makes the changes. `commit` has no checks, because it must always succeed. Nothing here depends
+//! makes the changes. `commit` cannot refuse, because it must always succeed. Nothing here depends
 //! on which adapter applies the entry, on which other entries it applies together with this one, or
 //! on the time.
 //!
@@ -13,6 +13,10 @@
 //! steps, reads at an earlier revision see nothing of the entry. But a lease has only one list of
 //! keys, which the steps change in place. So a reader may return that list only while
 //! [`State::is_whole`] is true, which means that no command is partly applied.
+//!
+//! The effects of entries have only debug assertions, because an entry that failed an assertion in
+//! a release would end every adapter, and again at each replay. `decide` has none, because a panic
+//! there would give a debug build another state than a release.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -182,6 +186,7 @@ impl<'a> Application<'a> {
                 "{position} was applied before: the next is {}",
                 state.applied
             );
+            debug_assert!(state.whole, "the previous entry is finished");
             if let Err(why) = admit(state, self.body) {
                 self.applied.outcome = Outcome::Skipped(why);
             }
@@ -219,7 +224,9 @@ impl<'a> Application<'a> {
                 self.next += 1;
             }
             update_producer(state, position, self.body, &mut self.applied);
+            debug_assert_eq!(self.applied.replies.len(), self.body.commands.len());
         }
+        debug_assert!(state.index.newest().main <= state.revision);
         state.advance(position.next());
         self.applied.revision = state.revision;
         self.applied.hash = state.hash();
@@ -228,6 +235,7 @@ impl<'a> Application<'a> {
 
     /// Decides the current command.
     pub fn decide(&mut self, state: &State, values: &dyn Values) -> Result<(), ValueLost> {
+        debug_assert!(state.whole, "the previous command is finished");
         let place = Place {
             position: self.applied.position,
             index: self.next,
@@ -249,6 +257,11 @@ impl<'a> Application<'a> {
     }
 
     pub fn finish(self) -> Applied {
+        debug_assert!(self.changes.is_empty(), "all staged changes are made");
+        debug_assert!(
+            self.applied.outcome == Outcome::Taken || self.applied.dirty.is_empty(),
+            "a skipped entry has no effect"
+        );
         self.applied
     }
 
@@ -260,7 +273,10 @@ impl<'a> Application<'a> {
         match effect {
             Effect::Nothing => {}
             Effect::Write(changes) => self.changes = changes,
-            Effect::Compact(revision) => state.compact_revision = revision,
+            Effect::Compact(revision) => {
+                debug_assert!(state.compact_revision < revision && revision <= state.revision);
+                state.compact_revision = revision;
+            }
             Effect::Grant { id, ttl } => {
                 let caller = self
                     .body
@@ -274,6 +290,7 @@ impl<'a> Application<'a> {
                     tenant,
                 };
                 state.sums.leases = state.sums.leases.wrapping_add(hash::of_lease(id, &lease));
+                debug_assert!(!state.leases.contains_key(&id), "the id is free");
                 state.leases.insert(id, lease);
                 applied.dirty.insert(MetaKey::Lease(id));
             }
@@ -302,7 +319,10 @@ impl<'a> Application<'a> {
             Effect::Raise(alarm) => drop(state.alarms.insert(alarm)),
             Effect::Clear(alarm) => drop(state.alarms.remove(&alarm)),
             Effect::Registry(change) => register(state, change, applied),
-            Effect::Level(level) => state.level = level,
+            Effect::Level(level) => {
+                debug_assert!(level >= state.level, "the level never falls");
+                state.level = level;
+            }
             Effect::Downgrade(target) => state.downgrade = target,
             Effect::Restore {
                 generation,
@@ -323,7 +343,13 @@ impl<'a> Application<'a> {
         for row in now {
             let key = &row.key;
             let version = Version::of(row);
+            debug_assert_eq!(row.at.main, state.revision, "a command has one revision");
+            debug_assert!(row.at > state.index.newest(), "a new version comes last");
             let old = state.index.insert(key, version);
+            debug_assert!(
+                old.is_some() || !version.is_tombstone(),
+                "only a live key is deleted"
+            );
             let hash = hash::of_version(key, &version);
             let sums = &mut state.sums;
             sums.events = sums.events.wrapping_add(hash);
@@ -601,6 +627,7 @@ fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
 
 /// Resets the state after a restore of the journal.
 fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut Applied) {
+    debug_assert!(generation > state.generation, "a restore takes effect once");
     state.generation = generation;
     if revision > state.revision {
         state.revision = revision;
@@ -649,6 +676,8 @@ fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
     state.registry.commit(change);
     let after = sum(state);
     state.sums.registry = state.sums.registry.wrapping_sub(before).wrapping_add(after);
+    debug_assert_eq!(state.sums.registry, hash::of_registry(&state.registry));
+    debug_assert!(state.registry.has_one_producer_per_member());
     applied
         .dirty
         .extend(members.into_iter().map(MetaKey::Member));
@@ -664,6 +693,11 @@ fn update_producer(state: &mut State, position: Position, body: &EntryBody, appl
         return;
     };
     let before = hash::of_producer(body.producer, producer);
+    debug_assert_eq!(
+        body.seq,
+        producer.last_seq + 1,
+        "the entries of a producer take effect once, and in order"
+    );
     producer.last_seq = body.seq;
     producer.last_entry = position;
     if let Some(status_report) = body.status_report {

@@ -500,6 +500,7 @@ impl Index {
         };
         self.deltas_len -= oldest.deltas.len();
         self.deltas_bytes -= oldest.key_bytes;
+        debug_assert_eq!(self.deltas.is_empty(), self.deltas_len == 0);
         true
     }
 
@@ -543,6 +544,7 @@ impl Index {
             }
         }
         self.unvisited -= visited;
+        debug_assert!(self.unvisited <= self.prunable.len());
         if self.prunable.len() < self.prunable.capacity() / 8 {
             // Release the capacity that a large change, such as a deletion of millions of keys, has
             // left behind.
@@ -573,6 +575,7 @@ impl Index {
         let mut is_prunable = false;
         let mut empty = false;
         self.tree.update(key, |versions| {
+            debug_assert!(versions.is_prunable(), "only prunable keys are listed");
             let keep_from = versions.visible_from(floor);
             let superseded = versions
                 .older
@@ -584,6 +587,7 @@ impl Index {
                 .sum::<u64>();
             versions.older.shrink_to_fit();
             empty = versions.older.is_empty() && versions.latest.at < keep_from;
+            debug_assert!(!empty || !versions.is_live(), "a live key is kept");
             is_prunable = versions.is_prunable();
         });
         if empty {

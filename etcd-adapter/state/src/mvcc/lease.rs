@@ -55,6 +55,7 @@ impl TenantLeases {
         if *count == 0 {
             self.by_user.remove(user);
         }
+        debug_assert_eq!(self.by_user.is_empty(), self.total == 0);
     }
 }
 

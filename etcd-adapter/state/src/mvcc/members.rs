@@ -132,7 +132,16 @@ impl Registry {
         if !self.may_lead(self.leader) {
             self.leader = self.successor();
         }
+        debug_assert!(self.leader == Position::NONE || self.may_lead(self.leader));
         self.term += u64::from(self.leader != before && self.leader != Position::NONE);
+    }
+
+    /// Whether each live producer is the current producer of its member.
+    pub fn has_one_producer_per_member(&self) -> bool {
+        self.producers.iter().all(|(id, producer)| {
+            let member = self.members.get(&producer.member);
+            member.is_some_and(|member| member.producer == Some(*id))
+        })
     }
 
     /// Whether this producer is live, and its member is not a learner.

@@ -175,6 +175,7 @@ impl<V: Count> Tree<V> {
                 node: left,
             };
             self.root = inner(vec![left, right]);
+            debug_assert_eq!(self.live, self.root.count_live());
         }
     }
 
@@ -290,7 +291,9 @@ fn update<V: Count>(
 fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> {
     match node {
         Node::Leaf(heads, entries) => {
-            let i = find(heads, entries, &key).unwrap_or_else(|i| i);
+            let found = find(heads, entries, &key);
+            debug_assert!(found.is_err(), "the key is new");
+            let i = found.unwrap_or_else(|i| i);
             entries.insert(i, (key, value));
             if entries.len() <= NODE_MAX {
                 heads.inserted(i, entries.len(), |i| &entries[i].0);
@@ -315,6 +318,9 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
             let split_off = insert(&mut child.node, key, value);
             if let Some(split_off) = split_off {
                 child.live = child.live - split_off.live;
+                debug_assert_eq!(child.live, child.node.count_live());
+                debug_assert!(child.first <= *first_key(&child.node));
+                debug_assert!(child.first < split_off.first);
                 children.insert(i + 1, split_off);
                 if children.len() > NODE_MAX {
                     let right = inner(split(children, i + 1));
@@ -363,6 +369,7 @@ fn remove<V: Count>(node: &mut Node<V>, key: &[u8]) -> Option<V> {
             child.live = child.live - value.live();
             let len = child.node.len();
             if len == 0 {
+                debug_assert_eq!(child.live, Live::default());
                 heads.removed(i);
                 children.remove(i);
             } else if i + 1 < children.len() && len + children[i + 1].node.len() <= MERGED_MAX {
@@ -381,6 +388,7 @@ fn remove<V: Count>(node: &mut Node<V>, key: &[u8]) -> Option<V> {
 fn merge<V>(children: &mut Vec<Child<V>>, left: usize) {
     let right = children.remove(left + 1);
     let left = &mut children[left];
+    debug_assert!(left.first < right.first);
     left.live = left.live + right.live;
     left.node = match (std::mem::take(&mut left.node), right.node) {
         (Node::Leaf(_, mut left), Node::Leaf(_, right)) => {
