@@ -289,7 +289,8 @@ impl LeaseClock {
     /// now. Sets the clock back instead of extending each lease, because apply waits for this call,
     /// and there may be many leases.
     pub fn on_interruption(&mut self, now: Instant) {
-        (self.now, self.last_tick) = (self.confirmed, now);
+        self.now = self.confirmed;
+        self.last_tick = now;
         self.quiet_until = self.now + GRACE;
         self.contacts
             .values_mut()

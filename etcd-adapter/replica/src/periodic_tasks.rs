@@ -171,13 +171,10 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
         });
         for alarm in raised {
             tracing::info!("enough space is free again, disarming the NOSPACE alarm");
-            let action = AlarmAction::Deactivate;
-            let member = alarm.member;
-            let kind = alarm.kind;
             replica.proposer.submit(Command::Alarm {
-                action,
-                member,
-                kind,
+                action: AlarmAction::Deactivate,
+                member: alarm.member,
+                kind: alarm.kind,
             });
         }
     }

@@ -67,11 +67,9 @@ struct File {
 
 impl Record {
     pub fn of(description: &Description) -> Record {
-        let name = description.name.clone();
-        let cluster_id = description.cluster_id.clone();
         Record {
-            name,
-            cluster_id,
+            name: description.name.clone(),
+            cluster_id: description.cluster_id.clone(),
             id: description.id,
             identity: description.identity(),
             is_ahead: false,
@@ -108,18 +106,15 @@ impl Record {
             lineage: Lineage(lineage),
             generation,
         } = self.identity;
-        let journal = self.name.clone();
-        let cluster_id = self.cluster_id.clone();
-        let fork = self.fork.clone().map(|fork| fork.0);
         let file = File {
-            journal,
-            cluster_id,
+            journal: self.name.clone(),
+            cluster_id: self.cluster_id.clone(),
             id: self.id.0,
             key,
             lineage,
             generation,
             is_ahead: self.is_ahead,
-            fork,
+            fork: self.fork.clone().map(|fork| fork.0),
         };
         Ok(serde_json::to_vec(&file)?)
     }

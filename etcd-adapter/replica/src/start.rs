@@ -341,17 +341,14 @@ impl Replica {
                     flushed,
                     ..
                 } = *apply_status.lock();
-                let revision = view.revision();
-                let time_ms = clock.now_ms();
-                let ready = ready.load(Ordering::Acquire);
                 StatusReport {
                     applied,
                     hash,
-                    revision,
-                    time_ms,
+                    revision: view.revision(),
+                    time_ms: clock.now_ms(),
                     flushed,
                     level,
-                    ready,
+                    ready: ready.load(Ordering::Acquire),
                     listens,
                 }
             }
@@ -376,11 +373,10 @@ impl Replica {
             let mut apply_status = apply_status.lock();
             apply_status.last_term = apply_status.last_term.max(tail.term);
         }
-        let quota_bytes = config.limits.quota_bytes;
         let quotas = Quotas {
             view: view.clone(),
             partitions: partitions.clone(),
-            quota_bytes,
+            quota_bytes: config.limits.quota_bytes,
         };
         let replica = Replica {
             config: config.clone(),

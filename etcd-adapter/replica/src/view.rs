@@ -808,7 +808,9 @@ fn read_part(store: &Store, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, Sto
         let key_end = buffer.len();
         buffer.extend_from_slice(row.value);
         let kv = &mut kvs[i];
-        (kv.create_revision, kv.version, kv.lease) = (row.create, row.version, row.lease);
+        kv.create_revision = row.create;
+        kv.version = row.version;
+        kv.lease = row.lease;
         spans[i] = (start, key_end, buffer.len());
     })?;
     let buffer = Bytes::from(buffer);

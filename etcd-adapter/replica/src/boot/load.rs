@@ -196,13 +196,11 @@ struct NewStore {
 impl NewStore {
     fn begin(store: Store, drive: Drive) -> Result<NewStore, CheckpointError> {
         let decoder = Decoder::new().map_err(Unreadable::from)?;
-        let restore = Restore::new();
-        let records = BTreeSet::new();
         let writer = Writer::begin(store, drive)?;
         Ok(NewStore {
             decoder,
-            restore,
-            records,
+            restore: Restore::new(),
+            records: BTreeSet::new(),
             writer,
             part: Vec::new(),
             bytes: 0,

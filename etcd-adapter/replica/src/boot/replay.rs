@@ -103,7 +103,8 @@ pub async fn replay(
         match catch_up_until_undisputed(applier, config, env, &journal, &entries, progress, worker)
             .await
         {
-            Ok(Ok(settled)) => {
+            Ok(Replayed::Undisputed(applier, tail)) => {
+                let settled = (*applier, tail);
                 let generation = description.generation;
                 let clock = &env.wall_clock;
                 let (applier, tail) =
@@ -119,7 +120,7 @@ pub async fn replay(
                     entries,
                 });
             }
-            Ok(Err(dispute)) => {
+            Ok(Replayed::Disputed(dispute)) => {
                 tracing::error!(trouble = %Trouble::DISAGREES, "replay disputed, replaying once more: {dispute}");
                 boot::drop_store(config, env, &*journal).await?;
             }
@@ -226,9 +227,15 @@ async fn enter_generation(
     Ok((applier, tail))
 }
 
+/// How one replay has ended.
+enum Replayed {
+    Undisputed(Box<Applier>, Tail),
+    /// The caller should drop the store and replay again, because that may lead to a different
+    /// state.
+    Disputed(Dispute),
+}
+
 /// Applies the journal up to its tail, and keeps applying new entries while the result is disputed.
-/// Returns `Ok(Err(dispute))` if the caller should drop the store and replay again, because that
-/// may lead to a different state.
 async fn catch_up_until_undisputed(
     applier: Applier,
     config: &ReplicaConfig,
@@ -237,7 +244,7 @@ async fn catch_up_until_undisputed(
     entries: &Arc<dyn ReadJournal>,
     progress: &Progress,
     worker: &Worker,
-) -> Result<Result<(Applier, Tail), Dispute>, End> {
+) -> Result<Replayed, End> {
     let mut tail = tail_of(&**journal).await;
     let replay = Arc::new(Replay::new(&applier, tail.tail));
     let is_behind = replay.left() > 0;
@@ -271,7 +278,7 @@ async fn catch_up_until_undisputed(
                 .replays
                 .begin(if newest < dispute.differs { 1 } else { 2 })
         {
-            return Ok(Err(dispute));
+            return Ok(Replayed::Disputed(dispute));
         }
         if logged.is_none_or(|logged| logged.elapsed() > DISPUTED_LOG_EVERY) {
             tracing::error!(
@@ -288,7 +295,7 @@ async fn catch_up_until_undisputed(
         applier = catch_up(applier, entries, tail.tail, worker).await?;
         check_level(&applier)?;
     }
-    Ok(Ok((applier, tail)))
+    Ok(Replayed::Undisputed(Box::new(applier), tail))
 }
 
 /// Applies up to `target` on apply's own thread, because it may take long.

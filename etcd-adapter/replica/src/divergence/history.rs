@@ -102,16 +102,14 @@ impl History {
     /// position.
     pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
-        let hellos = BTreeSet::new();
-        let evidence = Evidence::default();
         History {
             began,
             live,
             confirmed: Position::NONE,
             dispute: None,
-            hellos,
+            hellos: BTreeSet::new(),
             foreign: None,
-            evidence,
+            evidence: Evidence::default(),
         }
     }
 

@@ -63,10 +63,23 @@ pub struct SelfDescription {
     pub client_urls: Vec<String>,
 }
 
-/// An append under way: its sequence number (0 for a `Hello`), whether this is the entry's first
-/// attempt (always false for a `Hello`), when it was sent, and the ticket, which resolves to its
-/// outcome.
-type InFlight = (u64, bool, Instant, Ticket);
+/// What an append carries. The numbers are sequence numbers.
+#[derive(Clone, Copy)]
+enum Attempt {
+    Hello,
+    First(u64),
+    /// An unresolved entry of a broken stream.
+    Again(u64),
+}
+
+/// An append under way.
+struct InFlight {
+    attempt: Attempt,
+    sent: Instant,
+    /// Resolves to the outcome.
+    ticket: Ticket,
+}
+
 type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
 type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
 
@@ -151,10 +164,9 @@ impl Proposals {
     /// The proposals of an adapter `a` that has never sent an entry, with nonces from 1 on.
     #[cfg(test)]
     pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, Proposals) {
-        let identity = Identity::default();
         let description = SelfDescription {
             name: "a".into(),
-            identity,
+            identity: Identity::default(),
             node: None,
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
@@ -259,8 +271,8 @@ impl Proposals {
                     {
                         let mut inbox = self.shared.inbox.lock();
                         let now = Instant::now();
-                        (inbox.out_of_space, inbox.out_of_space_until) =
-                            (Some(now), Some(now + OUT_OF_SPACE_FOR));
+                        inbox.out_of_space = Some(now);
+                        inbox.out_of_space_until = Some(now + OUT_OF_SPACE_FOR);
                     }
                     // The refused entry is not in the journal, but its sequence number is spent.
                     // Apply skips all entries after such a gap in a producer's numbers. So begin a
@@ -288,8 +300,12 @@ impl Proposals {
         let mut tickets: VecDeque<InFlight> = VecDeque::new();
         match &self.hello {
             Some(hello) => {
-                self.send(&*appender, &mut tickets, vec![(0, false, hello.clone())])
-                    .await
+                self.send(
+                    &*appender,
+                    &mut tickets,
+                    vec![(Attempt::Hello, hello.clone())],
+                )
+                .await
             }
             None => {
                 let again: Vec<_> = {
@@ -301,7 +317,7 @@ impl Proposals {
                     outbox
                         .unresolved
                         .iter()
-                        .map(|sent| (sent.seq, false, sent.entry.clone()))
+                        .map(|sent| (Attempt::Again(sent.seq), sent.entry.clone()))
                         .collect()
                 };
                 if !again.is_empty() {
@@ -325,44 +341,15 @@ impl Proposals {
                 && self.hello.is_none()
                 && let Some((seq, entry)) = self.next_entry()
             {
-                self.send(&*appender, &mut tickets, vec![(seq, true, entry)])
+                self.send(&*appender, &mut tickets, vec![(Attempt::First(seq), entry)])
                     .await;
                 continue;
             }
             tokio::select! {
                 biased;
-                (seq, first, sent, outcome) = next_ticket(&mut tickets) => {
-                    self.metrics.appends_failed.add(u64::from(outcome.is_err()));
-                    match outcome {
-                        Ok(position) => {
-                            self.acknowledged = true;
-                            self.metrics.append.observe(sent.elapsed());
-                            if first
-                                && let Action::Contradiction { .. } = self.shared.outbox.lock().acknowledge(seq, position)
-                            {
-                                return Break::Fatal(contradiction(seq, position));
-                            }
-                        }
-                        Err(AppendError::Rejected(refusal)) if matches!(refusal.reason, Reason::OutOfSpace | Reason::Quota) => {
-                            if self.out_of_space_logged.is_none_or(|logged| logged.elapsed() >= OUT_OF_SPACE_LOG_EVERY) {
-                                self.out_of_space_logged = Some(Instant::now());
-                                tracing::warn!(
-                                    trouble = %Trouble::NO_SPACE,
-                                    "the journal is out of space, refusing writes: {refusal}"
-                                );
-                            }
-                            return Break::OutOfSpace;
-                        }
-                        Err(AppendError::Rejected(refusal)) if refusal.reason == Reason::TooLarge => {
-                            tracing::warn!("the journal's leader has a lower entry-max than other nodes: {refusal}");
-                            self.fit_below(seq);
-                            return Break::NeedsHello;
-                        }
-                        Err(error) => {
-                            tracing::info!("an append stream ended: {error}");
-                            self.metrics.disconnected.add(1);
-                            return Break::Stream;
-                        }
+                (append, outcome) = next_ticket(&mut tickets) => {
+                    if let Some(end) = self.on_outcome(&append, outcome) {
+                        return end;
                     }
                 }
                 _ = status_reports.tick() => {
@@ -371,6 +358,62 @@ impl Proposals {
                     status_reports.reset_after(until_next_report((self.status_report)().time_ms));
                 }
                 () = woken => {}
+            }
+        }
+    }
+
+    /// Takes the outcome of an append. Returns why the stream must end, if it must.
+    fn on_outcome(
+        &mut self,
+        append: &InFlight,
+        outcome: Result<Position, AppendError>,
+    ) -> Option<Break> {
+        let position = match outcome {
+            Ok(position) => position,
+            Err(error) => return Some(self.on_failure(append.attempt, error)),
+        };
+        self.acknowledged = true;
+        self.metrics.append.observe(append.sent.elapsed());
+        let Attempt::First(seq) = append.attempt else {
+            return None;
+        };
+        match self.shared.outbox.lock().acknowledge(seq, position) {
+            Action::Contradiction { .. } => Some(Break::Fatal(contradiction(seq, position))),
+            _ => None,
+        }
+    }
+
+    fn on_failure(&mut self, attempt: Attempt, error: AppendError) -> Break {
+        self.metrics.appends_failed.add(1);
+        match error {
+            AppendError::Rejected(refusal)
+                if matches!(refusal.reason, Reason::OutOfSpace | Reason::Quota) =>
+            {
+                if self
+                    .out_of_space_logged
+                    .is_none_or(|logged| logged.elapsed() >= OUT_OF_SPACE_LOG_EVERY)
+                {
+                    self.out_of_space_logged = Some(Instant::now());
+                    tracing::warn!(
+                        trouble = %Trouble::NO_SPACE,
+                        "the journal is out of space, refusing writes: {refusal}"
+                    );
+                }
+                Break::OutOfSpace
+            }
+            AppendError::Rejected(refusal) if refusal.reason == Reason::TooLarge => {
+                tracing::warn!(
+                    "the journal's leader has a lower entry-max than other nodes: {refusal}"
+                );
+                if let Attempt::First(seq) | Attempt::Again(seq) = attempt {
+                    self.fit_below(seq);
+                }
+                Break::NeedsHello
+            }
+            error => {
+                tracing::info!("an append stream ended: {error}");
+                self.metrics.disconnected.add(1);
+                Break::Stream
             }
         }
     }
@@ -386,22 +429,18 @@ impl Proposals {
         &self,
         appender: &dyn Appender,
         tickets: &mut VecDeque<InFlight>,
-        entries: Vec<(u64, bool, Entry)>,
+        entries: Vec<(Attempt, Entry)>,
     ) {
-        let marks: Vec<_> = entries
-            .iter()
-            .map(|(seq, first, _)| (*seq, *first))
-            .collect();
-        let began = Instant::now();
-        let sent = appender
-            .append(entries.into_iter().map(|(_, _, entry)| entry).collect())
-            .await;
-        tickets.extend(
-            marks
-                .into_iter()
-                .zip(sent)
-                .map(|((seq, first), ticket)| (seq, first, began, ticket)),
-        );
+        let (attempts, entries): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
+        let sent = Instant::now();
+        let appended = appender.append(entries).await;
+        for (attempt, ticket) in attempts.into_iter().zip(appended) {
+            tickets.push_back(InFlight {
+                attempt,
+                sent,
+                ticket,
+            });
+        }
     }
 
     /// Acts on the applier's reports.
@@ -614,15 +653,13 @@ impl Proposals {
         let status_report = reports.then(|| (self.status_report)());
         let urgent = batch.iter().all(|pending| is_urgent(&pending.command));
         // The commands are moved into the body and back out of it, so that nothing is copied.
-        let commands = Vec::with_capacity(batch.len());
-        let callers = Vec::with_capacity(batch.len());
         let mut body = EntryBody {
             producer,
             seq,
             level: COMMANDS_LEVEL,
             status_report,
-            commands,
-            callers,
+            commands: Vec::with_capacity(batch.len()),
+            callers: Vec::with_capacity(batch.len()),
         };
         let mut waiters = Vec::with_capacity(batch.len());
         for PendingCommand {
@@ -657,13 +694,12 @@ impl Proposals {
         } else {
             Entry::new(payload)
         };
-        let first_sent = Instant::now();
         outbox.push(SentEntry {
             seq,
             entry: entry.clone(),
             commands: batch,
             readers,
-            first_sent,
+            first_sent: Instant::now(),
             growth,
         });
         Some((seq, entry))
@@ -702,16 +738,16 @@ fn until_next_report(time_ms: u64) -> Duration {
 /// The next outcome of an append on the stream. Never returns if none is under way.
 async fn next_ticket(
     tickets: &mut VecDeque<InFlight>,
-) -> (u64, bool, Instant, Result<Position, AppendError>) {
+) -> (InFlight, Result<Position, AppendError>) {
     let outcome = poll_fn(|context| match tickets.front_mut() {
-        Some((_, _, _, ticket)) => Pin::new(ticket).poll(context),
+        Some(append) => Pin::new(&mut append.ticket).poll(context),
         None => std::task::Poll::Pending,
     })
     .await;
-    let (seq, first, sent, _) = tickets
+    let append = tickets
         .pop_front()
         .expect("the front ticket has just resolved");
-    (seq, first, sent, outcome)
+    (append, outcome)
 }
 
 #[cfg(test)]

@@ -57,11 +57,9 @@ impl Memory {
     /// An independent copy of the content.
     pub fn copy(&self) -> Memory {
         let content = self.content.read();
-        let log = content.log.clone();
-        let meta = content.meta.clone();
         let content = Content {
-            log,
-            meta,
+            log: content.log.clone(),
+            meta: content.meta.clone(),
             undo: content.undo.clone(),
             unflushed_bytes: content.unflushed_bytes,
         };

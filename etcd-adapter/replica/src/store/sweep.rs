@@ -191,7 +191,8 @@ impl Sweeps {
             return None;
         };
         if sweep.to == sweep.next {
-            (sweep.next, sweep.to) = (rest.start, piece_end(rest.start, rest.end));
+            sweep.next = rest.start;
+            sweep.to = piece_end(rest.start, rest.end);
         }
         Some(sweep.piece())
     }

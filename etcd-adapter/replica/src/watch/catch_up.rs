@@ -169,13 +169,11 @@ pub enum ReadRound {
 
 impl CatchUpReader {
     pub fn new(hub: Hub) -> CatchUpReader {
-        let ring_turns = Default::default();
-        let log_turns = Default::default();
         CatchUpReader {
             hub,
             full_since: None,
-            ring_turns,
-            log_turns,
+            ring_turns: Rotation::default(),
+            log_turns: Rotation::default(),
             piece_bytes: PIECE_BYTES,
         }
     }
@@ -448,15 +446,12 @@ impl HubState {
                 .last()
                 .map_or(watcher.handed, |event| event.row.at.main);
             let caught_up = Some(self.revision);
-            let item = |events, unfinished| {
-                let options = options.clone();
-                Item::Events {
-                    watcher: key.id,
-                    options,
-                    events,
-                    caught_up,
-                    unfinished,
-                }
+            let item = |events, unfinished| Item::Events {
+                watcher: key.id,
+                options: options.clone(),
+                events,
+                caught_up,
+                unfinished,
             };
             let ends = from.main < next.main
                 && self

@@ -75,11 +75,9 @@ struct Node {
 
 impl<T> Default for Intervals<T> {
     fn default() -> Self {
-        let singles = BTreeMap::new();
-        let ranges = BTreeMap::new();
         Intervals {
-            singles,
-            ranges,
+            singles: BTreeMap::new(),
+            ranges: BTreeMap::new(),
             tree: Vec::new(),
             added: BTreeSet::new(),
             removed: 0,

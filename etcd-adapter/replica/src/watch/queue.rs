@@ -272,13 +272,11 @@ impl Queue {
         if let Some(last) = items.last() {
             content.unfinished = last.is_unfinished();
         }
-        let missed = std::mem::take(&mut content.missed);
-        let awaited = std::mem::take(&mut content.awaited);
         Taken {
             items,
             charged,
-            missed,
-            awaited,
+            missed: std::mem::take(&mut content.missed),
+            awaited: std::mem::take(&mut content.awaited),
         }
     }
 }

@@ -95,7 +95,8 @@ impl Session {
         options.compacted = self.hub.view.compact_revision();
         let mut progress_from = options.from;
         if options.from == 0 {
-            (options.from, progress_from) = (revision + 1, revision);
+            options.from = revision + 1;
+            progress_from = revision;
         }
         let from = At::start_of(options.from);
         let sync_state = if from.main > state.revision {
