@@ -244,6 +244,17 @@ impl Outbox {
         std::mem::take(&mut self.unresolved)
     }
 
+    /// Takes the unresolved entries, unless they belong to the present producer and so may still
+    /// take effect. That happens if a second `Hello` is applied while the sending task acts on the
+    /// first, because the task then gets another [`Action::Started`] after it has sent entries.
+    pub fn take_of_ended_producer(&mut self) -> VecDeque<SentEntry> {
+        if self.unsettled {
+            self.take_unresolved()
+        } else {
+            VecDeque::new()
+        }
+    }
+
     /// Processes a report of the applier. Replies to applied entries are appended to `answered`.
     pub fn on_applied(
         &mut self,

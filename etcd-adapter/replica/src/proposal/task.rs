@@ -514,7 +514,7 @@ impl Proposals {
     /// their order, and come before commands that were never sent. Commands that are too large, or
     /// for which the journal has no space, are refused.
     fn propose_again(&self) {
-        let unapplied = self.shared.outbox.lock().take_unresolved();
+        let unapplied = self.shared.outbox.lock().take_of_ended_producer();
         let mut inbox = self.shared.inbox.lock();
         let out_of_space = inbox
             .out_of_space_until
@@ -779,6 +779,22 @@ mod tests {
         }]);
         assert!(proposals.take_action().is_none());
         (proposer, proposals)
+    }
+
+    /// A second `Hello` is applied after the task has taken the action for the first one.
+    #[tokio::test(start_paused = true)]
+    async fn an_entry_of_the_live_producer_is_not_proposed_again() {
+        let (proposer, mut proposals) = started();
+        proposals.shared.outbox.lock().begin_hello(2);
+        proposer.on_applied(vec![AppliedEntry::Started {
+            nonce: 2,
+            position: Position(2),
+        }]);
+        proposals.propose_again();
+        proposer.submit(Command::Put(Put::default()));
+        proposals.next_entry().unwrap();
+        assert!(proposals.take_action().is_none());
+        assert_eq!(proposer.depth(), (1, 0));
     }
 
     #[test]
