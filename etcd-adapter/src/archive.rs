@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use etcd_recovery::archive::archive_of;
 use etcd_recovery::archive::as_of::AsOf;
 use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::moment::{Moment, time};
@@ -18,19 +17,14 @@ use etcd_recovery::restore::{Past, env};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
-use etcd_server::config::{Config, Journal as JournalConfig, LoadError, kind};
+use etcd_server::config::{Config, Journal as JournalConfig, kind};
 use etcd_state::kind::Kind;
-use journal_client::{Cluster, Journal, Settings, TcpConnector};
+use journal_client::Journal;
 use journal_service::values::duration;
 
 use crate::flags::{JournalFlags, Work};
+use crate::places::{JOURNAL_PREFIX, connect, place_of, source_of};
 use crate::recover;
-
-/// How long a command waits for a leader. It is longer than an adapter's wait, because one slow
-/// election must not fail a long restore, nor be reported as a quorum loss.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Marks a `--from` that names a running journal instead of an archive.
-pub const JOURNAL_PREFIX: &str = "journal:";
 
 #[derive(Subcommand)]
 #[command(after_help = "\
@@ -183,21 +177,6 @@ async fn serve(
     Ok(())
 }
 
-pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
-    let connector = Arc::new(TcpConnector::new(
-        journal.tls.clone(),
-        journal.allow_plaintext,
-    )?);
-    Ok(Cluster::new(
-        journal.endpoints.clone(),
-        connector,
-        Settings {
-            leader_timeout: LEADER_TIMEOUT,
-            ..Settings::default()
-        },
-    )?)
-}
-
 async fn archive(run: Run) -> anyhow::Result<()> {
     let Run {
         to,
@@ -242,26 +221,6 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     let others = async { tokio::join!(verifying, recoverer.watch(metrics), serving, reporting) };
     copier.run(until_stopped(others)).await??;
     Ok(())
-}
-
-/// The archive of the main journal, or of one of its kinds.
-pub fn place_of(main: &str, kind: Option<Kind>) -> String {
-    kind.map_or_else(|| main.to_owned(), |kind| archive_of(main, kind))
-}
-
-/// What an archive or `journal:NAME` means with `--kind`. A name other than that of the main journal
-/// stays, so that the operator can name a closed journal.
-pub fn source_of(from: &str, flags: &JournalFlags) -> Result<String, LoadError> {
-    let kind = flags.kind()?;
-    let Some(name) = from.strip_prefix(JOURNAL_PREFIX) else {
-        return Ok(place_of(from, kind));
-    };
-    let journal = flags.journal()?;
-    if name == journal.main_name.as_str() {
-        Ok(format!("{JOURNAL_PREFIX}{}", journal.name))
-    } else {
-        Ok(from.to_owned())
-    }
 }
 
 /// Opens an archive or a running journal. `journal` says how to reach the latter.

@@ -18,8 +18,8 @@ use proto::Position;
 use proto::tool::TOOL;
 use tokio::sync::mpsc;
 
-use crate::archive::{JOURNAL_PREFIX, connect, source_of};
 use crate::flags::{JournalFlags, Work};
+use crate::places::{JOURNAL_PREFIX, connect, source_of};
 
 /// The most bytes of a key in the name of a file. File systems allow 255 for the whole name.
 const FILE_KEY_BYTES_MAX: usize = 200;

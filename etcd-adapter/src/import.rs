@@ -18,8 +18,8 @@ use etcd_replica::store::{RocksOptions, Store};
 use journal_client::{FillingKind, Published};
 use proto::tool::TOOL;
 
-use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
+use crate::places::connect;
 
 #[derive(clap::Args)]
 #[command(

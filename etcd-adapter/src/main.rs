@@ -11,12 +11,14 @@ mod archive;
 mod ask;
 mod capacity;
 mod compare;
+mod conclusion;
 mod flags;
 mod hash;
 mod history;
 mod import;
 mod kinds;
 mod level;
+mod places;
 mod recover;
 mod rehearse;
 mod rescue;
@@ -39,26 +41,11 @@ use journal_service::log::Log;
 use journal_service::stderr;
 use proto::tool::TOOL;
 
+use crate::conclusion::{Conclusion, UNDECIDED};
+
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
-/// Exit code of `compare` for too little data, and of any plan that needs `--yes`.
-const UNDECIDED: u8 = 3;
-
-/// How a command has ended that has not failed.
-enum Conclusion {
-    Done,
-    /// The command exits with [`UNDECIDED`], and prints this reason.
-    Undecided(&'static str),
-}
-
-impl Conclusion {
-    /// Every command that discards data ends so after its plan, unless it has `--yes`.
-    const NEEDS_YES: Conclusion = Conclusion::Undecided(
-        "nothing was changed: to carry out this plan, run the same command with --yes",
-    );
-}
 
 /// The log filter of commands: warnings, and the progress of a replay.
 const COMMAND_LOG: &str = "warn,etcd_replica::boot::progress=info";
@@ -144,6 +131,7 @@ fn has_subcommand(args: &[OsString]) -> bool {
 }
 
 fn main() -> ExitCode {
+    journal_client::promise::exit_if_broken();
     let mut args: Vec<_> = std::env::args_os().collect();
     if is_named_etcd(&args) {
         proto::tool::use_names_of_member();

@@ -26,11 +26,12 @@ use proto::tool::TOOL;
 use tokio::process::Command;
 
 use self::copies::Copies;
-use crate::archive::connect;
+use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
+use crate::kinds;
+use crate::places::connect;
 use crate::rescue::{Access, endpoints_of_shell};
 use crate::split::journals;
-use crate::{Conclusion, kinds};
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
 const MAX_LOSS: Duration = Duration::from_secs(60);

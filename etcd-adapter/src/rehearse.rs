@@ -13,8 +13,8 @@ use etcd_replica::boot::replay::Findings;
 use journal_service::metrics::Process;
 use tokio::time::Instant;
 
-use crate::archive::{JOURNAL_PREFIX, connect, source_of};
 use crate::flags::{JournalFlags, Work};
+use crate::places::{JOURNAL_PREFIX, connect, source_of};
 
 #[derive(clap::Args)]
 #[command(

@@ -26,13 +26,14 @@ use etcd_replica::failover::served;
 use etcd_replica::summary::{Summary, reported_ms};
 use etcd_server::config::{Journal, LoadError};
 use journal_client::{Description, FillingKind};
-use proto::JournalName;
 use proto::tool::TOOL;
+use proto::{JournalName, ListedName};
 
-use crate::Conclusion;
-use crate::archive::{JOURNAL_PREFIX, When, open, source_of};
+use crate::archive::{When, open};
+use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
 use crate::import;
+use crate::places::{JOURNAL_PREFIX, source_of};
 use crate::rescue::{Access, ENDPOINTS, endpoints_of_shell, names_adapter};
 use crate::split::journals;
 
@@ -397,7 +398,7 @@ impl Args {
             .as_deref()
             .filter(|_| form == Form::Entries);
         // The running journals of the kinds do not continue a main journal that was replaced.
-        let Some(name) = name.filter(|name| !name.contains(".closed-")) else {
+        let Some(name) = name.filter(|name| !ListedName::parse(name).is_replaced()) else {
             return merge.read(main, &given, Beside::Nowhere).await;
         };
         let main_name: JournalName = name.parse()?;
@@ -493,9 +494,10 @@ impl Args {
             );
             let mut add = |flag: &str, value: &str| command += &format!(" --{flag} {value}");
             let from = &self.from;
-            if form != Form::Entries || from.contains(".closed-") {
+            let source = from.strip_prefix(JOURNAL_PREFIX).map(ListedName::parse);
+            if form != Form::Entries || source.is_some_and(ListedName::is_replaced) {
                 add("from", &format!("SOURCE_OF_{}", kind.name().to_uppercase()));
-            } else if from.starts_with(JOURNAL_PREFIX) {
+            } else if source.is_some() {
                 add("from", &format!("{from}-{kind}"));
                 let nodes = &self.from_journal_endpoints;
                 if !nodes.is_empty() {

@@ -16,10 +16,11 @@ use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
 use proto::tool::TOOL;
 
-use crate::archive::connect;
+use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
+use crate::kinds;
+use crate::places::connect;
 use crate::rescue::{Access, ENDPOINTS};
-use crate::{Conclusion, kinds};
 
 #[derive(clap::Args)]
 #[command(

@@ -24,9 +24,9 @@ use journal_server::view::{Answers, Node, View};
 use proto::tool::TOOL;
 use tokio::time::timeout;
 
-use crate::archive::connect;
 use crate::flags::JournalFlags;
 use crate::kinds;
+use crate::places::connect;
 use crate::recover::{installed, locate};
 use crate::rescue::{Access, ENDPOINTS};
 

@@ -18,10 +18,11 @@ use proto::Position;
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
-use crate::archive::connect;
 use crate::capacity::client::Connection;
+use crate::conclusion::Conclusion;
 use crate::history::{CHOOSE_GROUP, Scope, describe, span, undelete_command, usage};
-use crate::{Conclusion, import};
+use crate::import;
+use crate::places::connect;
 
 /// Attempts of the final check to read the keys, and the pause between them. They outlast the
 /// restart of an adapter.

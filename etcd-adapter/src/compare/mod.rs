@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 use self::judge::{Round, Verdict, WINDOWS, judge};
 use self::requests::Requests;
 use self::sample::Sample;
-use crate::Conclusion;
 use crate::ask::Certificates;
+use crate::conclusion::Conclusion;
 use crate::rescue::Access;
 
 #[derive(clap::Args)]

@@ -15,9 +15,9 @@ use journal_log::disk::real::RealFs;
 use journal_server::api::stopped_journal;
 use proto::JournalName;
 
-use crate::archive::place_of;
 use crate::flags::Work;
 use crate::import;
+use crate::places::place_of;
 use crate::rescue::names_adapter;
 
 #[derive(Default)]
