@@ -9,7 +9,7 @@
 //! a part of an earlier state, while the cluster runs. [`split`] moves a kind of objects into a
 //! journal of its own, and back.
 //!
-//! Imports go one way: `split → recover, rehearsal, undelete → restore → archive, transfer`.
+//! Imports go one way: `recover → split, rehearsal, undelete → restore → archive, transfer`.
 
 pub mod archive;
 pub mod blocked;

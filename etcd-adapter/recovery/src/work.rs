@@ -4,11 +4,14 @@
 //! which the kernel releases when the process ends, and first deletes the unlocked directories of
 //! earlier commands.
 
-use std::fs::{self, File, Permissions};
-use std::io;
+use std::any::Any;
+use std::fs::{self, Permissions};
+use std::io::{self, Cursor, Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Arc;
 
+use etcd_replica::env::{Drive, Env, InMemory};
 use tempfile::TempDir;
 
 const PREFIX: &str = "etcd-adapter-work-";
@@ -16,10 +19,40 @@ const PREFIX: &str = "etcd-adapter-work-";
 /// command cleans up between the directory's creation and its locking.
 const TRIES_MAX: u32 = 10;
 
+/// Room for one temporary copy of the data.
+pub struct Work {
+    /// Has an empty data directory.
+    pub env: Env,
+    /// An empty file, for an adapter's snapshot.
+    pub file: Box<dyn File>,
+    /// Is dropped once the copy is not needed any more.
+    pub guard: Box<dyn Any>,
+}
+
+pub trait File: Read + Write + Seek {}
+
+impl<T: Read + Write + Seek> File for T {}
+
+impl Work {
+    /// Needs no files and no threads.
+    pub fn in_memory() -> Work {
+        let env = Env {
+            data_directory: Some(Arc::new(InMemory::default())),
+            drive: Drive::Tasks,
+            ..Env::default()
+        };
+        Work {
+            env,
+            file: Box::new(Cursor::new(Vec::new())),
+            guard: Box::new(()),
+        }
+    }
+}
+
 /// A directory that only its owner can read. It is deleted on drop.
 pub struct WorkDir {
     dir: TempDir,
-    _lock: File,
+    _lock: fs::File,
 }
 
 impl WorkDir {
@@ -53,12 +86,12 @@ impl WorkDir {
 
 /// Locks a directory of this user. Fails for anything else, because all users can write to the
 /// temporary directory.
-fn lock(dir: &Path) -> io::Result<File> {
+fn lock(dir: &Path) -> io::Result<fs::File> {
     let found = fs::symlink_metadata(dir)?;
     if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    let file = File::open(dir)?;
+    let file = fs::File::open(dir)?;
     file.try_lock()?;
     // The previous holder of the lock may have deleted the directory.
     fs::symlink_metadata(dir)?;

@@ -56,7 +56,6 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::given::Given;
 use self::outage::Outage;
 pub use self::plan::Mode;
-pub use self::read::{File, Work};
 pub use self::report::{Report, SWITCH_JOURNAL, Verdict};
 use self::round::Round;
 use self::survey::is_ahead;
@@ -66,6 +65,7 @@ use crate::blocked::{Blocked, Cause};
 use crate::metrics::Metrics;
 use crate::split::Journals;
 use crate::transfer::remote::Dialer;
+pub use crate::work::Work;
 
 /// Limit on waits for slow things, in units of [`Recoverer::timeout`]: a minute by default.
 const LONG: u32 = 12;
@@ -170,29 +170,21 @@ impl Recoverer {
         dialer: Dialer,
         site: Rc<dyn Site>,
     ) -> Recoverer {
-        let [wait, poll, timeout] = [120, 1, 5].map(Duration::from_secs);
-        let adapters = Default::default();
-        let hints = Default::default();
-        let archive = Default::default();
-        let given = Default::default();
-        let gone = Default::default();
-        let continues = Default::default();
-        let max_loss = Default::default();
         Recoverer {
             cluster,
             name,
-            adapters,
-            hints,
+            adapters: Vec::new(),
+            hints: Vec::new(),
             dialer,
-            archive,
-            given,
-            gone,
-            continues,
-            wait,
-            max_loss,
+            archive: None,
+            given: Vec::new(),
+            gone: Vec::new(),
+            continues: None,
+            wait: Duration::from_secs(120),
+            max_loss: None,
             must_reach: Position::NONE,
-            poll,
-            timeout,
+            poll: Duration::from_secs(1),
+            timeout: Duration::from_secs(5),
             site,
         }
     }

@@ -1,14 +1,13 @@
 //! Reads the state of a source, and checks that a log has the history that was acknowledged.
 
-use std::any::Any;
-use std::io::{Cursor, Empty, Read, Seek, Write};
+use std::io::{Empty, Seek};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_file::{Reader, Tail as Wal};
-use etcd_replica::env::{Drive, Env, Hashes, InMemory};
+use etcd_replica::env::{Env, Hashes};
 use etcd_replica::summary::{known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
@@ -30,36 +29,7 @@ use crate::archive::journal::ArchivedJournal;
 use crate::archive::store::Timeline;
 use crate::restore::restore;
 use crate::transfer::Content;
-
-/// Room for one temporary copy of the data.
-pub struct Work {
-    /// Has an empty data directory.
-    pub env: Env,
-    /// An empty file, for an adapter's snapshot.
-    pub file: Box<dyn File>,
-    /// Is dropped once the copy is not needed any more.
-    pub guard: Box<dyn Any>,
-}
-
-pub trait File: Read + Write + Seek {}
-
-impl<T: Read + Write + Seek> File for T {}
-
-impl Work {
-    /// Needs no files and no threads.
-    pub fn in_memory() -> Work {
-        let env = Env {
-            data_directory: Some(Arc::new(InMemory::default())),
-            drive: Drive::Tasks,
-            ..Env::default()
-        };
-        Work {
-            env,
-            file: Box::new(Cursor::new(Vec::new())),
-            guard: Box::new(()),
-        }
-    }
-}
+use crate::work::File;
 
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]

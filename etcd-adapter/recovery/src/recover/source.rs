@@ -7,9 +7,10 @@ use proto::Position;
 use super::Recoverer;
 use super::outage::{Outage, Read};
 use super::plan::{self, Source};
-use super::read::{SourceError, Work};
+use super::read::SourceError;
 use super::survey::{Place, Survey};
 use crate::blocked::{Blocked, Cause};
+use crate::work::Work;
 
 /// Attempts to read a log or the archive, before the next source is taken.
 const READ_TRIES: u32 = 3;

@@ -13,16 +13,16 @@ use journal_client::{
     Cluster, Description, Error, JournalIdentity, JournalInfo, ReadJournal, Reason, Stage,
     TrimPolicy,
 };
-use proto::JournalName;
 use proto::journal::DiskStatus;
 use proto::tool::TOOL;
+use proto::{JournalName, ListedName};
 
 use super::NewWork;
 use crate::archive::journal::bounds;
 use crate::archive::moment::Moment;
-use crate::recover::Work;
 use crate::restore::{Past, Print};
 use crate::transfer::{Content, loss};
+use crate::work::Work;
 
 /// A main journal, and the nodes that it shares with the journals of its kinds.
 pub struct Journals {
@@ -84,9 +84,11 @@ impl Journals {
 
     /// The unfinished filling for the journal of a kind.
     pub(super) async fn filling_of(&self, kind: Kind) -> anyhow::Result<Option<JournalInfo>> {
-        let prefix = format!("{}.filling-", self.name_of(kind));
+        let name = self.name_of(kind);
         let mut journals = self.list().await?.into_iter();
-        Ok(journals.find(|it| it.stage == Stage::Filling && it.name.starts_with(&prefix)))
+        Ok(journals.find(|it| {
+            it.stage == Stage::Filling && ListedName::parse(&it.name).stem == name.as_str()
+        }))
     }
 
     /// The kinds whose journals take writes.

@@ -37,9 +37,9 @@ use proto::Position;
 use proto::tool::TOOL;
 
 pub use self::journals::Journals;
-use crate::recover::Work;
 use crate::restore::Print;
 use crate::transfer::{Content, Destination, FIRST, Line};
+use crate::work::Work;
 
 /// Gives a new place for a temporary copy of a state.
 pub type NewWork<'a> = &'a dyn Fn() -> anyhow::Result<Work>;
