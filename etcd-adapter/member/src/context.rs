@@ -2,27 +2,40 @@
 
 use std::convert::Infallible;
 use std::fs::File;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use async_trait::async_trait;
 use etcd_server::config::{Reach, Source, Url};
 use etcd_server::front::self_signed;
 use journal_client::Cluster;
 use parking_lot::Mutex;
 use proto::JournalName;
+use tokio::process::Child;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::archiver::Archiver;
-use super::children::{Adapter, Node};
+use super::children::{Adapter, AdapterPlan, Node};
 use super::directory::Directory;
 use super::own_url;
 use super::peers::{Nodes, Peers};
 use super::ports::Ports;
 use super::settings::{Engine, Settings};
-use super::switch::Process;
+
+/// The process that has filled the store in a switch.
+#[async_trait]
+pub trait Successor: Send {
+    /// Turns it into an adapter process. After an error it is killed, and a new adapter process
+    /// must read the store.
+    async fn into_adapter(
+        self: Box<Self>,
+        plan: &AdapterPlan,
+    ) -> anyhow::Result<(Child, UnixStream)>;
+}
 
 pub struct Member {
     pub settings: Arc<Settings>,
@@ -42,7 +55,7 @@ pub struct Member {
     /// The lines that `/readyz?verbose` shows.
     pub notes: watch::Sender<String>,
     /// The process that has filled the store in a switch, until it has become the adapter process.
-    pub successor: Mutex<Option<Process>>,
+    pub successor: Mutex<Option<Box<dyn Successor>>>,
     status: Mutex<Status>,
     _lock: File,
 }

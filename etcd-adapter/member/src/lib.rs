@@ -15,6 +15,7 @@ mod children;
 mod context;
 mod copy;
 mod directory;
+mod error;
 mod force;
 mod journal;
 mod metrics;
@@ -40,6 +41,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use context::Member;
 use directory::{Origin, Record, State};
+use error::{MemberError, code_of};
 use etcd_server::program;
 use etcd_server::program::USAGE;
 pub use metrics::ARCHIVER_PATH;
@@ -101,36 +103,6 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         supervise(settings, &name, manager),
         code_of,
     )
-}
-
-/// Why a member exits although no signal has stopped it.
-enum MemberError {
-    EtcdEnded(stock::Ended),
-    Failed(anyhow::Error),
-}
-
-impl<E: Into<anyhow::Error>> From<E> for MemberError {
-    fn from(error: E) -> MemberError {
-        MemberError::Failed(error.into())
-    }
-}
-
-fn code_of(error: &MemberError) -> ExitCode {
-    match error {
-        MemberError::EtcdEnded(ended) => {
-            if ended.0.success() {
-                // etcd exits like this when its member is removed.
-                tracing::info!("{ended}");
-            } else {
-                tracing::error!("the member exits with an error: {ended}");
-            }
-            ended.pass_on()
-        }
-        MemberError::Failed(error) => {
-            tracing::error!("the member exits with an error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
 }
 
 /// Runs the member until a signal stops it. A second signal ends it at once.

@@ -33,7 +33,6 @@ pub use ask::{Member as Listed, Release, Status, get};
 pub use handle::Handle;
 pub use pages::Pages;
 
-use super::MemberError;
 use super::children::ASSIGNMENT;
 use super::context::Member;
 use super::settings::{Engine, Settings};
@@ -224,11 +223,9 @@ impl Stock {
     /// Returns when etcd has exited by itself. The member must then exit too, as etcd would have:
     /// its service manager knows whether to restart it, and a removed member must stay down.
     /// Cancel-safe.
-    pub async fn ended(&mut self) -> MemberError {
-        match self.process.wait().await {
-            Ok(status) => MemberError::EtcdEnded(Ended(status)),
-            Err(error) => MemberError::Failed(anyhow!(error).context("cannot wait for stock etcd")),
-        }
+    pub async fn ended(&mut self) -> anyhow::Result<Ended> {
+        let status = self.process.wait().await;
+        status.map(Ended).context("cannot wait for stock etcd")
     }
 
     /// Ends all connections of clients and peers, and accepts no more. New clients wait in the

@@ -65,12 +65,11 @@ mod warm;
 use std::sync::Arc;
 
 pub use job::work;
-pub use process::Process;
 pub use takeover::take_over;
 
-use super::MemberError;
 use super::context::Member;
 use super::directory::Record;
+use super::error::MemberError;
 use super::journal;
 use super::settings::Settings;
 use super::stock::{Pages, Stock};
@@ -142,10 +141,10 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), Me
     };
     let (part, joined) = tokio::select! {
         biased;
-        error = stock.ended() => {
+        ended = stock.ended() => {
             // systemd sends its signal to etcd, too.
             leave_if_stopping(member, kills);
-            return Err(error);
+            return Err(MemberError::EtcdEnded(ended?));
         }
         () = member.stop.cancelled() => {
             leave_if_stopping(member, kills);

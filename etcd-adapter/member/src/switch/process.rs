@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use async_trait::async_trait;
 use etcd_server::front::passed;
 use etcd_server::supervisor;
 use serde::de::DeserializeOwned;
@@ -24,7 +25,7 @@ use tokio::time::timeout;
 
 use super::job::{Job, Order};
 use crate::children::{AdapterPlan, Role, commands};
-use crate::context::Member;
+use crate::context::{Member, Successor};
 use crate::peers::PLAIN;
 
 /// The first argument of a process, which `ps` shows. The second kind becomes an adapter process.
@@ -108,10 +109,14 @@ impl Process {
     pub async fn end(mut self) {
         let _ = timeout(END_MAX, self.child.kill()).await;
     }
+}
 
-    /// Turns the process that holds the copy into an adapter process. After an error it is killed,
-    /// and a new adapter process must read the store.
-    pub async fn into_adapter(mut self, plan: &AdapterPlan) -> anyhow::Result<(Child, UnixStream)> {
+#[async_trait]
+impl Successor for Process {
+    async fn into_adapter(
+        mut self: Box<Self>,
+        plan: &AdapterPlan,
+    ) -> anyhow::Result<(Child, UnixStream)> {
         let job = Job::Serve(plan.clone());
         let served = timeout(END_MAX, self.run::<()>(&job)).await;
         served.context("it does not answer")??;

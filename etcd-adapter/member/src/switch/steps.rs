@@ -19,7 +19,7 @@ use super::reader::Reader;
 use super::rule::{Action, Attempt, Done, Entry, Fed, Node, Step, Terms, Verdict};
 use super::warm::Processes;
 use super::{kept, space};
-use crate::context::Member;
+use crate::context::{Member, Successor};
 use crate::settings::Engine;
 use crate::stock::{Handle, Pages, Stock, beside};
 
@@ -213,7 +213,7 @@ impl Part<'_> {
         let error = match ended {
             Ok(undecided) => {
                 settle(member, &self.cluster, &undecided, &Verdict::Committed).await?;
-                *member.successor.lock() = copy;
+                *member.successor.lock() = copy.map(|copy| Box::new(copy) as Box<dyn Successor>);
                 return Ok(());
             }
             Err(error) => error,

@@ -1,0 +1,35 @@
+//! Why a member exits, and the exit code for each reason.
+
+use std::process::ExitCode;
+
+use super::stock;
+
+/// Why a member exits although no signal has stopped it.
+pub enum MemberError {
+    EtcdEnded(stock::Ended),
+    Failed(anyhow::Error),
+}
+
+impl<E: Into<anyhow::Error>> From<E> for MemberError {
+    fn from(error: E) -> MemberError {
+        MemberError::Failed(error.into())
+    }
+}
+
+pub fn code_of(error: &MemberError) -> ExitCode {
+    match error {
+        MemberError::EtcdEnded(ended) => {
+            if ended.0.success() {
+                // etcd exits like this when its member is removed.
+                tracing::info!("{ended}");
+            } else {
+                tracing::error!("the member exits with an error: {ended}");
+            }
+            ended.pass_on()
+        }
+        MemberError::Failed(error) => {
+            tracing::error!("the member exits with an error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
