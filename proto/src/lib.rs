@@ -8,6 +8,7 @@
 
 pub mod codec;
 mod history;
+mod listed_name;
 mod mark;
 pub mod metric;
 pub mod schema;
@@ -18,6 +19,7 @@ mod types;
 
 pub use history::Reach;
 pub use journal::NodeKind;
+pub use listed_name::ListedName;
 pub use mark::Mark;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
 use journal_client::{Description, ReadJournal, TrimPolicy};
-use proto::JournalName;
 use proto::tool::JOURNAL_TOOL;
+use proto::{JournalName, ListedName};
 
 /// Number of entries among which one must be an adapter's. One entry would not do, because a stray
 /// `journal append` must not keep a cluster from its backups.
@@ -87,13 +87,13 @@ pub fn other_journal<'a>(
     let Some(listed) = recorded else {
         return related.first().copied();
     };
-    // A closed journal is listed with a suffix, before which a long name is cut.
-    let (stem, is_cut) = match listed.rsplit_once(".closed-") {
-        Some((stem, _)) => (stem, listed.len() == JournalName::BYTES_MAX),
-        None => (listed, false),
-    };
-    let is_own = listed == name || stem == name || is_cut && name.starts_with(stem);
-    (!is_own).then_some(stem)
+    let parsed = ListedName::parse(listed);
+    // An unfinished filling is no copy of the journal whose name it was to get.
+    if parsed.is_filling() {
+        return (listed != name).then_some(listed);
+    }
+    let is_own = listed == name || parsed.belongs_to(name);
+    (!is_own).then_some(parsed.stem)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use proto::JournalName;
+use proto::{JournalId, ListedName};
 
 use super::{Catalogue, JournalRecord, Outcome, Refused, Retention, Superseded};
 
@@ -30,34 +30,22 @@ pub struct FilledFrom {
     pub position: u64,
 }
 
-const FILLING: &str = ".filling-";
-const CLOSED: &str = ".closed-";
-
 impl JournalRecord {
     /// The name that clients see for the journal with this id: `NAME`, `NAME.filling-ID` or
-    /// `NAME.closed-ID`. A long `NAME` is cut, so that the result is a valid name. The id keeps the
-    /// result unique.
+    /// `NAME.closed-ID`.
     pub fn listed_name(&self, id: u64) -> Cow<'_, str> {
-        let suffix = match self.stage {
-            Stage::Published => return Cow::Borrowed(&self.name),
-            Stage::Filling => format!("{FILLING}{id}"),
-            Stage::Replaced => format!("{CLOSED}{id}"),
-        };
-        let kept = self
-            .name
-            .floor_char_boundary(JournalName::BYTES_MAX - suffix.len());
-        Cow::Owned(format!("{}{suffix}", &self.name[..kept]))
+        match self.stage {
+            Stage::Published => Cow::Borrowed(&self.name),
+            Stage::Filling => Cow::Owned(ListedName::of_filling(&self.name, JournalId(id))),
+            Stage::Replaced => Cow::Owned(ListedName::of_replaced(&self.name, JournalId(id))),
+        }
     }
 }
 
 /// The name without the suffix that [`JournalRecord::listed_name`] gives to fillings and closed
 /// journals.
 pub fn stem(name: &str) -> &str {
-    let without_id = Some(name.trim_end_matches(|c: char| c.is_ascii_digit()))
-        .filter(|it| it.len() < name.len());
-    without_id
-        .and_then(|it| it.strip_suffix(FILLING).or(it.strip_suffix(CLOSED)))
-        .unwrap_or(name)
+    ListedName::parse(name).stem
 }
 
 impl Catalogue {
@@ -248,7 +236,7 @@ mod tests {
             }
             .listed_name(u64::MAX)
             .into_owned();
-            name.parse::<JournalName>().unwrap();
+            name.parse::<proto::JournalName>().unwrap();
             let outcome = catalogue().apply(5, &Command::CreateJournal(record(&name)));
             assert!(
                 matches!(outcome, Outcome::Refused(Refused::Invalid(_))),

@@ -26,7 +26,7 @@ use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{ContentHash, Imported, Member, State};
 use journal_client::transport::ChannelOptions;
 use journal_client::{Cluster, FillingKind, ReadJournal};
-use proto::{JournalId, JournalName};
+use proto::{JournalId, JournalName, ListedName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -574,10 +574,10 @@ fn env_in(dir: &Path) -> Env {
 
 /// Deletes the journal of this name, and its unfinished fillings.
 pub async fn delete(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    let filling = format!("{name}.filling-");
     for journal in cluster.admin().list().await? {
-        if journal.parent.is_none() && (journal.name == name || journal.name.starts_with(&filling))
-        {
+        let listed = ListedName::parse(&journal.name);
+        let is_its_filling = listed.is_filling() && listed.stem == name;
+        if journal.parent.is_none() && (journal.name == name || is_its_filling) {
             cluster.admin().delete(&journal.name.parse()?).await?;
         }
     }

@@ -8,7 +8,7 @@ use etcd_replica::summary::Summary;
 use etcd_state::kind::Kind;
 use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
-use proto::{JournalId, JournalName, Lineage, Mark, NodeId, NodeKind, Position};
+use proto::{JournalId, Lineage, ListedName, Mark, NodeId, NodeKind, Position};
 
 use crate::archive::store::Part;
 use crate::transfer::remote::Unheard;
@@ -445,34 +445,11 @@ impl Survey {
             .filter_map(|group| group.journal.as_ref())
             .filter(|it| it.stage() == Stage::Filling);
         let id = journals
-            .filter(|it| is_filling_of(&it.name, name))
+            .filter(|it| ListedName::parse(&it.name).belongs_to(name))
             .map(|it| it.id)
             .max()?;
         let checkpoints =
             groups().filter(|group| group.journal.as_ref().is_some_and(|it| it.parent == id));
         Some((id, checkpoints.map(|group| group.tail).max().unwrap_or(0)))
-    }
-}
-
-/// Whether a filling that the nodes list under `listed` is for the journal `name`. A long name is
-/// cut before the suffix. Otherwise the whole name must match, because the name of a kind's journal
-/// begins with that of the main journal.
-fn is_filling_of(listed: &str, name: &str) -> bool {
-    let is_cut = listed.len() >= JournalName::BYTES_MAX;
-    listed
-        .rsplit_once('.')
-        .is_some_and(|(stem, _)| name == stem || is_cut && name.starts_with(stem))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_filling_of_the_main_journal_is_not_one_of_a_kind() {
-        assert!(is_filling_of("kubernetes.filling-7", "kubernetes"));
-        assert!(!is_filling_of("kubernetes.filling-7", "kubernetes-pods"));
-        let long = "a".repeat(JournalName::BYTES_MAX);
-        assert!(is_filling_of(&format!("{}.filling-7", &long[10..]), &long));
     }
 }

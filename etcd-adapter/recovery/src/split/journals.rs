@@ -86,9 +86,8 @@ impl Journals {
     pub(super) async fn filling_of(&self, kind: Kind) -> anyhow::Result<Option<JournalInfo>> {
         let name = self.name_of(kind);
         let mut journals = self.list().await?.into_iter();
-        Ok(journals.find(|it| {
-            it.stage == Stage::Filling && ListedName::parse(&it.name).stem == name.as_str()
-        }))
+        Ok(journals
+            .find(|it| it.stage == Stage::Filling && ListedName::parse(&it.name).stem == name))
     }
 
     /// The kinds whose journals take writes.
