@@ -525,7 +525,8 @@ impl Copier {
         let time_ms = self
             .write(&received.directory, received.runs.clone())
             .await?;
-        (received.runs, received.bytes) = (Vec::new(), 0);
+        received.runs = Vec::new();
+        received.bytes = 0;
         if time_ms > 0 {
             // An entry's time comes from the clock of the journal's leader. Store it even if it is
             // below the metric's present value, because that value may come from an earlier leader
@@ -592,7 +593,8 @@ impl Copier {
                 }
                 self.copy_checkpoint(timeline, &*journal.read_checkpoint(id), newest)
                     .await?;
-                (last, gaps) = (Some(newest), new_gaps);
+                last = Some(newest);
+                gaps = new_gaps;
                 self.metrics
                     .last_checkpoint
                     .store(newest.registered_ms / 1000, Ordering::Relaxed);

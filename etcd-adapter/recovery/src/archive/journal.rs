@@ -144,7 +144,8 @@ pub(crate) fn up_to(tail: TailStream, until: Position) -> TailStream {
             // send more runs.
             *ended = run.to >= until;
             run.entries.retain(|entry| entry.position < until);
-            (run.to, run.watermark) = (run.to.min(until), run.watermark.min(until));
+            run.to = run.to.min(until);
+            run.watermark = run.watermark.min(until);
             run
         })
     };

@@ -174,7 +174,8 @@ impl Search {
             -1
         };
         if self.balance >= self.highest {
-            (self.highest, self.last) = (self.balance, Some((position, time_ms)));
+            self.highest = self.balance;
+            self.last = Some((position, time_ms));
         }
     }
 

@@ -752,7 +752,9 @@ impl PartReader {
                 return Err(TailError::Gap { start: run.from });
             }
             run.entries.retain(|entry| entry.position >= self.next);
-            (run.from, self.next, self.mark) = (self.next, run.to, run.mark);
+            run.from = self.next;
+            self.next = run.to;
+            self.mark = run.mark;
             return Ok(Some((run, self)));
         }
     }

@@ -20,8 +20,10 @@ use crate::archive::moment::time;
 use crate::blocked::{Blocked, Cause};
 use crate::transfer::{self, Destination};
 
-/// Limits of the catalogue on the clusters and nodes that one publication supersedes.
-const SUPERSEDED_MAX: (usize, usize) = (16, 64);
+/// The catalogue's limit on the clusters that one publication supersedes.
+const SUPERSEDED_CLUSTERS_MAX: usize = 16;
+/// The catalogue's limit on the nodes of those clusters.
+const SUPERSEDED_NODES_MAX: usize = 64;
 
 impl Recoverer {
     /// Asks the fence, and only then takes the survey that allows the step, because the fence may
@@ -65,7 +67,7 @@ impl Recoverer {
         assert!(outage.mode.may_change(), "a dry run acts");
         if let Step::Fill { cluster_id, holder } = &plan.step {
             return self
-                .publish(outage, survey, plan, (cluster_id, *holder))
+                .publish(outage, survey, plan, cluster_id, *holder)
                 .await;
         }
         if self.confirm(outage, survey, plan).await?.is_none() {
@@ -134,7 +136,8 @@ impl Recoverer {
         outage: &mut Outage,
         survey: &Survey,
         plan: &Plan,
-        (cluster_id, holder): (&str, Option<JournalIdentity>),
+        cluster_id: &str,
+        holder: Option<JournalIdentity>,
     ) -> Result<Round, Blocked> {
         // Check first, because writing takes long.
         self.fence(&plan.lost, survey.missing()).await?;
@@ -258,7 +261,7 @@ fn superseded(survey: &Survey, plan: &Plan, own: &str) -> Option<Superseded> {
     let clusters = std::iter::once(old.cluster_id.clone())
         .chain(earlier)
         .filter(|id| !id.is_empty() && id != own);
-    let clusters: Vec<_> = clusters.take(SUPERSEDED_MAX.0).collect();
+    let clusters: Vec<_> = clusters.take(SUPERSEDED_CLUSTERS_MAX).collect();
     let members = clusters
         .iter()
         .rev()
@@ -279,7 +282,7 @@ fn superseded(survey: &Survey, plan: &Plan, own: &str) -> Option<Superseded> {
         .map(|node| (node.address.clone(), node))
         .collect();
     plan.is_lost.then(|| Superseded {
-        nodes: nodes.into_values().take(SUPERSEDED_MAX.1).collect(),
+        nodes: nodes.into_values().take(SUPERSEDED_NODES_MAX).collect(),
         clusters,
     })
 }

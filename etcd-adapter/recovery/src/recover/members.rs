@@ -52,7 +52,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
         let name = survey.member_at(address).unwrap_or(address);
         let is_settled =
             survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);
-        if let (Err(error), false) = (answer, is_settled) {
+        if !is_settled && let Err(error) = answer {
             return Err(Cause::MayReturn.because(format!(
                 "the node of the member {name} is silent, and may hold the newest writes ({error}). Make it answer, or \
                  add {name} to --gone"

@@ -280,7 +280,9 @@ pub fn listing(
     for log in &survey.logs {
         let Description { tail, term, .. } = log.description;
         let mut end = format!("{tail} in term {term}, committed up to {}", log.committed);
-        if let (Place::Log { directory, .. }, true) = (&log.place, log.is_retired) {
+        if log.is_retired
+            && let Place::Log { directory, .. } = &log.place
+        {
             end += &format!(", in retired/{directory}");
         }
         lines.push(line(&log.place, log.description.identity(), end));

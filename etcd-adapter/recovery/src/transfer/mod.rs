@@ -122,8 +122,6 @@ impl Content {
     }
 
     fn new(store: Store, state: State) -> Content {
-        let members = Vec::new();
-        let replaces = Vec::new();
         Content {
             state,
             store,
@@ -131,8 +129,8 @@ impl Content {
             source: None,
             journal_name: None,
             generation_above: 0,
-            members,
-            replaces,
+            members: Vec::new(),
+            replaces: Vec::new(),
             merged: BTreeMap::new(),
         }
     }
@@ -277,16 +275,12 @@ impl Content {
         progress: Progress<'_>,
     ) -> anyhow::Result<()> {
         let Content { state, store, .. } = self;
-        let name = "import".to_owned();
-        let replaces = Position::NONE;
-        let peer_urls = Vec::new();
-        let client_urls = Vec::new();
         let hello = Hello {
-            name,
-            peer_urls,
-            client_urls,
+            name: "import".to_owned(),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
             nonce: 1,
-            replaces,
+            replaces: Position::NONE,
             level: LEVEL,
             node: None,
         };
@@ -300,15 +294,13 @@ impl Content {
         };
         let mut batch = Batch::default();
         for (command, seq) in log.zip(1..) {
-            let commands = vec![command?];
-            let callers = Vec::new();
             let body = EntryBody {
                 producer,
                 seq,
                 level: 1,
                 status_report: None,
-                commands,
-                callers,
+                commands: vec![command?],
+                callers: Vec::new(),
             };
             let position = state.applied();
             let applied = apply(
@@ -549,9 +541,10 @@ impl Content {
         let mut from = At::default();
         let mut done = Done::default();
         let mut encode = || {
-            let (Some(rows), mut pieces) = (self.rows(&mut from)?, Vec::new()) else {
+            let Some(rows) = self.rows(&mut from)? else {
                 return anyhow::Ok(None);
             };
+            let mut pieces = Vec::new();
             for row in &rows {
                 encoder.row(row)?;
                 pieces.extend(std::iter::from_fn(|| encoder.piece()));

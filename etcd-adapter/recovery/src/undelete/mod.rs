@@ -276,10 +276,8 @@ impl Undelete {
         done: &mut Done,
     ) -> anyhow::Result<()> {
         let promised: Vec<Bytes> = plan.writes().map(|write| write.key.clone()).collect();
-        (done.restored, done.kept) = (
-            std::mem::take(&mut plan.restored),
-            std::mem::take(&mut plan.kept),
-        );
+        done.restored = std::mem::take(&mut plan.restored);
+        done.kept = std::mem::take(&mut plan.kept);
         for _ in 0..PLANS_MAX {
             if let Some(refusal) = plan.refusals.first() {
                 bail!("{}", printable(refusal));
