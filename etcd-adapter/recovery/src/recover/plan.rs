@@ -142,7 +142,9 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
     // copy.
     let is_forked = |chosen: &Place| survey.forked.contains_key(chosen);
     let must_close = is_serving && !survey.chosen.as_ref().is_some_and(is_forked);
-    let (is_lost, lost, step) = if works(survey, &old.cluster_id) {
+    // The lost voters, if the cluster of the old journal is given up.
+    let mut lost = None;
+    let step = if works(survey, &old.cluster_id) {
         // A leader claims its majority for a moment after it has lost it.
         let is_led = has_leader(survey, &old.cluster_id)
             && survey.nodes.lost_voters(&old.cluster_id).is_err();
@@ -153,32 +155,28 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         if is_serving && survey.chosen.is_none() {
             return Ok(None);
         }
-        (
-            false,
-            Vec::new(),
-            if must_close {
-                Step::Close
-            } else {
-                fill(survey, orders, &old.cluster_id)?
-            },
-        )
+        if must_close {
+            Step::Close
+        } else {
+            fill(survey, orders, &old.cluster_id)?
+        }
     } else if orders.mode == Mode::Force {
         let formed = led_cluster(survey);
         let formed =
             formed.ok_or_else(|| Cause::Failed.because("the new cluster has not formed yet"))?;
-        (false, Vec::new(), fill(survey, orders, formed)?)
+        fill(survey, orders, formed)?
     } else if survey.has_members() && orders.mode != Mode::Watch {
         members::check_evidence(survey, &old)?;
         // The operator may have started the members anew. `fill` replaces their journal only if the
         // operator has chosen the old one.
-        let step = match led_cluster(survey) {
+        match led_cluster(survey) {
             Some(formed) => fill(survey, orders, formed)?,
             None => Step::HandOver,
-        };
-        (false, Vec::new(), step)
+        }
     } else {
-        let (lost, step) = give_up(survey, orders, &old, is_serving)?;
-        (true, lost, if must_close { Step::Close } else { step })
+        let (voters, step) = give_up(survey, orders, &old, is_serving)?;
+        lost = Some(voters);
+        if must_close { Step::Close } else { step }
     };
     check_adapters(survey)?;
     // `--force-new-cluster` on a member of the other history would continue that history.
@@ -192,10 +190,19 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
     if source.is_none() && !matches!(step, Step::Retire(_)) {
         return Err(no_source(survey, orders.name, old.identity));
     }
+    // The branches above make these hold for any survey.
+    assert!(
+        lost.is_some() || !matches!(step, Step::Retire(_)),
+        "nodes retire although their cluster is not given up"
+    );
+    if orders.mode.is_unattended() {
+        assert!(lost.is_some(), "the archiver acts without a quorum loss");
+        assert_ne!(step, Step::Close, "the archiver closes a journal");
+    }
     Ok(Some(Plan {
         old,
-        is_lost,
-        lost,
+        is_lost: lost.is_some(),
+        lost: lost.unwrap_or_default(),
         source,
         step,
     }))
@@ -265,13 +272,8 @@ fn give_up(
                 .as_str(),
         )
     };
-    match Vec::from_iter(
-        initial
-            .iter()
-            .filter_map(cluster_of)
-            .collect::<BTreeSet<_>>(),
-    )[..]
-    {
+    let clusters: BTreeSet<_> = initial.iter().filter_map(cluster_of).collect();
+    match Vec::from_iter(clusters)[..] {
         [formed] if works(survey, formed) => Ok((lost, fill(survey, orders, formed)?)),
         _ => Err(Cause::Failed.because("the new cluster has not formed yet")),
     }
