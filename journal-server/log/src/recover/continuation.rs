@@ -70,6 +70,10 @@ impl Continuation {
         let mut active = Active::new(0, Arc::new(NoFile), 0);
         let mut begins = Some((last_number + 1, PreviousSegment::NONE));
         if let Some(tail) = replay.tail.take() {
+            assert!(
+                tail.sealed || !tail.has_seal,
+                "the writer continues a segment after its Seal"
+            );
             let previous = PreviousSegment {
                 end: tail.offset,
                 truncations: tail.truncations,

@@ -261,7 +261,8 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
     // A file with unreadable blocks must not become the next segment.
     if is_bad && let Some((_, next)) = &mut unused {
         let replacing = Error::io(format!("replacing {}", next.path.display()));
-        (next.file, next.file_bytes) = (replace(fs, dir, &next.path).map_err(replacing)?, 0);
+        next.file = replace(fs, dir, &next.path).map_err(replacing)?;
+        next.file_bytes = 0;
     }
     Ok(Files { begun, unused })
 }

@@ -91,7 +91,10 @@ impl Replay {
                 tail.versions += 1;
             }
             FrameKind::Mark => self.report.clean = header.sub == SUB_STOP,
-            FrameKind::Seal => (tail.sealed, tail.has_seal) = (true, true),
+            FrameKind::Seal => {
+                tail.sealed = true;
+                tail.has_seal = true;
+            }
             // The vote is in the header, and was applied with it.
             FrameKind::Vote | FrameKind::Entries => {}
         }

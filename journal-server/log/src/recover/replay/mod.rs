@@ -35,7 +35,7 @@ use crate::format::{
 };
 use crate::shared::index::{Index, Segment};
 use crate::shared::open_hole::OpenHole;
-use crate::types::{Error, Hole, Ids, LogId, Version, id_or_none, next_position};
+use crate::types::{Error, Ids, LogId, Version, id_or_none, next_position};
 use crate::write::layout::Registers;
 
 /// A segment with a readable header.
@@ -252,24 +252,13 @@ impl Replay {
             });
         }
         if let Some(mark) = outline.purged() {
-            for Hole {
-                segment,
-                offset,
-                first,
-                last,
-                ..
-            } in self.open_holes.iter().map(|open_hole| &open_hole.hole)
-            {
-                if *last <= mark.position {
-                    let segment = *segment;
-                    let offset = *offset;
-                    let first = *first;
-                    let last = *last;
+            for OpenHole { hole, .. } in &self.open_holes {
+                if hole.last <= mark.position {
                     self.findings.push(Finding::Trimmed {
-                        segment,
-                        offset,
-                        first,
-                        last,
+                        segment: hole.segment,
+                        offset: hole.offset,
+                        first: hole.first,
+                        last: hole.last,
                     });
                 }
             }
@@ -429,12 +418,9 @@ impl Replay {
             let at = tail.offset;
             let found = read_frame(&mut window, &self.ids, begun.number, at, incarnation)
                 .map_err(reading)?;
-            let (found, bad_bodies) = match found {
-                FrameRead::Entries(frame) => {
-                    let bad = frame.bad_bodies();
-                    (FrameRead::Entries(frame), bad)
-                }
-                found => (found, Vec::new()),
+            let bad_bodies = match &found {
+                FrameRead::Entries(frame) => frame.bad_bodies(),
+                _ => Vec::new(),
             };
             let unread = match found {
                 FrameRead::Entries(frame) if bad_bodies.is_empty() => {
@@ -462,10 +448,14 @@ impl Replay {
                 incarnation = self.take(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
                 continue;
             }
-            let (verdict, next) = self
+            let Classified { cause, next_header } = self
                 .classify_at(&mut window, begun, at, &unread, incarnation, known_end)
                 .map_err(reading)?;
-            if verdict == BadFrame::Torn {
+            if cause == BadFrame::Torn {
+                assert!(
+                    known_end.is_none(),
+                    "a frame in the synced part of a segment counts as torn"
+                );
                 // If the torn frame follows a gap (synced frames that cannot be read), its header
                 // may still be readable. That header is then the only record of the vote and of
                 // what the gap changed. It must stay on disk until this state is written again. So
@@ -501,7 +491,7 @@ impl Replay {
                     self.note_lost_frame(&mut tail, begun, at, Some(header));
                 }
                 FrameRead::NoFrame | FrameRead::Other(..) => {
-                    tail.offset = next.or(known_end).unwrap_or(begun.file_bytes);
+                    tail.offset = next_header.or(known_end).unwrap_or(begun.file_bytes);
                     self.note_lost_frame(&mut tail, begun, at, None);
                 }
             }
@@ -625,7 +615,7 @@ impl Replay {
         unread: &FrameRead,
         incarnation: u32,
         known_end: Option<u64>,
-    ) -> std::io::Result<(BadFrame, Option<u64>)> {
+    ) -> std::io::Result<Classified> {
         // The outline is incomplete if segments are deleted whose purge mark is still to come.
         let mut is_synced = known_end.is_some() || !self.registers.outline.is_complete();
         let mut next = None;
@@ -641,12 +631,16 @@ impl Replay {
                 break;
             }
         }
-        if is_synced {
-            return Ok((BadFrame::Damaged, next));
-        }
-        let header = header_at(window, &self.ids, begun.number, at, incarnation)?;
-        let verdict = classify_unproven(window, at, header.as_ref(), unread)?;
-        Ok((verdict, next))
+        let cause = if is_synced {
+            BadFrame::Damaged
+        } else {
+            let header = header_at(window, &self.ids, begun.number, at, incarnation)?;
+            classify_unproven(window, at, header.as_ref(), unread)?
+        };
+        Ok(Classified {
+            cause,
+            next_header: next,
+        })
     }
 
     /// Cuts the torn end at `tail.offset`, which was never acknowledged. The writer must write only
@@ -682,6 +676,10 @@ impl Replay {
             tail.sealed = true;
         }
         if self.clears_torn_bytes && !tail.sealed {
+            assert!(
+                self.open_holes.is_empty(),
+                "recovery clears bytes that may prove the sync of a hole"
+            );
             tracing::info!(
                 journal = self.ids.group,
                 segment = begun.number,
@@ -760,6 +758,13 @@ fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> 
             "bytes after offset {end} cannot be read, and may hold synced entries"
         )))
     }
+}
+
+/// What replay has decided about an unreadable frame.
+struct Classified {
+    cause: BadFrame,
+    /// The offset of the next readable header, if there is one.
+    next_header: Option<u64>,
 }
 
 enum GoodFrame {
