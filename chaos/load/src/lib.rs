@@ -3,14 +3,10 @@
 //! This crate owns the requests, their pace and their statistics. It may not know the journal or
 //! the adapter's server, because it must treat etcd and adapters alike.
 //!
-//! `plan` has the parameters of a load, and `profile` builds its requests. `connection`, `headers`,
-//! `hpack` and `huffman` are a minimal HTTP/2 client. `run` has the loop that sends the requests.
-//! `report` presents the results.
+//! `plan` has the parameters of a load, and `profile` builds its requests. `connection` makes
+//! gRPC calls with `h2`. `run` has the loop that sends the requests. `report` presents the results.
 
 mod connection;
-mod headers;
-mod hpack;
-mod huffman;
 mod plan;
 mod profile;
 mod report;

@@ -276,8 +276,8 @@ impl Work {
 
     /// Processes the answer to a client's operation. Returns an error if the answer is not a
     /// success.
-    pub fn answered(&mut self, client: usize, head: &[u8]) -> Result<(), &'static str> {
-        let answer = Head::read(head);
+    pub fn answered(&mut self, client: usize, message: &[u8]) -> Result<(), &'static str> {
+        let answer = Head::read(message);
         let profile = self.profile;
         let leases = &mut self.leases;
         let clients = self.clients.len();

@@ -6,17 +6,18 @@
 //! due during the stall (no coordinated omission).
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
-use mio::{Events, Interest, Poll, Token, Waker};
+use anyhow::{bail, ensure};
 use prost::Message;
 use proto::etcd::WatchResponse;
+use tokio::sync::Notify;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::sleep;
 
-use super::connection::{CallEvent, Connection};
+use super::connection::{Answers, CallEvent, Connection, Events};
 use super::plan::LoadPlan;
 use super::profile::{self, Kind, Profile, Work};
 use super::report::{Counters, Outcome};
@@ -26,14 +27,21 @@ const FILL_CLIENTS: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often an open loop checks for due operations.
 const PACE: Duration = Duration::from_micros(250);
-const WAKER: Token = Token(usize::MAX);
 /// Of the watch messages that contain events, one in this many is decoded to measure latencies.
 const SAMPLE_EVERY: u64 = 16;
 /// Watchers use the call numbers from this one on. Lower numbers belong to the clients' unary
 /// calls.
 const WATCHES: u64 = 1 << 32;
 
+/// Runs the load on this thread, and blocks it until the end.
 pub fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(fill_and_load(plan))
+}
+
+async fn fill_and_load(plan: &LoadPlan) -> anyhow::Result<Outcome> {
     let mut work = Work::new(
         plan.profile,
         plan.clients,
@@ -46,21 +54,22 @@ pub fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
             connections: plan.connections.min(8),
             ..plan.clone()
         };
-        Driver::open(&filling, FILL_CLIENTS)?.fill(&mut work)?;
+        let mut driver = Driver::open(&filling, FILL_CLIENTS).await?;
+        driver.fill(&mut work).await?;
     }
-    Driver::open(plan, plan.clients)?.load(&mut work, plan)
+    let mut driver = Driver::open(plan, plan.clients).await?;
+    driver.load(&mut work, plan).await
 }
 
 struct Driver {
-    poll: Poll,
+    /// The connections for unary calls.
     connections: Vec<Connection>,
-    /// Number of connections for unary calls. The connections after them carry watches.
-    unary: usize,
-    /// Whether a connection has something to write.
-    dirty: Vec<bool>,
-    /// Whether each socket's send buffer is full. Polling reports when the socket is writable
-    /// again.
-    full: Vec<bool>,
+    /// The connections for watches.
+    watching: Vec<Connection>,
+    events: Events,
+    inbox: UnboundedReceiver<anyhow::Result<CallEvent>>,
+    /// The [`Pacer`] wakes the loop with this.
+    tick: Arc<Notify>,
     calls: Vec<Call>,
     origin: Instant,
     request: Vec<u8>,
@@ -73,25 +82,15 @@ struct Call {
 }
 
 impl Driver {
-    fn open(plan: &LoadPlan, clients: usize) -> anyhow::Result<Driver> {
-        let addresses = plan
-            .endpoints
-            .iter()
-            .map(|text| resolve(text))
-            .collect::<anyhow::Result<Vec<_>>>()?;
-        ensure!(!addresses.is_empty(), "no endpoint is given");
-        let poll = Poll::new()?;
-        let mut connections = Vec::new();
-        for number in 0..plan.connections.max(1) {
-            let (address, authority) = &addresses[number % addresses.len()];
-            connections.push(Connection::open(*address, authority)?);
-        }
-        let mut driver = Driver {
-            poll,
-            unary: connections.len(),
-            dirty: vec![true; connections.len()],
-            full: vec![false; connections.len()],
-            connections,
+    async fn open(plan: &LoadPlan, clients: usize) -> anyhow::Result<Driver> {
+        ensure!(!plan.endpoints.is_empty(), "no endpoint is given");
+        let (events, inbox) = unbounded_channel();
+        Ok(Driver {
+            connections: connect(plan, plan.connections.max(1), &events).await?,
+            watching: Vec::new(),
+            events,
+            inbox,
+            tick: Arc::default(),
             calls: vec![
                 Call {
                     kind: Kind::Put,
@@ -101,53 +100,36 @@ impl Driver {
             ],
             origin: Instant::now(),
             request: Vec::new(),
-        };
-        for number in 0..driver.connections.len() {
-            driver.register(number)?;
-        }
-        Ok(driver)
-    }
-
-    fn register(&mut self, number: usize) -> anyhow::Result<()> {
-        let both = Interest::READABLE.add(Interest::WRITABLE);
-        self.poll
-            .registry()
-            .register(&mut self.connections[number].socket, Token(number), both)?;
-        Ok(())
+        })
     }
 
     /// Writes all keys, in order.
-    fn fill(&mut self, work: &mut Work) -> anyhow::Result<()> {
+    async fn fill(&mut self, work: &mut Work) -> anyhow::Result<()> {
         let count = work.keys();
         let mut next = 0;
         let mut done = 0;
         let mut free: Vec<usize> = (0..self.calls.len()).rev().collect();
-        let mut events = Events::with_capacity(256);
         let mut last_answer = Instant::now();
         while done < count {
             while next < count
                 && let Some(client) = free.pop()
             {
                 let op = work.fill(next, &mut self.request);
-                self.send(client, op.kind, op.path, Instant::now())?;
+                self.send(client, op.kind, op.path, Instant::now());
                 next += 1;
             }
-            self.flush()?;
-            self.poll.poll(&mut events, Some(Duration::from_secs(1)))?;
-            let mut failure = None;
-            self.take(&events, |call, call_event| match call_event {
-                CallEvent::Answered { .. } => {
-                    done += 1;
-                    free.push(call as usize);
+            for event in self.next_events().await? {
+                match event {
+                    CallEvent::Answered { call, .. } => {
+                        done += 1;
+                        free.push(call as usize);
+                        last_answer = Instant::now();
+                    }
+                    CallEvent::Failed { why, .. } => {
+                        bail!("cannot write the keys for the reads: {why}")
+                    }
+                    CallEvent::Message(_) => {}
                 }
-                CallEvent::Failed { why, .. } => failure = Some(why.to_owned()),
-                CallEvent::Message { .. } => {}
-            })?;
-            if let Some(why) = failure {
-                bail!("cannot write the keys for the reads: {why}");
-            }
-            if !events.is_empty() {
-                last_answer = Instant::now();
             }
             ensure!(
                 last_answer.elapsed() < TIMEOUT,
@@ -157,13 +139,13 @@ impl Driver {
         Ok(())
     }
 
-    fn load(&mut self, work: &mut Work, plan: &LoadPlan) -> anyhow::Result<Outcome> {
+    async fn load(&mut self, work: &mut Work, plan: &LoadPlan) -> anyhow::Result<Outcome> {
         let watchers = if matches!(plan.profile, Profile::Watch | Profile::Kubernetes) {
             plan.watchers
         } else {
             0
         };
-        self.watch(work, plan, watchers)?;
+        self.watch(work, plan, watchers).await?;
         let is_stamped = plan.profile == Profile::Watch && watchers > 0;
         let begun = Instant::now();
         let from = begun + plan.warm_up;
@@ -171,11 +153,10 @@ impl Driver {
         let mut counters = Counters::new(plan, from, upto);
         let pacer = plan
             .rate
-            .map(|rate| Pacer::start(&self.poll, rate, begun))
+            .map(|rate| Pacer::start(self.tick.clone(), rate, begun))
             .transpose()?;
         let mut late: VecDeque<Instant> = VecDeque::new();
         let mut free: VecDeque<usize> = (0..self.calls.len()).collect();
-        let mut events = Events::with_capacity(1024);
         let mut answered = Vec::new();
         // A put's stamp is its send time, which is written into its value and so comes back in its
         // watch event. `stamps` holds the stamp of each client's current put, and `answers` maps a
@@ -221,37 +202,40 @@ impl Driver {
                 let stamp = now.duration_since(self.origin).as_nanos() as u64 + client as u64;
                 stamps[client] = stamp;
                 let op = work.next(client, stamp, &mut self.request);
-                self.send(client, op.kind, op.path, due)?;
+                self.send(client, op.kind, op.path, due);
             }
-            self.flush()?;
-            self.poll
-                .poll(&mut events, Some(Duration::from_millis(100)))?;
+            let events = self.next_events().await?;
             let now = Instant::now();
             let origin = self.origin;
-            self.take(&events, |call, call_event| match call_event {
-                CallEvent::Answered { head, .. } => {
-                    let failure = work.answered(call as usize, head).err();
-                    answered.push((call as usize, failure.map(str::to_owned)));
-                }
-                CallEvent::Failed { status, why, .. } if call < WATCHES => {
-                    work.failed(call as usize);
-                    answered.push((call as usize, Some(format!("status {status}: {why}"))));
-                }
-                CallEvent::Failed { why, .. } => counters.watch_ended(why),
-                CallEvent::Message { message, .. } => {
-                    let sample = counters.take_events(profile::events(message), now, SAMPLE_EVERY);
-                    if sample && is_stamped {
-                        each_stamp(message, |stamp| {
-                            let sent = origin + Duration::from_nanos(stamp);
-                            let after_answer = answers
-                                .get(&stamp)
-                                .map_or(Duration::ZERO, |at| now.duration_since(*at));
-                            counters
-                                .event_latency(now.saturating_duration_since(sent), after_answer);
-                        });
+            for event in events {
+                match event {
+                    CallEvent::Answered { call, message } => {
+                        let failure = work.answered(call as usize, &message).err();
+                        answered.push((call as usize, failure.map(str::to_owned)));
+                    }
+                    CallEvent::Failed { call, why } if call < WATCHES => {
+                        work.failed(call as usize);
+                        answered.push((call as usize, Some(why)));
+                    }
+                    CallEvent::Failed { why, .. } => counters.watch_ended(&why),
+                    CallEvent::Message(message) => {
+                        let sample =
+                            counters.take_events(profile::events(&message), now, SAMPLE_EVERY);
+                        if sample && is_stamped {
+                            each_stamp(&message, |stamp| {
+                                let sent = origin + Duration::from_nanos(stamp);
+                                let after_answer = answers
+                                    .get(&stamp)
+                                    .map_or(Duration::ZERO, |at| now.duration_since(*at));
+                                counters.event_latency(
+                                    now.saturating_duration_since(sent),
+                                    after_answer,
+                                );
+                            });
+                        }
                     }
                 }
-            })?;
+            }
             for (client, failure) in answered.drain(..) {
                 last_answer = now;
                 if is_stamped {
@@ -272,47 +256,23 @@ impl Driver {
     }
 
     /// Opens the watchers' streams, on separate connections.
-    fn watch(&mut self, work: &Work, plan: &LoadPlan, watchers: usize) -> anyhow::Result<()> {
-        if watchers == 0 {
-            return Ok(());
-        }
-        let first = self.connections.len();
-        let count = watchers.div_ceil(25);
-        for number in 0..count {
-            let (address, authority) = resolve(&plan.endpoints[number % plan.endpoints.len()])?;
-            self.connections
-                .push(Connection::open(address, &authority)?);
-            self.dirty.push(true);
-            self.full.push(false);
-            self.register(first + number)?;
-        }
-        for watcher in 0..watchers {
+    async fn watch(&mut self, work: &Work, plan: &LoadPlan, watchers: usize) -> anyhow::Result<()> {
+        self.watching = connect(plan, watchers.div_ceil(25), &self.events).await?;
+        for (watcher, connection) in (0..watchers).zip(self.watching.iter().cycle()) {
             work.watch(watcher, &mut self.request);
-            let number = first + watcher % count;
-            self.connections[number].call(
-                WATCHES + watcher as u64,
-                profile::WATCH,
-                &self.request,
-                true,
-            )?;
+            let call = WATCHES + watcher as u64;
+            connection.call(call, profile::WATCH, &self.request, Answers::Stream);
         }
-        self.flush()?;
         // Wait until all watches are confirmed.
-        let mut events = Events::with_capacity(256);
         let mut created = 0;
         let begun = Instant::now();
         while created < watchers {
-            self.poll
-                .poll(&mut events, Some(Duration::from_millis(100)))?;
-            let mut failure = None;
-            self.take(&events, |_, call_event| match call_event {
-                CallEvent::Message { .. } => created += 1,
-                CallEvent::Failed { why, .. } => failure = Some(why.to_owned()),
-                CallEvent::Answered { .. } => {}
-            })?;
-            self.flush()?;
-            if let Some(why) = failure {
-                bail!("cannot watch: {why}");
+            for event in self.next_events().await? {
+                match event {
+                    CallEvent::Message(_) => created += 1,
+                    CallEvent::Failed { why, .. } => bail!("cannot watch: {why}"),
+                    CallEvent::Answered { .. } => {}
+                }
             }
             ensure!(
                 begun.elapsed() < TIMEOUT,
@@ -322,73 +282,36 @@ impl Driver {
         Ok(())
     }
 
-    fn send(
-        &mut self,
-        client: usize,
-        kind: Kind,
-        path: &'static str,
-        due: Instant,
-    ) -> anyhow::Result<()> {
+    fn send(&mut self, client: usize, kind: Kind, path: &'static str, due: Instant) {
         self.calls[client] = Call { kind, due };
-        let number = client % self.unary;
-        self.dirty[number] = true;
-        self.connections[number].call(client as u64, path, &self.request, false)
+        let connection = &self.connections[client % self.connections.len()];
+        connection.call(client as u64, path, &self.request, Answers::One);
     }
 
-    fn flush(&mut self) -> anyhow::Result<()> {
-        for number in 0..self.connections.len() {
-            if self.dirty[number] && !self.full[number] {
-                let done = self.connections[number]
-                    .flush()
-                    .context("the connection has failed")?;
-                self.full[number] = !done;
-                self.dirty[number] = !done;
-            }
+    /// Waits briefly for events, and returns all that have arrived. Fails if a connection has ended.
+    async fn next_events(&mut self) -> anyhow::Result<Vec<CallEvent>> {
+        let mut events = Vec::new();
+        tokio::select! {
+            biased;
+            _ = self.inbox.recv_many(&mut events, usize::MAX) => {}
+            () = self.tick.notified() => {}
+            () = sleep(Duration::from_millis(100)) => {}
         }
-        Ok(())
-    }
-
-    fn take(
-        &mut self,
-        events: &Events,
-        mut on_event: impl FnMut(u64, CallEvent<'_>),
-    ) -> anyhow::Result<()> {
-        for event in events.iter().filter(|event| event.token() != WAKER) {
-            let Token(number) = event.token();
-            if event.is_writable() {
-                self.full[number] = false;
-            }
-            if event.is_readable() || event.is_error() || event.is_read_closed() {
-                self.connections[number].read(|call_event| {
-                    let call = match &call_event {
-                        CallEvent::Answered { call, .. }
-                        | CallEvent::Message { call, .. }
-                        | CallEvent::Failed { call, .. } => *call,
-                    };
-                    on_event(call, call_event);
-                })?;
-                // Reading may have queued acknowledgements and window updates.
-                self.dirty[number] = true;
-            }
-        }
-        Ok(())
+        events.into_iter().collect()
     }
 }
 
-fn resolve(endpoint: &str) -> anyhow::Result<(SocketAddr, String)> {
-    ensure!(
-        !endpoint.starts_with("https:"),
-        "{endpoint}: the load client supports only plaintext"
-    );
-    let authority = endpoint.trim_start_matches("http://").trim_end_matches('/');
-    let address = authority
-        .to_socket_addrs()
-        .with_context(|| format!("`{endpoint}` is not a host:port"))?
-        .next();
-    Ok((
-        address.with_context(|| format!("`{endpoint}` has no address"))?,
-        authority.to_owned(),
-    ))
+/// Opens `count` connections, to the plan's endpoints in turn.
+async fn connect(
+    plan: &LoadPlan,
+    count: usize,
+    events: &Events,
+) -> anyhow::Result<Vec<Connection>> {
+    let mut connections = Vec::new();
+    for endpoint in plan.endpoints.iter().cycle().take(count) {
+        connections.push(Connection::open(endpoint, events).await?);
+    }
+    Ok(connections)
 }
 
 /// Calls `on_stamp` for each event of a watch response, with the stamp (the put's send time) in the
@@ -406,8 +329,7 @@ fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
 }
 
 /// The schedule of an open loop. A dedicated thread wakes the loop when operations are due. The
-/// timeout of the loop's own socket polling is too coarse for that, because it is rounded to
-/// milliseconds.
+/// runtime's timers are too coarse for that, because they are rounded to milliseconds.
 struct Pacer {
     every: Duration,
     begun: Instant,
@@ -416,8 +338,7 @@ struct Pacer {
 }
 
 impl Pacer {
-    fn start(poll: &Poll, rate: u64, begun: Instant) -> anyhow::Result<Pacer> {
-        let waker = Waker::new(poll.registry(), WAKER)?;
+    fn start(tick: Arc<Notify>, rate: u64, begun: Instant) -> anyhow::Result<Pacer> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let every = Duration::from_nanos(1_000_000_000 / rate.max(1));
@@ -427,9 +348,7 @@ impl Pacer {
             .spawn(move || {
                 while !stopped.load(Ordering::Relaxed) {
                     std::thread::sleep(rest);
-                    if waker.wake().is_err() {
-                        return;
-                    }
+                    tick.notify_one();
                 }
             })?;
         Ok(Pacer {
