@@ -11,7 +11,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/journal.proto",
         "proto/peer.proto",
         "proto/state.proto",
-        "proto/bench.proto",
         "proto/grpc/reflection_v1alpha.proto",
     ];
     let etcd = [

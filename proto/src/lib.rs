@@ -123,9 +123,3 @@ mod generated {
         }
     }
 }
-
-/// The echo service of the load program, which measures the cost of a message.
-pub mod bench {
-    #![allow(clippy::all, clippy::unwrap_used)]
-    tonic::include_proto!("journal.bench.v1");
-}

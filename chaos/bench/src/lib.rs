@@ -1,8 +1,7 @@
-//! The benchmarks. [`figures`] measures the recorded figures and owns their targets,
-//! [`journal`] generates load for a journal, and [`seed`] writes a large database of etcd. This
-//! crate may not run a node or an adapter in its own process: it measures the programs that
-//! `local-cluster` starts, and takes only constants and formats from their crates.
+//! The benchmarks. [`figures`] measures the recorded figures and owns their targets, and [`seed`]
+//! writes a large database of etcd. This crate may not run a node or an adapter in its own process:
+//! it measures the programs that `local-cluster` starts, and takes only constants and formats from
+//! their crates.
 
 pub mod figures;
-pub mod journal;
 pub mod seed;

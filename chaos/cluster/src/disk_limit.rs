@@ -52,6 +52,13 @@ impl DiskLimit {
         self.group.add_node(node)
     }
 
+    /// How often the whole disk has flushed its cache, for any process of this machine.
+    pub fn device_flushes(&self) -> anyhow::Result<u64> {
+        let counters = fs::read_to_string(format!("/sys/dev/block/{}/stat", self.device))?;
+        let flushes = counters.split_whitespace().nth(15);
+        Ok(flushes.context("this kernel counts no flushes")?.parse()?)
+    }
+
     /// The bytes that the processes have written to the disk under this limit.
     pub fn written_bytes(&self) -> anyhow::Result<u64> {
         let name = match self.group.version {

@@ -14,7 +14,7 @@
 //!
 //! [`proxy`] injects network faults, and [`SlowDiskLibrary`] the disk faults of one node.
 //! [`SlowSyncs`], [`DiskLimit`] and [`CpuQuota`] slow down whole servers, also those of stock etcd.
-//! [`kubernetes`] starts a control plane beside a deployment. [`procfs`] and [`SentBytes`] measure
+//! [`kubernetes`] starts a control plane beside a deployment. [`procfs`] measures
 //! processes. [`installed`] has machines, on which a test installs the product from the package's
 //! files, with the commands of the documentation. [`Deployment::cut_power`] takes the power from a
 //! real file system.
@@ -47,7 +47,6 @@ mod process;
 pub mod procfs;
 pub mod proxy;
 mod recorder;
-mod sent_bytes;
 mod server;
 mod skipped;
 mod slow_disk;
@@ -70,7 +69,6 @@ pub use ports::{Ports, is_free};
 pub use power::{Disk, FileSystem, Unsynced};
 pub use process::{Process, Signal, sibling_program};
 pub use recorder::{Recorder, Workload, Written};
-pub use sent_bytes::SentBytes;
 pub use server::{Adapter, Client, Server};
 pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;

@@ -1,7 +1,6 @@
 //! Reads information about processes and this machine from /proc.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,10 +23,22 @@ pub fn resident_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "VmRSS:")
 }
 
-/// The processor time that a process has used, in steps of 10 ms. It includes threads that have
-/// ended.
+/// The processor time that a process has used, including its threads that have ended. It comes from
+/// the process's clock, because /proc counts in steps of 10 ms, which is too coarse for an idle one.
+#[allow(unsafe_code)]
 pub fn processor_time(pid: u32) -> Option<Duration> {
-    processor_time_in(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    let pid = pid.try_into().ok()?;
+    let mut clock = 0;
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: each call only writes to the local variable that it is given.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid, &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    is_read.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
 /// A running thread of a process.
@@ -67,11 +78,6 @@ fn processor_time_in(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(10 * (in_user_mode + in_kernel)))
 }
 
-/// Peak resident memory of a process, in bytes.
-pub fn peak_bytes(pid: u32) -> Option<u64> {
-    memory(pid, "status", "VmHWM:")
-}
-
 /// Proportional set size of a process, in bytes: each shared page is divided among the processes
 /// that map it.
 pub fn proportional_bytes(pid: u32) -> Option<u64> {
@@ -92,21 +98,6 @@ pub fn available_bytes() -> Option<u64> {
 pub fn free_bytes(path: &Path) -> std::io::Result<u64> {
     let space = rustix::fs::statvfs(path)?;
     Ok(space.f_bavail * space.f_frsize)
-}
-
-/// The space of everything in a directory. Ignores errors, because files come and go meanwhile.
-pub fn bytes_in(dir: &Path) -> u64 {
-    let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
-        Err(_) => 0,
-    };
-    fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(bytes)
-        .sum()
 }
 
 fn memory(pid: u32, file: &str, field: &str) -> Option<u64> {

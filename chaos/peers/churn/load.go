@@ -47,7 +47,6 @@ func load() func() {
 	mixedClients := flag.Int("mixed-clients", 0, "closed loop: the writes in flight, of all kinds in the proportions of --mix")
 	mixText := flag.String("mix", "1:1:1", "the writes of `PODS:LEASES:EVENTS` in each round of --mixed-clients")
 	isEncrypted := flag.Bool("encrypt", false, "encrypt all values")
-	usesOneServer := flag.Bool("one-server", false, "write all pods through one API server, as a scheduler or a controller does")
 	isWatched := flag.Bool("watch", false, "each API server watches each kind")
 	compactEvery := flag.Duration("compact-every", 0, "the interval of compactions; 0 means none")
 	warmUp := flag.Duration("warm-up", 2*time.Second, "the time of load before the measured time")
@@ -68,9 +67,6 @@ func load() func() {
 		r := &run{}
 
 		servers := strings.Count(storeOf(podPrefix), ",") + 1
-		if *usesOneServer {
-			servers = 1
-		}
 		// There are so many pods that a write seldom has to wait for the previous write of its pod.
 		podCount := max(*podRate, 4**podClients, *mixedClients)
 		r.pods = newPods(recorded.podsOf(*podKB), podCount, servers, *isEncrypted, &r.problems)

@@ -3,9 +3,8 @@
 //
 //	churn record   has a real kube-apiserver encode the objects, and keeps them in a file
 //	churn load     replays that file as a load, and reports its rate and latency
-//	churn stream   measures the list with which a watch cache starts
 //
-// The last line of the output of `load` and `stream` is a report in JSON.
+// The last line of the output of `load` is a report in JSON.
 package main
 
 import (
@@ -33,7 +32,7 @@ var (
 	authorityFile = flag.String("cacert", "", "the `FILE` with the authority of the storage")
 	certFile      = flag.String("cert", "", "the `FILE` with the client's certificate")
 	keyFile       = flag.String("key", "", "the `FILE` with the client's key")
-	recordingFile = flag.String("recording", "", "the `FILE` that the command record writes, and that the other commands read")
+	recordingFile = flag.String("recording", "", "the `FILE` that the command record writes, and that the command load reads")
 )
 
 // The stores of the kinds that are split off, as in an API server's --etcd-servers-overrides.
@@ -44,11 +43,11 @@ var overrides = map[string]*string{
 }
 
 // Each command defines its own flags, and returns the function that runs it.
-var commands = map[string]func() func(){"record": record, "load": load, "stream": stream}
+var commands = map[string]func() func(){"record": record, "load": load}
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: churn record|load|stream FLAGS; --help after a command lists its flags")
+		fmt.Fprintln(os.Stderr, "usage: churn record|load FLAGS; --help after a command lists its flags")
 		os.Exit(2)
 	}
 	run := commands[os.Args[1]]()

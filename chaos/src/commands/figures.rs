@@ -31,12 +31,8 @@ pub struct Args {
     /// Number of faults in each failover figure
     #[arg(long, value_name = "N", default_value_t = 20)]
     kills: usize,
-    /// Minutes of puts at full speed, to measure disk usage while checkpoints are written
-    #[arg(long, value_name = "MIN", default_value_t = 30)]
-    write_minutes: u64,
-    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth`,
-    /// `kwok_*` and `member_switch_*`, and length of `kinds_leases_*`; less than 100 is for a
-    /// rehearsal
+    /// Size of the figures `undelete`, `kwok_*` and `member_switch_*`, and length of `kinds_leases`;
+    /// less than 100 is for a rehearsal
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     large_percent: u32,
     /// The root of the repository
@@ -63,7 +59,6 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         adapter_duration_s: args.adapter_duration,
         pairs: args.pairs,
         kills: args.kills,
-        write_minutes: args.write_minutes,
         large_percent: args.large_percent,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()

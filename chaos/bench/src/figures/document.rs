@@ -49,6 +49,7 @@ mod tests {
     fn run(commit: &str, names: &[&'static str]) -> String {
         let figure = |name: &&'static str| Figure {
             name: (*name).into(),
+            case: "".into(),
             what: "".into(),
             unit: "s",
             comparison: Comparison::Below,

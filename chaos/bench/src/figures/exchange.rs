@@ -81,6 +81,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
     table.push(Figure {
         name: NAME.into(),
+        case: "".into(),
         what: "voter killed: until its successor votes".into(),
         unit: "s",
         comparison: Comparison::AtMost,

@@ -1,5 +1,6 @@
-//! The figures. A figure is one measured value, usually with a target. This module measures the
-//! figures and writes them as a table.
+//! The figures. A figure is one measurement that a user would ask for, usually with a target, and
+//! often with a value for each shape. There are at most 35, so a new one replaces an old one. This
+//! module measures the figures and writes them as a table.
 //!
 //! Each figure has one line in the table, which also says how the figure was measured. A figure
 //! that cannot be measured on this machine counts as skipped, never as passed.
@@ -7,20 +8,18 @@
 mod adapters;
 mod document;
 mod exchange;
-mod jetstream;
-mod large;
-mod members;
 mod open_loop;
 mod plan;
 mod pods;
 mod samples;
+mod shape;
 mod slow_machines;
 mod switch;
 mod table;
 mod tool;
 
 use plan::print_step;
-use samples::{list, median, range, worst};
+use samples::{list, lowest, median, range, ratios, worst};
 
 pub use document::write_into;
 pub use plan::Plan;
@@ -35,18 +34,16 @@ pub async fn measure(plan: &Plan) -> Table {
     table.record_part("kinds", result);
     let result = pods::kwok::measure(plan, &mut table).await;
     table.record_part("a control plane with KWOK", result);
-    if plan.wants(&jetstream::NAMES) {
-        let result = jetstream::measure(plan, &mut table).await;
-        table.record_part("JetStream", result);
-    }
     if plan.wants(&[exchange::NAME]) {
         let result = exchange::measure(plan, &mut table).await;
         table.record_part("an exchange", result);
     }
     adapters::measure(plan, &mut table).await;
-    members::measure(plan, &mut table).await;
+    if plan.wants(&[tool::NAME]) {
+        let result = tool::measure(plan, &mut table).await;
+        table.record_part("etcd's benchmark", result);
+    }
     switch::measure(plan, &mut table).await;
     slow_machines::measure(plan, &mut table).await;
-    large::measure(plan, &mut table).await;
     table
 }

@@ -35,8 +35,6 @@ pub struct Answers {
     /// The longest time without a successful put, or without a successful get.
     pub gap: Duration,
     pub failed: usize,
-    /// The failed requests that were sent after the first success that followed the fault.
-    pub failed_later: usize,
 }
 
 /// What became of the puts of a load.
@@ -127,16 +125,13 @@ impl Load {
                 .filter_map(|it| it.succeeded)
                 .min()
         };
-        let recovered = loop {
-            if let Some((put, get)) = first_success(true).zip(first_success(false)) {
-                break put.max(get);
-            }
+        while first_success(true).is_none() || first_success(false).is_none() {
             ensure!(
                 injected.elapsed() < Duration::from_secs(30),
                 "no request succeeds after the fault"
             );
             sleep(Duration::from_millis(20)).await;
-        };
+        }
         sleep(Duration::from_millis(200)).await;
         self.stop.cancel();
         let _ = timeout(STRAGGLERS, self.sender.await?.join_all()).await;
@@ -155,12 +150,10 @@ impl Load {
                 .max()
                 .unwrap_or_default()
         };
-        let failed = || requests.iter().filter(|it| it.succeeded.is_none());
-        let failed_later = failed().filter(|it| it.sent > recovered).count();
+        let failed = requests.iter().filter(|it| it.succeeded.is_none());
         Ok(Answers {
             gap: gap(true).max(gap(false)),
-            failed: failed().count(),
-            failed_later,
+            failed: failed.count(),
         })
     }
 }

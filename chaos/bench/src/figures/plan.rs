@@ -28,11 +28,8 @@ pub struct Plan {
     /// The duration of each load on adapters. There are many such loads, so they have their own
     /// setting, which can be shorter than `duration_s`. It also scales the loads of pods.
     pub adapter_duration_s: u64,
-    /// Duration of the load that measures disk usage while checkpoints are written.
-    pub write_minutes: u64,
-    /// Size and length of the figures `large_*`, `undelete`, `pods_stream`, `journal_growth`,
-    /// `kwok_*` and `member_switch_*`, and the length of `kinds_leases_*`, in percent. Less than 100
-    /// is for a rehearsal.
+    /// Size of the figures `undelete`, `kwok_*` and `member_switch_*`, and length of `kinds_leases`,
+    /// in percent. Less than 100 is for a rehearsal.
     pub large_percent: u32,
 }
 

@@ -13,6 +13,18 @@ pub(super) fn worst(values: &[f64]) -> f64 {
     values.iter().copied().fold(0.0, f64::max)
 }
 
+pub(super) fn lowest(values: &[f64]) -> f64 {
+    values.iter().copied().fold(f64::INFINITY, f64::min)
+}
+
+/// Our value of each round, relative to etcd's.
+pub(super) fn ratios(ours: &[f64], etcd: &[f64]) -> Vec<f64> {
+    ours.iter()
+        .zip(etcd)
+        .map(|(ours, etcd)| ours / etcd)
+        .collect()
+}
+
 pub(super) fn list(values: &[f64], digits: usize) -> String {
     let texts: Vec<_> = values
         .iter()

@@ -49,22 +49,16 @@ enum Count {
 }
 
 impl Fault {
-    fn name(self, count: Count) -> String {
-        let fault = match self {
-            Fault::Cpu => "cpu",
-            Fault::Syncs => "syncs",
-            Fault::Stall => "stall",
-            Fault::Far => "far",
-        };
-        let count = match count {
-            Count::Writes => "writes",
-            Count::Elections => "elections",
-            Count::Watches => "watches",
-        };
-        format!("all_slow_{fault}_{count}")
+    fn name(self) -> &'static str {
+        match self {
+            Fault::Cpu => "all_slow_cpu",
+            Fault::Syncs => "all_slow_syncs",
+            Fault::Stall => "all_slow_stall",
+            Fault::Far => "all_slow_far",
+        }
     }
 
-    /// The counts that have a target under this fault. Each is a figure.
+    /// The counts that have a target under this fault. Each is a case of its figure.
     fn counts(self) -> &'static [Count] {
         match self {
             Fault::Cpu => &[Count::Writes, Count::Elections],
@@ -80,6 +74,14 @@ impl Fault {
             Fault::Stall => "3 members whose disks all stall once for 5 s",
             Fault::Far => "3 members with a round trip of 200 ms between them",
         }
+    }
+
+    fn with_load(self) -> String {
+        format!(
+            "{}, and on each {} puts and as many gets a second, and a watch that requires a leader",
+            self.describe(),
+            self.rate()
+        )
     }
 
     /// The puts, and also the gets, that each member receives in a second. Under the quota, etcd
@@ -111,8 +113,7 @@ struct Run {
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
     for fault in [Fault::Cpu, Fault::Syncs, Fault::Stall, Fault::Far] {
-        let is_wanted = |count: &Count| plan.wants(&[&fault.name(*count)]);
-        if fault.counts().iter().any(is_wanted) {
+        if plan.wants(&[fault.name()]) {
             let result = compare(plan, fault, table).await;
             table.record_part(fault.describe(), result);
         }
@@ -150,9 +151,10 @@ fn figure(fault: Fault, count: Count, ours: &[Run], etcd: &[Run]) -> Figure {
     let both = |value: fn(&Run) -> f64| {
         [ours, etcd].map(|runs| runs.iter().map(value).collect::<Vec<_>>())
     };
-    let never = |what: &str, [ours, etcd]: [Vec<f64>; 2]| Figure {
-        name: fault.name(count).into(),
-        what: format!("{}: {what}, worst", fault.describe()).into(),
+    let never = |case: &'static str, [ours, etcd]: [Vec<f64>; 2]| Figure {
+        name: fault.name().into(),
+        case: case.into(),
+        what: fault.with_load().into(),
         unit: "",
         comparison: Comparison::AtMost,
         target: 0.0,
@@ -161,14 +163,8 @@ fn figure(fault: Fault, count: Count, ours: &[Run], etcd: &[Run]) -> Figure {
     };
     match count {
         Count::Writes => writes_figure(fault, both(|run| run.writes), both(|run| run.gap)),
-        Count::Elections => never(
-            "elections in the journal and in the catalogue",
-            both(|run| run.elections),
-        ),
-        Count::Watches => never(
-            "ends of one watch on each member that requires a leader",
-            both(|run| run.watches_ended),
-        ),
+        Count::Elections => never("elections", both(|run| run.elections)),
+        Count::Watches => never("ended watches", both(|run| run.watches_ended)),
     }
 }
 
@@ -183,13 +179,9 @@ fn writes_figure(
         median(etcd_writes.clone())
     };
     Figure {
-        name: fault.name(Count::Writes).into(),
-        what: format!(
-            "{}, {} puts and as many gets a second on each: puts acknowledged within 5 s",
-            fault.describe(),
-            fault.rate()
-        )
-        .into(),
+        name: fault.name().into(),
+        case: "puts within 5 s".into(),
+        what: fault.with_load().into(),
         unit: "%",
         comparison: Comparison::AtLeast,
         target,

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use local_cluster::members::{Engine, Program};
-use local_cluster::{Client, Deployment, Recorder, Workload, Written};
+use local_cluster::{Client, Deployment, Recorder, Timers, Workload, Written};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{CompactionRequest, StatusRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::members::three;
+use super::shape::stock;
 use super::{Comparison, Figure, Plan, Table, print_step};
 use crate::seed;
 
 /// The size of etcd's database in GB, and the target for the longest gap in seconds.
-const SIZES: [(u64, f64); 3] = [(1, 5.0), (4, 8.0), (ON_REQUEST_GB, 8.0)];
-/// This size is measured only if `--only` names it, because few machines hold three such members.
-const ON_REQUEST_GB: u64 = 8;
+const SIZES: [(u64, f64); 2] = [(1, 5.0), (4, 8.0)];
+const WHAT: &str = "3 members with TLS switch from etcd to the journal and back, under puts of 4 and 30 KB: \
+                    longest wait of a client. Harm counts the elections and failed puts before etcd stops";
 /// The default of an API server's `--etcd-compaction-interval`.
 const COMPACT_EVERY: Duration = Duration::from_secs(300);
 /// `ETCD_SWITCH_AFTER` is the only setting of a migration that is not the default, because it only
@@ -45,7 +45,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
             gigabytes,
             target,
         };
-        if run.is_wanted() {
+        if plan.wants(&[&run.name()]) {
             let result = run.measure(table).await;
             table.record_part(&format!("the switch with {gigabytes} GB"), result);
         }
@@ -59,23 +59,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    fn prefix(&self) -> String {
+    fn name(&self) -> String {
         format!("member_switch_{}gb", self.gigabytes)
-    }
-
-    fn name(&self, figure: &str) -> String {
-        format!("{}_{figure}", self.prefix())
-    }
-
-    fn wants(&self, figure: &str) -> bool {
-        self.plan.wants(&[self.name(figure).as_str()])
-    }
-
-    fn is_wanted(&self) -> bool {
-        let prefix = self.prefix();
-        let is_named = self.plan.only.iter().any(|only| only.starts_with(&prefix));
-        let has_figure = ["gap", "harm", "back"].iter().any(|it| self.wants(it));
-        has_figure && (is_named || self.gigabytes != ON_REQUEST_GB)
     }
 
     async fn measure(&self, table: &mut Table) -> anyhow::Result<()> {
@@ -84,7 +69,10 @@ impl Run<'_> {
             "three members of etcd get {} MB each",
             bytes / 1_000_000
         ));
-        let members = three(self.plan)?
+        let members = Deployment::members(3)
+            .timers(Timers::Production)
+            .below(&self.plan.dir)
+            .stock(stock(self.plan)?)
             .tls()
             .flags([seed::QUOTA])
             .variable("ETCD_ENGINE", "journal")
@@ -98,10 +86,7 @@ impl Run<'_> {
         }
         let size = format!("{} MB, {} objects", seed.bytes / 1_000_000, seed.objects);
         self.way_in(&members, &size, table).await?;
-        if self.wants("back") {
-            self.rollback(&members, &size, table).await?;
-        }
-        Ok(())
+        self.rollback(&members, &size, table).await
     }
 
     async fn way_in(
@@ -124,10 +109,9 @@ impl Run<'_> {
         let failed_on_etcd: usize = written.iter().map(before_stop).sum();
         let acknowledged: usize = written.iter().map(Written::acknowledged).sum();
         table.push(Figure {
-            name: self.name("gap").into(),
-            what: "3 members with TLS switch from etcd to the journal, under puts of 4 and 30 KB: \
-                   longest wait of a client, over the whole attempt"
-                .into(),
+            name: self.name().into(),
+            case: "migration".into(),
+            what: WHAT.into(),
             unit: "s",
             comparison: Comparison::AtMost,
             target: self.target,
@@ -135,9 +119,9 @@ impl Run<'_> {
             note: format!("{size}; switched after {took} s, and {acknowledged} puts"),
         });
         table.push(Figure {
-            name: self.name("harm").into(),
-            what: "that switch, until it stops etcd: etcd's elections, plus the puts that failed"
-                .into(),
+            name: self.name().into(),
+            case: "harm".into(),
+            what: WHAT.into(),
             unit: "",
             comparison: Comparison::AtMost,
             target: 0.0,
@@ -172,9 +156,9 @@ impl Run<'_> {
         let took = began.elapsed().as_secs();
         let written = load.check(members).await?;
         table.push(Figure {
-            name: self.name("back").into(),
-            what: "those members switch back to etcd, under that load: longest wait of a client"
-                .into(),
+            name: self.name().into(),
+            case: "rollback".into(),
+            what: WHAT.into(),
             unit: "s",
             comparison: Comparison::NoTarget,
             target: 0.0,

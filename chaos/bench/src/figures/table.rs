@@ -33,11 +33,13 @@ impl Comparison {
     }
 }
 
-/// A target, and the measured value.
+/// A target, and the measured value. The cases of one name share a row of the table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
     pub name: Cow<'static, str>,
-    /// A human-readable description.
+    /// Which of the row's values this is, such as a shape. It is empty if the row has only one.
+    pub case: Cow<'static, str>,
+    /// A human-readable description of the whole row.
     pub what: Cow<'static, str>,
     pub unit: &'static str,
     pub comparison: Comparison,
@@ -70,30 +72,55 @@ impl Figure {
             .comparison
             .sign()
             .map(|sign| format!(" target {sign} {} {}", number(self.target), self.verdict()));
+        let value = self.with_case(&value);
         format!("figure {} {value}{}", self.name, target.unwrap_or_default())
     }
 
-    fn row(&self) -> String {
-        let Figure {
-            name,
-            what,
-            unit,
-            comparison,
-            note,
-            ..
-        } = self;
-        let with_unit = |value| format!("{} {unit}", number(value)).trim_end().to_owned();
-        let value = self.value.map_or("skipped".into(), with_unit);
-        let missed = if self.value.is_none() || self.passes() {
-            ""
+    fn with_case(&self, text: &str) -> String {
+        if self.case.is_empty() {
+            text.to_owned()
         } else {
-            " **fails**"
-        };
-        let target = comparison.sign().map_or("none".into(), |sign| {
-            format!("{sign} {}", with_unit(self.target))
-        });
-        format!("| `{name}` | {what} | {value}{missed} | {target} | {note} |\n")
+            format!("{}: {text}", self.case)
+        }
     }
+
+    fn with_unit(&self, value: f64) -> String {
+        format!("{} {}", number(value), self.unit)
+            .trim_end()
+            .to_owned()
+    }
+
+    fn value_text(&self) -> String {
+        match self.value {
+            None => "skipped".into(),
+            Some(value) if self.passes() => self.with_unit(value),
+            Some(value) => format!("{} **fails**", self.with_unit(value)),
+        }
+    }
+
+    fn target_text(&self) -> String {
+        match self.comparison.sign() {
+            Some(sign) => format!("{sign} {}", self.with_unit(self.target)),
+            None => "none".into(),
+        }
+    }
+}
+
+/// The row of the cases of one figure. There is at least one case.
+fn row(cases: &[Figure]) -> String {
+    let cell = |text_of: fn(&Figure) -> String| {
+        let shown = cases.iter().filter(|it| !text_of(it).is_empty());
+        let lines: Vec<_> = shown.map(|it| it.with_case(&text_of(it))).collect();
+        lines.join("<br>")
+    };
+    let Figure { name, what, .. } = &cases[0];
+    let values = cell(Figure::value_text);
+    let mut targets = cases[0].target_text();
+    if cases.iter().any(|it| it.target_text() != targets) {
+        targets = cell(Figure::target_text);
+    }
+    let notes = cell(|it| it.note.clone());
+    format!("| `{name}` | {what} | {values} | {targets} | {notes} |\n")
 }
 
 /// All figures of a run, and its additional results.
@@ -109,7 +136,10 @@ pub struct Table {
 impl Table {
     pub fn push(&mut self, figure: Figure) {
         eprintln!("    {}", figure.line());
-        self.figures.push(figure);
+        // The cases of a row stay together.
+        let last_case = self.figures.iter().rposition(|it| it.name == figure.name);
+        let place = last_case.map_or(self.figures.len(), |last| last + 1);
+        self.figures.insert(place, figure);
     }
 
     /// If one part of the run has failed, records its error in `missing`. The error does not end
@@ -125,7 +155,8 @@ impl Table {
     pub fn markdown(&self, machine: &str, commit: &str, lengths: &str) -> String {
         let mut text = format!("Commit {commit}; {machine}; {lengths}.\n\n");
         text.push_str("| Figure | | Value | Target | Single values |\n|---|---|---|---|---|\n");
-        text.extend(self.figures.iter().map(Figure::row));
+        let rows = self.figures.chunk_by(|a, b| a.name == b.name);
+        text.extend(rows.map(row));
         text
     }
 
@@ -158,6 +189,7 @@ mod tests {
     fn figure(value: Option<f64>) -> Figure {
         Figure {
             name: "failover_gap".into(),
+            case: "".into(),
             what: "longest gap".into(),
             unit: "s",
             comparison: Comparison::Below,
@@ -185,10 +217,29 @@ mod tests {
     }
 
     #[test]
+    fn the_cases_of_a_figure_share_a_row_and_are_judged_apart() {
+        let mut table = Table::default();
+        for (name, case, value) in [
+            ("gap", "members", 1.0),
+            ("other", "", 1.0),
+            ("gap", "separate", 4.0),
+        ] {
+            table.push(Figure {
+                name: name.into(),
+                case: case.into(),
+                ..figure(Some(value))
+            });
+        }
+        let text = table.markdown("", "", "");
+        let cells = "| members: 1 s<br>separate: 4 s **fails** | < 3 s |  |";
+        assert!(text.contains(cells), "{text}");
+    }
+
+    #[test]
     fn a_figure_without_a_target_has_no_verdict() {
         let missed = figure(Some(4.0));
         assert_eq!(
-            missed.row(),
+            row(std::slice::from_ref(&missed)),
             "| `failover_gap` | longest gap | 4 s **fails** | < 3 s |  |\n"
         );
         let shown = Figure {
@@ -196,7 +247,7 @@ mod tests {
             ..missed
         };
         assert_eq!(
-            shown.row(),
+            row(std::slice::from_ref(&shown)),
             "| `failover_gap` | longest gap | 4 s | none |  |\n"
         );
         assert_eq!(shown.line(), "figure failover_gap 4");

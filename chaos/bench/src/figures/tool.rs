@@ -6,22 +6,61 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use local_cluster::build_peer;
 use tokio::process::Command;
 
-use super::Plan;
+use super::shape::{Rounds, Shape, stock};
+use super::{Comparison, Figure, Plan, Table, median, print_step, range, ratios};
+
+pub const NAME: &str = "put_256_rate";
 
 /// `benchmark` takes a number of puts instead of a duration, so the configured duration is
 /// multiplied by this rate. Adapters reach about this rate, so a run lasts about the configured
 /// duration, which is much longer than the program's startup.
 const PUTS_PER_SECOND: u64 = 20_000;
 
+pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
+    let stock = stock(plan)?;
+    let tool = build_peer(&plan.repository, "benchmark")?
+        .context("etcd's benchmark could not be built here")?;
+    let mut rates = Rounds::new();
+    for number in 1..=plan.pairs {
+        for shape in Shape::ROUND {
+            print_step(format!(
+                "round {number}, {}: etcd's benchmark",
+                shape.name()
+            ));
+            let servers = shape.start(shape.setup(plan, &stock)).await?;
+            let rate = tool_puts(plan, &tool, &servers.endpoints().join(",")).await?;
+            eprintln!("    {rate:.0} puts a second");
+            rates.push(shape, rate);
+        }
+    }
+    let etcd = rates.of(Shape::Etcd);
+    for shape in Shape::OURS {
+        let ours = rates.of(shape);
+        let ratios = ratios(ours, etcd);
+        table.push(Figure {
+            name: NAME.into(),
+            case: shape.name().into(),
+            what: "256 clients of etcd's benchmark: puts/s of 256 bytes, relative to etcd".into(),
+            unit: "x",
+            comparison: Comparison::AtLeast,
+            target: 1.7,
+            note: format!(
+                "{}; {:.0}, etcd {:.0}",
+                range(&ratios, 2),
+                median(ours.to_vec()),
+                median(etcd.to_vec())
+            ),
+            value: Some(median(ratios)),
+        });
+    }
+    Ok(())
+}
+
 /// Runs the benchmark once, and returns the puts per second.
-pub async fn tool_puts(
-    plan: &Plan,
-    tool: &Path,
-    endpoints: &str,
-    clients: usize,
-) -> anyhow::Result<f64> {
+async fn tool_puts(plan: &Plan, tool: &Path, endpoints: &str) -> anyhow::Result<f64> {
     let total = (plan.adapter_duration_s * PUTS_PER_SECOND).to_string();
     let output = Command::new(tool)
         .args([
@@ -30,7 +69,7 @@ pub async fn tool_puts(
             "--conns",
             "100",
             "--clients",
-            &clients.to_string(),
+            "256",
         ])
         .args([
             "put",

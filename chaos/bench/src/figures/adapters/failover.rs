@@ -7,174 +7,197 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use journal_client::transport::TcpConnector;
 use journal_client::{Cluster, ReadJournal, Settings};
-use local_cluster::members::Stock;
 use local_cluster::{Deployment, Signal, Timers};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::super::open_loop::{Answers, Load};
+use super::super::shape::{Shape, stock};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range, worst};
 use super::scene;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
-    Three,
-    Members,
-    Etcd,
-}
+/// How long the first of two frozen leaders stays frozen.
+const FROZEN_FOR: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     Killed,
     Frozen,
-    FrozenAdapter,
 }
 
-/// Each row has the end of its name, and the longest gap that it allows, in milliseconds.
-const ROWS: [(&str, Shape, Fault, f64); 5] = [
-    ("killed_3", Shape::Three, Fault::Killed, 250.0),
-    ("frozen_3", Shape::Three, Fault::Frozen, 800.0),
-    ("killed_members", Shape::Members, Fault::Killed, 250.0),
-    ("frozen_members", Shape::Members, Fault::Frozen, 800.0),
-    (
-        "adapter_members",
-        Shape::Members,
-        Fault::FrozenAdapter,
-        2500.0,
-    ),
-];
-
-pub async fn measure(plan: &Plan, table: &mut Table) {
-    let wants = |name: &str| plan.wants(&[&format!("failover_{name}")]);
-    for (name, shape, fault, target) in ROWS.into_iter().filter(|row| wants(row.0)) {
-        let result = row(plan, name, shape, fault, target, table).await;
-        table.record_part(&format!("the failover {name}"), result);
-    }
-    for (name, fault) in [
-        ("etcd_killed", Fault::Killed),
-        ("etcd_frozen", Fault::Frozen),
-    ] {
-        if wants(name) {
-            let result = row(plan, name, Shape::Etcd, fault, 0.0, table).await;
-            table.record_part("etcd's failover", result);
+impl Fault {
+    fn name(self) -> &'static str {
+        match self {
+            Fault::Killed => "failover_killed",
+            Fault::Frozen => "failover_frozen",
         }
     }
-}
 
-impl Shape {
     fn describe(self) -> &'static str {
         match self {
-            Shape::Three => "3 nodes",
-            Shape::Members => "3 members",
-            Shape::Etcd => "3 members of etcd",
+            Fault::Killed => "the leader is killed",
+            Fault::Frozen => {
+                "the leader is frozen; or it returns after 8 s, and then its successor is frozen"
+            }
         }
     }
 
-    async fn start(self, plan: &Plan) -> anyhow::Result<Deployment> {
+    /// The longest gap that passes, in milliseconds.
+    fn target(self) -> f64 {
         match self {
-            Shape::Three => scene::adapters(plan, 1).await,
-            Shape::Members => {
-                Deployment::members(3)
-                    .timers(Timers::Production)
-                    .below(&plan.dir)
-                    .start()
-                    .await
-            }
-            Shape::Etcd => {
-                let stock = Stock::build(&plan.repository, "3.7")?
-                    .context("etcd could not be built here")?;
-                scene::etcd(plan, &stock).await
+            Fault::Killed => 250.0,
+            Fault::Frozen => 800.0,
+        }
+    }
+}
+
+pub async fn measure(plan: &Plan, table: &mut Table) {
+    for fault in [Fault::Killed, Fault::Frozen] {
+        if !plan.wants(&[fault.name()]) {
+            continue;
+        }
+        for shape in [Shape::Members, Shape::Separate, Shape::Etcd] {
+            let part = format!("{}, {}", fault.name(), shape.name());
+            print_step(format!("{part}: {} faults", plan.kills));
+            let result = single_faults(plan, shape, fault, table).await;
+            table.record_part(&part, result);
+            if fault == Fault::Frozen {
+                print_step(format!("{part}: {} frozen successors", plan.pairs));
+                let result = frozen_successors(plan, shape, table).await;
+                table.record_part(&part, result);
             }
         }
     }
 }
 
-async fn row(
+async fn start(plan: &Plan, shape: Shape) -> anyhow::Result<Deployment> {
+    match shape {
+        Shape::Members => {
+            let setup = Deployment::members(3).timers(Timers::Production);
+            setup.below(&plan.dir).start().await
+        }
+        // One adapter is enough, because no fault hits it.
+        Shape::Separate => scene::adapters(plan, 1).await,
+        Shape::Etcd => scene::etcd(plan, &stock(plan)?).await,
+    }
+}
+
+async fn single_faults(
     plan: &Plan,
-    name: &str,
     shape: Shape,
     fault: Fault,
-    target: f64,
     table: &mut Table,
 ) -> anyhow::Result<()> {
-    let event = match fault {
-        Fault::Killed => "the leader is killed",
-        Fault::Frozen => "the leader is frozen",
-        Fault::FrozenAdapter => "the client's adapter process is frozen",
-    };
-    let what = format!("{}, {event}", shape.describe());
-    print_step(format!("{what}, {} times", plan.kills));
-    let scene = shape.start(plan).await?;
+    let scene = start(plan, shape).await?;
     let recorder = scene.record();
-    let mut gaps = Vec::new();
-    let mut failed = 0;
-    let mut failed_later = 0;
+    let mut trials = Vec::new();
     for _ in 0..plan.kills {
-        let answers = once(&scene, shape, fault).await?;
-        gaps.push(answers.gap.as_secs_f64() * 1e3);
-        (failed, failed_later) = (failed + answers.failed, failed_later + answers.failed_later);
+        let leader = leader(&scene, shape).await?;
+        let load = start_load(&scene, leader).await;
+        trials.push(inject(&scene, leader, fault, load).await?);
+        reboot(&scene, leader).await?;
     }
     recorder.check(&scene).await?;
-    let may_fail = shape == Shape::Etcd || (fault == Fault::FrozenAdapter && failed_later == 0);
-    ensure!(
-        failed == 0 || may_fail,
-        "{failed} requests failed, {failed_later} of them sent after the gap"
-    );
-    let middle = median(gaps.clone());
-    table.push(Figure {
-        name: format!("failover_{name}").into(),
-        what: format!("{what}: longest gap between answers, worst").into(),
-        unit: "ms",
-        comparison: if shape == Shape::Etcd {
-            Comparison::NoTarget
+    report(shape, fault, shape.name().into(), &trials, table)
+}
+
+/// Measures the second of two freezes. Each trial has a new cluster, because a leader that returns
+/// uses up the rate limit for processes that were only busy.
+async fn frozen_successors(plan: &Plan, shape: Shape, table: &mut Table) -> anyhow::Result<()> {
+    let mut trials = Vec::new();
+    for _ in 0..plan.pairs {
+        let scene = start(plan, shape).await?;
+        let recorder = scene.record();
+        let first = leader(&scene, shape).await?;
+        let load = start_load(&scene, first).await;
+        let thaw_at = Instant::now() + FROZEN_FOR;
+        inject(&scene, first, Fault::Frozen, load).await?;
+        sleep_until(thaw_at).await;
+        if scene.has_nodes() {
+            scene.cluster().node(first).resume();
         } else {
-            Comparison::AtMost
+            scene[first].send(Signal::Continue);
+        }
+        sleep(Duration::from_secs(3)).await;
+        scene.wait_ready().await?;
+
+        let successor = leader(&scene, shape).await?;
+        let load = start_load(&scene, successor).await;
+        trials.push(inject(&scene, successor, Fault::Frozen, load).await?);
+        reboot(&scene, successor).await?;
+        recorder.check(&scene).await?;
+    }
+    let case = format!("{}, successor", shape.name());
+    report(shape, Fault::Frozen, case, &trials, table)
+}
+
+/// Adds a case to the fault's figure. It has no value if one of our requests has failed.
+fn report(
+    shape: Shape,
+    fault: Fault,
+    case: String,
+    trials: &[Answers],
+    table: &mut Table,
+) -> anyhow::Result<()> {
+    let gaps: Vec<f64> = trials.iter().map(|it| it.gap.as_secs_f64() * 1e3).collect();
+    let failed: usize = trials.iter().map(|it| it.failed).sum();
+    let middle = median(gaps.clone());
+    let note = format!(
+        "{}, median {middle:.0}; {failed} requests failed",
+        range(&gaps, 0)
+    );
+    let counts = failed == 0 || shape == Shape::Etcd;
+    table.push(Figure {
+        name: fault.name().into(),
+        case: case.into(),
+        what: format!("{}: longest gap between answers, worst", fault.describe()).into(),
+        unit: "ms",
+        comparison: match shape {
+            Shape::Members | Shape::Separate => Comparison::AtMost,
+            Shape::Etcd => Comparison::NoTarget,
         },
-        target,
-        value: Some(worst(&gaps)),
-        note: format!(
-            "{}, median {middle:.0}; {failed} requests failed",
-            range(&gaps, 0)
-        ),
+        target: fault.target(),
+        value: counts.then(|| worst(&gaps)),
+        note: note.clone(),
     });
+    ensure!(counts, "{note}");
     Ok(())
 }
 
-/// Injects one fault under load. The victim is then killed and started, as a machine that hangs is
-/// rebooted. That uses up no rate limit, because those are for processes that were only busy.
-async fn once(scene: &Deployment, shape: Shape, fault: Fault) -> anyhow::Result<Answers> {
-    let leader = leader(scene, shape).await?;
-    let server = if scene.has_nodes() {
-        &scene[0]
-    } else {
-        &scene[(leader + 1) % 3]
-    };
-    let load = Load::start(server, 100);
+/// Starts a load on a server that the leader's fault will not hit, and lets it run briefly.
+async fn start_load(scene: &Deployment, leader: usize) -> Load {
+    let load = Load::start(&scene[(leader + 1) % scene.len()], 100);
     sleep(Duration::from_millis(rand::random_range(300..500))).await;
+    load
+}
+
+/// Injects one fault, and waits until the load has recovered.
+async fn inject(
+    scene: &Deployment,
+    leader: usize,
+    fault: Fault,
+    load: Load,
+) -> anyhow::Result<Answers> {
     let began = Instant::now();
     match (fault, scene.has_nodes()) {
         (Fault::Killed, true) => scene.cluster().node(leader).kill9(),
         (Fault::Killed, false) => scene[leader].kill9(),
         (Fault::Frozen, true) => scene.cluster().node(leader).pause(),
         (Fault::Frozen, false) => scene[leader].send(Signal::Stop),
-        (Fault::FrozenAdapter, _) => {
-            let adapter = server.child("child").context("no adapter process runs")?;
-            Signal::Stop.send_to(adapter);
-        }
     }
-    let answers = load.end(began, Instant::now()).await?;
-    if fault == Fault::FrozenAdapter {
-        // After repeated freezes, a supervisor leaves its clients at the standby for minutes.
-        server.kill9();
-        server.start()?;
-    } else if scene.has_nodes() {
-        scene.cluster().node(leader).kill9();
-        scene.cluster().node(leader).start()?;
+    load.end(began, Instant::now()).await
+}
+
+/// Kills and starts the victim, as a machine that hangs is rebooted. That uses up no rate limit,
+/// because those are for processes that were only busy.
+async fn reboot(scene: &Deployment, victim: usize) -> anyhow::Result<()> {
+    if scene.has_nodes() {
+        scene.cluster().node(victim).kill9();
+        scene.cluster().node(victim).start()?;
     } else {
-        scene[leader].kill9();
-        scene[leader].start()?;
+        scene[victim].kill9();
+        scene[victim].start()?;
     }
-    scene.wait_ready().await?;
-    Ok(answers)
+    scene.wait_ready().await
 }
 
 /// The number of the node or member that leads.

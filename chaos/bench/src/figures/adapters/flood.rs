@@ -12,7 +12,7 @@ use proto::etcd::kv_client::KvClient;
 use super::super::{Comparison, Figure, Plan, Table, print_step};
 use super::scene::{self, closed_loop};
 
-pub const NAMES: [&str; 2] = ["flood_lease_p99", "flood_lease_failures"];
+pub const NAME: &str = "flood_lease_p99";
 
 const RENEWALS_PER_SECOND: u64 = 5000;
 /// So few that the warm-up creates all Leases, and only renewals are measured.
@@ -70,7 +70,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
     let p99 = |outcome: &Outcome| outcome.all.p99_us as f64 / 1e3;
     table.push(Figure {
-        name: NAMES[0].into(),
+        name: NAME.into(),
+        case: "".into(),
         what: format!(
             "p99 of {RENEWALS_PER_SECOND} lease renewals a second beside a flood of 16 KiB events that do not \
              compress; the target is three times the idle p99 plus 10 ms"
@@ -93,24 +94,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         ("beside the flood", &flooded),
         ("beside the full partition", &full),
     ];
-    table.push(Figure {
-        name: NAMES[1].into(),
-        what: "failed lease renewals: alone, beside the flood, and beside the full partition"
-            .into(),
-        unit: "",
-        comparison: Comparison::AtMost,
-        target: 0.0,
-        value: Some(
-            stages
-                .iter()
-                .map(|(_, outcome)| outcome.failed)
-                .sum::<u64>() as f64,
-        ),
-        note: stages
-            .iter()
-            .find_map(|(_, outcome)| outcome.first_failure.clone())
-            .unwrap_or_default(),
-    });
+    for (stage, outcome) in stages {
+        ensure!(
+            outcome.failed == 0,
+            "{stage}, {} renewals failed: {:?}",
+            outcome.failed,
+            outcome.first_failure
+        );
+    }
     let lines = stages
         .iter()
         .map(|(stage, outcome)| format!("{stage}: {}", outcome.all.line()));

@@ -34,14 +34,6 @@ const ROWS: &[Row] = &[
         target: None,
     },
     Row {
-        name: "adapter3_txn_256_rate",
-        what: "256 clients, Kubernetes' transactions/s",
-        profile: Profile::Txn,
-        clients: 256,
-        result: |outcome| outcome.per_second,
-        target: None,
-    },
-    Row {
         name: "adapter3_get_256_rate",
         what: "256 clients, linearizable gets/s",
         profile: Profile::Get,
@@ -102,6 +94,7 @@ fn figure(row: &Row, ours: Vec<f64>, theirs: Vec<f64>) -> Figure {
     );
     Figure {
         name: row.name.into(),
+        case: "".into(),
         what: format!("3 adapters, {}, relative to etcd", row.what).into(),
         unit: "x",
         comparison: match row.target {

@@ -43,6 +43,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     };
     table.push(Figure {
         name: NAME.into(),
+        case: "".into(),
         what: "1 adapter, a million objects of 1 KiB, one compaction, idle: tmpfs + PSS of one adapter, relative to an \
                etcd member's database + PSS"
             .into(),
@@ -67,7 +68,7 @@ async fn used(scene: Deployment) -> anyhow::Result<Used> {
 }
 
 /// Compacts at the current revision, and returns that revision.
-pub async fn compact(endpoint: &str) -> anyhow::Result<i64> {
+async fn compact(endpoint: &str) -> anyhow::Result<i64> {
     let mut client = KvClient::connect(format!("http://{endpoint}")).await?;
     let here = client
         .range(proto::etcd::RangeRequest {

@@ -2,8 +2,6 @@
 //! compare the adapters with three etcd members under the same load. Others compare two runs of the
 //! adapters under different conditions.
 
-mod checkpoints;
-mod cold_start;
 mod failover;
 mod flood;
 mod loads;
@@ -14,8 +12,6 @@ mod tiers;
 mod undelete;
 mod watch_cache;
 mod zones;
-
-pub use scene::closed_loop;
 
 use etcd_replica::partitions::TIERS;
 
@@ -35,8 +31,11 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         table.record_part("memory", result);
     }
     failover::measure(plan, table).await;
-    zones::measure(plan, table).await;
-    if plan.wants(&flood::NAMES) {
+    if plan.wants(&[zones::NAME]) {
+        let result = zones::measure(plan, table).await;
+        table.record_part("Kubernetes in zones", result);
+    }
+    if plan.wants(&[flood::NAME]) {
         let result = flood::measure(plan, table).await;
         table.record_part("floods", result);
     }
@@ -46,10 +45,6 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
             table.record_part(&format!("the tier {}", tier.name), result);
         }
     }
-    if plan.wants(&[cold_start::NAME]) {
-        let result = cold_start::measure(plan, table).await;
-        table.record_part("cold starts", result);
-    }
     if plan.wants(&[recover::NAME]) {
         let result = recover::measure(plan, table).await;
         table.record_part("a recovery", result);
@@ -57,9 +52,5 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if plan.wants(&[undelete::NAME]) {
         let result = undelete::measure(plan, table).await;
         table.record_part("an undelete", result);
-    }
-    if plan.wants(&checkpoints::NAMES) {
-        let result = checkpoints::measure(plan, table).await;
-        table.record_part("checkpoints", result);
     }
 }

@@ -103,6 +103,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene.stop().await?;
     table.push(Figure {
         name: NAME.into(),
+        case: "".into(),
         what: "two of three disks are lost, with a million objects of 1 KiB: from --yes to the first write".into(),
         unit: "s",
         comparison: Comparison::AtMost,

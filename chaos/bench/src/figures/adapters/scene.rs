@@ -2,27 +2,16 @@
 //! or three etcd members. Each scene is one side of a comparison.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_load::{LoadPlan, Outcome, Profile};
-use futures::{StreamExt, TryStreamExt, stream};
-use journal_client::{ReadJournal, Registered, RemoteJournal};
+use journal_client::{ReadJournal, RemoteJournal};
 use local_cluster::members::{Program, Stock};
 use local_cluster::{Deployment, Server, Setup, Timers};
-use proto::etcd::{PutRequest, RequestOp, TxnRequest, request_op};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
-use tokio::time::{sleep, timeout};
 
 use super::super::plan::{ADAPTER_WARM_UP, Plan};
 
-const COLD_START_MAX: Duration = Duration::from_secs(600);
-/// Timeout for writing a checkpoint.
-const UPLOAD_MAX: Duration = Duration::from_secs(1800);
-/// Puts that [`fill_in_random_order`] has in flight.
-const FILL_PUTS: usize = 1024;
 /// A quota of 8 GiB on both sides, because a benchmark's load would use up the default in a few
 /// minutes.
 const QUOTA: &str = "--quota-backend-bytes=8589934592";
@@ -141,101 +130,9 @@ pub async fn fill(scene: &Deployment, objects: u64, value_bytes: usize) -> anyho
     .map(drop)
 }
 
-/// Writes `objects` objects below `/registry/pods/`, in random order, `puts` of them in each
-/// revision.
-pub async fn fill_in_random_order(
-    scene: &Deployment,
-    objects: u64,
-    value_bytes: usize,
-    puts: usize,
-) -> anyhow::Result<()> {
-    let kv = scene[0].client().kv;
-    let mut rng = StdRng::seed_from_u64(1);
-    let mut numbers: Vec<u64> = (0..objects).collect();
-    numbers.shuffle(&mut rng);
-    let txns = numbers.chunks(puts).map(|numbers| {
-        let put = |number: &u64| {
-            let key = format!(
-                "/registry/pods/namespace-{:05}/pod-{number:010}",
-                number / 1000
-            )
-            .into();
-            let put = PutRequest {
-                key,
-                value: etcd_load::value(&mut rng, value_bytes).into(),
-                ..Default::default()
-            };
-            RequestOp {
-                request: Some(request_op::Request::RequestPut(put)),
-            }
-        };
-        let mut kv = kv.clone();
-        let txn = TxnRequest {
-            success: numbers.iter().map(put).collect(),
-            ..Default::default()
-        };
-        async move { kv.txn(txn).await.map(drop) }
-    });
-    stream::iter(txns)
-        .buffer_unordered(FILL_PUTS / puts)
-        .try_collect()
-        .await
-        .context("cannot write the objects")
-}
-
 /// The adapters' journal.
 pub async fn journal(scene: &Deployment) -> anyhow::Result<RemoteJournal> {
     scene.cluster().journal(JOURNAL).await
-}
-
-/// The disk space that all journals use on one node.
-pub async fn journal_bytes(scene: &Deployment) -> anyhow::Result<u64> {
-    let status = scene.cluster().status(0).await?;
-    Ok(status
-        .disk
-        .context("the node's status has no disk usage")?
-        .journal_bytes)
-}
-
-/// Restarts the first adapter with a flag that makes it write a checkpoint after `tail_bytes` bytes
-/// of entries.
-pub async fn checkpoint_after(scene: &Deployment, tail_bytes: u64) -> anyhow::Result<()> {
-    scene[0].stop().await?;
-    scene[0].set_flag("checkpoint-tail-bytes", &tail_bytes.to_string());
-    scene[0].start()?;
-    scene[0].wait_ready_within(COLD_START_MAX).await
-}
-
-/// Waits until a checkpoint is registered. Returns when it was begun, in milliseconds since 1970,
-/// and its record.
-pub async fn first_checkpoint(scene: &Deployment) -> anyhow::Result<(u64, Registered)> {
-    let journal = journal(scene).await?;
-    let registered = async {
-        loop {
-            let checkpoints = journal.describe().await?.checkpoints;
-            if let Some(first) = checkpoints
-                .iter()
-                .find_map(|it| Some((it.begun_ms, it.registered?)))
-            {
-                return Ok(first);
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(UPLOAD_MAX, registered)
-        .await
-        .context("the adapter registered no checkpoint")?
-}
-
-/// Stops the first adapter and deletes its store. Then starts the adapter again, and returns how
-/// long it takes to become ready.
-pub async fn cold_start(scene: &Deployment) -> anyhow::Result<Duration> {
-    scene[0].stop().await?;
-    scene[0].wipe()?;
-    let begun = Instant::now();
-    scene[0].start()?;
-    scene[0].wait_ready_within(COLD_START_MAX).await?;
-    Ok(begun.elapsed())
 }
 
 /// Plans a closed-loop load: each client waits for its answer before it sends the next request.

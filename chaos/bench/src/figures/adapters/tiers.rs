@@ -67,6 +67,7 @@ pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Res
     );
     table.push(Figure {
         name: name(tier).into(),
+        case: "".into(),
         what: format!(
             "`tier-check {}`, with the journal's leader killed under load: exit status",
             tier.name

@@ -105,6 +105,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene.stop().await?;
     table.push(Figure {
         name: NAME.into(),
+        case: "".into(),
         what: format!(
             "1,000 deleted objects among {objects} of 1 KiB: from --yes until all are written"
         )

@@ -8,6 +8,7 @@ use local_cluster::Deployment;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 use local_cluster::members::{Program, Stock};
 
+use super::super::shape::Shape;
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene;
 
@@ -18,23 +19,16 @@ const CALLS: [(&str, &str); 4] = [
     ("conflict", "an update that is refused with a conflict"),
     ("race", "patches of one object that race with each other"),
 ];
-/// Each shape's part in the names of the figures, and its description.
-const SHAPES: [(&str, &str); 2] = [("adapter", "1 adapter"), ("member", "3 members")];
 /// A p99 of etcd above this many milliseconds shows that the call waits for the API server's poll,
 /// whose period is twice as long. The target is then a fifth of etcd's p99, and otherwise all of it.
 const POLLED_MS: f64 = 50.0;
 
-fn name(shape: &str, call: &str) -> String {
-    format!("apiserver_{shape}_{call}_p99")
+fn name(call: &str) -> String {
+    format!("apiserver_{call}_p99")
 }
 
 pub fn wanted(plan: &Plan) -> bool {
-    let wants = |shape| {
-        CALLS
-            .iter()
-            .any(|(call, _)| plan.wants(&[&name(shape, call)]))
-    };
-    SHAPES.iter().any(|(shape, _)| wants(shape))
+    CALLS.iter().any(|(call, _)| plan.wants(&[&name(call)]))
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
@@ -63,14 +57,16 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         let storage = Storage::at(scene::leaders_endpoint(&etcd).await?);
         on_etcd.push(drive(etcd, &storage, &programs).await?);
     }
-    for ((shape, servers), outputs) in SHAPES.into_iter().zip([on_adapter, on_members]) {
+    for (shape, outputs) in [(Shape::Members, on_members), (Shape::Separate, on_adapter)] {
         for (call, what) in CALLS {
             let ours = milliseconds(&outputs, call, "p99")?;
             let theirs = milliseconds(&on_etcd, call, "p99")?;
             let etcd = median(theirs.clone());
             table.push(Figure {
-                name: name(shape, call).into(),
-                what: format!("{servers} under kube-apiserver, a quiet resource beside a busy one: {what}, p99").into(),
+                name: name(call).into(),
+                case: shape.name().into(),
+                what: format!("kube-apiserver, a quiet resource beside a busy one: {what}, p99")
+                    .into(),
                 unit: "ms",
                 comparison: Comparison::AtMost,
                 target: if etcd > POLLED_MS { etcd / 5.0 } else { etcd },

@@ -10,7 +10,6 @@ use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage, TOKE
 use local_cluster::members::{Program, Stock};
 use local_cluster::{Deployment, Server, build_peer};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
@@ -33,14 +32,6 @@ pub struct LoadReport {
     pub p99_ms: f64,
     pub p999_ms: f64,
     pub longest_ms: f64,
-    pub problems: Problems,
-}
-
-/// The time and the size of one list.
-#[derive(Debug, Deserialize)]
-pub struct StreamReport {
-    pub seconds: f64,
-    pub bytes: u64,
     pub problems: Problems,
 }
 
@@ -106,20 +97,6 @@ impl Churn {
         Running::start(command)
     }
 
-    /// Writes pods of 30 KB, and then `newer_bytes` of other pods. Then lists the first ones from
-    /// each member.
-    pub async fn stream(
-        &self,
-        members: &[Server],
-        pods: usize,
-        newer_bytes: usize,
-    ) -> anyhow::Result<StreamReport> {
-        let mut command = self.command("stream", members);
-        command.arg(format!("--pods={pods}"));
-        command.arg(format!("--newer-bytes={newer_bytes}"));
-        Running::start(command)?.report().await
-    }
-
     fn command(&self, name: &str, members: &[Server]) -> Command {
         let urls: Vec<_> = members.iter().map(Server::client_url).collect();
         let mut command = Command::new(&self.program);
@@ -163,7 +140,7 @@ impl Running {
     }
 
     /// Waits for the last line.
-    pub async fn report<T: DeserializeOwned>(mut self) -> anyhow::Result<T> {
+    pub async fn report(mut self) -> anyhow::Result<LoadReport> {
         let line = self.next_line().await?;
         serde_json::from_str(&line).with_context(|| format!("the load printed `{line}`"))
     }

@@ -1,20 +1,21 @@
-//! Three members with kubeadm's flags and TLS, each on an emulated cloud disk.
+//! Servers with kubeadm's flags and TLS. Each member or node has an emulated cloud disk.
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use local_cluster::members::{Program, Stock};
+use local_cluster::members::Stock;
 use local_cluster::{Deployment, DiskLimit, Server, Setup, SlowSyncs, procfs};
+use rand::RngCore;
 
 use super::super::Plan;
-use super::super::adapters::scene;
+use super::super::shape::Shape;
 
 /// The throughput of a default volume on AWS (gp3).
 const DISK_BYTES_PER_SECOND: u64 = 125_000_000;
 /// What a volume's network adds to each sync.
-pub const SYNC: Duration = Duration::from_millis(1);
+const SYNC: Duration = Duration::from_millis(1);
 /// The flags of kubeadm that cost time under load, and a quota that no load here reaches.
 const FLAGS: [&str; 3] = [
     "--snapshot-count=10000",
@@ -22,8 +23,8 @@ const FLAGS: [&str; 3] = [
     "--quota-backend-bytes=34359738368",
 ];
 
-pub fn setup(plan: &Plan, stock: &Stock) -> Setup {
-    scene::etcd_setup(plan, stock).tls().flags(FLAGS)
+pub fn setup(plan: &Plan, stock: &Stock, shape: Shape) -> Setup {
+    shape.setup(plan, stock).tls().flags(FLAGS)
 }
 
 /// Gives members and nodes cloud disks, for one run at a time.
@@ -43,23 +44,17 @@ impl Cloud {
         Ok(Cloud { dir, syncs })
     }
 
-    /// Once the members are ready, their disks are limited, and each sync takes `sync` longer.
-    pub async fn start(
-        &self,
-        setup: Setup,
-        program: Program,
-        sync: Duration,
-    ) -> anyhow::Result<Machines> {
-        let members = setup.prepare().await?;
-        for member in members.iter() {
-            member.install(program)?;
-        }
-        self.attach(&[&members])?;
-        members.start().await?;
-        let disks = self.limit(&[&members], sync)?;
-        let pids = members.iter().flat_map(Server::pids).collect();
+    /// Once the servers are ready, their disks are limited, and each sync takes longer.
+    pub async fn start(&self, shape: Shape, setup: Setup) -> anyhow::Result<Machines> {
+        let servers = shape.prepare(setup).await?;
+        self.attach(&[&servers])?;
+        servers.start().await?;
+        fill_first_segment(&servers).await?;
+        let disks = self.limit(&[&servers])?;
+        let nodes = servers.nodes().iter().filter_map(|node| node.pid());
+        let pids = servers.iter().flat_map(Server::pids).chain(nodes).collect();
         Ok(Machines {
-            members,
+            servers,
             disks,
             pids,
         })
@@ -81,12 +76,8 @@ impl Cloud {
         Ok(())
     }
 
-    /// Limits the disk of each running member and node, and makes each sync take `sync` longer.
-    pub fn limit(
-        &self,
-        deployments: &[&Deployment],
-        sync: Duration,
-    ) -> anyhow::Result<Vec<DiskLimit>> {
+    /// Limits the disk of each running member and node, and makes each sync take longer.
+    pub fn limit(&self, deployments: &[&Deployment]) -> anyhow::Result<Vec<DiskLimit>> {
         let mut disks = Vec::new();
         for deployment in deployments {
             for member in deployment.iter().filter(|_| deployment.has_members()) {
@@ -100,28 +91,48 @@ impl Cloud {
                 disks.push(disk);
             }
         }
-        self.syncs.delay(sync)?;
+        self.syncs.delay(SYNC)?;
         Ok(disks)
     }
 }
 
-/// Running members and their disks.
+/// A log's first segment is not preallocated. These puts fill it, as it is in a cluster that has run
+/// for a while.
+async fn fill_first_segment(servers: &Deployment) -> anyhow::Result<()> {
+    let mut client = servers.client(0);
+    for _ in 0..35 {
+        let mut value = vec![0; 500_000];
+        rand::rng().fill_bytes(&mut value);
+        client.put("filler", value).await?;
+    }
+    Ok(())
+}
+
+/// Running servers and their disks.
 pub struct Machines {
-    /// The first field, so that the members are killed before their cgroups are removed.
-    pub members: Deployment,
+    /// The first field, so that the servers are killed before their cgroups are removed.
+    pub servers: Deployment,
     disks: Vec<DiskLimit>,
     pids: Vec<u32>,
 }
 
 impl Machines {
-    /// The sum of all members. Fails if one of their processes has ended.
+    /// The sum of all servers and nodes. Fails if one of their processes has ended.
     pub fn processor_time(&self) -> anyhow::Result<Duration> {
         let times = self.pids.iter().copied().map(procfs::processor_time);
         let sum: Option<Duration> = times.sum();
-        sum.context("a process of a member has ended")
+        sum.context("a process of the cluster has ended")
     }
 
-    /// The bytes that a member has written to its disk, on average.
+    /// The syncs that have reached the real disk below all the emulated ones.
+    pub fn syncs(&self) -> anyhow::Result<u64> {
+        self.disks
+            .first()
+            .context("there is no disk")?
+            .device_flushes()
+    }
+
+    /// The bytes that a member or node has written to its disk, on average.
     pub fn disk_bytes(&self) -> anyhow::Result<f64> {
         let mut sum = 0;
         for disk in &self.disks {

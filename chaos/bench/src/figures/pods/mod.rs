@@ -1,12 +1,11 @@
-//! The headline figures: three members and three of stock etcd in turn, under the pods of a busy
-//! cluster, on the disks of a cloud.
+//! The headline figures: both of our shapes and stock etcd in turn, under the pods of a busy
+//! cluster and the leases of a quiet one, on the disks of a cloud.
 //!
-//! Each run has a new cluster. A failed request or a late event on our members fails the figure. On
+//! Each run has a new cluster. A failed request or a late event on our servers fails the figure. On
 //! etcd it is named in the figure's note, because etcd's watches do fall behind under these loads.
 
 mod churn;
 mod cloud;
-mod growth;
 pub(super) mod kinds;
 pub(super) mod kwok;
 mod scenarios;
@@ -15,39 +14,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_replica::store::RocksOptions;
-use local_cluster::members::{Program, Stock};
-use local_cluster::{SentBytes, Setup};
+use local_cluster::members::Stock;
+use tokio::time::sleep;
 
-use super::{Figure, Plan, Table, median, print_step, range};
-use churn::{Churn, LoadReport, Problems};
+use super::plan::ADAPTER_WARM_UP;
+use super::shape::{Rounds, Shape, stock};
+use super::{Figure, Plan, Table, lowest, median, print_step, range, ratios};
+use churn::{Churn, Problems};
 use cloud::{Cloud, Machines};
-use scenarios::{Quantity, Row, SCENARIOS, Scenario, Work};
+use scenarios::{Quantity, Row, SCENARIOS, Scenario, Summary};
 
 /// The default of `--adapter-duration`, at which the loads have the lengths of their scenarios.
 const DEFAULT_DURATION_S: u32 = 10;
-/// The pods of the list with which a watch cache starts.
-const LISTED_PODS: usize = 4000;
 
 /// What all runs need.
 struct Tools {
     cloud: Cloud,
-    setup: Setup,
+    stock: Stock,
     churn: Churn,
-}
-
-impl Tools {
-    async fn prepare(plan: &Plan, cloud: Cloud) -> anyhow::Result<Tools> {
-        let stock =
-            Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-        let setup = cloud::setup(plan, &stock);
-        let churn = Churn::prepare(&plan.repository, &stock).await?;
-        Ok(Tools {
-            cloud,
-            setup,
-            churn,
-        })
-    }
 }
 
 /// The results of one scenario on one cluster.
@@ -69,10 +53,9 @@ impl Run {
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let is_wanted = |scenario: &&Scenario| scenario.rows.iter().any(|row| plan.wants(&[row.0]));
+    let is_wanted = |scenario: &&Scenario| scenario.rows.iter().any(|row| plan.wants(&[row.name]));
     let scenarios: Vec<&Scenario> = SCENARIOS.iter().filter(is_wanted).collect();
-    let wants_growth = plan.wants(&[growth::NAME]);
-    if scenarios.is_empty() && !wants_growth {
+    if scenarios.is_empty() {
         return Ok(());
     }
     let cloud = match Cloud::new(plan) {
@@ -82,22 +65,22 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             let why = format!("no cloud disk: {error:#}");
             for scenario in scenarios {
                 for row in scenario.rows {
-                    table.push(figure(scenario, *row, None, why.clone()));
+                    table.push(figure(scenario, row, "", None, why.clone()));
                 }
-            }
-            if wants_growth {
-                table.push(growth::figure(plan, None, why));
             }
             return Err(error);
         }
     };
-    let tools = Tools::prepare(plan, cloud).await?;
+    let stock = stock(plan)?;
+    let churn = Churn::prepare(&plan.repository, &stock).await?;
+    let tools = Tools {
+        cloud,
+        stock,
+        churn,
+    };
     for scenario in scenarios {
         let result = compare(plan, &tools, scenario, table).await;
         table.record_part(scenario.what, result);
-    }
-    if wants_growth {
-        table.push(growth::measure(plan, &tools).await?);
     }
     Ok(())
 }
@@ -108,32 +91,32 @@ async fn compare(
     scenario: &Scenario,
     table: &mut Table,
 ) -> anyhow::Result<()> {
-    let mut ours = Vec::new();
-    let mut etcd = Vec::new();
+    let mut rounds = Rounds::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         let what = scenario.what;
-        print_step(format!("pair {number} of {}: {what}", plan.pairs));
-        for (program, who, runs) in [
-            (Program::Ours, "members", &mut ours),
-            (Program::Stock, "etcd", &mut etcd),
-        ] {
-            let run = run_once(plan, tools, scenario, program).await?;
-            let line = format!("{who}: {}", run.line());
+        print_step(format!("round {number} of {}: {what}", plan.pairs));
+        for shape in Shape::ROUND {
+            let run = run_once(plan, tools, scenario, shape)
+                .await
+                .context(shape.name())?;
+            let line = format!("{}: {}", shape.name(), run.line());
             eprintln!("    {line}");
             lines.push(line);
             ensure!(
-                program == Program::Stock || run.problems.is_empty(),
-                "our members had problems: {:?}",
+                shape == Shape::Etcd || run.problems.is_empty(),
+                "our servers had problems: {:?}",
                 run.problems
             );
-            runs.push(run);
+            rounds.push(shape, run);
         }
     }
     table.appendix.push((scenario.what.into(), lines));
     for row in scenario.rows {
-        let (ratio, note) = summarise(row.1, &ours, &etcd)?;
-        table.push(figure(scenario, *row, Some(ratio), note));
+        for shape in Shape::OURS {
+            let (ratio, note) = summarise(row, rounds.of(shape), rounds.of(Shape::Etcd))?;
+            table.push(figure(scenario, row, shape.name(), Some(ratio), note));
+        }
     }
     Ok(())
 }
@@ -142,115 +125,116 @@ async fn run_once(
     plan: &Plan,
     tools: &Tools,
     scenario: &Scenario,
-    program: Program,
+    shape: Shape,
 ) -> anyhow::Result<Run> {
-    let setup = tools.setup.clone();
-    let machines = tools.cloud.start(setup, program, scenario.sync).await?;
-    match scenario.work {
-        Work::Load { flags, seconds } => {
-            let length =
-                Duration::from_secs(seconds * plan.adapter_duration_s) / DEFAULT_DURATION_S;
-            load(&tools.churn, &machines, scenario, &flags.join(" "), length).await
-        }
-        Work::Stream => stream(plan, &tools.churn, &machines).await,
-    }
-}
-
-async fn load(
-    churn: &Churn,
-    machines: &Machines,
-    scenario: &Scenario,
-    flags: &str,
-    length: Duration,
-) -> anyhow::Result<Run> {
-    // Reading the sockets' counters takes processor time, which would show in a tail latency.
-    let needs_sockets = scenario
+    let setup = cloud::setup(plan, &tools.stock, shape);
+    let machines = tools.cloud.start(shape, setup).await?;
+    let length =
+        Duration::from_secs(scenario.seconds * plan.adapter_duration_s) / DEFAULT_DURATION_S;
+    let mut values = BTreeMap::new();
+    if scenario
         .rows
         .iter()
-        .any(|row| row.1 == Quantity::LeaderBytes);
-    let mut running = churn.load(&machines.members, flags, length)?;
-    running.wait_for("begin").await?;
-    let before = Counters::read(machines, needs_sockets)?;
-    running.wait_for("end").await?;
-    let after = Counters::read(machines, needs_sockets)?;
-    let report: LoadReport = running.report().await?;
+        .any(|row| row.quantity == Quantity::IdleCpu)
+    {
+        values.insert(Quantity::IdleCpu, idle_cpu(&machines, length).await?);
+    }
 
-    let bytes = report.bytes as f64;
-    let pod_rate = report.pod_writes as f64 / report.seconds;
+    let flags = scenario.flags.join(" ");
+    let mut running = tools.churn.load(&machines.servers, &flags, length)?;
+    running.wait_for("begin").await?;
+    let before = Counters::read(&machines)?;
+    running.wait_for("end").await?;
+    let after = Counters::read(&machines)?;
+    let report = running.report().await?;
+
+    let writes = report.writes as f64;
     let used = after.processor_time.saturating_sub(before.processor_time);
-    let cpu_ms = used.as_secs_f64() * 1e3 / report.writes as f64;
     let disk_bytes = after.disk_bytes - before.disk_bytes;
-    let mut values = BTreeMap::from([
-        (Quantity::PodRate, pod_rate),
-        (Quantity::Cpu, cpu_ms),
+    let syncs = after.syncs.saturating_sub(before.syncs);
+    values.extend([
+        (Quantity::PodRate, report.pod_writes as f64 / report.seconds),
+        (Quantity::Cpu, used.as_secs_f64() * 1e3 / writes),
         (Quantity::P99, report.p99_ms),
         (Quantity::P999, report.p999_ms),
-        (Quantity::DiskBytes, disk_bytes / bytes),
+        (Quantity::DiskBytes, disk_bytes / report.bytes as f64),
+        (Quantity::Syncs, syncs as f64 / writes),
     ]);
-    if let Some((before, after)) = before.sent.zip(after.sent) {
-        let sent = after.most_since(&before) as f64;
-        values.insert(Quantity::LeaderBytes, sent / bytes);
-    }
     Ok(Run {
         values,
         problems: report.problems,
     })
 }
 
-/// What the members have used so far.
+/// The milliseconds of CPU time in a second without requests.
+async fn idle_cpu(machines: &Machines, length: Duration) -> anyhow::Result<f64> {
+    // The servers first finish the work of their start.
+    sleep(2 * ADAPTER_WARM_UP).await;
+    let before = machines.processor_time()?;
+    sleep(length).await;
+    let used = machines.processor_time()?.saturating_sub(before);
+    Ok(used.div_duration_f64(length) * 1e3)
+}
+
+/// What the servers have used so far.
 struct Counters {
     processor_time: Duration,
     disk_bytes: f64,
-    sent: Option<SentBytes>,
+    syncs: u64,
 }
 
 impl Counters {
-    fn read(machines: &Machines, needs_sockets: bool) -> anyhow::Result<Counters> {
-        let processor_time = machines.processor_time()?;
-        let disk_bytes = machines.disk_bytes()?;
-        let sent = needs_sockets.then(|| SentBytes::read(&machines.members));
+    fn read(machines: &Machines) -> anyhow::Result<Counters> {
         Ok(Counters {
-            processor_time,
-            disk_bytes,
-            sent: sent.transpose()?,
+            processor_time: machines.processor_time()?,
+            disk_bytes: machines.disk_bytes()?,
+            syncs: machines.syncs()?,
         })
     }
 }
 
-/// The only cache of rows that an adapter has is its store's memtable. So a memtable's worth of
-/// newer pods is written after the listed ones, which then lie compressed in files. etcd gets the
-/// same writes. Both read their files from the page cache, as on a machine with enough memory.
-async fn stream(plan: &Plan, churn: &Churn, machines: &Machines) -> anyhow::Result<Run> {
-    let scale = |count: usize| count * plan.large_percent as usize / 100;
-    let pods = scale(LISTED_PODS);
-    let newer_bytes = scale(RocksOptions::default().memtable_bytes);
-    let report = churn.stream(&machines.members, pods, newer_bytes).await?;
-    let speed = report.bytes as f64 / 1e6 / report.seconds;
-    Ok(Run {
-        values: BTreeMap::from([(Quantity::ListSpeed, speed)]),
-        problems: report.problems,
-    })
+fn values(quantity: Quantity, runs: &[Run]) -> anyhow::Result<Vec<f64>> {
+    // No quantity can be zero, so a zero means that its counter does not work here.
+    let value = |run: &Run| run.values.get(&quantity).copied().filter(|it| *it > 0.0);
+    let values: Option<Vec<f64>> = runs.iter().map(value).collect();
+    values.with_context(|| format!("a run has not measured the {}", quantity.describe()))
 }
 
-/// Returns the median of the pairs' ratios, and the figure's note.
-fn summarise(quantity: Quantity, ours: &[Run], etcd: &[Run]) -> anyhow::Result<(f64, String)> {
-    let values = |runs: &[Run]| {
-        // No quantity can be zero, so a zero means that its counter does not work here.
-        let value = |run: &Run| run.values.get(&quantity).copied().filter(|it| *it > 0.0);
-        let values: Option<Vec<f64>> = runs.iter().map(value).collect();
-        values.with_context(|| format!("a run has not measured the {}", quantity.describe()))
-    };
-    let our_values = values(ours)?;
-    let etcd_values = values(etcd)?;
-    let pairs = our_values.iter().zip(&etcd_values);
-    let ratios: Vec<f64> = pairs.map(|(ours, etcd)| ours / etcd).collect();
+/// Our median and etcd's, as a text.
+fn medians(quantity: Quantity, ours: &[Run], etcd: &[Run]) -> anyhow::Result<String> {
     let digits = quantity.digits();
-    let mut note = format!(
-        "{}; {:.digits$}, etcd {:.digits$}",
-        range(&ratios, 2),
-        median(our_values),
-        median(etcd_values)
-    );
+    let ours = median(values(quantity, ours)?);
+    let etcd = median(values(quantity, etcd)?);
+    Ok(format!("{ours:.digits$}, etcd {etcd:.digits$}"))
+}
+
+/// Returns the ratio to etcd, and the figure's note.
+fn summarise(row: &Row, ours: &[Run], etcd: &[Run]) -> anyhow::Result<(f64, String)> {
+    let our_values = values(row.quantity, ours)?;
+    let etcd_values = values(row.quantity, etcd)?;
+    let (ratio, mut note) = match row.summary {
+        Summary::Median => {
+            let ratios = ratios(&our_values, &etcd_values);
+            let medians = medians(row.quantity, ours, etcd)?;
+            let note = format!("{}; {medians}", range(&ratios, 2));
+            (median(ratios), note)
+        }
+        Summary::BestRun => {
+            let digits = row.quantity.digits();
+            let note = format!(
+                "the best of {}, etcd {}",
+                range(&our_values, digits),
+                range(&etcd_values, digits)
+            );
+            (lowest(&our_values) / lowest(&etcd_values), note)
+        }
+    };
+    // A disk without a write cache counts no syncs, so a noted quantity may be missing.
+    if let Some(noted) = row.noted
+        && let Ok(medians) = medians(noted, ours, etcd)
+    {
+        note.push_str(&format!("; {}: {medians}", noted.describe()));
+    }
     let mut etcd_problems = Problems::new();
     for (what, count) in etcd.iter().flat_map(|run| &run.problems) {
         *etcd_problems.entry(what.clone()).or_default() += count;
@@ -258,7 +242,7 @@ fn summarise(quantity: Quantity, ours: &[Run], etcd: &[Run]) -> anyhow::Result<(
     for problem in describe(&etcd_problems) {
         note.push_str(&format!("; on etcd, {problem}"));
     }
-    Ok((median(ratios), note))
+    Ok((ratio, note))
 }
 
 fn describe(problems: &Problems) -> Vec<String> {
@@ -268,19 +252,25 @@ fn describe(problems: &Problems) -> Vec<String> {
         .collect()
 }
 
-fn figure(scenario: &Scenario, row: Row, value: Option<f64>, note: String) -> Figure {
-    let (name, quantity, comparison, target) = row;
+fn figure(
+    scenario: &Scenario,
+    row: &Row,
+    case: &'static str,
+    value: Option<f64>,
+    note: String,
+) -> Figure {
     let what = format!(
-        "3 members on cloud disks, {}: {}, relative to etcd",
+        "cloud disks, {}: {}, relative to etcd",
         scenario.what,
-        quantity.describe()
+        row.quantity.describe()
     );
     Figure {
-        name: name.into(),
+        name: row.name.into(),
+        case: case.into(),
         what: what.into(),
         unit: "x",
-        comparison,
-        target,
+        comparison: row.comparison,
+        target: row.target,
         value,
         note,
     }
@@ -289,6 +279,11 @@ fn figure(scenario: &Scenario, row: Row, value: Option<f64>, note: String) -> Fi
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn row(name: &str) -> &'static Row {
+        let mut rows = SCENARIOS.iter().flat_map(|scenario| scenario.rows);
+        rows.find(|row| row.name == name).unwrap()
+    }
 
     fn runs(quantity: Quantity, values: [f64; 3]) -> [Run; 3] {
         values.map(|value| Run {
@@ -303,7 +298,7 @@ mod tests {
         let mut etcd = runs(Quantity::PodRate, [400.0, 500.0, 200.0]);
         etcd[0].problems.insert("a watch ended".into(), 1);
         etcd[2].problems.insert("a watch ended".into(), 2);
-        let (ratio, note) = summarise(Quantity::PodRate, &ours, &etcd).unwrap();
+        let (ratio, note) = summarise(row("pods_30k_rate"), &ours, &etcd).unwrap();
         assert_eq!(ratio, 1.8);
         assert_eq!(
             note,
@@ -312,9 +307,17 @@ mod tests {
     }
 
     #[test]
+    fn a_tail_latency_compares_the_best_run_of_each_side() {
+        let ours = runs(Quantity::P999, [90.0, 30.0, 50.0]);
+        let etcd = runs(Quantity::P999, [20.0, 200.0, 100.0]);
+        let (ratio, _) = summarise(row("pods_steady_p999"), &ours, &etcd).unwrap();
+        assert_eq!(ratio, 1.5);
+    }
+
+    #[test]
     fn a_counter_that_counts_nothing_passes_no_target() {
         let ours = runs(Quantity::DiskBytes, [0.0; 3]);
         let etcd = runs(Quantity::DiskBytes, [2.0; 3]);
-        assert!(summarise(Quantity::DiskBytes, &ours, &etcd).is_err());
+        assert!(summarise(row("pods_steady_bytes"), &ours, &etcd).is_err());
     }
 }

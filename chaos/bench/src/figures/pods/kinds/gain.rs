@@ -11,7 +11,7 @@ use local_cluster::members::Program;
 use local_cluster::{CpuQuota, Deployment, Setup};
 
 use super::super::churn::{Churn, LoadReport};
-use super::super::cloud::{Cloud, SYNC};
+use super::super::cloud::Cloud;
 use super::super::describe;
 use super::{parts, spread_leaders, start_load, three_journals};
 use crate::figures::adapters::scene;
@@ -57,6 +57,7 @@ pub async fn measure(
 
     table.push(Figure {
         name: SHARED.into(),
+        case: "".into(),
         what: format!(
             "{MILLICORES} millicores for each process, cloud disks, pods of 10 KB, leases and events as 1:4:4: \
              writes a second of three journals on the same three nodes, relative to one journal"
@@ -120,7 +121,7 @@ impl Bench<'_> {
     }
 
     async fn load(&self, stores: &[&Deployment]) -> anyhow::Result<LoadReport> {
-        let _disks = self.cloud.limit(stores, SYNC)?;
+        let _disks = self.cloud.limit(stores)?;
         let _quotas = quotas(stores)?;
         let flags = format!("--mixed-clients={} {MIX}", CLIENTS * stores.len());
         let length = Duration::from_secs(self.plan.adapter_duration_s);

@@ -15,10 +15,9 @@ use super::super::describe;
 use super::{JOURNALS, journal_id, parts, spread_leaders, start_load, three_journals};
 use crate::figures::{Comparison, Figure, Plan, Table, print_step};
 
-const RATE: &str = "kinds_leases_rate";
-const FAILED: &str = "kinds_leases_failed";
-const THREAD: &str = "kinds_leases_thread";
-pub const NAMES: [&str; 3] = [RATE, FAILED, THREAD];
+pub const NAME: &str = "kinds_leases";
+const WHAT: &str = "3 nodes and an adapter for each of three journals, the leases of 100,000 nodes with a watch, \
+                    beside 20 writes of pods and 40 events a second, the leases' leader killed halfway";
 
 /// The pods and events are what two cores of 2 GHz still carry beside the leases.
 const LOAD: &str =
@@ -55,26 +54,24 @@ pub async fn measure(
 
     let rate = lease_rate(&report);
     table.push(Figure {
-        name: RATE.into(),
-        what: format!(
-            "3 nodes and an adapter for each of three journals, {} s of the leases of 100,000 nodes with a watch, beside \
-             20 writes of pods and 40 events a second, the leases' leader killed halfway: renewals a second",
-            length.as_secs()
-        )
-        .into(),
+        name: NAME.into(),
+        case: "renewals a second".into(),
+        what: WHAT.into(),
         unit: "",
         comparison: Comparison::AtLeast,
         target: RATE_MIN,
         value: Some(rate),
         note: format!(
-            "{}. Three etcd clusters, for {} s and without a kill: {on_etcd}",
+            "for {} s, {}. Three etcd clusters, for {} s and without a kill: {on_etcd}",
+            length.as_secs(),
             summary(&report),
             etcd_length.as_secs()
         ),
     });
     table.push(Figure {
-        name: FAILED.into(),
-        what: "the same: failed requests, renewals that took over 10 s, and missing events".into(),
+        name: NAME.into(),
+        case: "failures".into(),
+        what: WHAT.into(),
         unit: "",
         comparison: Comparison::AtMost,
         target: 0.0,
@@ -186,8 +183,9 @@ fn busiest_thread(shares: ByThread<f64>, rate: f64) -> anyhow::Result<Figure> {
         .map(|((_, name), share)| format!("{name} {share:.2}"))
         .collect();
     Ok(Figure {
-        name: THREAD.into(),
-        what: "the same, before the kill: the busiest thread's share of a core".into(),
+        name: NAME.into(),
+        case: "cores of the busiest thread".into(),
+        what: WHAT.into(),
         unit: "",
         comparison: Comparison::NoTarget,
         target: 0.0,

@@ -24,7 +24,7 @@ const JOURNALS: [&str; 3] = ["kubernetes", "kubernetes-pods", "kubernetes-events
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let wants_gain = plan.wants(&gain::NAMES);
-    let wants_leases = plan.wants(&leases::NAMES);
+    let wants_leases = plan.wants(&[leases::NAME]);
     if !wants_gain && !wants_leases {
         return Ok(());
     }

@@ -35,12 +35,12 @@ const STATES: [(&str, &str); 4] = [
 pub async fn explain(
     plan: &Plan,
     kubernetes: &Kubernetes<'_>,
-    members: &Deployment,
+    servers: &Deployment,
     error: &anyhow::Error,
 ) -> anyhow::Error {
     let mut parts = vec![format!("{error:#}")];
     parts.extend(kubernetes.components().map(|it| it.log_end()));
-    for member in members.iter() {
+    for member in servers.iter() {
         let health = page(member, "/readyz?verbose").await.replace('\n', " ");
         parts.push(format!("{}: {health}; {}", member.name(), member.log_end()));
     }
@@ -50,7 +50,7 @@ pub async fn explain(
         let states = rows.map_or_else(|error| format!("{error:#}"), |rows| tally(&rows));
         parts.push(format!("{kind}: {states}"));
     }
-    parts.push(match keep(plan, kubernetes, members).await {
+    parts.push(match keep(plan, kubernetes, servers).await {
         Ok(dir) => format!("the logs and metrics are kept in {}", dir.display()),
         Err(error) => format!("the logs could not be kept: {error:#}"),
     });
@@ -60,14 +60,14 @@ pub async fn explain(
 async fn keep(
     plan: &Plan,
     kubernetes: &Kubernetes<'_>,
-    members: &Deployment,
+    servers: &Deployment,
 ) -> anyhow::Result<PathBuf> {
     let dir = plan.fresh("kwok-failed")?.keep();
     for component in kubernetes.components() {
         let file = dir.join(format!("{}.log", component.name()));
         std::fs::write(file, component.log())?;
     }
-    for member in members.iter() {
+    for member in servers.iter() {
         let file = dir.join(member.name());
         let metrics = page(member, "/metrics").await;
         std::fs::write(file.with_extension("log"), member.log_text())?;

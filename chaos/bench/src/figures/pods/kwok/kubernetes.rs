@@ -70,18 +70,18 @@ struct Batch {
 pub struct Kubernetes<'a> {
     controllers: Vec<Component>,
     server: Component,
-    members: &'a Deployment,
+    servers: &'a Deployment,
     /// The last field, so that its directory is removed after the components are killed.
     plane: ControlPlane,
 }
 
 impl<'a> Kubernetes<'a> {
-    /// Starts an API server that uses all members. It is not ready yet when this returns.
-    pub fn start(programs: Programs, members: &'a Deployment) -> anyhow::Result<Kubernetes<'a>> {
+    /// Starts an API server that uses all servers. It is not ready yet when this returns.
+    pub fn start(programs: Programs, servers: &'a Deployment) -> anyhow::Result<Kubernetes<'a>> {
         let plane = ControlPlane::prepare(programs)?;
         let storage = Storage {
-            endpoints: members.iter().map(Server::client_url).collect(),
-            certificate_files: members[0].client_certificate(),
+            endpoints: servers.iter().map(Server::client_url).collect(),
+            certificate_files: servers[0].client_certificate(),
         };
         let intervals = Intervals {
             compaction: MAINTENANCE_EVERY,
@@ -93,7 +93,7 @@ impl<'a> Kubernetes<'a> {
         Ok(Kubernetes {
             controllers: Vec::new(),
             server,
-            members,
+            servers,
             plane,
         })
     }
@@ -163,7 +163,7 @@ impl<'a> Kubernetes<'a> {
     async fn add(&self, batch: Batch) -> anyhow::Result<()> {
         let Batch { what, wanted, .. } = batch;
         let began = Instant::now();
-        let file = self.members.path(&format!("{what}.json"));
+        let file = self.servers.path(&format!("{what}.json"));
         let list = json!({"apiVersion": "v1", "kind": "List", "items": batch.objects});
         std::fs::write(&file, list.to_string())?;
         let kubectl = |verb: &str, args: &[&str]| {
@@ -206,7 +206,7 @@ impl<'a> Kubernetes<'a> {
                 bail!("{name} has exited ({status}) after {seconds} s, and {progress}");
             }
         }
-        if let Some(member) = self.members.iter().find(|member| !member.runs()) {
+        if let Some(member) = self.servers.iter().find(|member| !member.runs()) {
             let name = member.name();
             bail!("{name} has exited after {seconds} s, and {progress}");
         }

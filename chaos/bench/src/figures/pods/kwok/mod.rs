@@ -1,5 +1,5 @@
-//! A stock control plane starts large pods on KWOK's nodes, on three members and on three of stock
-//! etcd in turn. Each run has a new cluster.
+//! A stock control plane starts large pods on KWOK's nodes, on both of our shapes and on stock etcd
+//! in turn. Each run has a new cluster.
 
 mod calls;
 mod failure;
@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use local_cluster::kubernetes::Programs;
-use local_cluster::members::{Program, Stock};
+use local_cluster::members::Stock;
 use local_cluster::{Deployment, PATIENCE, build_peer};
 use proto::etcd::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::super::shape::{Rounds, Shape};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::cloud;
 use calls::Calls;
@@ -36,7 +37,7 @@ struct Row {
     details: fn(&[Run]) -> String,
 }
 
-const ROWS: [Row; 3] = [
+const ROWS: [Row; 2] = [
     Row {
         name: "kwok_time",
         what: "seconds until all pods are ready",
@@ -45,26 +46,21 @@ const ROWS: [Row; 3] = [
         details: |runs| {
             let kilobytes = median_of(runs, |run| run.pod_bytes as f64 / 1e3);
             let usage = Usage::median(runs.iter().map(|run| &run.kubernetes));
-            format!("a stored pod has {kilobytes:.1} KB; CPU seconds: {usage}")
+            let count = median_of(runs, |run| run.calls.count());
+            let mean_ms = median_of(runs, |run| run.calls.mean_ms());
+            let p99_ms = median_of(runs, |run| run.calls.p99_bound_ms());
+            format!(
+                "a stored pod has {kilobytes:.1} KB; CPU seconds: {usage}; {count:.0} storage calls, \
+                 mean {mean_ms:.0} ms, p99 at most {p99_ms:.0} ms"
+            )
         },
     },
     Row {
         name: "kwok_cpu",
-        what: "seconds of all members' CPU time",
-        target: Some(0.5),
+        what: "seconds of all servers' CPU time",
+        target: Some(0.8),
         value: |run| run.store.total(),
         details: |runs| Usage::median(runs.iter().map(|run| &run.store)).to_string(),
-    },
-    Row {
-        name: "kwok_latency",
-        what: "the API server's mean latency of storage calls in ms",
-        target: None,
-        value: |run| run.calls.mean_ms(),
-        details: |runs| {
-            let count = median_of(runs, |run| run.calls.count());
-            let p99_ms = median_of(runs, |run| run.calls.p99_bound_ms());
-            format!("{count:.0} calls; p99 at most {p99_ms:.0} ms")
-        },
     },
 ];
 
@@ -94,21 +90,21 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         size.pods(),
         size.nodes
     );
-    let mut ours = Vec::new();
-    let mut etcd = Vec::new();
+    let mut rounds = Rounds::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
-        // Our members' log must explain a failure. etcd would spend CPU time on a warning for each
-        // slow request.
-        for (program, who, logging, runs) in [
-            (Program::Ours, "members", "--log-level=info", &mut ours),
-            (Program::Stock, "etcd", "--log-level=error", &mut etcd),
-        ] {
-            let pairs = plan.pairs;
-            print_step(format!("pair {number} of {pairs}, on {who}: {scenario}"));
-            let setup = cloud::setup(plan, &stock).flags([logging]);
-            let members = setup.start_as(program).await?;
-            let run = run_once(plan, &programs, &kwok, &members, size).await;
+        for shape in Shape::ROUND {
+            let who = shape.name();
+            print_step(format!("round {number}, {who}: {scenario}"));
+            // Our log must explain a failure. etcd would spend CPU time on a warning for each slow
+            // request.
+            let logging = match shape {
+                Shape::Members | Shape::Separate => "--log-level=info",
+                Shape::Etcd => "--log-level=error",
+            };
+            let setup = cloud::setup(plan, &stock, shape).flags([logging]);
+            let servers = shape.start(setup).await?;
+            let run = run_once(plan, &programs, &kwok, &servers, size).await;
             let run = run.with_context(|| format!("on {who}"))?;
             for row in &ROWS {
                 let summary = row.summary(std::slice::from_ref(&run));
@@ -116,11 +112,13 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
                 eprintln!("    {line}");
                 lines.push(line);
             }
-            runs.push(run);
+            rounds.push(shape, run);
         }
     }
     for row in &ROWS {
-        table.push(row.figure(&scenario, &ours, &etcd));
+        for shape in Shape::OURS {
+            table.push(row.figure(&scenario, shape, &rounds));
+        }
     }
     table.appendix.push((scenario, lines));
     Ok(())
@@ -130,30 +128,30 @@ async fn run_once(
     plan: &Plan,
     programs: &Programs,
     kwok: &Path,
-    members: &Deployment,
+    servers: &Deployment,
     size: Size,
 ) -> anyhow::Result<Run> {
-    let mut kubernetes = Kubernetes::start(programs.clone(), members)?;
+    let mut kubernetes = Kubernetes::start(programs.clone(), servers)?;
     let steps = async {
         kubernetes.start_controllers(kwok).await?;
         kubernetes.add_nodes(size).await?;
         sleep(SETTLE).await;
-        start_pods(&kubernetes, members, size).await
+        start_pods(&kubernetes, servers, size).await
     };
     let result = steps.await;
     match result {
         Ok(run) => Ok(run),
-        Err(error) => Err(failure::explain(plan, &kubernetes, members, &error).await),
+        Err(error) => Err(failure::explain(plan, &kubernetes, servers, &error).await),
     }
 }
 
 async fn start_pods(
     kubernetes: &Kubernetes<'_>,
-    members: &Deployment,
+    servers: &Deployment,
     size: Size,
 ) -> anyhow::Result<Run> {
     let calls_before = Calls::parse(&kubernetes.get(&["--raw=/metrics"])?);
-    let store = usage::Meter::of_members(members)?;
+    let store = usage::Meter::of_servers(servers)?;
     let components = usage::Meter::of_components(kubernetes.components())?;
     let began = Instant::now();
     kubernetes.add_pods(size).await?;
@@ -166,18 +164,18 @@ async fn start_pods(
         store,
         kubernetes: components,
         calls: calls.since(&calls_before)?,
-        pod_bytes: stored_pod_bytes(members).await?,
+        pod_bytes: stored_pod_bytes(servers).await?,
     })
 }
 
-async fn stored_pod_bytes(members: &Deployment) -> anyhow::Result<usize> {
+async fn stored_pod_bytes(servers: &Deployment) -> anyhow::Result<usize> {
     let request = RangeRequest {
         key: "/registry/pods/".into(),
         range_end: "/registry/pods0".into(),
         limit: 1,
         ..RangeRequest::default()
     };
-    let mut client = members.client(0);
+    let mut client = servers.client(0);
     let response = timeout(PATIENCE, client.kv.range(request)).await??;
     let pod = response.get_ref().kvs.first();
     Ok(pod.context("the store has no pod")?.value.len())
@@ -189,7 +187,9 @@ impl Row {
         format!("{value:.1} ({})", (self.details)(runs))
     }
 
-    fn figure(&self, scenario: &str, ours: &[Run], etcd: &[Run]) -> Figure {
+    fn figure(&self, scenario: &str, shape: Shape, rounds: &Rounds<Run>) -> Figure {
+        let ours = rounds.of(shape);
+        let etcd = rounds.of(Shape::Etcd);
         let ratio = |(ours, etcd)| (self.value)(ours) / (self.value)(etcd);
         let ratios: Vec<f64> = ours.iter().zip(etcd).map(ratio).collect();
         let note = format!(
@@ -204,7 +204,8 @@ impl Row {
         };
         Figure {
             name: self.name.into(),
-            what: format!("3 members, {scenario}: {}, relative to etcd", self.what).into(),
+            case: shape.name().into(),
+            what: format!("{scenario}: {}, relative to etcd", self.what).into(),
             unit: "x",
             comparison,
             target,

@@ -45,12 +45,15 @@ pub struct Meter {
 }
 
 impl Meter {
-    pub fn of_members(members: &Deployment) -> anyhow::Result<Meter> {
+    pub fn of_servers(servers: &Deployment) -> anyhow::Result<Meter> {
         let mut meter = Meter::default();
-        for member in members.iter() {
+        for member in servers.iter() {
             for pid in member.pids() {
                 meter.add(kind_of(member, pid), pid)?;
             }
+        }
+        for pid in servers.nodes().iter().filter_map(|node| node.pid()) {
+            meter.add("nodes", pid)?;
         }
         Ok(meter)
     }
