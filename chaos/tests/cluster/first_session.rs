@@ -217,24 +217,6 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert!(!tool.stdout(&["list"]).contains("audit"));
     assert!(tool.stdout(&["completions", "bash"]).contains("journal"));
 
-    let disk = cluster
-        .node(0)
-        .dir()
-        .parent()
-        .unwrap()
-        .display()
-        .to_string();
-    let measured = tool.stdout(&[
-        "bench",
-        "--json",
-        "--duration",
-        "200ms",
-        "--disk-dir",
-        &disk,
-    ]);
-    let measured: Value = serde_json::from_str(&measured).unwrap();
-    assert_eq!(measured[1]["streams"], 3, "{measured}");
-
     cluster.stop().await;
     assert_eq!(tool.code(&["--timeout", "1s", "list"]), 3);
 }

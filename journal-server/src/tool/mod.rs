@@ -6,7 +6,6 @@
 
 mod append;
 mod backup;
-mod bench;
 mod certificates;
 mod checkpoints;
 mod confirm;
@@ -98,8 +97,6 @@ enum Command {
 
     /// Make or renew a certificate authority's files for nodes, adapters and clients
     Certificates(certificates::Args),
-    /// Measure how long a disk of this machine takes to write and sync
-    Bench(bench::Args),
 }
 
 fn command() -> clap::Command {
@@ -159,7 +156,6 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Dump(args) => dump::run(args),
         Command::Repair(args) => repair::run(args),
         Command::Certificates(args) => certificates::run(args),
-        Command::Bench(args) => bench::run(args),
     }
 }
 
