@@ -13,7 +13,6 @@ mod capacity;
 mod compare;
 mod conclusion;
 mod flags;
-mod hash;
 mod history;
 mod import;
 mod kinds;
@@ -92,17 +91,12 @@ enum Command {
     Compare(compare::Args),
     /// Raise the feature level now, instead of a day after an upgrade
     RaiseLevel(level::Args),
-    /// Show each partition's use, quota and write rate, or change the partition table
+    /// Show each partition's use, quota and write rate, or change the partition table or the tier
     Partitions(capacity::partitions::Args),
     /// Move pods, leases or events into a journal of their own, and print the API servers' flags
     Split(split::Args),
-    /// List the tiers with the present use, or change the tier
-    Tier(capacity::tier::Args),
     /// Show what fills the store, which keys are written most, and what writes them
     Usage(usage::Args),
-    /// Show each adapter's journal position and state hash; at equal positions, the hashes must be
-    /// equal
-    Hash(hash::Args),
 }
 
 fn command() -> clap::Command {
@@ -216,9 +210,7 @@ fn start(command: Command) -> anyhow::Result<Conclusion> {
             Command::RaiseLevel(args) => level::raise(args).await?,
             Command::Partitions(args) => capacity::partitions::run(args).await?,
             Command::Split(args) => return split::run(args).await,
-            Command::Tier(args) => capacity::tier::run(args).await?,
             Command::Usage(args) => usage::run(args).await?,
-            Command::Hash(args) => hash::run(args).await?,
         }
         Ok(Conclusion::Done)
     });
@@ -247,7 +239,7 @@ mod tests {
             "etcd",
             "etcd --help",
             "etcd --name restore",
-            "etcd -data-dir hash",
+            "etcd -data-dir usage",
             "etcd grpc-proxy start",
         ] {
             assert!(starts_member(line), "{line}");
@@ -265,7 +257,7 @@ mod tests {
     #[test]
     fn a_value_may_be_named_like_a_subcommand() {
         let matches =
-            command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "hash"]);
+            command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "usage"]);
         assert_eq!(matches.subcommand_name(), None);
     }
 }

@@ -45,7 +45,8 @@ const KINDS_MAX: usize = 5;
     after_help = "\
 The first sentence says whether writes work, and the lines after it say what to do. On a machine with the package or a \
 member, the addresses come from its settings, as for `recover`. If no adapter answers at its client port, the command \
-shows the status page of this machine's adapter, which needs no certificate. --check then fails.
+shows the status page of this machine's adapter, which needs no certificate. --check then fails. Adapters at equal \
+positions must have equal state hashes.
 
 Examples:
   etcd-adapter status
@@ -53,8 +54,8 @@ Examples:
   etcd-adapter status --journal-endpoints 10.0.0.1:7400 --endpoints 10.0.0.11:2379"
 )]
 pub struct Args {
-    /// Exit with code 1 if anything needs attention or is unknown. Leaves out the table of the
-    /// largest kinds, which are costly to count
+    /// Exit with code 1 if anything needs attention or is unknown. Leaves out the state hashes, and
+    /// the largest kinds, which are costly to count
     #[arg(long)]
     check: bool,
     /// Client addresses of adapters; the others are found through them
@@ -125,7 +126,8 @@ pub async fn run(
         // This machine's adapter must not stand in for another cluster that is down.
         && if system.view.nodes.is_empty() { !names_cluster } else { page.view.cluster_id == system.view.cluster_id }
     {
-        (system, is_page) = (page, true);
+        system = page;
+        is_page = true;
     }
     print(lines(&system));
     if let Some(switch) = switch {
@@ -153,6 +155,7 @@ pub async fn run(
         ensure!(system.view.is_sound(), "{}", system.view.verdict.sentence);
         return Ok(());
     }
+    print(state_hashes(&access, &reports).await);
     let kinds = async {
         largest_kinds(
             &access,
@@ -412,6 +415,43 @@ fn troubles_text(adapter: &Adapter, of_node: &[String]) -> String {
     } else {
         "unknown".into()
     }
+}
+
+/// The page `/adapter/hash`.
+#[derive(serde::Deserialize)]
+struct StateHash {
+    name: String,
+    applied: u64,
+    revision: i64,
+    hash: String,
+}
+
+/// The table of the state hashes of the adapters that have reported.
+async fn state_hashes(access: &Access, reports: &BTreeMap<String, Report>) -> Vec<String> {
+    let ask = async |url: &str| -> anyhow::Result<StateHash> {
+        let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/hash"));
+        let page = page.await.context("no answer")??;
+        Ok(serde_json::from_str(&page)?)
+    };
+    let answers = join_all(reports.keys().map(|url| ask(url))).await;
+    let mut table = Table::new(&["STATE HASH", ">POSITION", ">REVISION", "OF"]);
+    let mut lines = Vec::new();
+    for (url, answer) in reports.keys().zip(answers) {
+        match answer {
+            Ok(it) => table.row(vec![
+                it.hash,
+                it.applied.to_string(),
+                it.revision.to_string(),
+                it.name,
+            ]),
+            Err(error) => lines.push(format!("The state hash of {url} is unknown: {error:#}.")),
+        }
+    }
+    if !table.is_empty() {
+        lines.push(String::new());
+        lines.extend(table.lines());
+    }
+    lines
 }
 
 async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>> {

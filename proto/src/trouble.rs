@@ -191,8 +191,8 @@ troubles! {
     /// No other adapter could take over this one's clients, so they will wait during its next
     /// restart. Start the others, and check that they reach each other at their peer URLs.
     NO_STANDBY = "no-standby",
-    /// The cluster uses 70 % of a limit of its tier. `tier` shows which, and what a larger tier
-    /// needs.
+    /// The cluster uses 70 % of a limit of its tier. `partitions tier` shows which, and what a
+    /// larger tier needs.
     TIER_USAGE = "tier-usage",
     /// The parent process has been silent for ten seconds, so nothing would restart the adapter.
     /// Restart the member, or the adapter's service.

@@ -1,4 +1,4 @@
-//! `etcd-adapter partitions` and `etcd-adapter tier` against running adapters.
+//! `etcd-adapter partitions` against running adapters.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -84,7 +84,7 @@ async fn only_a_valid_and_current_table_replaces_the_table() {
     );
     assert_has(
         &run_with(adapter, "partitions set -", "tier medium\na 1MiB /a/").unwrap_err(),
-        "tier set",
+        "partitions tier",
     );
     assert_has(
         &run(adapter, "partitions put leases 4 GiB").unwrap_err(),
@@ -145,7 +145,7 @@ async fn a_negative_default_quota_is_shown_as_no_limit() {
     })
     .await
     .unwrap();
-    assert_has(&run(adapter, "tier").unwrap(), "No tier is set.");
+    assert_has(&run(adapter, "partitions tier").unwrap(), "No tier is set.");
     deployment.stop().await.unwrap();
 }
 
@@ -154,11 +154,14 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     let deployment = Deployment::separate(2).start().await.unwrap();
     let [first, second] = [0, 1].map(|number| &deployment[number]);
     let mut client = deployment.client(0);
-    if !run(first, "tier")
+    if !run(first, "partitions tier")
         .unwrap()
         .contains("fit this adapter: small")
     {
-        assert_has(&run(first, "tier set small").unwrap_err(), "and needs");
+        assert_has(
+            &run(first, "partitions tier small").unwrap_err(),
+            "and needs",
+        );
         return local_cluster::skipped("this machine is too small for any tier");
     }
     let table = "# ours\nacme default /acme/\n";
@@ -167,7 +170,7 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
         &run(first, "partitions reset").unwrap_err(),
         "no built-in table",
     );
-    run(first, "tier set small").unwrap();
+    run(first, "partitions tier small").unwrap();
     assert_eq!(
         stored(&mut client).await.unwrap(),
         format!("tier small\n{table}")
@@ -181,20 +184,23 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     })
     .await
     .unwrap();
-    assert_has(&run(second, "tier").unwrap(), "The tier is small.");
+    assert_has(
+        &run(second, "partitions tier").unwrap(),
+        "The tier is small.",
+    );
     run(first, "partitions reset").unwrap();
     assert_eq!(stored(&mut client).await.unwrap(), "tier small\n");
-    run(first, "tier unset").unwrap();
+    run(first, "partitions tier none").unwrap();
     assert_eq!(stored(&mut client).await, None);
 
     second.stop().await.unwrap();
     assert_has(
-        &run(first, "tier set small").unwrap_err(),
+        &run(first, "partitions tier small").unwrap_err(),
         "a2 cannot be asked",
     );
     assert_eq!(stored(&mut client).await, None);
     assert_has(
-        &run(first, "tier set small --skip=a2").unwrap(),
+        &run(first, "partitions tier small --skip=a2").unwrap(),
         "a2 was not checked",
     );
     assert_eq!(stored(&mut client).await.unwrap(), "tier small\n");
@@ -236,7 +242,7 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
         async || metric_value(adapter, r#"adapter_trouble{trouble="tier-usage"}"#).await == 1;
     eventually("the adapter warns", warns).await.unwrap();
     assert_has(
-        &run(adapter, "tier set small").unwrap_err(),
+        &run(adapter, "partitions tier small").unwrap_err(),
         "of the tier's watchers are in use",
     );
 }
@@ -249,7 +255,7 @@ async fn the_bytes_of_puts_count_as_the_tiers_churn() {
     client.put(TABLE_KEY, "tier small").await.unwrap();
     eventually("the churn is above 0", async || {
         client.put("pod", "x".repeat(1 << 20)).await.unwrap();
-        let listed = run(adapter, "tier").unwrap();
+        let listed = run(adapter, "partitions tier").unwrap();
         listed.contains("churn") && !listed.contains("churn 0 %")
     })
     .await

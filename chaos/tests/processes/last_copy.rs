@@ -168,22 +168,14 @@ async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
     adapter.start().unwrap();
     wait_unready(adapter, "cannot-continue", "etcd-adapter recover").await;
     assert_snapshot_for_root_only(adapter).await;
-    let hash = [
-        "hash",
-        "--endpoints",
-        &adapter.endpoint().to_string(),
-        "--user=root:secret",
-    ];
-    assert!(
-        run(&mut deployment.tool("etcd-adapter", &hash))
-            .unwrap()
-            .contains("\"revision\":2")
-    );
-    assert!(
-        run(&mut deployment.tool("etcd-adapter", &hash[..3]))
-            .unwrap_err()
-            .contains("role root")
-    );
+    let endpoints = format!("--endpoints={}", adapter.endpoint());
+    let shows_hash = |flags: &[&str]| {
+        let mut status = deployment.tool("etcd-adapter", &["status", &endpoints]);
+        let output = status.args(flags).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).contains("STATE HASH")
+    };
+    assert!(shows_hash(&["--user=root:secret"]));
+    assert!(!shows_hash(&[]));
 
     cluster.create_adapters_journal().await.unwrap();
     wait_unready(adapter, "cannot-continue", "is not a replacement").await;

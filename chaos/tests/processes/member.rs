@@ -73,9 +73,8 @@ async fn a_member_speaks_of_itself_as_etcd_and_by_its_name() {
 async fn commands_ask_the_adapters_in_etcdctls_variable() {
     let members = Deployment::members(1).start().await.unwrap();
     let member = &members[0];
-    let address = member.endpoint().to_string();
     for (line, expected) in [
-        ("hash", address.as_str()),
+        ("status", "STATE HASH"),
         ("status", "LARGEST KINDS"),
         ("usage /", "in all"),
         ("partitions", "pods"),
@@ -98,11 +97,10 @@ async fn commands_find_a_members_settings_in_its_directory() {
     member.set_flag("wal-dir", &members.path("wal"));
     members.start().await.unwrap();
     member.client().put("/shop/cart", "full").await.unwrap();
-    let address = member.endpoint().to_string();
     for (line, expected) in [
         ("history /shop/", "/shop/cart"),
         ("journal list", "kubernetes"),
-        ("hash", address.as_str()),
+        ("status", "STATE HASH"),
     ] {
         let mut etcd = Command::new(member.bin().join("etcd"));
         etcd.args(line.split(' '))

@@ -172,8 +172,8 @@ async fn with_a_ca_an_advertised_url_gets_no_plain_text() {
     let mut command = deployment.tool(
         "etcd-adapter",
         &[
+            "partitions",
             "tier",
-            "set",
             "small",
             "--endpoints",
             &deployment[0].client_url(),

@@ -101,9 +101,8 @@ Commands (`etcd help COMMAND` describes each):
   history, undelete               Show what has changed, and bring deleted objects back
   recover                         Make the cluster work again after a quorum loss or a fork
   archive, restore, import        Back up continuously, and restore to a point in time
-  usage, partitions, tier         Show what fills the store, and change its quotas
+  usage, partitions               Show what fills the store, and change its quotas
   rehearse, compare, raise-level  Try a new release, and finish an upgrade
-  hash                            Show the members' state hashes
   journal                         Look at the journal itself, as in `etcd journal status`";
 
 const HELP: &str = "\

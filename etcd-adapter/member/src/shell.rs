@@ -292,7 +292,7 @@ mod tests {
             ("recover --journal-endpoints 10.9.9.9:7400", false),
             ("status --endpoints=https://10.9.9.9:2379", false),
             ("restore --replace --endpoint 10.9.9.9:2379", false),
-            ("hash --endpoints 10.0.0.11:2379", true),
+            ("usage --endpoints 10.0.0.11:2379", true),
             ("restore --from-journal-endpoints 10.9.9.9:7400", true),
         ] {
             let gets_nothing = missing_for(line, "/dev/null", &[]).is_empty();

@@ -1,8 +1,8 @@
-//! `etcd-adapter partitions` and `etcd-adapter tier`: show and change quotas.
+//! `etcd-adapter partitions`: shows and changes the quotas and the tier.
 //!
-//! Both edit the text of the partition table (`text`) through a running adapter (`client`).
+//! It edits the text of the partition table (`text`) through a running adapter (`client`).
 
 pub mod client;
 pub mod partitions;
 mod text;
-pub mod tier;
+mod tier;

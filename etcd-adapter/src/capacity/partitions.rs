@@ -1,5 +1,5 @@
-//! `etcd-adapter partitions`: shows the use of each partition, and changes the table. It never
-//! changes the tier, because only `tier set` checks that a tier fits.
+//! `etcd-adapter partitions`: shows the use of each partition, and changes the table. Only its
+//! subcommand `tier` changes the tier, because only that checks that a tier fits.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use proto::tool::TOOL;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, Connection, Stored};
-use super::text;
+use super::{text, tier};
 
 /// Interval between the two samples from which rates are computed.
 const SAMPLED: Duration = Duration::from_secs(1);
@@ -75,6 +75,8 @@ Examples:
     /// Go back to the built-in partitions, and keep the tier
     #[command(after_help = "Example:\n  etcd-adapter partitions reset")]
     Reset(Connection),
+    /// List the tiers with the present use, or change the tier for all adapters while they run
+    Tier(tier::Args),
 }
 
 pub async fn run(
@@ -85,6 +87,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     match command {
         None => show(&connection).await,
+        Some(Command::Tier(args)) => tier::run(args).await,
         Some(Command::Table(connection)) => {
             let (_, stored) = connection.open().await?;
             print!(
@@ -176,7 +179,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     );
     ensure!(
         table.tier == stored.tier(),
-        "the table would have another tier: use `{TOOL} tier set`"
+        "the table would have another tier: use `{TOOL} partitions tier`"
     );
     // Words without a slash, and tiny quotas, are valid. But they come from typos such as `4 GiB`
     // or `essentail`.

@@ -1,5 +1,5 @@
-//! `etcd-adapter tier`: lists the tiers with the present use, and changes the tier of a running
-//! cluster.
+//! `etcd-adapter partitions tier`: lists the tiers with the present use, and changes the tier of a
+//! running cluster.
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::partitions::needs::{self, size, tier_named};
@@ -13,67 +13,59 @@ use super::client::{Client, Connection};
 use super::text;
 
 #[derive(clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
-#[command(after_help = "Example:\n  etcd-adapter tier --endpoints 10.0.0.11:2379")]
+#[command(after_help = "\
+A tier must fit the present use and every adapter. Each adapter is asked at --endpoints, or else at the client URLs that \
+it advertises.
+
+Examples:
+  etcd-adapter partitions tier
+  etcd-adapter partitions tier medium
+  etcd-adapter partitions tier medium --skip cp2,cp3    # after listing the tiers on those machines")]
 pub struct Args {
-    #[command(subcommand)]
-    command: Option<Command>,
+    /// The new tier; with `none`, each adapter's --quota-backend-bytes counts again
+    #[arg(value_parser = choice)]
+    tier: Option<Choice>,
+    /// Adapters that need not answer, because you have checked their memory and tmpfs yourself
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',', requires = "tier")]
+    skip: Vec<String>,
     #[command(flatten)]
     connection: Connection,
 }
 
-#[derive(clap::Subcommand)]
-enum Command {
-    /// Change the tier for all adapters while they run, if it fits the present use and every
-    /// adapter
-    #[command(after_help = "\
-Each adapter is asked at --endpoints, or else at the client URLs that it advertises.
-
-Examples:
-  etcd-adapter tier set medium
-  etcd-adapter tier set medium --skip cp2,cp3    # after `etcd-adapter tier` on those machines")]
-    Set {
-        #[arg(value_parser = tier_named)]
-        tier: &'static Tier,
-        /// Adapters that need not answer, because you have checked their memory and tmpfs yourself
-        #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
-        skip: Vec<String>,
-        #[command(flatten)]
-        connection: Connection,
-    },
-    /// Go back to no tier, so that each adapter's --quota-backend-bytes counts again
-    #[command(after_help = "Example:\n  etcd-adapter tier unset")]
-    Unset(Connection),
+#[derive(Clone, Copy)]
+enum Choice {
+    Tier(&'static Tier),
+    NoTier,
 }
 
-pub async fn run(
-    Args {
-        command,
-        connection,
-    }: Args,
-) -> anyhow::Result<()> {
-    match command {
-        None => list(&connection).await,
-        Some(Command::Set {
-            tier,
-            skip,
-            connection,
-        }) => set(tier, &skip, &connection).await,
-        Some(Command::Unset(connection)) => {
-            let (client, stored) = connection.open().await?;
-            if stored.tier().is_none() {
-                println!("No tier is set.");
-                return Ok(());
-            }
-            let others = text::with_tier(&stored.text, None);
-            // A table that has only a tier means the built-in partitions, but an empty table would
-            // turn them off.
-            let is_built_in = Table::parse(others.as_bytes())?.partitions.is_empty();
-            client
-                .write(&stored, if is_built_in { "" } else { others.as_str() })
-                .await
-        }
+fn choice(name: &str) -> anyhow::Result<Choice> {
+    if name == "none" {
+        return Ok(Choice::NoTier);
     }
+    let tier = tier_named(name).map_err(anyhow::Error::msg)?;
+    Ok(Choice::Tier(tier))
+}
+
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    match args.tier {
+        None => list(&args.connection).await,
+        Some(Choice::Tier(tier)) => set(tier, &args.skip, &args.connection).await,
+        Some(Choice::NoTier) => unset(&args.connection).await,
+    }
+}
+
+async fn unset(connection: &Connection) -> anyhow::Result<()> {
+    let (client, stored) = connection.open().await?;
+    if stored.tier().is_none() {
+        println!("No tier is set.");
+        return Ok(());
+    }
+    let others = text::with_tier(&stored.text, None);
+    // A table that has only a tier means the built-in partitions, but an empty table would turn
+    // them off.
+    let is_built_in = Table::parse(others.as_bytes())?.partitions.is_empty();
+    let table = if is_built_in { "" } else { others.as_str() };
+    client.write(&stored, table).await
 }
 
 async fn list(connection: &Connection) -> anyhow::Result<()> {

@@ -59,7 +59,7 @@ async fn each_port_admits_what_security_md_says() {
         // The leader calls the new node.
         tool(2380, "etcd journal members add $ONE"),
         tool(2379, "etcd partitions --endpoints $ONE"),
-        tool(2379, "etcd hash --endpoints $ONE"),
+        tool(2379, "etcd usage --endpoints $ONE"),
         // The other members look for a standby adapter at each peer URL.
         Caller(2380, operator.clone(), more_urls.into()),
     ];

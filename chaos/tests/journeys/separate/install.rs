@@ -179,8 +179,6 @@ impl Journey {
                 );
             }
         }
-        let hashes = "etcd-adapter hash --endpoints 10.0.0.11:2379,10.0.0.12:2379";
-        assert_has(&self.operator.run(hashes).await.unwrap(), r#""name":"cp2""#);
     }
 
     /// On an adapter's machine, the command finds the addresses. Without certificates, it shows
@@ -196,6 +194,7 @@ impl Journey {
             .until(&status)
             .await
             .unwrap();
+        assert_has(&printed, "STATE HASH");
         assert_has(&printed, "LARGEST KINDS");
         assert_has(&printed, "10.0.0.13:2379");
         assert_has(

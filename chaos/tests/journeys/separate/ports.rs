@@ -53,7 +53,7 @@ async fn each_port_admits_what_security_md_says() {
         // The leader calls the new node.
         tool(7400, "journal members add $ONE"),
         tool(2379, "etcd-adapter partitions --endpoints $ONE"),
-        tool(2379, "etcd-adapter hash --endpoints $ONE"),
+        tool(2379, "etcd-adapter usage --endpoints $ONE"),
         restart(
             7400,
             &own,

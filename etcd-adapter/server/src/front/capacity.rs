@@ -19,7 +19,7 @@ const WARN_FROM: f64 = 0.7;
 /// Number of tenants whose leases the page lists.
 const TENANTS_MAX: usize = 5;
 
-/// The page. The subcommands `partitions` and `tier` read it.
+/// The page. The subcommand `partitions` reads it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Capacity {
     pub cluster: u64,

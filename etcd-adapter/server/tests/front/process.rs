@@ -20,10 +20,10 @@ fn program() -> std::path::PathBuf {
     local_cluster::sibling_program("etcd-adapter").unwrap()
 }
 
-async fn hash(args: Vec<String>) -> Output {
+async fn usage(args: Vec<String>) -> Output {
     let run = move || {
         Command::new(program())
-            .args(["hash", "--endpoints"])
+            .args(["usage", "--endpoints"])
             .args(args)
             .output()
             .unwrap()
@@ -31,29 +31,15 @@ async fn hash(args: Vec<String>) -> Output {
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
-/// The JSON that `etcd-adapter hash` printed for a single address, without the address in front.
-/// Returns `None` if the command failed.
-fn printed_page(output: &Output) -> Option<String> {
-    let text = String::from_utf8(output.stdout.clone()).unwrap();
-    output
-        .status
-        .success()
-        .then(|| text.split_once(' ').unwrap().1.to_owned())
-}
-
 #[tokio::test]
-async fn hashes_are_read_with_and_without_certificates() {
+async fn a_command_asks_with_and_without_certificates() {
     let plain = World::with(&["--listen-metrics-urls=http://127.0.0.1:0"]).await;
-    let refused = hash(vec![plain.adapter.metrics_addresses[0].clone()]).await;
+    let refused = usage(vec![plain.adapter.metrics_addresses[0].clone()]).await;
     assert!(
         !refused.status.success()
             && String::from_utf8_lossy(&refused.stderr).contains("only health and metrics")
     );
     let address = plain.adapter.addresses[0].clone();
-    for address in [address.clone(), format!("http://{address}")] {
-        let page = printed_page(&hash(vec![address]).await).unwrap();
-        assert!(page.starts_with("{\"applied\":"), "{page}");
-    }
 
     let authority = Authority::new();
     authority.issue("server", "127.0.0.1");
@@ -68,24 +54,29 @@ async fn hashes_are_read_with_and_without_certificates() {
     };
     let cert_flags = [flag("cert", "client.pem"), flag("key", "client.key")].concat();
     let with_ca = [vec![tls_address.clone()], flag("cacert", "ca.pem").into()].concat();
-    let page = printed_page(&hash([with_ca.clone(), cert_flags.clone()].concat()).await).unwrap();
-    assert!(page.contains("\"hash\":"), "{page}");
+    // The three run at once, because each samples for some seconds.
+    let accepted = [
+        vec![format!("http://{address}")],
+        vec![address],
+        [with_ca.clone(), cert_flags.clone()].concat(),
+    ];
+    for output in futures::future::join_all(accepted.map(usage)).await {
+        assert!(output.status.success(), "{output:?}");
+    }
 
-    assert_eq!(
-        printed_page(&hash(with_ca).await),
-        None,
+    assert!(
+        !usage(with_ca).await.status.success(),
         "the adapter requires a client certificate"
     );
-    assert_eq!(
-        printed_page(&hash(vec![tls_address.clone()]).await),
-        None,
+    assert!(
+        !usage(vec![tls_address.clone()]).await.status.success(),
         "the adapter requires TLS"
     );
-    let unknown = hash(vec![format!("https://{tls_address}")]).await;
+    let unknown = usage(vec![format!("https://{tls_address}")]).await;
     assert!(
         !unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--cacert")
     );
-    let without_ca = hash([vec![tls_address], cert_flags].concat()).await;
+    let without_ca = usage([vec![tls_address], cert_flags].concat()).await;
     assert_eq!(
         without_ca.status.code(),
         Some(2),
