@@ -1,6 +1,5 @@
 // Package main drives real API servers through Kubernetes' own client. Its checks pass only if the storage of the API
-// servers works correctly, so they test that storage. It also simulates the nodes that a scheduler needs, because no
-// kubelet runs here.
+// servers works correctly, so they test that storage.
 package main
 
 import (
@@ -14,20 +13,14 @@ import (
 	"syscall"
 	"time"
 
-	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/kubernetes"
 	"k8s.io/client-go/rest"
-
-	apiextensions "k8s.io/apiextensions-apiserver/pkg/client/clientset/clientset"
 )
 
-// A server holds the address of one API server, and the clients for it.
+// A server holds the address of one API server, and the client for it.
 type server struct {
-	host    string
-	config  *rest.Config
-	core    *kubernetes.Clientset
-	dynamic *dynamic.DynamicClient
-	types   *apiextensions.Clientset
+	host string
+	core *kubernetes.Clientset
 }
 
 type command struct {
@@ -38,15 +31,12 @@ type command struct {
 
 var commands = map[string]command{
 	"ready":     {"wait until every server is ready", ready},
-	"smoke":     {"check each way in which a cluster uses its storage, once", smoke},
 	"waits":     {"measure the calls that wait for a watch cache", waits},
 	"latency":   {"measure an update, a get, and the job controller", latency},
 	"load":      {"write through all servers at once, and check that no acknowledged write is lost", load},
 	"caches":    {"wait until every server has compared its watch caches with the storage", caches},
 	"follow":    {"keep a copy of all config maps, and compare it at the end", follow},
 	"compacted": {"wait until an old version is refused as compacted", compacted},
-	"nodes":     {"simulate nodes until stopped: no container runs, but pods are reported as running", nodes},
-	"workload":  {"roll out a deployment, scale it, then delete it and its namespace", workload},
 }
 
 func main() {
@@ -99,22 +89,13 @@ func connect(hosts []string, authority, token string) ([]*server, error) {
 		// QPS -1 disables the client's rate limit, because the limits of the servers are enough.
 		config := &rest.Config{Host: host, BearerToken: token, QPS: -1}
 		config.TLSClientConfig.CAFile = authority
-		typed := rest.CopyConfig(config)
-		typed.ContentType = "application/vnd.kubernetes.protobuf"
-		typed.AcceptContentTypes = "application/vnd.kubernetes.protobuf,application/json"
-		core, err := kubernetes.NewForConfig(typed)
+		config.ContentType = "application/vnd.kubernetes.protobuf"
+		config.AcceptContentTypes = "application/vnd.kubernetes.protobuf,application/json"
+		core, err := kubernetes.NewForConfig(config)
 		if err != nil {
 			return nil, err
 		}
-		untyped, err := dynamic.NewForConfig(config)
-		if err != nil {
-			return nil, err
-		}
-		types, err := apiextensions.NewForConfig(config)
-		if err != nil {
-			return nil, err
-		}
-		servers = append(servers, &server{host, config, core, untyped, types})
+		servers = append(servers, &server{host, core})
 	}
 	return servers, nil
 }

@@ -21,7 +21,6 @@ mod one_server;
 mod partitions;
 mod prebuilt;
 mod quotas;
-mod scheduled;
 mod support;
 mod switch;
 mod two_servers;

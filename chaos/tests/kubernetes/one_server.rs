@@ -25,7 +25,7 @@ async fn check_api_server(stack: Stack) {
         .unwrap();
     let ready = stack.plane.ready(&server).await.unwrap();
     println!("ready after {:.2} s", ready.as_secs_f64());
-    stack.drive(&[&server], "smoke", &[]).await;
+    stack.drive(&[&server], "load", &["--for=4s"]).await;
     stack.drive(&[&server], "waits", &["--count=100"]).await;
     stack.drive(&[&server], "compacted", &[]).await;
     // After all of the above, the API server's watch caches must not differ from the storage.

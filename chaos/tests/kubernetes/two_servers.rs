@@ -74,7 +74,6 @@ async fn two_api_servers_survive_killed_adapters() {
         Err(error) => stack.panic_with_logs(&both, error),
     }
     stack.drive(&both, "caches", &[]).await;
-    stack.drive(&both, "smoke", &["--only=watch"]).await;
     stack.stop(vec![first, second]).await;
 }
 

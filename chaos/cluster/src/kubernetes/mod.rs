@@ -22,7 +22,7 @@ use crate::{CertificateFiles, Ports, certificate_files, issue};
 
 /// The token of a user who may do everything.
 pub const TOKEN: &str = "operator";
-/// The lifetime of Kubernetes events. It must equal `eventTTL` in the driver's `kinds.go`.
+/// The lifetime of Kubernetes events. It is short, so that events expire during a test.
 const EVENT_TTL: Duration = Duration::from_secs(20);
 
 /// The binaries of Kubernetes.
