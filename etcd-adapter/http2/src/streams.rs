@@ -161,12 +161,10 @@ impl<C> Streams<C> {
     pub fn insert(&mut self, stream: Stream<C>) -> usize {
         let slot = self.free.pop().unwrap_or_else(|| {
             let slot = self.slots.len();
-            let call = SlotWaker::new(&self.calls, slot);
-            let event = SlotWaker::new(&self.events, slot);
             self.slots.push(Slot {
                 stream: None,
-                call,
-                event,
+                call: SlotWaker::new(&self.calls, slot),
+                event: SlotWaker::new(&self.events, slot),
             });
             slot
         });

@@ -68,10 +68,9 @@ impl Archiver {
     pub fn start(&self, endpoints: Vec<String>) -> io::Result<()> {
         if self.settings.archive.is_some() {
             let command = commands(&self.settings, Role::Archiver(endpoints))?;
-            let ports = self.ports.clone();
             let processes = |stops| ArchiverProcesses {
                 command: Box::new(command),
-                ports,
+                ports: self.ports.clone(),
                 stops,
             };
             self.handle.start(|stops| {
@@ -157,10 +156,9 @@ pub async fn work(
     let Source::Cluster(journal) = &settings.config.source else {
         anyhow::bail!("a member has no ephemeral journal")
     };
-    let peers = Peers::new(&settings)?;
     let directory = Directory::of(&settings);
     let nodes = Nodes {
-        peers,
+        peers: Peers::new(&settings)?,
         own,
         address: settings.address.clone(),
         directory,

@@ -314,14 +314,14 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     };
     let limits = settings.config.limits;
     if limits.request_bytes as u64 > request_bytes_max(config.limits.entry_bytes) {
-        (config.limits.entry_bytes, config.limits.inflight_bytes) =
-            (ENTRY_BYTES_CEILING, 2 * ENTRY_BYTES_CEILING);
+        config.limits.entry_bytes = ENTRY_BYTES_CEILING;
+        config.limits.inflight_bytes = 2 * ENTRY_BYTES_CEILING;
     }
     config.limits.segment_bytes = SEGMENT_BYTES.max(2 * config.limits.entry_bytes);
     // Operators raise etcd's election timeout for slow disks or long distances.
     if limits.election_timeout > config.raft.election_max {
-        (config.raft.election_min, config.raft.election_max) =
-            (limits.election_timeout / 2, limits.election_timeout);
+        config.raft.election_min = limits.election_timeout / 2;
+        config.raft.election_max = limits.election_timeout;
     }
     let space = create_dir(&config.data_dir).and_then(|()| store_space::measure(&config.data_dir));
     config.space_low = space_low(

@@ -84,10 +84,9 @@ impl AdapterPlan {
     pub fn config(&self, settings: &Settings) -> Config {
         let mut config = settings.config.clone();
         config.joins_existing = self.joins_existing;
-        let is_retiring = !settings.journal_endpoints.is_empty();
         config.node = self.node_id.map(|id| OwnNode {
             id: NodeId(id),
-            is_retiring,
+            is_retiring: !settings.journal_endpoints.is_empty(),
         });
         config.peers.known = self
             .peers
@@ -216,10 +215,9 @@ impl Node {
         let command = commands(&self.settings, Role::Node(plan.clone()))?;
         // Connections wait for the node from now on.
         self.ports.node_runs.send_replace(true);
-        let ports = self.ports.clone();
         let processes = |stops| NodeProcesses {
             command: Box::new(command),
-            ports,
+            ports: self.ports.clone(),
             stops,
             refusals: 0,
         };
@@ -371,15 +369,13 @@ impl Adapter {
             running,
         });
         let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
-        let is_ready = ports.adapter_serves.clone();
-        let has_users = self.has_users.clone();
         let config = plan.config(&self.settings);
         let stop_member = self.stop_member.clone();
         let dir = Directory::of(&self.settings).member;
         let hooks = MemberHooks {
             notes: self.notes.clone(),
-            is_ready,
-            has_users,
+            is_ready: ports.adapter_serves.clone(),
+            has_users: self.has_users.clone(),
             data_size: self.data_size.clone(),
             stopping: stop_member.clone(),
         };

@@ -123,11 +123,9 @@ impl Member {
     /// A client of the nodes at these addresses. The member's own node has the address
     /// `settings.address`.
     pub fn cluster(&self, endpoints: Vec<String>) -> anyhow::Result<Cluster> {
-        let peers = self.peers.clone();
-        let own = self.ports.to_node.try_clone()?;
         let nodes = Nodes {
-            peers,
-            own,
+            peers: self.peers.clone(),
+            own: self.ports.to_node.try_clone()?,
             address: self.settings.address.clone(),
             directory: self.directory.clone(),
         };

@@ -412,7 +412,8 @@ impl Share {
                 payer.freed.notify_waiters();
             }
         }
-        (self.bytes, self.lane) = (bytes, lane);
+        self.bytes = bytes;
+        self.lane = lane;
     }
 
     /// Releases the bytes that the response did not need.

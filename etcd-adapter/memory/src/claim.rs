@@ -80,7 +80,8 @@ impl Claim {
     /// Resets the requested bytes to 0 and forgets a refusal, so that the response can be built
     /// again from the beginning.
     pub fn restart(&mut self) {
-        (self.bytes, self.refused) = (0, false);
+        self.bytes = 0;
+        self.refused = false;
     }
 
     /// Waits for the memory that was refused, until the deadline.

@@ -180,17 +180,13 @@ impl RequestMemory {
 
     /// The charges of a new connection from this address.
     pub fn charges(&self, address: Address) -> Charges {
-        let buffers = AtomicUsize::new(0);
-        let kept = AtomicUsize::new(0);
-        let counted = Mutex::new(0);
-        let rank = OnceLock::new();
         Charges(Arc::new(Connection {
             memory: self.clone(),
             address,
-            buffers,
-            kept,
-            counted,
-            rank,
+            buffers: AtomicUsize::new(0),
+            kept: AtomicUsize::new(0),
+            counted: Mutex::new(0),
+            rank: OnceLock::new(),
         }))
     }
 
@@ -325,12 +321,10 @@ impl Charges {
     /// The charge of a new call. `transport` is woken if the call is evicted, and must then end the
     /// call.
     pub fn begin(&self, transport: Waker) -> Charge {
-        let received = AtomicUsize::new(0);
-        let evicted = AtomicBool::new(false);
         let signal = Arc::new(Signal {
             admitted: Notify::new(),
-            received,
-            evicted,
+            received: AtomicUsize::new(0),
+            evicted: AtomicBool::new(false),
             transport,
         });
         let kept = Mutex::new(Hold {

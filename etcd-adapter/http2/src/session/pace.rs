@@ -90,7 +90,8 @@ impl Rate {
         let now = Instant::now();
         let elapsed = now.duration_since(self.since);
         if elapsed > SECOND {
-            (self.times, self.since) = (0, now);
+            self.times = 0;
+            self.since = now;
             self.saved = (elapsed.as_secs() - 1).min(self.saved_max);
         }
         self.times += times;
@@ -127,7 +128,8 @@ impl Pings {
                 .last
                 .is_some_and(|last| now.duration_since(last) < self.every);
         self.early = if early { self.early + 1 } else { 0 };
-        (self.last, self.has_sent) = (Some(now), false);
+        self.last = Some(now);
+        self.has_sent = false;
     }
 
     pub(super) fn are_too_many(&self) -> bool {

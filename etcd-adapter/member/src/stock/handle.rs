@@ -58,8 +58,8 @@ struct Inner {
 
 impl Handle {
     pub(super) fn new(dir: &Path, start: Start) -> io::Result<Handle> {
-        let [clients, peers] =
-            [3, 12].map(|share| Arc::new(Semaphore::new(connections_max() / share)));
+        let clients = Arc::new(Semaphore::new(connections_max() / 3));
+        let peers = Arc::new(Semaphore::new(connections_max() / 12));
         let dir = File::open(dir)?;
         Ok(Handle(Arc::new(Inner {
             notify: UnixDatagram::bind(short_path(&dir, NOTIFY))?,

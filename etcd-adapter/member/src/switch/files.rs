@@ -338,10 +338,9 @@ impl<'a> Files<'a> {
             .map(|(_, address)| format!("{scheme}://{address}"))
             .collect();
         // If --force-new-cluster is given, stock etcd has acted on it.
-        let was_forced = self.settings.force_new_cluster;
         Record {
             node_id: Some(*node),
-            was_forced,
+            was_forced: self.settings.force_new_cluster,
             ..Record::new(Origin::Joined, Some(plan.clone()), peers)
         }
     }

@@ -161,24 +161,20 @@ pub async fn end(member: &context::Member, process: Process) {
 /// an adapter process.
 pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterPlan, OpenStore)> {
     let (link, own) = Link::inherited()?;
-    let peers = Peers::patient(settings)?;
-    let directory = Directory::of(settings);
     let nodes = Arc::new(Nodes {
-        peers,
+        peers: Peers::patient(settings)?,
         own,
         address: settings.address.clone(),
-        directory,
+        directory: Directory::of(settings),
     });
     let channel = ChannelOptions {
         keep_alive_timeout: PATIENCE,
         connect_timeout: PATIENCE,
         ..Default::default()
     };
-    let leader_timeout = PATIENCE;
-    let attempt_timeout = PATIENCE / 6;
     let patient = journal_client::Settings {
-        leader_timeout,
-        attempt_timeout,
+        leader_timeout: PATIENCE,
+        attempt_timeout: PATIENCE / 6,
         channel,
         ..Default::default()
     };
@@ -606,8 +602,9 @@ fn as_listed(mut records: Vec<Member>, listed: &[Listed]) -> Vec<Member> {
             ..
         }) = listed.iter().find(|it| it.id == record.id)
         {
-            (record.name, record.client_urls, record.learner) =
-                (name.clone(), client_urls.clone(), *is_learner);
+            record.name = name.clone();
+            record.client_urls = client_urls.clone();
+            record.learner = *is_learner;
         }
     }
     records

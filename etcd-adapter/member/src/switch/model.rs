@@ -338,7 +338,8 @@ impl World {
             None => {}
             Some(Action::Stop) if !member.is_asked => return Err("an engine stops unasked"),
             Some(Action::Stop) => {
-                (member.serves, member.part) = (false, Some((id, Done::Stopped)));
+                member.serves = false;
+                member.part = Some((id, Done::Stopped));
                 self.say(node, id, Step::Stopped { index: written });
             }
             Some(Action::Seal) => {
@@ -354,7 +355,8 @@ impl World {
                 }
                 member.is_checking = !is_checking;
                 if is_checking == (self.defect == Some(Defect::ChecksBeforeGuarding)) {
-                    (member.disk, member.serves) = (guard_file, false);
+                    member.disk = guard_file;
+                    member.serves = false;
                 } else {
                     self.say(node, id, checked);
                 }
@@ -397,7 +399,8 @@ impl World {
                         if self.defect == Some(Defect::ReleasesAtTheCommit) {
                             self.deleted.extend(member.kept.take());
                         }
-                        (member.disk, member.era) = (Disk::Of(to), member.era + 1);
+                        member.disk = Disk::Of(to);
+                        member.era += 1;
                         self.seen.insert(format!("committed to {to:?}"));
                     }
                 }
@@ -466,22 +469,17 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
     };
     let mut seen = BTreeSet::new();
     for seed in 0..runs {
-        let members = [member; MEMBERS];
-        let journal = vec![Rule::default()];
-        let in_flight = Default::default();
-        let served = Default::default();
-        let deleted = Default::default();
         let mut world = World {
             defect,
             random: seed,
-            members,
-            journal,
-            in_flight,
+            members: [member; MEMBERS],
+            journal: vec![Rule::default()],
+            in_flight: Default::default(),
             copies: BTreeMap::new(),
             late_rounds: Vec::new(),
             writes: vec![0],
-            served,
-            deleted,
+            served: Default::default(),
+            deleted: Default::default(),
             seen,
         };
         (0..STEPS)

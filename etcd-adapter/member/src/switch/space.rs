@@ -222,7 +222,8 @@ fn by_file_system<'a>(needs: &'a [Need<'a>]) -> Vec<(&'a Need<'a>, u64)> {
     let mut sums = BTreeMap::new();
     for need in needs {
         let (_, writes, stays_free) = sums.entry(need.device).or_insert((need, 0, 0));
-        (*writes, *stays_free) = (*writes + need.writes, need.stays_free.max(*stays_free));
+        *writes += need.writes;
+        *stays_free = need.stays_free.max(*stays_free);
     }
     sums.into_values()
         .map(|(need, writes, stays_free)| (need, writes + stays_free))

@@ -270,13 +270,11 @@ impl Part<'_> {
 
     /// Returns the content of the guard file if the attempt has committed.
     async fn prepare(&self, copy: &mut Option<Process>) -> anyhow::Result<Undecided> {
-        let lineage = self.reader.lineage;
-        let attempt = self.attempt;
         let node = self.node;
         let plan = self.files.plan()?.context("this member has no node")?;
         let undecided = Undecided {
-            lineage,
-            attempt,
+            lineage: self.reader.lineage,
+            attempt: self.attempt,
             node,
             plan,
             terms: self.terms.clone(),

@@ -130,10 +130,9 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         .clear_adapter()
         .context("cannot empty the adapter's directory")?;
     // With one member, --force-new-cluster has nothing to do, now or after members have been added.
-    let was_forced = member.settings.force_new_cluster;
     files.take_over(&Record {
         node_id: Some(node),
-        was_forced,
+        was_forced: member.settings.force_new_cluster,
         ..Record::new(Origin::Joined, Some(plan), Vec::new())
     })?;
     member.clear_switch_status();

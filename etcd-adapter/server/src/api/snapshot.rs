@@ -146,13 +146,11 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
         return None;
     }
     *left = left.saturating_sub(length as u64);
-    let blob = written.split_to(length);
-    let version = STORAGE_VERSION.into();
     Some(SnapshotResponse {
         header: None,
         remaining_bytes: *left,
-        blob,
-        version,
+        blob: written.split_to(length),
+        version: STORAGE_VERSION.into(),
     })
 }
 

@@ -139,19 +139,16 @@ impl Outbound {
     /// Returns the queue and the stream of responses that the client reads from it.
     fn new(memory: Arc<Pool>, sending: Arc<Sending>) -> (Outbound, Responses) {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
-        let byte_permits = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
         let responses = ReceiverStream::new(queued)
             .map(|(response, _, counted): QueuedResponse| (response, counted));
-        let tenant = Default::default();
-        let queued = Default::default();
         (
             Outbound {
                 queue,
-                byte_permits,
+                byte_permits: Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX)),
                 memory,
-                tenant,
+                tenant: Default::default(),
                 sending,
-                queued,
+                queued: Default::default(),
             },
             responses.boxed(),
         )

@@ -427,8 +427,8 @@ fn build_limits(g: &mut GivenValues) -> Limits {
 }
 
 fn build_source(g: &mut GivenValues, kind: Option<Kind>) -> Source {
-    let [ephemeral, no_fsync] =
-        ["ephemeral", "unsafe-no-fsync"].map(|name| g.get(name, values::boolean).unwrap_or(false));
+    let ephemeral = g.get("ephemeral", values::boolean).unwrap_or(false);
+    let no_fsync = g.get("unsafe-no-fsync", values::boolean).unwrap_or(false);
     if ephemeral {
         // The variable is no conflict, because operators export it for the tool `journal`.
         if g.text("journal-endpoints").is_some()
@@ -480,8 +480,9 @@ fn build_journal(g: &mut GivenValues, kind: Option<Kind>, otherwise: &str) -> Jo
         }
         None => main_name.clone(),
     };
-    let [ca, cert, key] = ["journal-ca-file", "journal-cert-file", "journal-key-file"]
-        .map(|name| g.text(name).map(PathBuf::from));
+    let ca = g.text("journal-ca-file").map(PathBuf::from);
+    let cert = g.text("journal-cert-file").map(PathBuf::from);
+    let key = g.text("journal-key-file").map(PathBuf::from);
     let identity = match (cert, key) {
         (Some(cert), Some(key)) => Some(Identity { cert, key }),
         (None, None) => None,

@@ -80,7 +80,8 @@ pub fn build(
     needed: bool,
     self_signed: Option<&SelfSigned>,
 ) -> Option<FrontTls> {
-    let [cert, key] = ["cert-file", "key-file"].map(|name| g.text(name).map(PathBuf::from));
+    let cert = g.text("cert-file").map(PathBuf::from);
+    let key = g.text("key-file").map(PathBuf::from);
     let clients = build_clients(g, needed && self_signed.is_none());
     let options = build_tls_options(g);
     match (cert, key) {
@@ -187,8 +188,8 @@ fn name(text: &str) -> Result<ServerName<'static>, String> {
 /// system's authorities, which would admit the holder of any public certificate, so that is refused
 /// here.
 fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<Clients> {
-    let [ca, revoked] =
-        ["trusted-ca-file", "client-crl-file"].map(|name| g.text(name).map(PathBuf::from));
+    let ca = g.text("trusted-ca-file").map(PathBuf::from);
+    let revoked = g.text("client-crl-file").map(PathBuf::from);
     let (names, common_names) =
         build_names(g, "client-cert-allowed-hostname", "client-cert-allowed-cn");
     let demanded = g.get("client-cert-auth", values::boolean).unwrap_or(false);

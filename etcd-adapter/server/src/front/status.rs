@@ -275,7 +275,6 @@ impl System {
                 "These sizes may be stale, because the adapter lacks the journal.",
             ),
         };
-        let partitions_note = partitions_note.to_owned();
         let mut system = System {
             node_problems: view.problems.len(),
             view,
@@ -283,7 +282,7 @@ impl System {
             revision: best.filter(|it| it.is_current).map(|it| it.revision),
             adapters,
             partitions,
-            partitions_note,
+            partitions_note: partitions_note.to_owned(),
             archive: String::new(),
             kinds: Vec::new(),
             split_off,
@@ -594,7 +593,10 @@ fn combine(
             .iter_mut()
             .find(|it| it.name == own.name && (own.id == 0 || it.id == own.id))
         {
-            Some(listed) => (listed.state, listed.troubles) = (own.state, own.troubles.clone()),
+            Some(listed) => {
+                listed.state = own.state;
+                listed.troubles = own.troubles.clone();
+            }
             None => adapters.push(own.clone()),
         }
     }
@@ -623,12 +625,11 @@ pub(super) mod tests {
     pub fn nodes(archived_ms: Option<u64>) -> Answer {
         let member = |node_id| {
             let name = format!("n{node_id}");
-            let role = "voter".into();
             MemberStatus {
                 node_id,
                 address: name.clone(),
                 name,
-                role,
+                role: "voter".into(),
                 ..MemberStatus::default()
             }
         };

@@ -170,12 +170,10 @@ impl Usage {
             };
             let lease_bytes =
                 view.with_state(|state| state.logical_bytes() - state.index().logical_bytes());
-            let parts = report.parts.iter().map(part).collect();
-            let outside_bytes = report.outside_bytes + lease_bytes;
             Usage {
-                parts,
+                parts: report.parts.iter().map(part).collect(),
                 rest: report.rest.into(),
-                outside_bytes,
+                outside_bytes: report.outside_bytes + lease_bytes,
                 keys,
                 clients,
             }

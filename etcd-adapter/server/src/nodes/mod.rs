@@ -112,7 +112,6 @@ impl Nodes {
             Source::Cluster(source) => source.endpoints.clone(),
             Source::Ephemeral => Vec::new(),
         };
-        let missing_vote = Mutex::new(config.node.map(|_| MissingVote::at_start()));
         Nodes {
             cluster,
             journal,
@@ -120,7 +119,7 @@ impl Nodes {
             is_member: config.node.is_some(),
             endpoints,
             catalogue: OnceLock::new(),
-            missing_vote,
+            missing_vote: Mutex::new(config.node.map(|_| MissingVote::at_start())),
             seen: watch::Sender::new(Seen::default()),
             refresh_wanted: Notify::new(),
             has_grown: false.into(),

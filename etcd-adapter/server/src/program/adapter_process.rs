@@ -239,7 +239,10 @@ impl AdapterProcess {
                     if let End::Forked(fork) = &end {
                         boot::record_fork(&config.replica(), &self.env, fork);
                     }
-                    self.status.change(|state| (state.accepts, state.adapter) = (false, None));
+                    self.status.change(|state| {
+                        state.accepts = false;
+                        state.adapter = None;
+                    });
                     adapter.replace_store(config, end).await?;
                     return Ok(true);
                 }

@@ -176,7 +176,9 @@ impl SupervisionPolicy {
             0
         };
         self.report = report;
-        (self.silent, self.still, self.is_replaceable) = (0, None, false);
+        self.silent = 0;
+        self.still = None;
+        self.is_replaceable = false;
     }
 
     /// A check, to be called after each half second without a report. `has_run` says whether the
@@ -319,7 +321,8 @@ impl Restarts {
     /// next start.
     pub fn died(&mut self, backoff: &mut Backoff, reached: Position, lived: Duration) -> Duration {
         if reached > self.reached {
-            (self.reached, self.at_one_place) = (reached, 0);
+            self.reached = reached;
+            self.at_one_place = 0;
             if lived > LIVED_LONG {
                 backoff.reset();
             }

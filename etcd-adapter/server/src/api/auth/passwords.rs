@@ -36,15 +36,13 @@ impl Passwords {
     pub fn new(cost: u32, drive: Drive, random: Random) -> Passwords {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let at_once = (processors / 2).max(1);
-        let addresses = PerClient::new(at_once);
-        let users = PerClient::new(at_once);
         Passwords {
             cost,
             drive,
             random,
             permits: Arc::new(Semaphore::new(at_once)),
-            addresses,
-            users,
+            addresses: PerClient::new(at_once),
+            users: PerClient::new(at_once),
         }
     }
 
