@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use journal_client::tls::Handshakes;
+use journal_client::tls::{Handshakes, Reloading};
 use journal_client::transport::{self, ChannelOptions};
 use journal_client::{Cluster, Connector, Settings};
 use proto::journal::retirement_server::RetirementServer;
@@ -41,7 +41,7 @@ use crate::node::retirement::Retirement;
 use crate::node::{self, Node};
 use crate::process::disk::history::HistoryFiles;
 use crate::process::disk::{self, Disk};
-use crate::process::env::{Drive, Env};
+use crate::process::env::{Drive, Env, Listener};
 use crate::process::fatal::{ExitReason, Failure, FatalError};
 use crate::process::health::Health;
 use crate::process::offload::Offload;
@@ -51,6 +51,8 @@ use crate::state::Member;
 use crate::view::hosts::PageHosts;
 use crate::view::live::LiveView;
 use journal_log::{Options, RingBudget};
+
+type Certificates = Arc<Reloading<rustls::ServerConfig>>;
 
 /// A running node.
 pub struct Server {
@@ -131,62 +133,19 @@ impl Server {
         connector: Arc<dyn Connector>,
         fatal_error: FatalError,
     ) -> Result<Server, Failure> {
-        let data_dir = config.data_dir.clone();
-        let lock = match env.drive {
-            Drive::Threads => {
-                env.fs.create_dir(&data_dir).map_err(unusable)?;
-                if let Some(why) = disk::mounts::warning(&data_dir) {
-                    tracing::warn!("unsuitable file system for the data directory: {why}");
-                }
-                Some(DirLock::take(&data_dir).map_err(unusable)?)
-            }
-            Drive::Tasks => None,
-        };
-        let identity = {
-            let env = env.clone();
-            let data_dir = data_dir.clone();
-            env.clone()
-                .blocking(move || Identity::open(env, &data_dir))
-                .await
-                .map_err(unusable)?
-        };
-        check_owner(&identity.file(), &config)?;
-        let retired = RetiredLogs::find(env.clone(), &data_dir)
-            .await
-            .map_err(unusable)?;
-        // A node that has retired waits to be added, as with `--join`.
-        if config.start == Start::Resume
-            && identity.cluster().is_none()
-            && retired.listed().is_empty()
-        {
-            let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
-            return Err(failure(ExitReason::Config, why));
-        }
-        let history = HistoryFiles::new(&env, &data_dir, identity.node_id().0, config.history);
-        let disk = Disk::open(env.fs.clone(), &config, history).map_err(unusable)?;
+        let DataDir {
+            lock,
+            identity,
+            retired,
+            disk,
+        } = DataDir::open(&config, &env).await?;
         let rules = rules(&config).map_err(|why| failure(ExitReason::Config, why))?;
         let tls = acceptor(&config).map_err(|why| failure(ExitReason::Config, why))?;
-
-        let mut listeners = Vec::new();
-        for address in &config.listen {
-            let listener = env.net.listen(*address).await;
-            listeners.push(listener.map_err(|error| {
-                failure(
-                    ExitReason::Start,
-                    format!("cannot listen on {address}: {error}"),
-                )
-            })?);
-        }
-        let first = listeners
-            .first()
-            .ok_or_else(|| failure(ExitReason::Config, "no listen address"))?;
-        let address = first
-            .local_address()
-            .map_err(|error| failure(ExitReason::Start, error))?;
-        let advertise = match config.advertise.strip_suffix(":0") {
-            Some(host) => format!("{host}:{}", address.port()),
-            None => config.advertise.clone(),
-        };
+        let Sockets {
+            listeners,
+            address,
+            advertise,
+        } = Sockets::bind(&config, &env).await?;
 
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
@@ -199,7 +158,6 @@ impl Server {
             Settings::default(),
         )
         .map_err(|error| failure(ExitReason::Config, error))?;
-        let live_view = LiveView::new(cluster.admin());
         let dial: Arc<dyn Dial> = Arc::new(Dialer {
             connector,
             tasks: tasks.clone(),
@@ -226,7 +184,6 @@ impl Server {
             forming.clone(),
             repairs.clone(),
         );
-
         let retirement = Retirement::new(
             config.clone(),
             identity.clone(),
@@ -235,157 +192,50 @@ impl Server {
             groups.clone(),
         );
         let gate = ServiceGate::new(context, node.watch_removed());
-        let pages = Pages {
-            rules: rules.clone(),
-            health: health.clone(),
-            metrics: crate::process::metrics::handle(),
-            live_view,
-            hosts: PageHosts::new([&config.advertise]),
-            gate: Some(gate.clone()),
-        };
-        let routes = {
-            let limit = config.limits.message_bytes();
-            let peers = PeerService {
-                context: gate.clone(),
-                identity: identity.clone(),
-                rules: rules.clone(),
-                node: node.clone(),
-                repairs: repairs.clone(),
-                retirement: retirement.clone(),
-                offload: Offload::of(env.drive),
-            };
-            let retirement = RetirementService {
-                retirement: retirement.clone(),
-                logs: retired.clone(),
-                rules: rules.clone(),
-            };
-            let receive = limit;
-            let send = MESSAGE_BYTES_MAX;
-            let journal = JournalServer::new(JournalService(gate.clone()));
-            let journal = journal
-                .max_decoding_message_size(receive)
-                .max_encoding_message_size(send);
-            let catalogue = CatalogueServer::new(CatalogueService(gate.clone()));
-            let cluster = ClusterServer::new(ClusterService {
-                context: gate.clone(),
-                node: node.clone(),
-                retirement: retirement.clone(),
-                rules: rules.clone(),
-            });
-            let peers = PeerServer::new(peers);
-            let routes = Routes::new(InterceptedService::new(journal, gate.clone()))
-                .add_service(InterceptedService::new(catalogue, gate.clone()))
-                .add_service(InterceptedService::new(cluster, gate.clone()))
-                .add_service(
-                    peers
-                        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                        .max_encoding_message_size(send),
-                )
-                .add_service(RetirementServer::new(retirement).max_encoding_message_size(send));
-            add_standard_services(routes, health.clone()).prepare()
-        };
-        let front_tls = tls.clone();
-        let front = Front {
-            routes: Some((routes, gate)),
-            pages,
-            tls,
-            clients: Arc::default(),
-            handshakes: Arc::new(Handshakes::new(HANDSHAKES_MAX)),
-            unverified: Arc::default(),
-            rules: rules.clone(),
-        };
-        for listener in listeners {
-            tasks.spawn(front.clone().accept(
-                listener,
-                fatal_error.clone(),
-                stop.clone(),
-                tasks.clone(),
-            ));
-        }
-        if let Some(address) = config.metrics_listen {
-            let listener = env.net.listen(address).await;
-            let listener = listener.map_err(|error| {
-                failure(
-                    ExitReason::Start,
-                    format!("cannot listen on {address}: {error}"),
-                )
-            })?;
-            // The metrics listener counts its connections separately (`clients`), because it must
-            // answer health probes even when clients have used up their connection limit. It does
-            // not authenticate callers, so the access rules do not apply to its pages
-            // (`gate: None`).
-            let pages = Pages {
-                gate: None,
-                rules: Rules::open(None),
-                ..front.pages
-            };
-            let front = Front {
-                routes: None,
-                tls: None,
-                clients: Arc::default(),
-                pages,
-                ..front
-            };
-            tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
-        }
-
-        let until_stop = |task: BoxFuture<'static, ()>| {
-            let stop = stop.clone();
-            tasks.spawn(async move { stop.run_until_cancelled(task).await });
-        };
-        until_stop(Box::pin(
-            disk.clone().watch_space(env.clone(), health.check("space")),
-        ));
-        until_stop(Box::pin(
-            disk.clone()
-                .watch_health(health.check("disk"), fatal_error.clone()),
-        ));
-        until_stop(Box::pin(forming.run(health.check("cluster"))));
-        until_stop(Box::pin(retirement.clone().run(node.clone(), dial.clone())));
-        until_stop(Box::pin(retired.watch()));
-        until_stop(Box::pin(upkeep()));
-        if let Some(tls) = front_tls {
-            until_stop(Box::pin(reload_certificates(tls, config.reload)));
-        }
-        if let Some(path) = config.rules.clone() {
-            until_stop(Box::pin(reload_rules(
-                rules.clone(),
-                path,
-                config.reload,
-                env.clone(),
-            )));
-        }
-        let opening = Opening {
+        let parts = Parts {
             env,
-            config: config.clone(),
-            identity: identity.clone(),
+            config,
+            identity,
             disk,
             dial,
             rules,
             health,
             repairs,
-            node: node.clone(),
-            retirement,
-            fatal_error: fatal_error.clone(),
-            tasks: tasks.clone(),
-            stop: stop.clone(),
-        };
-        tasks.spawn(async move {
-            let stop = opening.stop.clone();
-            stop.run_until_cancelled(opening.run(publish_groups, publish_context))
-                .await;
-        });
-        Ok(Server {
-            address,
-            node_id: identity.node_id(),
-            fatal_error,
-            stop,
-            tasks,
-            groups,
             node,
-            drain: config.drain,
+            retirement,
+            fatal_error,
+            tasks,
+            stop,
+        };
+
+        let routes = parts.routes(&gate, retired.clone());
+        let front = parts.front(routes, gate, LiveView::new(cluster.admin()), tls.clone());
+        for listener in listeners {
+            parts.accept(front.clone(), listener);
+        }
+        if let Some(address) = parts.config.metrics_listen {
+            let listener = listen(&parts.env, address).await?;
+            parts.accept(metrics_front(front), listener);
+        }
+        parts.start_background_tasks(forming, retired, tls);
+
+        let server = Server {
+            address,
+            node_id: parts.identity.node_id(),
+            fatal_error: parts.fatal_error.clone(),
+            stop: parts.stop.clone(),
+            tasks: parts.tasks.clone(),
+            groups,
+            node: parts.node.clone(),
+            drain: parts.config.drain,
             _lock: lock,
-        })
+        };
+        let run_groups = parts.run_groups(publish_groups, publish_context);
+        let stop = server.stop.clone();
+        server
+            .tasks
+            .spawn(stop.run_until_cancelled_owned(run_groups));
+        Ok(server)
     }
 
     pub fn fatal_error(&self) -> &FatalError {
@@ -430,8 +280,121 @@ impl Server {
     }
 }
 
-/// What is needed to open the groups, once the node belongs to a cluster.
-struct Opening {
+/// The open data directory, without its groups.
+struct DataDir {
+    /// `None` in the simulation.
+    lock: Option<DirLock>,
+    identity: Identity,
+    retired: Arc<RetiredLogs>,
+    disk: Disk,
+}
+
+impl DataDir {
+    /// Locks the directory, and checks that this node may run it.
+    async fn open(config: &Config, env: &Env) -> Result<DataDir, Failure> {
+        let data_dir = &config.data_dir;
+        let lock = match env.drive {
+            Drive::Threads => {
+                env.fs.create_dir(data_dir).map_err(unusable)?;
+                if let Some(why) = disk::mounts::warning(data_dir) {
+                    tracing::warn!("unsuitable file system for the data directory: {why}");
+                }
+                Some(DirLock::take(data_dir).map_err(unusable)?)
+            }
+            Drive::Tasks => None,
+        };
+        let identity = {
+            let env = env.clone();
+            let data_dir = data_dir.clone();
+            env.clone()
+                .blocking(move || Identity::open(env, &data_dir))
+                .await
+                .map_err(unusable)?
+        };
+        check_owner(&identity.file(), config)?;
+        let retired = RetiredLogs::find(env.clone(), data_dir)
+            .await
+            .map_err(unusable)?;
+        // A node that has retired waits to be added, as with `--join`.
+        if config.start == Start::Resume
+            && identity.cluster().is_none()
+            && retired.listed().is_empty()
+        {
+            let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
+            return Err(failure(ExitReason::Config, why));
+        }
+        let history = HistoryFiles::new(env, data_dir, identity.node_id().0, config.history);
+        let disk = Disk::open(env.fs.clone(), config, history).map_err(unusable)?;
+        Ok(DataDir {
+            lock,
+            identity,
+            retired,
+            disk,
+        })
+    }
+}
+
+/// The listeners for clients and peers.
+struct Sockets {
+    listeners: Vec<Box<dyn Listener>>,
+    /// The address of the first listener.
+    address: SocketAddr,
+    /// The advertised address, in which the first listener's port replaces the port 0.
+    advertise: String,
+}
+
+impl Sockets {
+    async fn bind(config: &Config, env: &Env) -> Result<Sockets, Failure> {
+        let mut listeners = Vec::new();
+        for address in &config.listen {
+            listeners.push(listen(env, *address).await?);
+        }
+        let first = listeners
+            .first()
+            .ok_or_else(|| failure(ExitReason::Config, "no listen address"))?;
+        let address = first
+            .local_address()
+            .map_err(|error| failure(ExitReason::Start, error))?;
+        let advertise = match config.advertise.strip_suffix(":0") {
+            Some(host) => format!("{host}:{}", address.port()),
+            None => config.advertise.clone(),
+        };
+        Ok(Sockets {
+            listeners,
+            address,
+            advertise,
+        })
+    }
+}
+
+async fn listen(env: &Env, address: SocketAddr) -> Result<Box<dyn Listener>, Failure> {
+    env.net.listen(address).await.map_err(|error| {
+        let why = format!("cannot listen on {address}: {error}");
+        failure(ExitReason::Start, why)
+    })
+}
+
+/// The metrics listener counts its connections separately (`clients`), because it must answer health
+/// probes even when clients have used up their connection limit. It does not authenticate callers,
+/// so the access rules do not apply to its pages (`gate: None`).
+fn metrics_front(front: Front) -> Front {
+    let pages = Pages {
+        gate: None,
+        rules: Rules::open(None),
+        ..front.pages
+    };
+    Front {
+        routes: None,
+        tls: None,
+        clients: Arc::default(),
+        pages,
+        ..front
+    }
+}
+
+/// The parts of a node that exist before it belongs to a cluster. Its services, its background
+/// tasks and its groups are built from them.
+struct Parts {
     env: Env,
     config: Config,
     identity: Identity,
@@ -447,8 +410,128 @@ struct Opening {
     stop: CancellationToken,
 }
 
-impl Opening {
-    async fn run(
+impl Parts {
+    /// The node's gRPC services.
+    fn routes(&self, gate: &ServiceGate, retired: Arc<RetiredLogs>) -> Routes {
+        let journal = JournalServer::new(JournalService(gate.clone()))
+            .max_decoding_message_size(self.config.limits.message_bytes())
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let catalogue = CatalogueServer::new(CatalogueService(gate.clone()));
+        let retirement = RetirementService {
+            retirement: self.retirement.clone(),
+            logs: retired,
+            rules: self.rules.clone(),
+        };
+        let cluster = ClusterServer::new(ClusterService {
+            context: gate.clone(),
+            node: self.node.clone(),
+            retirement: retirement.clone(),
+            rules: self.rules.clone(),
+        });
+        let retirement =
+            RetirementServer::new(retirement).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let peers = PeerService {
+            context: gate.clone(),
+            identity: self.identity.clone(),
+            rules: self.rules.clone(),
+            node: self.node.clone(),
+            repairs: self.repairs.clone(),
+            retirement: self.retirement.clone(),
+            offload: Offload::of(self.env.drive),
+        };
+        let peers = PeerServer::new(peers)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let routes = Routes::new(InterceptedService::new(journal, gate.clone()))
+            .add_service(InterceptedService::new(catalogue, gate.clone()))
+            .add_service(InterceptedService::new(cluster, gate.clone()))
+            .add_service(peers)
+            .add_service(retirement);
+        add_standard_services(routes, self.health.clone()).prepare()
+    }
+
+    /// What serves the connections of clients and peers.
+    fn front(
+        &self,
+        routes: Routes,
+        gate: ServiceGate,
+        live_view: LiveView,
+        tls: Option<Certificates>,
+    ) -> Front {
+        let pages = Pages {
+            rules: self.rules.clone(),
+            health: self.health.clone(),
+            metrics: crate::process::metrics::handle(),
+            live_view,
+            hosts: PageHosts::new([&self.config.advertise]),
+            gate: Some(gate.clone()),
+        };
+        Front {
+            routes: Some((routes, gate)),
+            pages,
+            tls,
+            clients: Arc::default(),
+            handshakes: Arc::new(Handshakes::new(HANDSHAKES_MAX)),
+            unverified: Arc::default(),
+            rules: self.rules.clone(),
+        }
+    }
+
+    fn accept(&self, front: Front, listener: Box<dyn Listener>) {
+        self.tasks.spawn(front.accept(
+            listener,
+            self.fatal_error.clone(),
+            self.stop.clone(),
+            self.tasks.clone(),
+        ));
+    }
+
+    /// Starts the tasks that need no group.
+    fn start_background_tasks(
+        &self,
+        forming: Forming,
+        retired: Arc<RetiredLogs>,
+        tls: Option<Certificates>,
+    ) {
+        let Parts {
+            config,
+            env,
+            disk,
+            health,
+            fatal_error,
+            retirement,
+            ..
+        } = self;
+        self.until_stop(disk.clone().watch_space(env.clone(), health.check("space")));
+        self.until_stop(
+            disk.clone()
+                .watch_health(health.check("disk"), fatal_error.clone()),
+        );
+        self.until_stop(forming.run(health.check("cluster")));
+        self.until_stop(retirement.clone().run(self.node.clone(), self.dial.clone()));
+        self.until_stop(retired.watch());
+        self.until_stop(upkeep());
+        if let Some(tls) = tls {
+            self.until_stop(reload_certificates(tls, config.reload));
+        }
+        if let Some(path) = config.rules.clone() {
+            self.until_stop(reload_rules(
+                self.rules.clone(),
+                path,
+                config.reload,
+                env.clone(),
+            ));
+        }
+    }
+
+    fn until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task: BoxFuture<'static, ()> = Box::pin(task);
+        self.tasks
+            .spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Opens the groups once the node belongs to a cluster, and then maintains them.
+    async fn run_groups(
         self,
         publish_groups: watch::Sender<Option<Arc<Groups>>>,
         publish_context: watch::Sender<Option<ServiceContext>>,
