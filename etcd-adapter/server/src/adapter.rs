@@ -128,12 +128,7 @@ impl Adapter {
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
     ) -> Result<Adapter, End> {
-        if !config.ignored.is_empty() {
-            tracing::warn!(
-                "these settings have no effect on an adapter: {}",
-                config.ignored.join(", ")
-            );
-        }
+        warn_of_ignored(&config);
         let closing = CancellationToken::new();
         let stop = CancellationToken::new();
         let mut tasks = Tasks::new(stop.clone());
@@ -171,45 +166,23 @@ impl Adapter {
             .map(ClientListener::address)
             .collect();
 
-        let metrics = Arc::new(Metrics::with_slow_from(config.slow));
+        let health = Arc::new(initial_health(&config, &env));
+        let metrics = health.metrics.clone();
         for (flag, certificates) in [("cert-file", &tls), ("peer-cert-file", &peer_tls)] {
             if let Some(certificates) = certificates {
                 metrics.certificates.add(flag, certificates.clone());
             }
         }
-        tasks.until_stop({
-            let metrics = metrics.clone();
-            async move { metrics.certificates.keep_reading().await }
-        });
-        let data_directory = Some(boot::data_directory(&config.replica(), &env));
-        let health = Arc::new(Health {
-            name: config.name.clone(),
-            journal: if let Source::Cluster(it) = &config.source {
-                it.name.to_string()
-            } else {
-                String::new()
-            },
-            metrics,
-            data_directory,
-            has_node: config.node.is_some(),
-            ..Health::default()
-        });
-        let pages = Pages::new(health.clone()).with_metrics(env.other_metrics.clone());
+        tasks.until_stop(async move { metrics.certificates.keep_reading().await });
         let memory = Budget::new(config.memory_bytes);
-        let http = Arc::new(config.http.clone());
-        let hosts = PageHosts::new(config.client_urls.iter().chain(&config.http.hosts));
-        let front = |services: Option<Services>, listener: &ClientListener| Front {
-            pages: if services.is_some() {
-                pages.clone()
-            } else {
-                pages.clone().alone(hosts.clone())
-            },
-            also_plain: false,
-            services,
+        let common = Front {
+            services: None,
+            pages: Pages::new(health.clone()).with_metrics(env.other_metrics.clone()),
             metrics: health.metrics.clone(),
-            tls: tls.clone().filter(|_| listener.url.tls),
+            tls,
+            also_plain: false,
             transport: config.transport,
-            http: http.clone(),
+            http: Arc::new(config.http.clone()),
             memory: memory.clone(),
             standby_service: None,
         };
@@ -218,10 +191,7 @@ impl Adapter {
             .map(ClientListener::address)
             .collect();
         for listener in metrics_listeners {
-            let front = Front {
-                also_plain: listener.url.is_shared_in(&config.listen_metrics),
-                ..front(None, &listener)
-            };
+            let front = metrics_front(&common, &listener.url, &config);
             serve(
                 &mut tasks,
                 &threads,
@@ -230,17 +200,12 @@ impl Adapter {
                 Drain::within(&closing),
             );
         }
+        let mut listeners = Vec::new();
+        for listener in client_listeners {
+            let front = front_at(&common, &listener.url, &config.listen_client);
+            listeners.push((Arc::new(listener), front));
+        }
 
-        let with_front = |listener: ClientListener| {
-            let also_plain = listener.url.is_shared_in(&config.listen_client);
-            let front = Front {
-                pages: pages.clone(),
-                also_plain,
-                ..front(None, &listener)
-            };
-            (Arc::new(listener), front)
-        };
-        let mut listeners: Vec<_> = client_listeners.into_iter().map(with_front).collect();
         let (shared, background) =
             begin(&config, &env, journal, &health, &memory, &stop, &listeners).await?;
         let services = Services::new(shared.clone());
@@ -256,7 +221,8 @@ impl Adapter {
                     shared.clone(),
                     drain.clone(),
                 )),
-                ..front(Some(services.clone()), &listener)
+                services: Some(services.clone()),
+                ..common.clone()
             };
             serve(
                 &mut tasks,
@@ -266,9 +232,9 @@ impl Adapter {
                 Drain::within(&closing),
             );
         }
-        listeners
-            .iter_mut()
-            .for_each(|(_, front)| front.services = Some(services.clone()));
+        for (_, front) in &mut listeners {
+            front.services = Some(services.clone());
+        }
         Ok(Adapter {
             addresses,
             metrics_addresses,
@@ -455,6 +421,40 @@ impl Adapter {
     }
 }
 
+/// What the health pages show before the replica has started.
+fn initial_health(config: &Config, env: &Env) -> Health {
+    let journal = match &config.source {
+        Source::Cluster(journal) => journal.name.to_string(),
+        Source::Ephemeral => String::new(),
+    };
+    Health {
+        name: config.name.clone(),
+        journal,
+        metrics: Arc::new(Metrics::with_slow_from(config.slow)),
+        data_directory: Some(boot::data_directory(&config.replica(), env)),
+        has_node: config.node.is_some(),
+        ..Health::default()
+    }
+}
+
+/// The front of the listener at `url`, which is one of the configured `urls`.
+fn front_at(common: &Front, url: &Url, urls: &[Url]) -> Front {
+    Front {
+        tls: common.tls.clone().filter(|_| url.tls),
+        also_plain: url.is_shared_in(urls),
+        ..common.clone()
+    }
+}
+
+/// The front of a listener that serves only health and metrics.
+fn metrics_front(common: &Front, url: &Url, config: &Config) -> Front {
+    let hosts = PageHosts::new(config.client_urls.iter().chain(&config.http.hosts));
+    Front {
+        pages: common.pages.clone().alone(hosts),
+        ..front_at(common, url, &config.listen_metrics)
+    }
+}
+
 /// Takes the listeners of this role out of `given`. If there are none, binds `urls`.
 async fn given_or_open(
     given: &mut OpenListeners,
@@ -468,6 +468,15 @@ async fn given_or_open(
         ClientListener::open_all(urls).await
     } else {
         Ok(taken)
+    }
+}
+
+fn warn_of_ignored(config: &Config) {
+    if !config.ignored.is_empty() {
+        tracing::warn!(
+            "these settings have no effect on an adapter: {}",
+            config.ignored.join(", ")
+        );
     }
 }
 
