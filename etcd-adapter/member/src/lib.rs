@@ -46,14 +46,8 @@ use etcd_server::program;
 use etcd_server::program::USAGE;
 pub use metrics::ARCHIVER_PATH;
 use settings::{Engine, Given, Settings};
+pub use shell::is_named;
 use stock::{Pages, Stock};
-
-/// Whether a program that was started under this name is a member: `etcd`, also with a suffix such
-/// as a version.
-pub fn is_named(program: &Path) -> bool {
-    let name = program.file_name().unwrap_or_default().to_string_lossy();
-    name.starts_with("etcd") && !name.contains("adapter")
-}
 
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let environment = environment();

@@ -18,8 +18,8 @@ use journal_service::settings::environment;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{ACCESS, Directory};
+use super::place;
 use super::settings::{Given, Settings};
-use super::{is_named, place};
 
 const NODES: &str = "JOURNAL_ENDPOINTS";
 const ADAPTERS: &str = "ETCDCTL_ENDPOINTS";
@@ -171,6 +171,13 @@ pub(crate) fn record(settings: &Settings, directory: &Directory) -> anyhow::Resu
         return Ok(());
     }
     directory.write(ACCESS, &access)
+}
+
+/// Whether a program that was started under this name is a member: `etcd`, also with a suffix such
+/// as a version.
+pub fn is_named(program: &Path) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("etcd") && !name.contains("adapter")
 }
 
 /// Replaces this process by the same command line with the member's variables. Returns if the
