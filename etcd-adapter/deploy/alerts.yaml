@@ -260,7 +260,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a fork: wipe nothing"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiveforked
-          #> The journal has another history than the archive, so nothing is archived. The archive
+          #> The journal has another branch than the archive, so nothing is archived. The archive
           #> may hold the only copy of acknowledged writes. **Delete nothing,** and follow
           #> [Quorum loss](../troubleshooting/quorum-loss.md).
       - alert: ArchiveRefusesJournal

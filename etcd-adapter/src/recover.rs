@@ -70,8 +70,8 @@ pub struct Args {
     /// Give up these silent nodes and adapters, and the writes that only they hold
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     gone: Vec<String>,
-    /// After a fork, any copy of the history that continues: a node or an adapter by name or
-    /// address, `archive`, or a PLACE. The furthest copy of that history becomes the source
+    /// After a fork, any copy of the branch that continues: a node or an adapter by name or
+    /// address, `archive`, or a PLACE. The furthest copy of that branch becomes the source
     #[arg(long = "continue", value_name = "COPY")]
     continues: Option<String>,
     #[command(flatten)]

@@ -53,7 +53,7 @@ pub enum Reason {
     /// The journal has ended, because a replacement takes its name. See
     /// [`Cluster::latest`](crate::Cluster::latest).
     Closed,
-    /// The journal does not hold the history that this client has read, for example because nodes
+    /// The journal does not hold the branch that this client has read, for example because nodes
     /// have returned to old images of their disks. What the client has read may be the last copy of
     /// acknowledged entries.
     Forked,

@@ -83,7 +83,7 @@ pub trait ReadJournal: Send + Sync + 'static {
     /// Declares that the caller has read the journal up to `mark`, for example in an earlier
     /// process. The marks of the runs that this value delivers are remembered without this call.
     /// From then on, appends, tail checks and tail streams are refused with
-    /// [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that history. The
+    /// [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that branch. The
     /// default does nothing, which suits a journal that cannot lose entries.
     fn remember(&self, _mark: Mark) {}
 }
@@ -229,7 +229,7 @@ pub struct Run {
     pub watermark: Position,
     /// The newest Raft term that a node has reported on this stream so far.
     pub term: u64,
-    /// Identifies the history up to the end of this run, or a little further: see
+    /// Identifies the branch up to the end of this run, or a little further: see
     /// [`ReadJournal::remember`].
     pub mark: Option<Mark>,
 }

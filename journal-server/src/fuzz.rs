@@ -217,7 +217,7 @@ fn messages() -> Vec<Vec<u8>> {
     };
     let append = peer::AppendEntries {
         notice: None,
-        histories: vec![peer::History {
+        branches: vec![peer::Branch {
             group_id: 9,
             terms: vec![Default::default()],
             tail: 5,

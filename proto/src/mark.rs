@@ -1,8 +1,8 @@
-//! Marks, by which a reader and a journal compare their histories (ADR 40).
+//! Marks, by which a reader and a journal compare their branches (ADR 40).
 
 use crate::{Position, journal as wire};
 
-/// Identifies a journal's history up to one committed position. `journal.proto` explains the
+/// Identifies a journal's branch up to one committed position. `journal.proto` explains the
 /// fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mark {
@@ -28,19 +28,19 @@ impl Mark {
         marks.drain(..marks.len().saturating_sub(Mark::TERMS_MAX));
     }
 
-    /// Whether one leader has written the entries at both marks. The two histories are then equal
+    /// Whether one leader has written the entries at both marks. The two branches are then equal
     /// up to the lower position.
     pub fn has_term_of(&self, other: &Mark) -> bool {
         self.since == other.since && self.nonce == other.nonce && self.nonce != 0
     }
 
-    /// Whether the history up to this mark is known to include the history up to `other`.
+    /// Whether the branch up to this mark is known to include the branch up to `other`.
     pub fn includes(&self, other: &Mark) -> bool {
         self.has_term_of(other) && other.position <= self.position
     }
 
     /// Whether the two marks give one position to two different leaders, so that they cannot be of
-    /// one history.
+    /// one branch.
     pub fn contradicts(&self, other: &Mark) -> bool {
         let overlaps = self.since <= other.position && other.since <= self.position;
         overlaps && (self.since != other.since || Mark::differ(self.nonce, other.nonce))

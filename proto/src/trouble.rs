@@ -140,7 +140,7 @@ troubles! {
     /// The journal has an entry that only a newer release understands. Upgrade this
     /// [member](../guides/upgrade.md), or this [node or adapter](../dedicated/operate.md#upgrade).
     UPGRADE_NEEDED = "upgrade-needed",
-    /// The journal has two histories, because machines were started from old images of their disks.
+    /// The journal has two branches, because machines were started from old images of their disks.
     /// This process may hold the only copy of acknowledged writes. **Wipe nothing, and reboot no
     /// machine whose store is on tmpfs.** Follow [Quorum loss](../troubleshooting/quorum-loss.md).
     FORKED = "forked",

@@ -41,7 +41,7 @@ pub enum PlantedBug {
     ClockStopped,
     /// A restore does not say that it loses writes.
     LossUnreported,
-    /// The archive ends with an entry from another history.
+    /// The archive ends with an entry from another branch.
     ArchiveSpliced,
     /// The fence takes a machine that does not answer for one that no longer runs.
     SilenceAsEvidence,

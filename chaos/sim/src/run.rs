@@ -101,8 +101,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         trace.event(format_args!("seed {seed}: {profile:?}"));
         let world = World::new(&mut rng, profile, options.bug, trace.clone());
         let ended = simulate(&world, &mut rng, options.scenario).await;
-        if trace.happened().contains_key("fork") && !trace.happened().contains_key("two-histories")
-        {
+        if trace.happened().contains_key("fork") && !trace.happened().contains_key("two-branches") {
             world
                 .invariants
                 .violated("a fork was reported, although no majority has gone back in time".into());

@@ -533,7 +533,7 @@ async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
     );
     assert!(!other.contains("a2") && !other.contains("n2"), "{printed}");
     for expected in [
-        "the other history are not continued",
+        "the other branch are not continued",
         "there is nothing to recover",
     ] {
         let printed = recover(

@@ -10,7 +10,7 @@ use local_cluster::{Deployment, Timers, run};
 use crate::operator::*;
 
 #[tokio::test]
-async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
+async fn a_member_with_the_first_branch_reports_the_fork_and_keeps_its_data() {
     let members = Deployment::members(3)
         .timers(Timers::Short)
         .start()
@@ -99,7 +99,7 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
                 .is_ok_and(|value| value.is_some())
         };
         member
-            .wait_until("serving the first history", has_late)
+            .wait_until("serving the first branch", has_late)
             .await
             .unwrap();
     }
@@ -120,7 +120,7 @@ async fn recover_fails_beside_a_forked_member_without_a_store() {
     forked.stop().await.unwrap();
     let directory = Directory::below(&forked.data_dir().join("member/adapter"));
     let record = directory.record().unwrap().unwrap();
-    let record = record.with_fork(Forked("another history".into()));
+    let record = record.with_fork(Forked("another branch".into()));
     directory.keep_record(&record).unwrap();
     directory.discard().unwrap();
     forked.start().unwrap();

@@ -239,7 +239,7 @@ async fn members_that_began_anew_continue_from_a_nodes_directory() {
     member.wipe().unwrap();
     member.restart().await.unwrap();
 
-    fails_with(&members, &[&copy, "--yes"], "has two histories").await;
+    fails_with(&members, &[&copy, "--yes"], "has two branches").await;
     let continues = recover(&members, &[&copy, "--continue", &copy, "--yes"]);
     continues.finish().await.unwrap();
     assert!(has(member, "kept").await);
@@ -248,7 +248,7 @@ async fn members_that_began_anew_continue_from_a_nodes_directory() {
 /// `m0` and `m1` acknowledge writes. Then `m1` returns from an earlier image, and forms a majority
 /// with `m2`.
 #[tokio::test]
-async fn a_fork_is_shown_and_the_chosen_history_continues() {
+async fn a_fork_is_shown_and_the_chosen_branch_continues() {
     let members = Deployment::members(3)
         .timers(Timers::Short)
         .start()
@@ -302,7 +302,7 @@ async fn a_fork_is_shown_and_the_chosen_history_continues() {
         .wait_until("keeping its log apart", has_stopped)
         .await
         .unwrap();
-    fails_with(&members, &[], "has two histories").await;
+    fails_with(&members, &[], "has two branches").await;
     recover(&members, &["--continue", "m0", "--yes"])
         .wait_printed("is recovered")
         .await

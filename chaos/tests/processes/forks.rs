@@ -1,4 +1,4 @@
-//! Nodes return to old images of their disks. Every process that meets the second history says so
+//! Nodes return to old images of their disks. Every process that meets the second branch says so
 //! and keeps its data, and a node that has merely lost entries heals.
 
 use std::path::{Path, PathBuf};
@@ -146,7 +146,7 @@ fn has_entry(dir: &Path, prefix: &str) -> bool {
     })
 }
 
-/// The image and a stale node form a majority, whose history outgrows the first one before the two
+/// The image and a stale node form a majority, whose branch outgrows the first one before the two
 /// meet.
 #[tokio::test]
 async fn a_node_from_an_old_image_causes_a_fork_that_every_holder_reports() {
@@ -196,7 +196,7 @@ async fn a_node_from_an_old_image_causes_a_fork_that_every_holder_reports() {
     assert!(!has_entry(&kept.dir(), "retired"));
 
     let asked = recover(&deployment, &[]).unwrap_err();
-    assert!(asked.contains("has two histories"), "{asked}");
+    assert!(asked.contains("has two branches"), "{asked}");
     recover(&deployment, &["--continue", holder.name()]).unwrap();
     for adapter in [holder, other] {
         serves(
@@ -239,7 +239,7 @@ async fn all_nodes_from_old_images_stop_the_adapter_and_the_archiver() {
     assert_forked(adapter).await;
     wait_archiver_metric(&deployment, "archive_forked", |value| value == 1).await;
 
-    // The operator chooses the shorter history, so the adapter's store remains the only copy of the
+    // The operator chooses the shorter branch, so the adapter's store remains the only copy of the
     // other.
     recover(&deployment, &["--continue", nodes[0].name()]).unwrap();
     serves(adapter, &["early"], &["late-1", "refused"]).await;

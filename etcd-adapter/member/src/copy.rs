@@ -2,9 +2,9 @@
 //! makes before an upgrade.
 //!
 //! A copy takes time, so it may have the log of an earlier moment than the adapter's marks. To the
-//! adapter that is a fork (ADR 40), which only an operator may end, because either history may hold
+//! adapter that is a fork (ADR 40), which only an operator may end, because either branch may hold
 //! writes that matter. But if the adapter has read every entry of the journal, the journal has no
-//! history of its own, and there is nothing to choose. The member then recovers by itself, before
+//! branch of its own, and there is nothing to choose. The member then recovers by itself, before
 //! its adapter starts.
 //!
 //! The source is the log, or the store if that is further. The recovery raises the revision,

@@ -168,7 +168,7 @@ impl Directory {
         )
     }
 
-    /// Finds out what the directory holds. Fails if it holds two histories.
+    /// Finds out what the directory holds. Fails if it holds two branches.
     pub fn state(&self) -> anyhow::Result<State> {
         let is_guarded = self.is_guarded();
         let has_etcd =

@@ -203,7 +203,7 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
     match spawn_blocking(move || Given::stopped_adapter(&store_dir)).await? {
         Ok(store) => {
             given.push(store.of_adapter(&config.name));
-            // The operator has chosen this member. So after a fork, the history that it has served
+            // The operator has chosen this member. So after a fork, the branch that it has served
             // continues.
             continues = Some(config.data_dir.display().to_string());
         }

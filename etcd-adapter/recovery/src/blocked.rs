@@ -15,7 +15,7 @@ pub enum Cause {
     MayReturn,
     /// A node or an adapter still sees a leader.
     HasLeader,
-    /// The copies hold two histories.
+    /// The copies hold two branches.
     Forked,
     /// Another journal has the name.
     OtherJournal,

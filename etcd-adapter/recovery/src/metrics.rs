@@ -24,7 +24,7 @@ proto::declare_metrics! {
     Gauge archive_last_checkpoint_timestamp_seconds "When the last archived checkpoint was registered";
     Gauge archive_last_verified_timestamp_seconds "When a trial restore last gave the right state";
     Gauge archive_refuses_journal "1 while the journal does not continue the archived cluster, and is not archived";
-    Gauge archive_forked "1 while the journal has another history than the archive, and is not archived";
+    Gauge archive_forked "1 while the journal has another branch than the archive, and is not archived";
     Gauge archive_recovery_blocked "1 while a recovery needs a person; the log has the reason";
     Gauge archive_recovery_loss_timestamp_seconds "When a recovery last lost writes, or may have";
     Counter archive_failures_total "Attempts to archive that failed; the log has the reasons";

@@ -259,7 +259,7 @@ async fn a_running_journal_is_rehearsed_from_its_older_checkpoint() {
 /// The archive ends with an entry whose producer began at a position at which this history has no
 /// `Hello`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trial_restore_fails_at_an_entry_of_another_history() {
+async fn a_trial_restore_fails_at_an_entry_of_another_branch() {
     let world = World::begin().await;
     let archive = Archive::open("memory:///spliced").unwrap();
     world.put(0).await;
@@ -314,7 +314,7 @@ async fn a_trial_restore_fails_at_an_entry_of_another_history() {
         .to_string();
     assert!(
         error.starts_with(&format!(
-            "the entry at {position} belongs to another history"
+            "the entry at {position} belongs to another branch"
         )),
         "{error}"
     );

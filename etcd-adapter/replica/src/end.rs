@@ -20,7 +20,7 @@ pub enum End {
     Replaced { generation: u64 },
     /// The journal's tail is lower than a position that this adapter has already seen.
     Shorter { tail: Position, seen: Position },
-    /// The journal has another history than this adapter has served.
+    /// The journal has another branch than this adapter has served.
     Forked(Forked),
     /// The store does not fit the journal. Only a start ends in this way.
     CannotContinue(CannotContinue),

@@ -130,7 +130,7 @@ impl Replica {
             .is_some_and(|forwarded| forwarded.is_above(self.view.applied()))
     }
 
-    /// Identifies the history that this adapter has applied.
+    /// Identifies the branch that this adapter has applied.
     pub fn mark(&self) -> Option<Mark> {
         self.data_directory.mark(self.journal_key)
     }

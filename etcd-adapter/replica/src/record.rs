@@ -22,11 +22,11 @@ pub struct Record {
     /// then, so positions no longer tell whether another copy has all that the store holds.
     pub is_ahead: bool,
     /// How the journal contradicts what this adapter has served. The adapter never runs on this
-    /// journal again, even if the contradiction ends, because clients may have seen both histories.
+    /// journal again, even if the contradiction ends, because clients may have seen both branches.
     pub fork: Option<Forked>,
 }
 
-/// The journal has another history than this adapter has served. The text says from which position
+/// The journal has another branch than this adapter has served. The text says from which position
 /// on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forked(pub String);
@@ -85,7 +85,7 @@ impl Record {
         }
     }
 
-    /// How the journal's history contradicts the store, if it does.
+    /// How the journal's branch contradicts the store, if it does.
     pub fn contradiction(&self) -> Option<String> {
         let fork = self.fork.as_ref().map(|fork| fork.0.as_str());
         fork.or(self

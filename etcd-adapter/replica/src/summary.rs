@@ -41,9 +41,9 @@ pub struct Summary {
     /// Whether the state may be wrong: it differs from that of other adapters, or from their
     /// reports in the journal.
     pub disagrees: bool,
-    /// How the journal's history contradicts this state, if it does.
+    /// How the journal's branch contradicts this state, if it does.
     pub fork: Option<String>,
-    /// Identify the history that the adapter has applied: the last mark of each term, in ascending
+    /// Identify the branch that the adapter has applied: the last mark of each term, in ascending
     /// order.
     pub marks: Vec<SummaryMark>,
     /// See [`known_adapters`].

@@ -6,7 +6,7 @@
 //! that every accepted client can be served. The protocol:
 //!
 //! 1. The supervisor names the journal and its adapter's mark, and the standby adapter answers
-//!    whether it serves clients of that history now. If it does, it adds its applied position.
+//!    whether it serves clients of that branch now. If it does, it adds its applied position.
 //! 2. Once a client has connected, the supervisor sends the served position of its own adapter,
 //!    whether the client uses TLS, and the name in the client's verified certificate. The standby
 //!    adapter sends no response until it has applied the journal up to that position, so that the
@@ -70,7 +70,7 @@ pub struct TunnelRequest {
     pub journal: u64,
     /// The hashed name of the adapter that cannot serve its clients now.
     pub adapter: u64,
-    /// The history that this adapter has served, without the checksum. The default mark contradicts
+    /// The branch that this adapter has served, without the checksum. The default mark contradicts
     /// no other.
     pub mark: Mark,
 }
@@ -105,8 +105,8 @@ pub enum Answer {
          certificate, or set --peer-cert-allowed-cn"
     )]
     NotMember = 6,
-    #[error("the peer serves another history of the journal")]
-    OtherHistory = 7,
+    #[error("the peer serves another branch of the journal")]
+    OtherBranch = 7,
 }
 
 impl Answer {
@@ -119,7 +119,7 @@ impl Answer {
             Itself,
             NotAuthenticated,
             NotMember,
-            OtherHistory,
+            OtherBranch,
         ]
         .into_iter()
         .find(|it| *it as u8 == byte)

@@ -231,7 +231,7 @@ impl CheckTail {
         };
         if !self.leader.marks.on_tail(reply.mark) {
             let error = Error::Unavailable(
-                "the tail is of another history than the entries that were read".into(),
+                "the tail is of another branch than the entries that were read".into(),
             );
             return Err(Failure {
                 error,

@@ -44,7 +44,7 @@ pub(crate) struct Leader {
     newest_term: watch::Sender<u64>,
     highest_tail: AtomicU64,
     /// The highest tail in a description. It proves nothing, because the node may hold another
-    /// history than the majority.
+    /// branch than the majority.
     described_tail: AtomicU64,
 }
 
@@ -169,7 +169,7 @@ impl Leader {
     }
 
     /// Records that a majority has confirmed the leader of `term`, after this client had seen
-    /// `seen_before`. If that term is higher, it came from a node with another history, and must
+    /// `seen_before`. If that term is higher, it came from a node with another branch, and must
     /// not keep this client from the working leader.
     pub fn confirmed(&self, term: u64, seen_before: u64) {
         if term < seen_before {

@@ -1,9 +1,9 @@
-//! The history that a client has read (ADR 40). The client sends its last mark with every tail
+//! The branch that a client has read (ADR 40). The client sends its last mark with every tail
 //! stream, append stream and tail check, and the nodes decide whether the journal has forked.
 //!
 //! A node compares only when a call begins. So a stream that is open already may deliver another
-//! history than a second stream does, or than the one whose tail the leader has confirmed. This
-//! module catches these cases. It gives no verdict, because it cannot know which history has the
+//! branch than a second stream does, or than the one whose tail the leader has confirmed. This
+//! module catches these cases. It gives no verdict, because it cannot know which branch has the
 //! majority. The call is merely repeated with the last mark.
 
 use parking_lot::Mutex;
@@ -35,7 +35,7 @@ impl Marks {
             return true;
         };
         let mut state = self.0.lock();
-        // A confirmed mark stops only one run, because it may itself be of a history that the
+        // A confirmed mark stops only one run, because it may itself be of a branch that the
         // journal has lost.
         let contradicts = state
             .confirmed
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn two_streams_cannot_splice_two_histories() {
+    fn two_streams_cannot_splice_two_branches() {
         let marks = Marks::default();
         assert!(marks.on_run(mark(1, 150, 7)) && marks.on_run(mark(1, 90, 7)));
         assert!(
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_and_a_run_of_two_histories_answer_no_read() {
+    fn a_tail_and_a_run_of_two_branches_answer_no_read() {
         let run = mark(1, 150, 7);
         let tail = mark(101, 120, 8);
         let marks = Marks::default();

@@ -432,7 +432,7 @@ impl Source {
                     }
                     Ok(_) => {
                         *reader = before;
-                        Event::Lost("the node has another history".into())
+                        Event::Lost("the node has another branch".into())
                     }
                     Err(broken) => Event::Broken(broken),
                 }

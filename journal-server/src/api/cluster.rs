@@ -64,7 +64,7 @@ impl cluster_server::Cluster for ClusterService {
         let appends = groups.shared().append_latencies.lock().get(Instant::now());
         status.append_p50_us = appends.p50.as_micros() as u64;
         status.append_p99_us = appends.p99.as_micros() as u64;
-        status.history = Some(self.node.history.lock().latencies());
+        status.history = Some(self.node.charts.lock().latencies());
         for journal in status
             .groups
             .iter_mut()
@@ -275,7 +275,7 @@ impl ClusterService {
                 )
             }
         };
-        let growth_bytes_per_hour = self.node.history.lock().growth(group.id());
+        let growth_bytes_per_hour = self.node.charts.lock().growth(group.id());
         let checkpoints = checkpoints(groups, group);
         wire::GroupStatus {
             checkpoints,

@@ -231,11 +231,11 @@ impl PeerService {
                 control_reply::Kind::Transfer(replica(request.group_id)?.transfer(request).await?)
             }
             control_request::Kind::Compare(request) => {
-                forks.compare(from.0, &request.histories);
+                forks.compare(from.0, &request.branches);
                 let you_are_quarantined =
                     self.node.answer(from, &context.groups).you_are_quarantined;
                 control_reply::Kind::Compare(wire::Comparison {
-                    histories: forks.all(),
+                    branches: forks.all(),
                     you_are_quarantined,
                 })
             }

@@ -1,4 +1,4 @@
-//! The file `forked`, which marks a data directory whose history contradicts that of a working
+//! The file `forked`, which marks a data directory whose branch contradicts that of a working
 //! majority (ADR 40).
 //!
 //! A node that starts with this file opens no log, so nothing changes its data, and no client reads

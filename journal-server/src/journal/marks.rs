@@ -1,8 +1,8 @@
-//! Compares the history that a client has read with the journal's (ADR 40).
+//! Compares the branch that a client has read with the journal's (ADR 40).
 //!
 //! The refusal `Forked` stops an adapter for good. So a node gives it only if a majority has just
 //! confirmed its leadership, or if the journal is closed. Any other node may itself be the one with
-//! the wrong history, and refers the client to the leader.
+//! the wrong branch, and refers the client to the leader.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const RECHECK: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// Returns once the committed entries of this node are known to include the history of `mark`.
+    /// Returns once the committed entries of this node are known to include the branch of `mark`.
     /// A node that is behind the mark and does not lead refuses. With `may_wait`, it first waits a
     /// moment to catch up.
     pub async fn find_mark(&self, mark: Mark, may_wait: bool) -> Result<(), Refusal> {
@@ -56,7 +56,7 @@ impl Group {
     }
 
     /// Checks that a tail, which was confirmed after the client had sent `mark`, continues the
-    /// history of that mark. Reads no disk, because every linearizable read waits for this.
+    /// branch of that mark. Reads no disk, because every linearizable read waits for this.
     pub fn check_mark(&self, mark: Mark, confirmed: ConfirmedTail) -> Result<(), Refusal> {
         let terms = &self.progress.terms;
         let position = mark.position.0;

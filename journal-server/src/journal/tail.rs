@@ -43,7 +43,7 @@ pub enum TailEnd {
     Stopped,
     /// The journal is closed, and the reader has all its entries.
     Closed,
-    /// This node does not hold the history that the reader has read.
+    /// This node does not hold the branch that the reader has read.
     Refused(Refusal),
 }
 
@@ -51,7 +51,7 @@ pub struct TailCursor {
     group: Arc<Group>,
     progress: watch::Receiver<Progress>,
     next: u64,
-    /// The reader's mark, until it is found in this node's history.
+    /// The reader's mark, until it is found in this node's branch.
     mark: Option<Mark>,
     _reader: Arc<()>,
 }
@@ -70,7 +70,7 @@ impl Group {
 }
 
 impl TailCursor {
-    /// Makes the cursor deliver nothing unless this node holds the history of `mark`.
+    /// Makes the cursor deliver nothing unless this node holds the branch of `mark`.
     pub fn after(self, mark: Option<Mark>) -> TailCursor {
         TailCursor { mark, ..self }
     }

@@ -1,6 +1,6 @@
 //! What a node does after its disk has gone back in time (ADR 40). `raft/forks.rs` already keeps
-//! contradicting histories apart. While a node has met such a history, or is quarantined, it
-//! compares all its histories with its peers, and comes to one of two decisions:
+//! contradicting branches apart. While a node has met such a branch, or is quarantined, it
+//! compares all its branches with its peers, and comes to one of two decisions:
 //!
 //! - **It is forked** if a leader with a majority contradicts it. It records that, restarts, and
 //!   opens no log again. Its data may be the only copy of acknowledged entries, so it retires only
@@ -71,7 +71,7 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
         };
         let found = answers
             .iter()
-            .flat_map(|(node, answer)| peers.forks().compare(*node, &answer.histories));
+            .flat_map(|(node, answer)| peers.forks().compare(*node, &answer.branches));
         let by_majority: Vec<Contradiction> = found.filter(|it| it.has_majority).collect();
         let met = peers.forks().met();
         match met.first_key_value() {
@@ -114,7 +114,7 @@ pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
         NodeKind::Managed => ", and only then replace this member",
     };
     let why = format!(
-        "the quorum has another history of `{}` from position {} on, and this node may hold the only copy of \
+        "the quorum has another branch of `{}` from position {} on, and this node may hold the only copy of \
          acknowledged writes: do not wipe it. Run `{TOOL} recover`{afterwards} (troubleshooting/quorum-loss.md)",
         fork.journal, fork.position
     );
@@ -160,13 +160,13 @@ impl Since {
     }
 }
 
-/// Exchanges histories with all members. Returns the answers by node id.
+/// Exchanges branches with all members. Returns the answers by node id.
 async fn ask(groups: &Groups) -> Vec<(u64, Comparison)> {
     let peers = &groups.shared().peers;
     let mut members = groups.system().status().nodes;
     members.remove(&groups.shared().node());
     let own = Comparison {
-        histories: peers.forks().all(),
+        branches: peers.forks().all(),
         you_are_quarantined: false,
     };
     let answers = members.into_iter().map(|(node, member)| {
@@ -194,7 +194,7 @@ fn works_without_this_node(answers: &[(u64, Comparison)]) -> bool {
     };
     let led = |answer: &Comparison| {
         answer
-            .histories
+            .branches
             .iter()
             .filter(|it| it.has_majority)
             .map(|it| it.group_id)
@@ -204,7 +204,7 @@ fn works_without_this_node(answers: &[(u64, Comparison)]) -> bool {
     let catalogue = answers().find(|answer| led(answer).contains(&JournalId::SYSTEM.0));
     catalogue.is_some_and(|answer| {
         answer
-            .histories
+            .branches
             .iter()
             .all(|it| all_led.contains(&it.group_id))
     })
@@ -218,7 +218,7 @@ fn describe(groups: &Groups, node: u64, found: &Contradiction) -> String {
         .remove(&node)
         .map_or_else(|| NodeId(node).to_string(), |it| it.name);
     format!(
-        "{name} has another history of `{}` from position {} on: wipe no node, and run `{TOOL} recover` \
+        "{name} has another branch of `{}` from position {} on: wipe no node, and run `{TOOL} recover` \
          (troubleshooting/quorum-loss.md)",
         groups.name_of(found.group).unwrap_or_default(),
         found.position
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn a_node_heals_only_if_every_group_works_without_it() {
         let answer = |you_are_quarantined, led: [bool; 2]| {
-            let history = |group_id: u64| proto::peer::History {
+            let branch = |group_id: u64| proto::peer::Branch {
                 group_id,
                 has_majority: led[group_id as usize],
                 ..Default::default()
@@ -275,7 +275,7 @@ mod tests {
             (
                 1,
                 Comparison {
-                    histories: vec![history(0), history(1)],
+                    branches: vec![branch(0), branch(1)],
                     you_are_quarantined,
                 },
             )

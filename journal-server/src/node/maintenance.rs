@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::node::changes::Changes;
+use crate::node::charts::Sample;
 use crate::node::clocks::Now;
 use crate::node::gauges::Gauges;
-use crate::node::history::Sample;
 use crate::node::peer_disks::SILENCE;
 use crate::node::readiness::{self, Readiness};
 use crate::process::disk::{Disk, DiskHealth};
@@ -148,7 +148,7 @@ pub async fn run(
             .on_report(&node.answer(NodeId(groups.shared().node()), &groups));
         gauges.update(&node, &groups);
         let now = Instant::now();
-        node.history
+        node.charts
             .lock()
             .sample_if_due(now, || Sample::take(&node, &groups, now));
         if let Some(raise) = node.level_raise(&groups, &mut support)

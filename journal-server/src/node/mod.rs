@@ -4,13 +4,13 @@
 
 pub mod catalogue;
 mod changes;
+mod charts;
 pub mod checkpoints;
 mod clocks;
 pub mod exchange;
 pub mod forks;
 pub mod forming;
 pub(crate) mod gauges;
-mod history;
 mod last_resort;
 mod level;
 mod links;
@@ -38,10 +38,10 @@ use crate::identity::{Identity, Member};
 use crate::journal::repair::registry::Repairs;
 use crate::journal::{Admission, Group};
 use crate::node::catalogue::Groups;
+use crate::node::charts::Charts;
 use crate::node::clocks::{Clocks, Now};
 use crate::node::exchange::checks::Checks;
 use crate::node::forming::Forming;
-use crate::node::history::History;
 use crate::node::last_resort::LastResort;
 use crate::node::links::Links;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
@@ -71,7 +71,7 @@ pub struct Node {
     clocks: Mutex<Clocks>,
     links: Mutex<Links>,
     checks: Mutex<Checks>,
-    pub history: Mutex<History>,
+    pub charts: Mutex<Charts>,
     removal: RemovalStatus,
     urgent: Urgent,
     handover: Handover,
@@ -164,7 +164,7 @@ impl Node {
             clocks: Mutex::default(),
             links: Mutex::default(),
             checks: Mutex::new(Checks::new(config.replace_after)),
-            history: Mutex::default(),
+            charts: Mutex::default(),
             removal: RemovalStatus::default(),
             urgent: Urgent::new(),
             handover: Handover::default(),

@@ -179,7 +179,7 @@ pub fn request_out(group: u64, rpc: AppendEntriesRequest<TypeConfig>) -> peer::A
         entries,
         writers: types::writers_out(&writers),
         notice: None,
-        histories: Vec::new(),
+        branches: Vec::new(),
     }
 }
 

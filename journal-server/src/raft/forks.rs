@@ -1,8 +1,8 @@
-//! Keeps nodes with contradicting histories apart (ADR 40).
+//! Keeps nodes with contradicting branches apart (ADR 40).
 //!
 //! Votes, snapshots, the first message of a replication stream and the first heartbeat carry the
-//! sender's history. The receiver compares it with its own before openraft sees the message, and
-//! refuses the message if they contradict each other. So Raft never overwrites either history, and
+//! sender's branch. The receiver compares it with its own before openraft sees the message, and
+//! refuses the message if they contradict each other. So Raft never overwrites either branch, and
 //! neither node can depose the other's leader or count its acknowledgements. `node/forks.rs`
 //! decides which of the two nodes must stop.
 
@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use proto::peer::History;
+use proto::peer::Branch;
 use proto::{JournalId, NodeId, Trouble};
 
 use super::terms::contradiction;
 use super::{Replica, Role};
 
-/// Where the history of another node contradicts the history of this one.
+/// Where the branch of another node contradicts the branch of this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the histories of group {group} differ from position {position} on")]
+#[error("the branches of group {group} differ from position {position} on")]
 pub struct Contradiction {
     pub group: u64,
     pub position: u64,
@@ -26,7 +26,7 @@ pub struct Contradiction {
     pub has_majority: bool,
 }
 
-/// The histories of this node's groups, and the nodes that contradict them.
+/// The branches of this node's groups, and the nodes that contradict them.
 #[derive(Default)]
 pub struct Forks {
     replicas: Mutex<BTreeMap<u64, Weak<Replica>>>,
@@ -44,29 +44,29 @@ impl Forks {
         self.replicas.lock().get(&group)?.upgrade()
     }
 
-    /// The histories of all groups.
-    pub fn all(&self) -> Vec<History> {
+    /// The branches of all groups.
+    pub fn all(&self) -> Vec<Branch> {
         let replicas: Vec<_> = self
             .replicas
             .lock()
             .values()
             .filter_map(Weak::upgrade)
             .collect();
-        replicas.iter().map(|replica| replica.history()).collect()
+        replicas.iter().map(|replica| replica.branch()).collect()
     }
 
-    /// The histories for a vote or a heartbeat.
-    pub(super) fn of(&self, group: u64) -> Vec<History> {
+    /// The branches for a vote or a heartbeat.
+    pub(super) fn of(&self, group: u64) -> Vec<Branch> {
         self.replica(group)
-            .map(|replica| replica.history())
+            .map(|replica| replica.branch())
             .into_iter()
             .collect()
     }
 
-    /// The histories for entries or a snapshot. The catalogue sends those of all groups, because a
-    /// forked node that followed the catalogue would delete the checkpoints that its own history
+    /// The branches for entries or a snapshot. The catalogue sends those of all groups, because a
+    /// forked node that followed the catalogue would delete the checkpoints that its own branch
     /// needs.
-    pub(super) fn for_entries(&self, group: u64) -> Vec<History> {
+    pub(super) fn for_entries(&self, group: u64) -> Vec<Branch> {
         if group == JournalId::SYSTEM.0 {
             self.all()
         } else {
@@ -74,27 +74,27 @@ impl Forks {
         }
     }
 
-    /// Refuses a message from `node` if it carries a contradicting history.
-    pub(super) fn check(&self, node: u64, histories: &[History]) -> Result<(), Contradiction> {
-        match self.find(node, histories).first() {
+    /// Refuses a message from `node` if it carries a contradicting branch.
+    pub(super) fn check(&self, node: u64, branches: &[Branch]) -> Result<(), Contradiction> {
+        match self.find(node, branches).first() {
             Some(found) => Err(*found),
             None => Ok(()),
         }
     }
 
-    /// Compares with all histories of `node`, and forgets an earlier contradiction that has ended.
-    pub fn compare(&self, node: u64, histories: &[History]) -> Vec<Contradiction> {
-        let found = self.find(node, histories);
+    /// Compares with all branches of `node`, and forgets an earlier contradiction that has ended.
+    pub fn compare(&self, node: u64, branches: &[Branch]) -> Vec<Contradiction> {
+        let found = self.find(node, branches);
         if found.is_empty() {
             self.met.lock().remove(&node);
         }
         found
     }
 
-    fn find(&self, node: u64, histories: &[History]) -> Vec<Contradiction> {
-        let contradicts = |theirs: &History| {
+    fn find(&self, node: u64, branches: &[Branch]) -> Vec<Contradiction> {
+        let contradicts = |theirs: &Branch| {
             let replica = self.replica(theirs.group_id)?;
-            let position = contradiction(&replica.history(), replica.own_term(), theirs)?;
+            let position = contradiction(&replica.branch(), replica.own_term(), theirs)?;
             let found = Contradiction {
                 group: theirs.group_id,
                 position,
@@ -106,21 +106,21 @@ impl Forks {
                     journal = replica.log.name(),
                     node = %NodeId(node),
                     position,
-                    "another node has a different history: wipe neither node"
+                    "another node has a different branch: wipe neither node"
                 );
             }
             Some(found)
         };
-        histories.iter().filter_map(contradicts).collect()
+        branches.iter().filter_map(contradicts).collect()
     }
 
-    /// The nodes whose history contradicted this node's at the last comparison.
+    /// The nodes whose branch contradicted this node's at the last comparison.
     pub fn met(&self) -> BTreeMap<u64, Contradiction> {
         self.met.lock().clone()
     }
 
-    /// Refuses a question from `node` if its history has contradicted this node's. The term of this
-    /// node says nothing about a leader of another history.
+    /// Refuses a question from `node` if its branch has contradicted this node's. The term of this
+    /// node says nothing about a leader of another branch.
     pub fn check_met(&self, node: u64) -> Result<(), Contradiction> {
         match self.met.lock().get(&node) {
             Some(found) => Err(*found),
@@ -134,7 +134,7 @@ impl Forks {
 }
 
 impl Replica {
-    fn history(&self) -> History {
+    fn branch(&self) -> Branch {
         // Read the tail before the terms, so that the terms cover it.
         let progress = self.progress.get();
         let status = self.status();
@@ -143,7 +143,7 @@ impl Replica {
             && status
                 .quorum_age_ms
                 .is_some_and(|age| u128::from(age) <= self.election_timeout.as_millis());
-        History {
+        Branch {
             group_id: self.group,
             terms: self.progress.terms.up_to(u64::MAX),
             tail: progress.tail,

@@ -175,7 +175,7 @@ impl Replica {
         self.answer(self.accept(request)?).await
     }
 
-    /// Checks a request, compares the histories in it, and notes the contact with its sender.
+    /// Checks a request, compares the branches in it, and notes the contact with its sender.
     fn accept(
         &self,
         request: peer::AppendEntries,
@@ -235,7 +235,7 @@ impl Replica {
         &self,
         request: peer::SnapshotRequest,
     ) -> Result<peer::SnapshotReply, RequestError> {
-        compare(self.peers.forks(), request.vote, &request.histories)?;
+        compare(self.peers.forks(), request.vote, &request.branches)?;
         let vote = leader_in(request.vote)?;
         let membership = types::membership_in(request.membership.unwrap_or_default())?;
         let last = request
@@ -267,7 +267,7 @@ impl Replica {
         &self,
         request: peer::VoteRequest,
     ) -> Result<VoteRequest<TypeConfig>, RequestError> {
-        compare(self.peers.forks(), request.vote, &request.histories)?;
+        compare(self.peers.forks(), request.vote, &request.branches)?;
         let mut request = vote_in(request)?;
         self.acknowledged.check_election(&request.vote, self.node)?;
         // openraft ignores the lease only for a transfer from exactly this node's vote. But after a
@@ -347,14 +347,14 @@ impl Replica {
     }
 }
 
-/// Refuses a message that carries a contradicting history. The vote in the message names its
+/// Refuses a message that carries a contradicting branch. The vote in the message names its
 /// sender.
 fn compare(
     forks: &Forks,
     vote: Option<peer::Vote>,
-    histories: &[peer::History],
+    branches: &[peer::Branch],
 ) -> Result<(), RequestError> {
-    Ok(forks.check(vote.unwrap_or_default().node_id, histories)?)
+    Ok(forks.check(vote.unwrap_or_default().node_id, branches)?)
 }
 
 fn request_in(
@@ -362,7 +362,7 @@ fn request_in(
     forks: &Forks,
     request: peer::AppendEntries,
 ) -> Result<AppendEntriesRequest<TypeConfig>, RequestError> {
-    compare(forks, request.vote, &request.histories)?;
+    compare(forks, request.vote, &request.branches)?;
     if request.group_id != group {
         return Err(malformed(format!(
             "group {} on the stream of group {group}",
@@ -846,7 +846,7 @@ mod tests {
                 vote: Some(vote),
                 last: None,
                 transfer_from: None,
-                histories: vec![],
+                branches: vec![],
             };
             (
                 replica.pre_vote(request.clone()).await.is_ok(),
@@ -917,7 +917,7 @@ mod tests {
             membership: Some(membership.clone()),
             state: state::encode_version(&state, (at, membership)),
             chain: 99,
-            histories: Vec::new(),
+            branches: Vec::new(),
         };
         replica.snapshot(request).await.unwrap();
         assert_eq!(
@@ -999,7 +999,7 @@ mod tests {
             }),
             last: Some(wire(LogId::new(1, 7))),
             transfer_from,
-            histories: Vec::new(),
+            branches: Vec::new(),
         }
     }
 

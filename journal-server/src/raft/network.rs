@@ -103,7 +103,7 @@ pub struct Link {
     notices: Arc<Notices>,
     lost: mpsc::Sender<u64>,
     forks: Arc<Forks>,
-    /// The last heartbeat has succeeded. So the follower has compared the histories, and has not
+    /// The last heartbeat has succeeded. So the follower has compared the branches, and has not
     /// restarted since.
     is_compared: bool,
 }
@@ -243,7 +243,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             membership: Some(types::membership_out(membership.membership())),
             state: snapshot.snapshot.version,
             chain: snapshot.snapshot.chain,
-            histories: self.forks.for_entries(self.group),
+            branches: self.forks.for_entries(self.group),
         };
         let failed = |why: String| StreamingError::Unreachable(Unreachable::from_string(why));
         self.refuse_quarantined()
@@ -299,7 +299,7 @@ impl Link {
             vote: Some(types::vote_out(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(types::id_out),
             transfer_from: rpc.leadership_transfer_from.as_ref().map(types::vote_out),
-            histories: self.forks.of(self.group),
+            branches: self.forks.of(self.group),
         }
     }
 
@@ -333,13 +333,13 @@ impl Link {
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Rpc<peer::AppendEntriesReply> {
         self.refuse_quarantined()?;
-        let histories = if std::mem::take(&mut self.is_compared) {
+        let branches = if std::mem::take(&mut self.is_compared) {
             Vec::new()
         } else {
             self.forks.of(self.group)
         };
         let request = control_request::Kind::Heartbeat(peer::AppendEntries {
-            histories,
+            branches,
             ..request_out(self.group, rpc)
         });
         let reply = self.peer().control(request, LONG_DEADLINE).await;
@@ -380,7 +380,7 @@ impl Link {
         let group = self.group;
         let requests = requests.map(move |request| match forks.take() {
             Some(forks) => peer::AppendEntries {
-                histories: forks.for_entries(group),
+                branches: forks.for_entries(group),
                 ..request
             },
             None => request,

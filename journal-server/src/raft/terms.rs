@@ -1,4 +1,4 @@
-//! The terms of a log, by which histories are compared (ADR 40).
+//! The terms of a log, by which branches are compared (ADR 40).
 //!
 //! Raft assumes that equal log ids mean equal logs. That fails once a node returns to an old image
 //! of its disk, because it has forgotten votes and acknowledgements: a second leader may then write
@@ -14,7 +14,7 @@
 use futures::FutureExt;
 use journal_log::{Kind, Log, LogEntry};
 use parking_lot::Mutex;
-use proto::peer::{History, TermStart};
+use proto::peer::{Branch, TermStart};
 use proto::{Mark, Position};
 
 use crate::process::offload::Offload;
@@ -124,7 +124,7 @@ impl Terms {
             .collect()
     }
 
-    /// The first position that is known to differ, if the history of `mark` is not the one of this
+    /// The first position that is known to differ, if the branch of `mark` is not the one of this
     /// log. The log must be committed up to the mark. `entry` is the log's entry there. It shows a
     /// leader that has written a position twice, because its machine has returned to a snapshot of
     /// its memory.
@@ -170,7 +170,7 @@ pub async fn read(log: &Log, offload: Offload, position: u64) -> Option<LogEntry
         .pop()
 }
 
-/// The first position that is known to differ, if the two histories cannot be one. `own_term` is
+/// The first position that is known to differ, if the two branches cannot be one. `own_term` is
 /// the term of this node's vote, read after `own`. Raft rules out each of the three cases as long
 /// as no node forgets what it has synced:
 ///
@@ -179,7 +179,7 @@ pub async fn read(log: &Log, offload: Offload, position: u64) -> Option<LogEntry
 ///   this node's term. That log continues the log of a leader, and a leader holds all entries that
 ///   were committed before its term.
 /// - One term has had two leaders. openraft would take their entries for the same.
-pub(super) fn contradiction(own: &History, own_term: u64, theirs: &History) -> Option<u64> {
+pub(super) fn contradiction(own: &Branch, own_term: u64, theirs: &Branch) -> Option<u64> {
     let ours = latest(&own.terms);
     let their_terms = latest(&theirs.terms);
     let is_current = their_terms
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     /// Each term is given as its number, its first position and its nonce.
-    fn history(tail: u64, terms: &[(u64, u64, u32)]) -> History {
+    fn branch(tail: u64, terms: &[(u64, u64, u32)]) -> Branch {
         let terms = terms
             .iter()
             .map(|&(term, position, nonce)| TermStart {
@@ -239,33 +239,33 @@ mod tests {
                 nonce,
             })
             .collect();
-        History {
+        Branch {
             tail,
             terms,
-            ..History::default()
+            ..Branch::default()
         }
     }
 
     #[test]
     fn what_raft_allows_is_no_contradiction() {
-        let own = history(150, &[(1, 1, 7), (2, 100, 8), (3, 150, 9)]);
-        let behind = history(50, &[(1, 1, 7)]);
-        let deposed = history(90, &[(1, 1, 7)]);
-        let overwrites_the_uncommitted = history(300, &[(1, 1, 7), (2, 100, 8), (4, 160, 5)]);
-        let unreadable = history(150, &[(1, 1, 0), (2, 100, 0)]);
-        let forgotten = history(900, &[(80, 800, 3)]);
+        let own = branch(150, &[(1, 1, 7), (2, 100, 8), (3, 150, 9)]);
+        let behind = branch(50, &[(1, 1, 7)]);
+        let deposed = branch(90, &[(1, 1, 7)]);
+        let overwrites_the_uncommitted = branch(300, &[(1, 1, 7), (2, 100, 8), (4, 160, 5)]);
+        let unreadable = branch(150, &[(1, 1, 0), (2, 100, 0)]);
+        let forgotten = branch(900, &[(80, 800, 3)]);
         for theirs in [
             behind,
             deposed,
             overwrites_the_uncommitted,
             unreadable,
             forgotten,
-            History::default(),
+            Branch::default(),
         ] {
             assert_eq!(contradiction(&own, 3, &theirs), None, "{theirs:?}");
         }
         assert_eq!(
-            contradiction(&own, 5, &history(90, &[(1, 1, 7), (4, 95, 2)])),
+            contradiction(&own, 5, &branch(90, &[(1, 1, 7), (4, 95, 2)])),
             None,
             "it cannot be elected again"
         );
@@ -273,20 +273,20 @@ mod tests {
 
     #[test]
     fn each_kind_of_fork_is_found_at_its_first_position() {
-        let own = history(150, &[(1, 1, 7), (5, 140, 8)]);
+        let own = branch(150, &[(1, 1, 7), (5, 140, 8)]);
         assert_eq!(
-            contradiction(&own, 5, &history(300, &[(1, 1, 7), (2, 100, 3)])),
+            contradiction(&own, 5, &branch(300, &[(1, 1, 7), (2, 100, 3)])),
             Some(100),
             "in a lower term"
         );
         assert_eq!(
-            contradiction(&own, 5, &history(100, &[(1, 1, 7), (6, 100, 3)])),
+            contradiction(&own, 5, &branch(100, &[(1, 1, 7), (6, 100, 3)])),
             Some(100),
             "before any commit"
         );
-        let uncommitted = history(140, &[(1, 1, 7), (5, 140, 3)]);
+        let uncommitted = branch(140, &[(1, 1, 7), (5, 140, 3)]);
         assert_eq!(
-            contradiction(&history(140, &[(1, 1, 7), (5, 140, 8)]), 6, &uncommitted),
+            contradiction(&branch(140, &[(1, 1, 7), (5, 140, 8)]), 6, &uncommitted),
             Some(140),
             "equal ids"
         );
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn each_term_has_the_mark_of_its_last_position() {
         let terms = Terms::default();
-        terms.replace(&history(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
+        terms.replace(&branch(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
         let below = |end| {
             let marks = terms.marks_below(end).into_iter();
             Vec::from_iter(marks.map(|it| (it.since.0, it.position.0, it.nonce)))
@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn a_mark_is_compared_without_its_entry() {
         let terms = Terms::default();
-        terms.replace(&history(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
+        terms.replace(&branch(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
         let mark = |since, position, nonce| Mark {
             position: Position(position),
             since: Position(since),

@@ -14,7 +14,7 @@
 //! the journal needs more disk [`space`] than etcd. After the rollback, the journal is [`kept`]
 //! until etcd has served.
 //!
-//! There are never two histories:
+//! There are never two branches:
 //!
 //! 1. A member says `Checked` only after its guard file names the attempt, and only if its engine
 //!    has not run since it said `Stopped`. A process that starts takes no part in an attempt that

@@ -68,7 +68,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         .try_for_each(|command| command.map(drop))
         .map_err(unreadable)?;
     // With a second member, the cluster could go on without this one, and there would be two
-    // histories.
+    // branches.
     let ([only], false) = (&members[..], newer.changes_members) else {
         bail!("this directory belongs to an etcd cluster whose members were changing: {advice}");
     };

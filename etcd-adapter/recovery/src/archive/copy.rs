@@ -11,7 +11,7 @@
 //! merely created under the same name is refused, because its empty cluster would become the newest
 //! moment, and hide the last copy of the real one.
 //!
-//! The journal must also hold the history of the archive's last run (ADR 40). Otherwise nothing
+//! The journal must also hold the branch of the archive's last run (ADR 40). Otherwise nothing
 //! more is written to that timeline, and nothing is deleted from it.
 
 use std::mem::take;
@@ -112,7 +112,7 @@ struct Received {
 /// This is no [`std::error::Error`], so that `?` cannot hide a fork in an [`anyhow::Error`].
 #[derive(Debug)]
 pub enum CopyError {
-    /// The journal has another history than its timeline in the archive.
+    /// The journal has another branch than its timeline in the archive.
     Forked(Forked),
     /// The journal is no replacement of this archived timeline.
     Foreign(Timeline),
@@ -247,7 +247,7 @@ impl Copier {
                 if self.metrics.forked.swap(1, Ordering::Relaxed) == 0 {
                     tracing::error!(
                         trouble = %Trouble::FORKED,
-                        "the journal has another history than the archive: {error}. The archive may hold the only copy \
+                        "the journal has another branch than the archive: {error}. The archive may hold the only copy \
                          of acknowledged writes: do not wipe it. Run `{TOOL} recover` (troubleshooting/quorum-loss.md)"
                     );
                 }
@@ -583,7 +583,7 @@ impl Copier {
                 })
             };
             if let Some((id, newest)) = newest.filter(|(_, newest)| is_due(newest)) {
-                // Do not put another history's checkpoint into this timeline, nor delete anything
+                // Do not put another branch's checkpoint into this timeline, nor delete anything
                 // because of it.
                 self.compare(&contents.parts, journal, bounds(journal).await?)
                     .await?;
@@ -793,7 +793,7 @@ mod tests {
     /// The second journal has the identity of the first, as if the disks of all nodes had been
     /// reset.
     #[tokio::test(start_paused = true)]
-    async fn another_history_is_not_appended_to_a_timeline() {
+    async fn another_branch_is_not_appended_to_a_timeline() {
         for other in [&["one"][..], &["one", "other", "three"]] {
             let (_journal, copier, timeline) = slow_copier().await;
             copier.run(sleep(Duration::from_secs(1))).await.unwrap();

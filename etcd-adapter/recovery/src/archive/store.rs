@@ -740,7 +740,7 @@ impl PartReader {
                 .is_some_and(|(last, mark)| last.contradicts(&mark))
                 && run.to > self.next
             {
-                tracing::error!(position = %self.next, "the archive holds two histories, and is read only up to here");
+                tracing::error!(position = %self.next, "the archive holds two branches, and is read only up to here");
                 return Err(TailError::Gap { start: run.to });
             }
             // Skip a run whose positions were all returned already, which happens because parts may

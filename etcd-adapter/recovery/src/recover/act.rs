@@ -149,7 +149,7 @@ impl Recoverer {
             content, chosen, ..
         } = outage.sources.read.as_mut().context("no source was read")?;
         // An adapter that lacks space deletes its old store if the new journal claims to hold all
-        // of it. So claim only what is verified, and nothing if a store may have another history.
+        // of it. So claim only what is verified, and nothing if a store may have another branch.
         let is_adapter = |place: &Place| matches!(place, Place::Adapter { .. });
         let position = if report.is_forked || report.uncompared.iter().any(is_adapter) {
             Position::NONE
@@ -164,7 +164,7 @@ impl Recoverer {
             chosen.verified <= chosen.source.end,
             "more is verified than the source holds"
         );
-        // The holders of every history follow the new journal.
+        // The holders of every branch follow the new journal.
         let journals: Vec<_> = survey
             .copies(name.as_str())
             .into_iter()

@@ -40,7 +40,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
         sets().next().is_some()
             && sets().all(|set| 2 * set.iter().filter(has_answered).count() > set.len())
     };
-    // After a fork, nodes with different histories form no majority.
+    // After a fork, nodes with different branches form no majority.
     if survey.chosen.is_none() && nodes().any(is_majority) {
         return Err(Cause::MayReturn.because(
             "a quorum of the members runs, but has no leader: check that they reach each other, and read their \
@@ -110,7 +110,7 @@ fn force(survey: &Survey, report: &Report) -> String {
         _ => false,
     };
     let store = if survey.apart.keys().any(is_own_store) {
-        "Stop the member, and move its store (member/adapter) aside, because the store's history would continue. "
+        "Stop the member, and move its store (member/adapter) aside, because the store's branch would continue. "
     } else {
         ""
     };

@@ -5,8 +5,8 @@
 //! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase
 //! (`round.rs`):
 //!
-//! 1. It groups the copies by their histories (`history.rs`), and reads and verifies the furthest
-//!    source of the history that continues (`source.rs`). This changes nothing, and is all that a
+//! 1. It groups the copies by their branches (`branch.rs`), and reads and verifies the furthest
+//!    source of the branch that continues (`source.rs`). This changes nothing, and is all that a
 //!    dry run does.
 //! 2. If the old journal still takes writes, it closes that journal.
 //! 3. If the quorum is lost, it retires the survivors, which set their data aside. The empty
@@ -27,8 +27,8 @@
 
 mod act;
 mod ask;
+mod branch;
 mod given;
-mod history;
 mod members;
 mod outage;
 mod plan;
@@ -146,7 +146,7 @@ pub struct Recoverer {
     pub given: Vec<Given>,
     /// The names or addresses of the silent nodes and adapters that the operator has given up.
     pub gone: Vec<String>,
-    /// Any copy of the history that continues. It counts only while there is a fork, so the command
+    /// Any copy of the branch that continues. It counts only while there is a fork, so the command
     /// can be repeated.
     pub continues: Option<String>,
     /// How long the evidence must hold, so that a volume that is merely mounted late starts no

@@ -1,7 +1,7 @@
 //! Decides the next step of a recovery from one survey. Pure.
 //!
 //! The *old* journal is the one that continues: the latest one of the name that anything has a copy
-//! of. After a fork, the operator names it (`history.rs`). If the catalogue of its cluster has a
+//! of. After a fork, the operator names it (`branch.rs`). If the catalogue of its cluster has a
 //! leader, the new journal is published there. Otherwise the cluster is given up, but only on
 //! evidence:
 //!
@@ -20,7 +20,7 @@ use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use super::survey::{Known, Place, Survey};
-use super::{history, members};
+use super::{branch, members};
 use crate::blocked::{Blocked, Cause};
 use crate::transfer::remote::Unheard;
 
@@ -72,7 +72,7 @@ impl Mode {
 pub struct Orders<'a> {
     pub name: &'a str,
     pub mode: Mode,
-    /// Any copy of the history that continues after a fork.
+    /// Any copy of the branch that continues after a fork.
     pub continues: Option<&'a str>,
     /// The sources that were found unusable, each with the reason.
     pub skipped: &'a BTreeMap<Place, String>,
@@ -111,7 +111,7 @@ pub enum Step {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
     pub place: Place,
-    /// For a log of another history, the end of the part that both histories have.
+    /// For a log of another branch, the end of the part that both branches have.
     pub end: Position,
     /// The term of a whole log's last entry; 0 for other sources.
     pub term: u64,
@@ -123,8 +123,8 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
     if orders.mode == Mode::Watch && survey.serving.is_some() {
         return Ok(None);
     }
-    history::mark_forks(survey, orders.name);
-    let Some(old) = history::choose(survey, orders)? else {
+    branch::mark_forks(survey, orders.name);
+    let Some(old) = branch::choose(survey, orders)? else {
         check_adapters(survey)?;
         let why = format!(
             "no node, adapter or archive that answers has a copy of `{}`: name the adapters with --endpoints, or \
@@ -138,7 +138,7 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         .serving
         .as_ref()
         .is_some_and(|it| it.identity() == old.identity);
-    // The working journal is in the history that continues, unless the operator has chosen a forked
+    // The working journal is in the branch that continues, unless the operator has chosen a forked
     // copy.
     let is_forked = |chosen: &Place| survey.forked.contains_key(chosen);
     let must_close = is_serving && !survey.chosen.as_ref().is_some_and(is_forked);
@@ -179,7 +179,7 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         if must_close { Step::Close } else { step }
     };
     check_adapters(survey)?;
-    // `--force-new-cluster` on a member of the other history would continue that history.
+    // `--force-new-cluster` on a member of the other branch would continue that branch.
     let shared =
         shared_part(survey, old.identity, orders.skipped).filter(|_| step != Step::HandOver);
     // Of equal ends the last wins, which is a whole copy.
@@ -308,7 +308,7 @@ fn led_cluster(survey: &Survey) -> Option<&str> {
 }
 
 /// The step that publishes in this cluster. A journal that has the name there is replaced only if
-/// it is closed, or if the operator has chosen another history.
+/// it is closed, or if the operator has chosen another branch.
 fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, Blocked> {
     let nodes = survey
         .answers()
@@ -381,7 +381,7 @@ fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
     Ok(())
 }
 
-/// The furthest copy of a journal, in the history that continues. Each is a whole state, so nothing
+/// The furthest copy of a journal, in the branch that continues. Each is a whole state, so nothing
 /// is merged.
 ///
 /// Adapters and the archive hold only committed entries, so their ends can be compared. A log may
@@ -441,8 +441,8 @@ pub fn furthest(
     furthest
 }
 
-/// The longest beginning of the chosen history that a log of another history holds. It is the best
-/// source if a crash has left the stores of the chosen history behind the fork.
+/// The longest beginning of the chosen branch that a log of another branch holds. It is the best
+/// source if a crash has left the stores of the chosen branch behind the fork.
 fn shared_part(
     survey: &Survey,
     journal: JournalIdentity,

@@ -1,4 +1,4 @@
-//! Reads the state of a source, and checks that a log has the history that was acknowledged.
+//! Reads the state of a source, and checks that a log has the branch that was acknowledged.
 
 use std::io::{Empty, Seek};
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::ask::Seen;
+use super::branch::confirmed_end;
 use super::given::Held;
-use super::history::confirmed_end;
 use super::plan::Source;
 use super::report::Chosen;
 use super::survey::{Place, Survey};
@@ -163,7 +163,7 @@ impl Recoverer {
     /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must
     /// have the last committed entries of the archive and the other logs, and its replay must pass
     /// through the state of each adapter. The writes after all of these, and after the marks of all
-    /// copies, get new revisions. A log of another history is replayed only up to the fork.
+    /// copies, get new revisions. A log of another branch is replayed only up to the fork.
     async fn read_log(
         &self,
         source: Source,

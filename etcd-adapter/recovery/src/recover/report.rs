@@ -9,7 +9,7 @@ use journal_client::{Description, JournalIdentity};
 use proto::Position;
 use proto::tool::JOURNAL_TOOL;
 
-use super::history::uncompared;
+use super::branch::uncompared;
 use super::plan::Source;
 use super::survey::{Place, Survey, main_of};
 use crate::archive::moment::time;
@@ -43,14 +43,14 @@ pub struct Report {
     pub time_ms: u64,
     /// The adapters that may have acknowledged writes from `verified` on.
     pub unheard: Vec<String>,
-    /// What the history that continues loses.
+    /// What the branch that continues loses.
     pub verdict: Verdict,
-    /// Whether the operator has chosen this history, so that another does not continue.
+    /// Whether the operator has chosen this branch, so that another does not continue.
     pub is_forked: bool,
-    /// The positions at which the other histories of the old journal have entries of their own.
+    /// The positions at which the other branches of the old journal have entries of their own.
     /// They begin at 0 if the position of the fork is not known.
     pub dropped: Option<Range<Position>>,
-    /// The copies that may hold another history, because their marks prove nothing.
+    /// The copies that may hold another branch, because their marks prove nothing.
     pub uncompared: Vec<Place>,
     /// One line about each copy.
     pub notes: Vec<String>,
@@ -136,7 +136,7 @@ impl Report {
             dropped = Some(all.start.min(from)..all.end.max(to));
             if from == Position::NONE && to > end {
                 notes.push(format!(
-                    "{other} ends later, and shares no known term with the chosen history: if it has that history \
+                    "{other} ends later, and shares no known term with the chosen branch: if it has that branch \
                      all the same, --continue that copy"
                 ));
             }
@@ -217,8 +217,8 @@ impl Report {
                 Some(it) => format!(" (at the positions {} to {})", it.start, it.end),
             };
             format!(
-                "Verdict: the writes of the other history are not continued{positions}. Its copies are kept. In the \
-                 chosen history, {lost}."
+                "Verdict: the writes of the other branch are not continued{positions}. Its copies are kept. In the \
+                 chosen branch, {lost}."
             )
         } else {
             format!("Verdict: {lost}.")
@@ -262,7 +262,7 @@ pub fn listing(
         if survey.apart.contains_key(place)
             || survey.chosen.is_none() && survey.forked.contains_key(place)
         {
-            line += ", and holds another history";
+            line += ", and holds another branch";
         }
         line
     };

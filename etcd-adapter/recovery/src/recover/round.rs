@@ -248,7 +248,7 @@ impl Recoverer {
         ))
     }
 
-    /// Fails while a node is forked. The plan has found no other history of this journal there, so
+    /// Fails while a node is forked. The plan has found no other branch of this journal there, so
     /// the node may retire.
     async fn end_forks(&self, mode: Mode, survey: &Survey) -> Result<(), Blocked> {
         let Some((address, node)) = survey.answers().find(|(_, node)| node.fork.is_some()) else {

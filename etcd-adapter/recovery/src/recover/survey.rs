@@ -44,8 +44,8 @@ pub struct Survey {
     pub differing: BTreeSet<(Place, Place)>,
     /// After a fork, the copy that the operator has named.
     pub chosen: Option<Place>,
-    /// After a fork, the copies of the histories that do not continue, each with the position below
-    /// which it is known to have the chosen history. They are no witness, and only that beginning
+    /// After a fork, the copies of the branches that do not continue, each with the position below
+    /// which it is known to have the chosen branch. They are no witness, and only that beginning
     /// of a log may be a source.
     pub apart: BTreeMap<Place, Position>,
 }
@@ -341,7 +341,7 @@ impl Survey {
         journals.any(|it| it.identity() == journal)
     }
 
-    /// How far each copy of this journal shows that its history has come, also if it is set apart.
+    /// How far each copy of this journal shows that its branch has come, also if it is set apart.
     pub fn ends(&self, journal: JournalIdentity) -> Vec<(Place, Position)> {
         let mut ends = Vec::new();
         for (place, it) in self.summaries().filter(|(_, it)| it.journal() == journal) {

@@ -478,7 +478,7 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
 }
 
 #[test]
-fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
+fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
     let working = || survey_of([leading()]).serving().with(summary("a", 50));
     assert_eq!(working().by_hand(None), Ok(None));
     assert_eq!(
@@ -521,15 +521,15 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
 }
 
 #[test]
-fn two_histories_that_never_met_stop_the_plan() {
+fn two_branches_that_never_met_stop_the_plan() {
     let marked = |name, end, since, nonce| Summary {
         marks: vec![SummaryMark(end - 1, since, nonce)],
         ..summary(name, end)
     };
     let beside = |other| formed().with(marked("a", 400, 100, 7)).with(other);
     let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
-    for same_history in [marked("b", 200, 100, 7), marked("b", 90, 1, 5)] {
-        assert_eq!(source(beside(same_history), None), Ok(adapter("a")));
+    for same_branch in [marked("b", 200, 100, 7), marked("b", 90, 1, 5)] {
+        assert_eq!(source(beside(same_branch), None), Ok(adapter("a")));
     }
     for other in [marked("b", 200, 100, 8), marked("b", 200, 1, 5)] {
         assert_eq!(source(beside(other.clone()), None), Err(Cause::Forked));
@@ -538,7 +538,7 @@ fn two_histories_that_never_met_stop_the_plan() {
 }
 
 #[test]
-fn a_log_is_not_listed_under_the_history_of_a_further_adapter() {
+fn a_log_is_not_listed_under_the_branch_of_a_further_adapter() {
     let beside_adapter = |nonce| {
         let further = Summary {
             marks: vec![SummaryMark(399, 30, 7)],
@@ -554,7 +554,7 @@ fn a_log_is_not_listed_under_the_history_of_a_further_adapter() {
     assert_eq!(source(beside_adapter(8), Some("n3")), Ok(log_place(3)));
 }
 
-/// The working journal has had a second history since position 30. The adapter `b` has served the
+/// The working journal has had a second branch since position 30. The adapter `b` has served the
 /// first one up to 45, but a crash has left its store at 10.
 fn forked_beside_a_stale_store() -> Survey {
     let second = [(1, 29, 5), (30, 49, 8)];
@@ -567,7 +567,7 @@ fn forked_beside_a_stale_store() -> Survey {
 }
 
 #[test]
-fn the_furthest_copy_of_the_chosen_history_is_the_source() {
+fn the_furthest_copy_of_the_chosen_branch_is_the_source() {
     let with_log = |nonce| {
         let survey = forked_beside_a_stale_store().with_log(1, 1, 46);
         survey.with_terms(&[(1, 45, nonce)])
@@ -582,7 +582,7 @@ fn the_furthest_copy_of_the_chosen_history_is_the_source() {
     assert_eq!(report.dropped, Some(Position(30)..Position(46)));
 
     let report = with_log(6).report(Some("b")).unwrap();
-    assert_ne!(report.source, log_place(1), "it has a third history");
+    assert_ne!(report.source, log_place(1), "it has a third branch");
 }
 
 #[test]
@@ -598,13 +598,13 @@ fn a_fork_does_not_end_a_recovery_that_has_published() {
 }
 
 #[test]
-fn a_stale_store_does_not_lose_what_both_histories_have() {
+fn a_stale_store_does_not_lose_what_both_branches_have() {
     let report = forked_beside_a_stale_store().report(Some("b")).unwrap();
     let running = Place::running("h:3", &survivor());
     assert_eq!((&report.source, report.end), (&running, Position(30)));
     let loss = report.loss();
     for expected in [
-        "the other history are not continued (at the positions 30 to 50)",
+        "the other branch are not continued (at the positions 30 to 50)",
         "the positions 30 to 45 are lost",
     ] {
         assert!(loss.contains(expected), "{loss}");
@@ -617,9 +617,9 @@ fn a_stale_store_does_not_lose_what_both_histories_have() {
     assert_eq!(report.verdict, Verdict::Lost { to: Position(45) });
 }
 
-/// `c` has applied the second history from a checkpoint, and was killed before it read an entry.
+/// `c` has applied the second branch from a checkpoint, and was killed before it read an entry.
 #[test]
-fn a_store_beyond_its_marks_is_in_no_history() {
+fn a_store_beyond_its_marks_is_in_no_branch() {
     let survey = formed()
         .with(served("a", 90, &[(1, 29, 5), (30, 89, 8)]))
         .with(served("b", 60, &[(1, 59, 5)]))
@@ -627,7 +627,7 @@ fn a_store_beyond_its_marks_is_in_no_history() {
     assert_eq!(survey.report(Some("b")).unwrap().source, adapter("b"));
 }
 
-/// The longer history has had another election since the end of the shorter one.
+/// The longer branch has had another election since the end of the shorter one.
 #[test]
 fn a_fork_below_later_elections_is_found_or_not_denied() {
     let second = [(1, 29, 5), (30, 99, 8), (100, 399, 9)];
@@ -653,7 +653,7 @@ fn marks_tell_a_deposed_leaders_entries_from_committed_ones() {
         let log = formed().with_log(1, 1, 70).with_terms(&[(1, 69, 5)]);
         let survey = log.with(served("a", 10, terms));
         assert!(survey.by_hand(None).is_ok(), "this is no fork");
-        history::confirmed_end(&survey, old(), &log_place(1))
+        branch::confirmed_end(&survey, old(), &log_place(1))
     };
     assert_eq!(confirmed(&[(1, 59, 5)]), Position(60));
     assert_eq!(confirmed(&[(1, 49, 5), (50, 89, 8)]), Position(50));

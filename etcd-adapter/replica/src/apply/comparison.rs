@@ -51,7 +51,7 @@ impl Comparison {
         self.history.evidence()
     }
 
-    /// The first replayed entry that belongs to another history, because its producer never existed
+    /// The first replayed entry that belongs to another branch, because its producer never existed
     /// in this one.
     pub fn foreign_entry(&self) -> Option<Position> {
         self.history.foreign()

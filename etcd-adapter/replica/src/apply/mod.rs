@@ -170,7 +170,7 @@ pub struct ServedRecord {
 }
 
 impl ServedRecord {
-    /// Notes how far this adapter has read the journal's history, before clients can see any of it.
+    /// Notes how far this adapter has read the journal's branch, before clients can see any of it.
     fn note_mark(&mut self, journal: u64, mark: Mark) {
         match (&mut self.position, &self.data_directory) {
             (Some(served), _) => served.set_mark(mark),

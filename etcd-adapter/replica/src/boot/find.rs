@@ -6,7 +6,7 @@
 //! and never goes back a generation. An adapter without a record joins any journal, but begins no
 //! empty cluster if it sees a sign that a cluster has existed.
 //!
-//! The recorded journal must also hold the history that the adapter has applied (ADR 40). Once it
+//! The recorded journal must also hold the branch that the adapter has applied (ADR 40). Once it
 //! has failed to, only a replacement ends the wait.
 
 use std::sync::Arc;
@@ -347,7 +347,7 @@ impl Finder {
     }
 }
 
-/// Compares the adapter's history with the journal that `found` has replaced, if that journal is
+/// Compares the adapter's branch with the journal that `found` has replaced, if that journal is
 /// still on the same nodes. Otherwise the adapter would delete a forked store, taking the
 /// replacement for a copy of it.
 async fn fork_of_replaced(found: &Found, record: &Record, mark: Option<Mark>) -> Option<Forked> {

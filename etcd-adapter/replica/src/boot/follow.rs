@@ -3,7 +3,7 @@
 //! The old store is first set aside, and then the record is changed. So wherever the process ends,
 //! the old store exists under the record of its own journal. It is deleted only when space is
 //! short, and only if a journal is shown to hold its data. Positions do not show that, because after
-//! a fork two histories have the same positions.
+//! a fork two branches have the same positions.
 
 use anyhow::{Context, anyhow};
 use etcd_state::mvcc::ContentHash;

@@ -267,7 +267,7 @@ pub fn record(config: &ReplicaConfig, env: &Env, description: &Description) -> a
         .context("cannot write the record")
 }
 
-/// Records that the recorded journal has another history than this adapter has served.
+/// Records that the recorded journal has another branch than this adapter has served.
 pub fn record_fork(config: &ReplicaConfig, env: &Env, fork: &Forked) {
     let data_directory = data_directory(config, env);
     let recorded = data_directory.record().and_then(|record| match record {

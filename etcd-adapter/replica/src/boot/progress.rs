@@ -34,7 +34,7 @@ pub enum Step {
     Waiting(String),
     /// The adapter cannot continue its cluster, for this reason.
     Refused(String),
-    /// The journal has another history than this adapter has served.
+    /// The journal has another branch than this adapter has served.
     Forked(Forked),
     /// Reading the store that an earlier process left. The string says where the store is.
     Reading(String),

@@ -178,7 +178,7 @@ pub async fn replay_once(
     check_level(&applier)?;
     if let Some(position) = applier.comparison.foreign_entry() {
         bail!(
-            "the entry at {position} belongs to another history, because its producer never existed in this one"
+            "the entry at {position} belongs to another branch, because its producer never existed in this one"
         );
     }
     if let Some(dispute) = applier.comparison.dispute() {

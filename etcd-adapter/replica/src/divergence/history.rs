@@ -115,7 +115,7 @@ impl History {
 
     /// Takes the producer that the entry at `position` names. A producer's id is the position of
     /// its `Hello`. So if the replay has passed that position without finding a `Hello`, the entry
-    /// belongs to another history.
+    /// belongs to another branch.
     pub fn on_entry(&mut self, position: Position, producer: Position) {
         if producer == Position::NONE {
             self.hellos.insert(position);

@@ -104,7 +104,7 @@ impl Host for StandbyService {
             refusal
         } else if self.shared.replica.mark().is_some_and(contradicts) {
             // The peer's adapter may not have met the fork yet, because it is down or starting.
-            Answer::OtherHistory
+            Answer::OtherBranch
         } else if serves {
             Answer::Ready
         } else {

@@ -45,7 +45,7 @@ pub struct Failover {
     /// Limits how many clients are forwarded at once. Each forwarded client holds one permit.
     permits: Arc<Semaphore>,
     /// The adapter has recorded a fork. Its clients are not forwarded, because they have seen
-    /// another history than the standby adapters serve. Forwarded clients lose their connections at
+    /// another branch than the standby adapters serve. Forwarded clients lose their connections at
     /// once, because a recall would let them go on for seconds.
     pub is_forked: watch::Sender<bool>,
 }

@@ -179,7 +179,7 @@ async fn the_host_of_a_forwarded_request_without_tls_is_checked() {
 
 /// A supervisor asks for a tunnel before its own adapter has started and met the fork.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_standby_refuses_the_clients_of_another_history() {
+async fn a_standby_refuses_the_clients_of_another_branch() {
     let journal = MemoryJournal::new("peers");
     let own = Member::start(&journal, |_| words("--name=own")).await;
     let key = own.adapter.shared.replica.journal_key;
@@ -206,11 +206,11 @@ async fn a_standby_refuses_the_clients_of_another_history() {
         };
         Tunnel::open(Box::new(stream), request).await.map(drop)
     };
-    eventually("the same history is served", async || open(7).await)
+    eventually("the same branch is served", async || open(7).await)
         .await
         .unwrap();
     let refusal = open(8).await.unwrap_err();
-    assert_eq!(refusal.to_string(), Answer::OtherHistory.to_string());
+    assert_eq!(refusal.to_string(), Answer::OtherBranch.to_string());
 }
 
 /// The client is forwarded at position 0. Then its own adapter, which drains, answers a last write.

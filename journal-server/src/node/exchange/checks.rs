@@ -31,7 +31,7 @@ pub struct Checks {
     /// Twice the setting `replace-after`.
     window: Duration,
     reports: BTreeMap<u64, Report>,
-    members: BTreeMap<u64, History>,
+    members: BTreeMap<u64, Results>,
     /// By name: when a node was last admitted, and the backoff that follows.
     admissions: BTreeMap<String, (Instant, Duration)>,
 }
@@ -45,13 +45,13 @@ struct Report {
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct Results {
     name: String,
     /// The results of the checks in the window, the newest last.
     ready: VecDeque<bool>,
 }
 
-impl History {
+impl Results {
     fn count(&self, ready: bool) -> usize {
         self.ready.iter().filter(|it| **it == ready).count()
     }
@@ -91,7 +91,7 @@ impl Checks {
     pub fn check(&mut self, catalogue: &Catalogue, now: Instant) {
         // A new id under a known name is an admission. Every node notes it, so that the backoff
         // outlasts a leader.
-        let names: BTreeSet<&String> = self.members.values().map(|history| &history.name).collect();
+        let names: BTreeSet<&String> = self.members.values().map(|results| &results.name).collect();
         let new = catalogue
             .members
             .iter()
@@ -112,14 +112,14 @@ impl Checks {
             .retain(|node, _| catalogue.members.contains_key(node));
         let length = self.length();
         for (node, record) in &catalogue.members {
-            let history = self.members.entry(*node).or_default();
-            history.name.clone_from(&record.member.name);
+            let results = self.members.entry(*node).or_default();
+            results.name.clone_from(&record.member.name);
             let ready = self.reports.get(node).is_some_and(|report| report.ready);
-            history
+            results
                 .ready
                 .push_back(ready && !catalogue.quarantined.contains(node));
-            if history.ready.len() > length {
-                history.ready.pop_front();
+            if results.ready.len() > length {
+                results.ready.pop_front();
             }
         }
     }
@@ -129,7 +129,7 @@ impl Checks {
     pub fn has_failed(&self, node: u64) -> bool {
         self.members
             .get(&node)
-            .is_some_and(|history| 2 * history.count(false) > self.length())
+            .is_some_and(|results| 2 * results.count(false) > self.length())
     }
 
     /// Whether the member has sent no recent report.
@@ -141,7 +141,7 @@ impl Checks {
     pub fn is_ready(&self, node: u64) -> bool {
         self.members
             .get(&node)
-            .is_some_and(|history| history.ready.back() == Some(&true))
+            .is_some_and(|results| results.ready.back() == Some(&true))
     }
 
     /// Whether the member is ready, and holds the newest checkpoint of every journal.
@@ -165,8 +165,8 @@ impl Checks {
 
     /// Whether the member has caught up, and was ready in nearly all checks of a window.
     pub fn is_fit(&self, node: u64, catalogue: &Catalogue) -> bool {
-        let is_steady = |history: &History| {
-            history.count(true) >= self.length() - self.length() / FIT_MISSES_ONE_IN
+        let is_steady = |results: &Results| {
+            results.count(true) >= self.length() - self.length() / FIT_MISSES_ONE_IN
         };
         self.members.get(&node).is_some_and(is_steady) && self.has_caught_up(node, catalogue)
     }

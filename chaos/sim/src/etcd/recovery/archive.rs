@@ -23,8 +23,8 @@ impl Recovery {
     pub(super) async fn check_archive(&mut self) -> anyhow::Result<()> {
         self.archive_catches_up().await?;
         self.archiver_tasks.shutdown().await;
-        // After a fork, the timelines may hold different histories.
-        if self.count("two-histories") > 0 {
+        // After a fork, the timelines may hold different branches.
+        if self.count("two-branches") > 0 {
             self.ledger.suspend();
         }
         let archive = self.surroundings.archive.clone();

@@ -161,7 +161,7 @@ impl Recovery {
             self.power_off(slot).await;
         }
         sleep(2 * CALL_TIMEOUT).await;
-        self.world.trace.counted("two-histories", "from copies");
+        self.world.trace.counted("two-branches", "from copies");
         self.members.forget_history(None);
         for (slot, disk) in disks.into_iter().enumerate() {
             self.put_image(slot, disk);

@@ -1,10 +1,10 @@
 //! An operator who returns nodes to old images of their disks (ADR 40).
 //!
 //! One such node beside a working majority is no fork, and the cluster heals. A majority of them
-//! begins a second history, in which revisions get a second meaning. The invariant is that **no
-//! revision has two meanings unless a fork was reported as soon as the two histories met**: a
-//! process that holds a write of the first history answers nothing from the second one, and reports
-//! the fork. The [`Ledger`](super::ledger::Ledger) checks each history by itself.
+//! begins a second branch, in which revisions get a second meaning. The invariant is that **no
+//! revision has two meanings unless a fork was reported as soon as the two branches met**: a
+//! process that holds a write of the first branch answers nothing from the second one, and reports
+//! the fork. The [`Ledger`](super::ledger::Ledger) checks each branch by itself.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use super::sources::Kill;
 use super::{OPERATOR, RECOVERS, REPLACE_AFTER, Recovery, Wait, archiver};
 use crate::etcd::machine::End;
 
-/// The wait for a process that can reach the other history. It covers the timeouts of connections
+/// The wait for a process that can reach the other branch. It covers the timeouts of connections
 /// that were cut.
 const MEETS: Wait = Wait {
     within: Duration::from_secs(20),
@@ -37,7 +37,7 @@ const MAYBE: Wait = Wait {
     every: Duration::from_millis(100),
 };
 
-/// The processes that hold the first history.
+/// The processes that hold the first branch.
 struct Holders {
     journal: Description,
     adapters: Vec<usize>,
@@ -69,7 +69,7 @@ impl Recovery {
         }
         let keeps_disk = self.rng.random_bool(0.6).then(|| slots.pop()).flatten();
         let holders = self.majority_goes_back(&slots, keeps_disk).await?;
-        self.histories_meet(&holders).await?;
+        self.branches_meet(&holders).await?;
         self.end_fork(&holders).await
     }
 
@@ -111,7 +111,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Lets the nodes in `slots` begin a second history, which the holders of the first one may not
+    /// Lets the nodes in `slots` begin a second branch, which the holders of the first one may not
     /// reach yet.
     async fn majority_goes_back(
         &mut self,
@@ -165,11 +165,11 @@ impl Recovery {
             .archive_end(&journal)
             .await
             .filter(|end| *end > journal.tail);
-        self.world.trace.counted("two-histories", journal.tail);
+        self.world.trace.counted("two-branches", journal.tail);
         self.ledger.suspend();
         self.ledger.resume();
         self.members
-            .forget_history(node.map(|slot| self.slots[slot].machine.host));
+            .forget_branch(node.map(|slot| self.slots[slot].machine.host));
         slots
             .iter()
             .zip(images)
@@ -181,7 +181,7 @@ impl Recovery {
             Ok(cluster.journal_with_id(journal.id).check_tail().await?)
         };
         RECOVERS.until("the images form a majority", works).await?;
-        // The second history stays shorter than the first one, or outgrows it, or is even trimmed
+        // The second branch stays shorter than the first one, or outgrows it, or is even trimmed
         // beyond its end.
         for number in (0..self.adapters.len()).filter(|number| !adapters.contains(number)) {
             self.adapters[number].machine.set_enabled(true);
@@ -214,7 +214,7 @@ impl Recovery {
             .end()
     }
 
-    async fn histories_meet(&mut self, holders: &Holders) -> anyhow::Result<()> {
+    async fn branches_meet(&mut self, holders: &Holders) -> anyhow::Result<()> {
         self.reconnect();
         self.restart_all();
         let reported = MEETS
@@ -236,7 +236,7 @@ impl Recovery {
         {
             if self.ledger.has_answers_from(&adapter.machine.name) {
                 bail!(
-                    "revisions have two meanings: {} has answered from both histories",
+                    "revisions have two meanings: {} has answered from both branches",
                     adapter.machine.name
                 );
             }
@@ -245,7 +245,7 @@ impl Recovery {
             let end = self.archive_end(&holders.journal).await;
             ensure!(
                 end == holders.archived,
-                "revisions have two meanings: the archive holds both histories"
+                "revisions have two meanings: the archive holds both branches"
             );
         }
         reported?;
@@ -323,16 +323,13 @@ impl Recovery {
         RECOVERS.until("`recover` ends the fork", recovers).await?;
         self.heals().await?;
         let missing = &keys - &self.all_serve().await?;
-        ensure!(
-            missing.is_empty(),
-            "the chosen history has lost {missing:?}"
-        );
+        ensure!(missing.is_empty(), "the chosen branch has lost {missing:?}");
         for &number in &holders.adapters {
             let (name, keys) = &stores[number];
             let held = self.adapters[number].all_keys();
             ensure!(
                 keys.is_subset(&held),
-                "{name} has destroyed its copy of the first history"
+                "{name} has destroyed its copy of the first branch"
             );
         }
         self.world

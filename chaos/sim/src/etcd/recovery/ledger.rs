@@ -104,7 +104,7 @@ pub struct Ledger {
 #[derive(Default)]
 struct Inner {
     moment: u64,
-    /// Whether answers and copies are ignored, because they may come from either of two histories.
+    /// Whether answers and copies are ignored, because they may come from either of two branches.
     is_suspended: bool,
     allowed: BTreeSet<Excuse>,
     /// By their keys.
@@ -154,7 +154,7 @@ impl Ledger {
         self.inner.lock().is_suspended = true;
     }
 
-    /// Begins to record another history, in which the revisions may have other meanings.
+    /// Begins to record another branch, in which the revisions may have other meanings.
     pub fn resume(&self) {
         let inner = &mut *self.inner.lock();
         inner.states.forget_meanings();

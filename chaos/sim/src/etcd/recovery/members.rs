@@ -38,7 +38,7 @@ pub struct Members {
 #[derive(Default)]
 struct Seen {
     clusters: BTreeMap<u128, Invariants>,
-    /// The machine whose node holds another history than the majority, until that node stops its
+    /// The machine whose node holds another branch than the majority, until that node stops its
     /// groups.
     forked: Option<Host>,
     /// The exchange steps of all clusters: the time in milliseconds, and the text.
@@ -116,7 +116,7 @@ impl Members {
     }
 
     /// Begins the checks of Raft anew, because a majority has gone back in time.
-    pub fn forget_history(&self, forked: Option<Host>) {
+    pub fn forget_branch(&self, forked: Option<Host>) {
         self.violations()
             .into_iter()
             .for_each(|why| self.world.invariants.violated(why));

@@ -89,7 +89,7 @@ impl Recovery {
             flags.gone = empty.map(|it| it.machine.host.address()).collect();
             let blocked = match self.recover(&flags, Kill::Never).await {
                 Ok(Outcome::Recovered(report)) => {
-                    // After a fork, an adapter of the same journal may hold the other history.
+                    // After a fork, an adapter of the same journal may hold the other branch.
                     let continued = stores
                         .into_iter()
                         .filter(|(it, _)| *it == Some(report.old) && !report.is_forked);

@@ -63,7 +63,7 @@ async fn refusal(
     why.0
 }
 
-/// The replacement has all positions of the store, but they may be those of another history.
+/// The replacement has all positions of the store, but they may be those of another branch.
 #[tokio::test]
 async fn a_replaced_store_is_kept_while_there_is_room() {
     let journal = journal("a", 9).await;
@@ -273,20 +273,20 @@ async fn a_kept_store_stays_once_its_replacement_is_lost() {
 /// The replacement claims all positions of the store in each case.
 #[tokio::test]
 async fn a_kept_store_is_not_deleted_on_positions_alone() {
-    for (history, entries, is_closed, is_kept) in [
+    for (branch, entries, is_closed, is_kept) in [
         ("a", 9, true, false),
         ("forked", 9, true, true),
         ("a", 8, true, true),
         ("a", 9, false, true),
     ] {
         let (dir, directory) = served(&journal("a", 9).await).await;
-        let old = journal(history, entries).await;
+        let old = journal(branch, entries).await;
         let description = replacement(&old.describe().await.unwrap(), 10);
         if is_closed {
             old.close();
         }
         follow(dir.path(), &description, old, FULL).await;
-        let case = format!("{entries} entries of {history}, closed: {is_closed}");
+        let case = format!("{entries} entries of {branch}, closed: {is_closed}");
         assert_eq!(directory.kept().len(), usize::from(is_kept), "{case}");
     }
 }

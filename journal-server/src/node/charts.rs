@@ -44,9 +44,9 @@ impl Sample {
 }
 
 #[derive(Default)]
-pub struct History(VecDeque<(Instant, Sample)>);
+pub struct Charts(VecDeque<(Instant, Sample)>);
 
-impl History {
+impl Charts {
     /// Takes a sample if one is due.
     pub(super) fn sample_if_due(&mut self, now: Instant, take: impl FnOnce() -> Sample) {
         if self
@@ -99,16 +99,16 @@ mod tests {
 
     #[test]
     fn a_quarter_of_an_hour_is_kept_and_yields_the_growth_of_journals() {
-        let mut history = History::default();
+        let mut charts = Charts::default();
         let start = Instant::now();
         for second in 0..3600 {
-            history.sample_if_due(start + Duration::from_secs(second), || Sample {
+            charts.sample_if_due(start + Duration::from_secs(second), || Sample {
                 sync_p99_us: second,
                 append_p99_us: 2 * second,
                 written_bytes: [(1, 1000 * second), (2, 7_000_000 - second)].into(),
             });
         }
-        let latencies = history.latencies();
+        let latencies = charts.latencies();
         assert_eq!(
             (latencies.sync_p99_us.len(), latencies.append_p99_us.len()),
             (SAMPLES, SAMPLES)
@@ -118,7 +118,7 @@ mod tests {
             (2700, 7190)
         );
         assert_eq!(
-            [1, 2, 3].map(|journal| history.growth(journal)),
+            [1, 2, 3].map(|journal| charts.growth(journal)),
             [3_600_000, 0, 0]
         );
     }

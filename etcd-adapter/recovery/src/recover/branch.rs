@@ -1,9 +1,9 @@
-//! Groups the copies of a journal by their histories, and sets apart those that do not continue
+//! Groups the copies of a journal by their branches, and sets apart those that do not continue
 //! (ADR 40). Pure.
 //!
-//! # When two copies have the same history
+//! # When two copies have the same branch
 //!
-//! Positions prove nothing, because after a fork two histories have the same positions. The proof
+//! Positions prove nothing, because after a fork two branches have the same positions. The proof
 //! comes from marks. A log has the last mark of each of its terms, an adapter that of each term
 //! that it has read, and the archive that of its last entry.
 //!
@@ -16,11 +16,11 @@
 //!    two copies that merely begin with the same prefix are not compared by that.
 //! 3. Two copies whose marks give one position to two terms differ. If both know that position to
 //!    be committed, that is a fork. Otherwise one may be a deposed leader's log.
-//! 4. An adapter never applies a history that contradicts its mark. So its store is a prefix of the
-//!    history of its marks, also if a crash has left the store behind them, or empty.
+//! 4. An adapter never applies a branch that contradicts its mark. So its store is a prefix of the
+//!    branch of its marks, also if a crash has left the store behind them, or empty.
 //!
 //! Marks may also prove nothing: a snapshot has none, and two copies may have no term in common.
-//! After a fork, such a copy is a history of its own. Without a sign of a fork, the recovery goes
+//! After a fork, such a copy is a branch of its own. Without a sign of a fork, the recovery goes
 //! on, and the report names the copy ([`uncompared`]).
 //!
 //! The first rule fails if a leader's machine returns to a snapshot of its memory. So a difference
@@ -37,7 +37,7 @@ use super::plan::Orders;
 use super::survey::{Known, Place, Survey};
 use crate::blocked::{Blocked, Cause};
 
-/// What one copy shows of its history.
+/// What one copy shows of its branch.
 #[derive(Clone)]
 struct Marked {
     place: Place,
@@ -90,12 +90,12 @@ impl Marked {
         self.marks.last().map(|it| it.position)
     }
 
-    /// Whether this whole copy is a prefix of the history that has these marks. A store that was
+    /// Whether this whole copy is a prefix of the branch that has these marks. A store that was
     /// just filled from a checkpoint is beyond its own marks, which then say nothing about it.
-    fn is_in(&self, history: &[Mark]) -> bool {
+    fn is_in(&self, branch: &[Mark]) -> bool {
         self.marks.last().is_some_and(|last| {
             self.applied.0 <= last.position.0.saturating_add(1)
-                && history.iter().any(|it| it.includes(last))
+                && branch.iter().any(|it| it.includes(last))
         })
     }
 
@@ -120,7 +120,7 @@ impl Marked {
     }
 }
 
-/// The position below which the two histories are known to be equal.
+/// The position below which the two branches are known to be equal.
 fn shared_end(one: &[Mark], other: &[Mark]) -> Position {
     let ends = one.iter().filter_map(|own| {
         let same = other.iter().find(|it| it.has_term_of(own))?;
@@ -158,7 +158,7 @@ pub fn confirmed_end(survey: &Survey, journal: JournalIdentity, log: &Place) -> 
     ends.max().unwrap_or(Position::NONE)
 }
 
-/// The copies in the survey `now` whose marks neither contradict the source's history nor belong to
+/// The copies in the survey `now` whose marks neither contradict the source's branch nor belong to
 /// it. `before` is the survey by which the source was chosen.
 pub fn uncompared(
     [before, now]: [&Survey; 2],
@@ -170,12 +170,12 @@ pub fn uncompared(
         return Vec::new();
     }
     let source = Marked::of(before, source);
-    let mut history = source.marks.clone();
+    let mut branch = source.marks.clone();
     let source = source.without_uncommitted();
     let mut uncompared = Vec::new();
     for copy in continuing(now, journal) {
-        if copy.is_in(&history) || source.is_in(&copy.marks) {
-            history.extend(copy.marks);
+        if copy.is_in(&branch) || source.is_in(&copy.marks) {
+            branch.extend(copy.marks);
         } else if copy.place != source.place && !copy.marks.is_empty() {
             uncompared.push(copy.place);
         }
@@ -246,7 +246,7 @@ pub fn mark_forks(survey: &mut Survey, name: &str) {
     }
 }
 
-/// Compares the committed marks of all copies of a journal with each other, because the histories
+/// Compares the committed marks of all copies of a journal with each other, because the branches
 /// may never have met. Of two copies that contradict each other, the working journal's log stays
 /// unmarked, or else the further copy.
 fn mark_contradictions(survey: &mut Survey, name: &str, journal: JournalIdentity) {
@@ -276,56 +276,56 @@ fn mark_contradictions(survey: &mut Survey, name: &str, journal: JournalIdentity
     }
 }
 
-/// Groups the copies of a journal, so that each group is one history. A log counts with its
+/// Groups the copies of a journal, so that each group is one branch. A log counts with its
 /// uncommitted entries, because it would continue with them.
-fn histories(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Vec<Marked>> {
+fn branches(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Vec<Marked>> {
     let mut copies = copies_of(survey, name, journal);
     let is_forked = |copy: &Marked| survey.forked.contains_key(&copy.place);
     if !copies.iter().any(is_forked) {
         return vec![copies];
     }
     // A journal on the nodes was compared with every copy, so those that agree with it are one
-    // history.
+    // branch.
     let mut agreeing = Vec::new();
     if survey.is_on_nodes(journal) {
         agreeing.extend(copies.extract_if(.., |copy| !is_forked(copy)));
     }
     // A copy can be a prefix only of one that comes before it in this order.
     copies.sort_by_key(|copy| Reverse(copy.last()));
-    let mut histories: Vec<Vec<Marked>> = Vec::new();
+    let mut branches: Vec<Vec<Marked>> = Vec::new();
     for copy in copies {
-        match histories.iter().position(|it| is_prefix(&copy, it, survey)) {
-            Some(number) => histories[number].push(copy),
-            None => histories.push(vec![copy]),
+        match branches.iter().position(|it| is_prefix(&copy, it, survey)) {
+            Some(number) => branches[number].push(copy),
+            None => branches.push(vec![copy]),
         }
     }
     if !agreeing.is_empty() {
-        histories.insert(0, agreeing);
+        branches.insert(0, agreeing);
     }
-    histories
+    branches
 }
 
-fn is_prefix(copy: &Marked, history: &[Marked], survey: &Survey) -> bool {
-    history.iter().any(|it| copy.is_in(&it.marks))
-        && !history.iter().any(|it| copy.differs_from(it, survey))
+fn is_prefix(copy: &Marked, branch: &[Marked], survey: &Survey) -> bool {
+    branch.iter().any(|it| copy.is_in(&it.marks))
+        && !branch.iter().any(|it| copy.differs_from(it, survey))
 }
 
-/// The copies of a journal that are not of the history of `chosen`, each with the position below
-/// which it is known to be of that history all the same.
+/// The copies of a journal that are not of the branch of `chosen`, each with the position below
+/// which it is known to be of that branch all the same.
 fn apart_from(
     survey: &Survey,
     name: &str,
     journal: JournalIdentity,
     chosen: &Place,
 ) -> BTreeMap<Place, Position> {
-    let (own, others): (Vec<_>, Vec<_>) = histories(survey, name, journal)
+    let (own, others): (Vec<_>, Vec<_>) = branches(survey, name, journal)
         .into_iter()
-        .partition(|history| history.iter().any(|copy| copy.place == *chosen));
+        .partition(|branch| branch.iter().any(|copy| copy.place == *chosen));
     let own = own.concat();
     let is_forked = |place: &Place| survey.forked.contains_key(place);
     let mut apart = BTreeMap::new();
     for copy in others.into_iter().flatten() {
-        // A copy that ends before the fork belongs to both histories.
+        // A copy that ends before the fork belongs to both branches.
         let is_overruled =
             survey.is_on_nodes(journal) && is_forked(&copy.place) != is_forked(chosen);
         if is_overruled || !is_prefix(&copy, &own, survey) {
@@ -411,7 +411,7 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
     Ok(Some(old))
 }
 
-/// Lists the histories. `others` are the copies that contradict the `latest` journal.
+/// Lists the branches. `others` are the copies that contradict the `latest` journal.
 fn ask_for_choice(
     survey: &Survey,
     orders: &Orders<'_>,
@@ -432,8 +432,8 @@ fn ask_for_choice(
             None if journal != latest => format!("{place}: it has another journal of this name"),
             None => place.to_string(),
         };
-        for history in histories(survey, name, journal) {
-            let copies: Vec<String> = history.iter().map(with_reason).collect();
+        for branch in branches(survey, name, journal) {
+            let copies: Vec<String> = branch.iter().map(with_reason).collect();
             listed.extend((!copies.is_empty()).then(|| copies.join("; and in ")));
         }
     }
@@ -444,7 +444,7 @@ fn ask_for_choice(
         .continues
         .map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
     Cause::Forked.because(format!(
-        "`{name}` has two histories. One is in {}. Wipe none of them. Name any copy of the history that continues \
+        "`{name}` has two branches. One is in {}. Wipe none of them. Name any copy of the branch that continues \
          with `{TOOL} recover --continue NAME`; the other is kept.{}",
         listed.join(". Another is in "),
         unclear.unwrap_or_default(),
