@@ -4,6 +4,7 @@
 //! get a permit from a semaphore of its own, it has only a few places in the shared queue, and its
 //! other requests wait where they delay no other client. The clients then take turns.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
@@ -15,28 +16,34 @@ use tokio::sync::Semaphore;
 const PRUNE_FROM: usize = 64;
 
 /// One semaphore for each client. A semaphore exists only while a request holds or awaits its
-/// permits.
-pub struct PerClient {
+/// permits. `K` identifies a client.
+pub struct PerClient<K = String> {
     permits: usize,
-    clients: Mutex<Clients>,
+    clients: Mutex<Clients<K>>,
 }
 
-#[derive(Default)]
-struct Clients {
-    semaphores: BTreeMap<Box<str>, Weak<Semaphore>>,
+struct Clients<K> {
+    semaphores: BTreeMap<K, Weak<Semaphore>>,
     /// Number of clients that were active when idle ones were last forgotten.
     active: usize,
 }
 
-impl PerClient {
-    pub fn new(permits: usize) -> PerClient {
+impl<K: Ord> PerClient<K> {
+    pub fn new(permits: usize) -> Self {
         PerClient {
             permits,
-            clients: Mutex::default(),
+            clients: Mutex::new(Clients {
+                semaphores: BTreeMap::new(),
+                active: 0,
+            }),
         }
     }
 
-    pub fn of(&self, client: &str) -> Arc<Semaphore> {
+    pub fn of<Q>(&self, client: &Q) -> Arc<Semaphore>
+    where
+        K: Borrow<Q>,
+        Q: Ord + ToOwned<Owned = K> + ?Sized,
+    {
         let mut clients = self.clients.lock();
         if let Some(semaphore) = clients.semaphores.get(client).and_then(Weak::upgrade) {
             return semaphore;
@@ -50,7 +57,7 @@ impl PerClient {
         let semaphore = Arc::new(Semaphore::new(self.permits));
         clients
             .semaphores
-            .insert(client.into(), Arc::downgrade(&semaphore));
+            .insert(client.to_owned(), Arc::downgrade(&semaphore));
         semaphore
     }
 }
@@ -61,7 +68,7 @@ mod tests {
 
     #[test]
     fn idle_clients_are_forgotten_and_active_ones_are_not() {
-        let limits = PerClient::new(1);
+        let limits: PerClient = PerClient::new(1);
         let _held = limits.of("active").try_acquire_owned().unwrap();
         for client in 0..10 * PRUNE_FROM {
             assert!(limits.of(&client.to_string()).try_acquire_owned().is_ok());

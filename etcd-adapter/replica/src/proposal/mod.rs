@@ -155,8 +155,7 @@ impl Proposer {
     /// Proposes a command, and waits until this adapter has applied it, for at most the request
     /// timeout. `caller` is the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
-        self.propose_for(command, caller, false, Share::of_store(false))
-            .await
+        self.propose_for(command, caller, false, Share::Store).await
     }
 
     /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has
@@ -588,7 +587,7 @@ mod tests {
                     value: vec![7; 1 << 20].into(),
                     ..Default::default()
                 });
-                let share = Share {
+                let share = Share::Partition {
                     name: "events".into(),
                     is_essential: false,
                 };

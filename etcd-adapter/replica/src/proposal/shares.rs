@@ -12,12 +12,12 @@
 //! for bytes in flight and in queues, so no flood of ordinary commands can use the reserve of the
 //! essential ones. Within a class, partitions take turns (round robin).
 //!
-//! A store without partitions has two shares ([`Share::of_store`]): lease renewals are essential,
-//! and all other commands are ordinary.
+//! A store without partitions has two shares: [`Share::Renewals`] is essential, and
+//! [`Share::Store`] is ordinary. Below, each [`Share`] counts as a partition.
 //!
-//! This module does no I/O, reads no clock, and does not know the table. A partition is a name, and
-//! has state only while it has commands. So a change of the table needs no step here: each command
-//! returns its bytes to the name under which it was admitted.
+//! This module does no I/O, reads no clock, and does not know the table. A partition has state only
+//! while it has commands. So a change of the table needs no step here: each command returns its
+//! bytes to the share under which it was admitted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,24 +40,32 @@ const CALL_BYTES: usize = 2 << 10;
 /// A command of at most this many bytes is small. That covers locks, leases and deletions.
 const SMALL_COMMAND_BYTES: usize = 4 << 10;
 
-/// The partition whose share a command uses.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Share {
-    pub name: Arc<str>,
-    pub is_essential: bool,
+/// The share of the write path that a command uses.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Share {
+    /// The lease renewals of a store without partitions.
+    Renewals,
+    /// All other commands of a store without partitions.
+    Store,
+    /// The commands of one partition.
+    Partition { name: Arc<str>, is_essential: bool },
+    /// The grants, renewals and revocations of one user without the role `root`. They need no
+    /// permission on a key, so they must not use an essential share.
+    TenantLeases { user: Arc<str> },
 }
 
 impl Share {
-    /// A share of a store without partitions. Its name is empty, which that of no partition is.
-    pub fn of_store(is_essential: bool) -> Share {
-        Share {
-            name: Arc::default(),
-            is_essential,
+    fn is_essential(&self) -> bool {
+        match self {
+            Share::Renewals => true,
+            Share::Store | Share::TenantLeases { .. } => false,
+            Share::Partition { is_essential, .. } => *is_essential,
         }
     }
 
-    pub fn is_of_store(&self) -> bool {
-        self.name.is_empty()
+    /// Whether this is one of the two shares of a store without partitions.
+    pub(super) fn is_of_store(&self) -> bool {
+        matches!(self, Share::Renewals | Share::Store)
     }
 
     /// Bytes that a command of `bytes` counts in a queue. The queues are small, so that a flood
@@ -85,7 +93,11 @@ impl Share {
     /// and would otherwise commit only a few large pods with each sync. A store without partitions
     /// yields, because only the renewals of etcd's own leases are essential there.
     fn yields(&self) -> bool {
-        !self.is_essential && (self.is_of_store() || &*self.name == EVENTS)
+        match self {
+            Share::Store => true,
+            Share::Partition { name, is_essential } => !is_essential && &**name == EVENTS,
+            Share::Renewals | Share::TenantLeases { .. } => false,
+        }
     }
 
     fn held_bytes(&self, bytes: usize) -> usize {
@@ -113,10 +125,10 @@ pub struct Shares<T> {
 }
 
 struct Class<T> {
-    partitions: BTreeMap<Arc<str>, Partition<T>>,
+    partitions: BTreeMap<Share, Partition<T>>,
     /// The partitions that wait for a turn. A partition with queued commands is here, unless it is
     /// at its own limit. It then has bytes in flight, and their release brings it back.
-    turns: VecDeque<Arc<str>>,
+    turns: VecDeque<Share>,
     in_flight: usize,
     queued: usize,
 }
@@ -237,20 +249,39 @@ impl<T> Class<T> {
         self.in_flight < CLASS_BYTES_MAX
     }
 
+    /// Checks that the sums are right, and that every queued command will get a turn.
+    fn assert_invariants(&self) {
+        let mut in_flight = 0;
+        let mut queued = 0;
+        let mut turns = 0;
+        for partition in self.partitions.values() {
+            debug_assert!(
+                partition.awaits_turn || partition.in_flight > 0,
+                "a partition is idle, or nothing will give it a turn"
+            );
+            in_flight += partition.in_flight;
+            queued += partition.small.held + partition.large.held;
+            turns += usize::from(partition.awaits_turn);
+        }
+        debug_assert_eq!(self.in_flight, in_flight);
+        debug_assert_eq!(self.queued, queued);
+        debug_assert_eq!(self.turns.len(), turns);
+    }
+
     /// Changes a partition. Then lines it up for a turn if it has queued commands, or forgets it if
     /// it is idle.
     fn change<R>(
         &mut self,
-        name: &Arc<str>,
+        share: &Share,
         change: impl FnOnce(&mut Partition<T>) -> R,
     ) -> Option<R> {
-        let partition = self.partitions.get_mut(name)?;
+        let partition = self.partitions.get_mut(share)?;
         let result = change(partition);
         if partition.is_idle() {
-            self.partitions.remove(name);
+            self.partitions.remove(share);
         } else if partition.has_queued() && !partition.awaits_turn {
             partition.awaits_turn = true;
-            self.turns.push_back(name.clone());
+            self.turns.push_back(share.clone());
         }
         Some(result)
     }
@@ -276,12 +307,16 @@ impl<T> Shares<T> {
     /// flood takes half of the space, and any number of floods leave a newcomer as much as each of
     /// them has. An empty queue takes any command.
     pub fn offer(&mut self, share: &Share, bytes: usize, command: T) -> Offer<T> {
+        debug_assert!(
+            bytes > 0,
+            "a command of no bytes would leave its partition idle"
+        );
         let limit = share.limit(self.has_essential_in_flight());
-        let class = &mut self.classes[usize::from(share.is_essential)];
+        let class = &mut self.classes[usize::from(share.is_essential())];
         let has_turn = class.turns.is_empty() && class.has_room();
         let partition = class
             .partitions
-            .entry(share.name.clone())
+            .entry(share.clone())
             .or_insert_with(Partition::new);
         let is_first = !partition.has_queued();
         if has_turn && is_first && partition.has_room(bytes, limit) {
@@ -301,7 +336,7 @@ impl<T> Shares<T> {
         queue.held += held;
         if is_first && !partition.awaits_turn {
             partition.awaits_turn = true;
-            class.turns.push_back(share.name.clone());
+            class.turns.push_back(share.clone());
         }
         class.queued += held;
         Offer::Queued(self.tickets)
@@ -323,14 +358,13 @@ impl<T> Shares<T> {
             let has_essential_in_flight = self.has_essential_in_flight();
             let class = &mut self.classes[usize::from(is_essential)];
             while class.has_room()
-                && let Some(name) = class.turns.pop_front()
+                && let Some(share) = class.turns.pop_front()
             {
                 let partition = class
                     .partitions
-                    .get_mut(&name)
+                    .get_mut(&share)
                     .expect("a partition that awaits a turn is not idle");
                 partition.awaits_turn = false;
-                let share = Share { name, is_essential };
                 let limit = share.limit(has_essential_in_flight);
                 while let Some((bytes, command)) = partition.admit_next(&share, limit) {
                     class.queued -= share.held_bytes(bytes);
@@ -338,8 +372,11 @@ impl<T> Shares<T> {
                     admitted.push((share.clone(), bytes, command));
                 }
                 if partition.is_idle() {
-                    class.partitions.remove(&share.name);
+                    class.partitions.remove(&share);
                 }
+            }
+            if cfg!(debug_assertions) {
+                class.assert_invariants();
             }
         }
         admitted
@@ -347,18 +384,18 @@ impl<T> Shares<T> {
 
     /// Returns the bytes of an admitted command, because it was applied or dropped.
     pub fn release(&mut self, share: &Share, bytes: usize) {
-        let class = &mut self.classes[usize::from(share.is_essential)];
+        let class = &mut self.classes[usize::from(share.is_essential())];
         class.in_flight -= bytes;
         class
-            .change(&share.name, |partition| partition.in_flight -= bytes)
+            .change(share, |partition| partition.in_flight -= bytes)
             .expect("it has bytes in flight");
     }
 
     /// Takes a command out of its queue. Returns `None` if it is no longer there.
     pub fn withdraw(&mut self, share: &Share, ticket: u64) -> Option<T> {
-        let class = &mut self.classes[usize::from(share.is_essential)];
+        let class = &mut self.classes[usize::from(share.is_essential())];
         let take = |partition: &mut Partition<T>| partition.remove(share, ticket);
-        let (bytes, command) = class.change(&share.name, take)??;
+        let (bytes, command) = class.change(share, take)??;
         class.queued -= share.held_bytes(bytes);
         Some(command)
     }
@@ -403,16 +440,16 @@ mod tests {
     const PARTITIONS_AT_ONCE: usize = CLASS_BYTES_MAX / PARTITION_BYTES_MAX;
 
     fn ordinary(name: impl ToString) -> Share {
-        Share {
+        Share::Partition {
             name: name.to_string().into(),
             is_essential: false,
         }
     }
 
     fn essential(name: impl ToString) -> Share {
-        Share {
+        Share::Partition {
+            name: name.to_string().into(),
             is_essential: true,
-            ..ordinary(name)
         }
     }
 
@@ -450,7 +487,7 @@ mod tests {
     fn without_partitions_a_burst_of_large_commands_waits() {
         let mut shares = Shares::new(4 * MIB);
         for _ in 0..100 {
-            let offer = shares.offer(&Share::of_store(false), MIB, ());
+            let offer = shares.offer(&Share::Store, MIB, ());
             assert_ne!(offer, Offer::Refused(()));
         }
     }
@@ -464,7 +501,7 @@ mod tests {
             flood(&mut shares, &share, 16 * KIB).0
         };
         assert_eq!(admitted_beside_a_lease(ordinary("events")), 16);
-        assert_eq!(admitted_beside_a_lease(Share::of_store(false)), 16);
+        assert_eq!(admitted_beside_a_lease(Share::Store), 16);
         assert_eq!(admitted_beside_a_lease(ordinary("pods")), 64);
         assert_eq!(admitted_beside_a_lease(essential("nodes")), 64);
     }
@@ -531,7 +568,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_large_commands_lets_small_ones_pass() {
-        for share in [Share::of_store(false), ordinary("other")] {
+        for share in [Share::Store, ordinary("other")] {
             let mut shares = Shares::new(32 * MIB);
             flood(&mut shares, &share, 20 * KIB);
             for _ in 0..100 {
@@ -558,9 +595,13 @@ mod tests {
                 let is_ending = step >= 500;
                 match rng.random_range(if is_ending { 50..90 } else { 0..100 }) {
                     0..50 => {
-                        let share = Share {
-                            is_essential: rng.random_bool(0.3),
-                            ..ordinary("p".repeat(rng.random_range(0..8)))
+                        let is_essential = rng.random_bool(0.3);
+                        let share = match rng.random_range(0..8) {
+                            0 if is_essential => Share::Renewals,
+                            0 => Share::Store,
+                            1 => Share::TenantLeases { user: "a".into() },
+                            name if is_essential => essential(name),
+                            name => ordinary(name),
                         };
                         let bytes = 1usize << rng.random_range(7..22);
                         match shares.offer(&share, bytes, ()) {

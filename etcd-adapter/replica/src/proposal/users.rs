@@ -8,8 +8,6 @@
 //! which keep their permits while they wait for their partition, would hold up its node leases
 //! here.
 
-use std::borrow::Cow;
-
 use etcd_state::command::Command;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
@@ -31,11 +29,18 @@ const VARIABLE_COST_BYTES: usize = USER_BYTES_MAX / 4;
 /// adapter.
 const GRANT_BYTES: usize = USER_BYTES_MAX / 1024;
 
+/// The commands that count against one limit.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    User(String),
+    UserInShare(String, Share),
+}
+
 pub struct Users {
     /// One permit stands for one byte of [`USER_BYTES_MAX`].
-    proposed: PerClient,
+    proposed: PerClient<Scope>,
     /// Limits the bytes of the commands that wait for `proposed`.
-    queued: PerClient,
+    queued: PerClient<Scope>,
 }
 
 impl Users {
@@ -71,18 +76,18 @@ impl Users {
         };
         // Commands of variable cost have one limit for all partitions, because a share counts only
         // their bytes.
-        let client = if has_variable_cost || share.is_of_store() {
-            Cow::Borrowed(user)
+        let scope = if has_variable_cost || share.is_of_store() {
+            Scope::User(user.to_owned())
         } else {
-            Cow::Owned(format!("{}\0{user}", share.name))
+            Scope::UserInShare(user.to_owned(), share.clone())
         };
-        let proposed = self.proposed.of(&client);
+        let proposed = self.proposed.of(&scope);
         if let Ok(permit) = proposed.clone().try_acquire_many_owned(weight) {
             return Ok(permit);
         }
         let _place = self
             .queued
-            .of(&client)
+            .of(&scope)
             .try_acquire_many_owned(share.queued_bytes(bytes as usize) as u32)
             .map_err(|_| ProposeError::TooMany)?;
         let permit = timeout_at(deadline, proposed.acquire_many_owned(weight)).await;

@@ -236,28 +236,9 @@ impl Shared {
         let key = slow_requests::key(&command);
         let began = Instant::now();
         let is_renewal = matches!(command, Command::KeepAlive { .. });
-        let is_limited = caller.as_ref().is_some_and(|caller| self.is_tenant(caller));
-        let is_of_lease = is_renewal
-            || matches!(
-                command,
-                Command::LeaseGrant { .. } | Command::LeaseRevoke { .. }
-            );
-        let share = match partition {
-            Some(partition) => Share {
-                name: partition.name.clone(),
-                is_essential: partition.is_essential,
-            },
-            None => Share::of_store(is_renewal),
-        };
-        let share = match &caller {
-            // These need no permission on a key, so each tenant has an ordinary share of its own
-            // for them.
-            Some(caller) if is_limited && is_of_lease => Share {
-                name: format!("{}/{}", share.name, caller.user).into(),
-                is_essential: false,
-            },
-            _ => share,
-        };
+        let tenant = caller.as_ref().filter(|caller| self.is_tenant(caller));
+        let is_limited = tenant.is_some();
+        let share = share_of(&command, partition, tenant);
         let failure = CountOnDrop(&self.metrics.proposals_failed);
         let outcome = self
             .replica
@@ -311,6 +292,31 @@ impl Shared {
             timeout: self.config.limits.request_timeout(),
             until: None,
         }
+    }
+}
+
+/// The share of the write path that a command uses. `tenant` is its caller, if that lacks the role
+/// `root`.
+fn share_of(command: &Command, partition: Option<&Partition>, tenant: Option<&Caller>) -> Share {
+    let is_renewal = matches!(command, Command::KeepAlive { .. });
+    let is_grant_or_revoke = matches!(
+        command,
+        Command::LeaseGrant { .. } | Command::LeaseRevoke { .. }
+    );
+    if let Some(tenant) = tenant
+        && (is_renewal || is_grant_or_revoke)
+    {
+        return Share::TenantLeases {
+            user: tenant.user.as_str().into(),
+        };
+    }
+    match partition {
+        Some(partition) => Share::Partition {
+            name: partition.name.clone(),
+            is_essential: partition.is_essential,
+        },
+        None if is_renewal => Share::Renewals,
+        None => Share::Store,
     }
 }
 

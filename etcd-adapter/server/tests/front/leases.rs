@@ -156,7 +156,7 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let mut waiting = Vec::new();
     loop {
         let renewal = Command::KeepAlive { id: 7 };
-        let renewal = proposer.propose_for(renewal, None, false, Share::of_store(true));
+        let renewal = proposer.propose_for(renewal, None, false, Share::Renewals);
         let mut renewal = Box::pin(tokio::task::unconstrained(renewal));
         if futures::poll!(&mut renewal).is_ready() {
             break;
