@@ -23,6 +23,7 @@ mod identity;
 mod journal;
 mod memory;
 pub mod metrics;
+pub mod promise;
 pub mod refusal;
 mod remote;
 pub mod tls;
