@@ -19,7 +19,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::{Error, Journal};
+use journal_client::{Error, Journal, assert_promise};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::{Notify, oneshot};
@@ -191,6 +191,11 @@ impl ReadConfirmation {
         let mut ready = Vec::new();
         {
             let mut state = self.shared.state.lock();
+            assert_promise!(
+                applied >= state.applied,
+                "reads were confirmed up to {}, but only {applied} is visible",
+                state.applied
+            );
             state.applied = applied;
             while state.due.front().is_some_and(|(tail, _)| *tail <= applied) {
                 ready.extend(
@@ -257,10 +262,10 @@ impl ReadConfirmation {
         loop {
             // The time of a slow request counts, so that it does not lengthen the silence twice.
             let _ = timeout_at(began + IDLE_EVERY, self.awaited()).await;
-            let applied = {
+            let (applied, requested) = {
                 let state = &mut *self.shared.state.lock();
                 state.requested.append(&mut state.waiting);
-                state.applied
+                (state.applied, state.requested.len())
             };
             began = Instant::now();
             let checked = tokio::select! {
@@ -278,6 +283,10 @@ impl ReadConfirmation {
                     }
                     let readers = std::mem::take(&mut self.shared.state.lock().requested);
                     let served = readers.len();
+                    assert_promise!(
+                        served <= requested,
+                        "a tail must not confirm a read that arrived after the request"
+                    );
                     metrics.observe_tail_request(began.elapsed(), served);
                     self.on_tail(answer, readers);
                     if served > MANY_READS {
@@ -328,6 +337,8 @@ impl ReadConfirmation {
     fn on_tail(&self, answer: journal_client::Tail, readers: Vec<oneshot::Sender<()>>) {
         let mut state = self.shared.state.lock();
         let now = Instant::now();
+        debug_assert!(state.behind.is_none_or(|(tail, _)| tail > state.applied));
+        debug_assert!(!state.failed_over || state.waiting.is_empty());
         let term = state
             .last_answer
             .map_or(0, |answer| answer.term)

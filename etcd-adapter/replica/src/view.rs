@@ -20,6 +20,7 @@ use bytes::Bytes;
 use etcd_memory::Claim;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
+use journal_client::assert_promise;
 use parking_lot::{Mutex, RwLock};
 use proto::{Position, mvccpb};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -223,12 +224,12 @@ impl View {
         let Published {
             revision, applied, ..
         } = published;
-        assert!(
+        assert_promise!(
             revision >= self.revision(),
             "the revision must not go back: {revision} after {}",
             self.revision()
         );
-        assert!(
+        assert_promise!(
             applied >= self.applied(),
             "the position must not go back: {applied} after {}",
             self.applied()
@@ -671,7 +672,12 @@ impl View {
         loop {
             let places = scan.values_to_sort(values.len(), FETCH_ROWS, FETCH_BYTES);
             if places.is_empty() {
-                return Ok(scan.finish(&ValuesRead(Cell::new(values)))?);
+                let selection = scan.finish(&ValuesRead(Cell::new(values)))?;
+                debug_assert!(
+                    selection.found.iter().all(|it| it.version.at <= bound),
+                    "a read shows nothing above its revision"
+                );
+                return Ok(selection);
             }
             values.extend(self.0.store.values(&places)?);
             yield_to_others().await;
@@ -764,6 +770,7 @@ impl View {
         if pages.counts.insert(key.clone(), rest).is_none() {
             pages.order.push_back(key);
         }
+        debug_assert_eq!(pages.order.len(), pages.counts.len());
         if pages.order.len() > PAGES_MAX {
             let oldest = pages
                 .order

@@ -4,7 +4,7 @@
 //! A compaction frees nothing at once. Its versions are dropped in two steps:
 //!
 //! 1. The index forgets them, which frees memory. This begins 10 s after the compaction
-//!    (`FORGET_AFTER` in `config/`), so that reads under way can finish, and only once the
+//!    (`FORGET_AFTER` in `config.rs`), so that reads under way can finish, and only once the
 //!    compaction is flushed. Forgetting pauses while another task reads through the whole index,
 //!    for a snapshot or a content hash. Defragment skips the 10 s.
 //! 2. A sweep deletes their rows, which frees space in the store. It skips the parts of the store
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use journal_client::assert_promise;
 use parking_lot::RwLock;
 use proto::Position;
 use tokio::time::{Instant, sleep};
@@ -87,6 +88,7 @@ impl Applier {
         }
         // Open requested snapshots here, because a snapshot needs a store that holds everything
         // that was applied, which is true between two batches.
+        debug_assert_eq!(self.state.read().applied(), self.view.applied());
         self.snapshots.serve(None, &self.view)?;
         if self.snapshots.may_forget() {
             let is_quiet = self.apply_status.lock().since.elapsed() >= FORGET_EVERY;
@@ -223,12 +225,17 @@ impl Collector {
     }
 
     pub(super) fn on_compaction(&mut self, floor: Revision) {
+        debug_assert!(self.compactions.back().is_none_or(|it| it.floor < floor));
         self.compactions.push_back(Compaction::now(floor));
     }
 
     /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before
     /// the adapter serves clients, because afterwards a client might still be reading that data.
     pub async fn clear(&mut self) -> Result<(), End> {
+        debug_assert!(
+            self.forgetting.is_none() && self.sweep.is_none(),
+            "the adapter serves no clients yet"
+        );
         let Some(Compaction { floor, .. }) = self.compactions.drain(..).next_back() else {
             return Ok(());
         };
@@ -359,6 +366,10 @@ impl Collector {
         else {
             return Ok(());
         };
+        assert_promise!(
+            floor <= self.view.compact_revision(),
+            "revision {floor} is not compacted, so readers need the versions below it"
+        );
         self.view.will_forget(floor);
         loop {
             let forgotten = self.state.write().forget(floor, FORGET_STEPS);

@@ -103,6 +103,11 @@ impl Markers {
         walk: IndexHold,
         proposer: Proposer,
     ) {
+        debug_assert_eq!(
+            self.view.applied(),
+            marker.next(),
+            "a marker ends its batch"
+        );
         self.votes.lock().begin(marker);
         let mut hash = self.view.with_state(ContentHash::new);
         let view = self.view.clone();

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use journal_client::{ReadJournal, Run, TailEntry, TailError};
+use journal_client::{ReadJournal, Run, TailEntry, TailError, assert_promise};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use proto::{Mark, NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -284,6 +284,7 @@ impl Applier {
                 .iter()
                 .for_each(|(id, producer)| clock.expect_producer(*id, producer.last_entry));
         }
+        debug_assert!(self.subscribers.is_none(), "an adapter subscribes once");
         self.subscribers = Some(subscribers);
     }
 
@@ -518,6 +519,10 @@ impl Applier {
         if self.subscribers.is_none() {
             self.comparison.compare_with_history(&all);
         }
+        debug_assert!(
+            origin.is_some() || batch.is_empty(),
+            "every change is written"
+        );
         let mut rows = Vec::new();
         let (published, hash) = {
             let mut state = self.state.write();
@@ -563,14 +568,13 @@ impl Applier {
             subscribers.proposer.on_new_leader();
             subscribers.leases.lock().on_interruption(Instant::now());
         }
+        // Only this task publishes to the view, so this checks the order of the steps here, and no
+        // entry.
+        assert_promise!(
+            self.view.applied() == applied && self.view.revision() == revision,
+            "watchers and callers must not learn of entries that reads do not show"
+        );
         if !rows.is_empty() {
-            // Only this task publishes to the view, so this checks the order of the steps here, and
-            // no entry.
-            assert_eq!(
-                self.view.revision(),
-                revision,
-                "watchers must not get events that reads do not show"
-            );
             subscribers.hub.publish(rows, revision)?;
         }
         let mut own_entries = Vec::new();

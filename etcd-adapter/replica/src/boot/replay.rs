@@ -295,6 +295,10 @@ async fn catch_up_until_undisputed(
         applier = catch_up(applier, entries, tail.tail, worker).await?;
         check_level(&applier)?;
     }
+    debug_assert!(
+        applier.view.applied() >= tail.tail,
+        "no client is served before the replay has reached the tail"
+    );
     Ok(Replayed::Undisputed(Box::new(applier), tail))
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Description, Error, Journal, Reason, Registered};
+use journal_client::{Description, Error, Journal, Reason, Registered, assert_promise};
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::time::{Instant, sleep, timeout};
@@ -239,6 +239,11 @@ impl Writer {
         if !(self.agrees)() {
             return Err(GivenUp::Disagrees);
         }
+        // The journal will be trimmed up to this checkpoint, which is then the only copy of writes.
+        assert_promise!(
+            verdict == Verdict::Confirmed(hash) || verdict == Verdict::Alone(hash),
+            "the checkpoint at {position} is not confirmed: {verdict:?}"
+        );
         let Upload {
             bytes, end, rested, ..
         } = upload;

@@ -13,6 +13,7 @@
 
 use std::collections::VecDeque;
 
+use journal_client::assert_promise;
 use proto::Position;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -222,12 +223,23 @@ impl Outbox {
 
     /// Takes the next sequence number. This producer never uses it again.
     pub fn number(&mut self) -> u64 {
+        debug_assert!(self.producer.is_some(), "only a producer numbers entries");
         self.seq += 1;
         self.seq
     }
 
     /// An entry is about to be sent for the first time.
     pub fn push(&mut self, sent: SentEntry) {
+        // Replies are matched by number, so a wrong number would acknowledge another entry's writes.
+        let follows = self
+            .unresolved
+            .back()
+            .is_none_or(|last| last.seq + 1 == sent.seq);
+        assert_promise!(
+            follows && sent.seq == self.seq,
+            "entry {} does not have the next sequence number",
+            sent.seq
+        );
         self.bytes += sent.bytes();
         self.unresolved.push_back(sent);
     }
@@ -267,11 +279,17 @@ impl Outbox {
                 seq,
                 replies,
             } => {
+                debug_assert!(
+                    self.producer != Some(producer) || seq <= self.seq,
+                    "entry {seq} took effect, but this producer has numbered only {}",
+                    self.seq
+                );
                 if self.producer == Some(producer)
                     && self.unresolved.front().is_some_and(|sent| sent.seq == seq)
                 {
                     let sent = self.unresolved.pop_front().expect("it is at the front");
                     self.bytes -= sent.bytes();
+                    debug_assert_eq!(self.bytes == 0, self.unresolved.is_empty());
                     answered.push((sent, replies));
                 }
                 Action::None

@@ -18,8 +18,8 @@ use super::outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
 use super::queues::Queues;
 use super::users::Users;
 use super::{
-    Inbox, PARTITION_BYTES_MAX, ProposeError, Proposer, QUEUED_BYTES_MAX,
-    REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX, Shared, is_urgent,
+    Inbox, PARTITION_BYTES_MAX, ProposeError, Proposer, REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX,
+    Shared, is_urgent,
 };
 use crate::end::End;
 use crate::metrics::Metrics;
@@ -52,6 +52,9 @@ const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
 /// Shortest interval between two log lines about a lack of space. The lines are limited because the
 /// lack may last for days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
+/// Bytes of memory for requests in [`Proposals::for_tests`].
+#[cfg(test)]
+const REQUEST_MEMORY_OF_TESTS: usize = 1 << 30;
 
 /// The description of an adapter in its `Hello`.
 #[derive(Debug, Clone)]
@@ -131,8 +134,7 @@ impl Proposals {
         nonce: impl FnMut() -> u64 + Send + Sync + 'static,
     ) -> (Proposer, Proposals) {
         let wake = Arc::new(tokio::sync::Notify::new());
-        let queued_bytes_max =
-            QUEUED_BYTES_MAX.min(request_memory_bytes / REQUEST_MEMORY_PER_QUEUES);
+        let queued_bytes_max = request_memory_bytes / REQUEST_MEMORY_PER_QUEUES;
         let shared = Arc::new(Shared {
             inbox: parking_lot::Mutex::new(Inbox {
                 report_due: true,
@@ -191,7 +193,7 @@ impl Proposals {
             description,
             Position::NONE,
             Duration::from_secs(7),
-            1 << 30,
+            REQUEST_MEMORY_OF_TESTS,
             status_report,
             nonce,
         )
@@ -676,6 +678,11 @@ impl Proposals {
             waiters.push((bytes, waiter, user_permit, share_permit));
         }
         let payload = command::encode(&body);
+        debug_assert!(
+            command::decoded_len(&payload)
+                <= ENVELOPE_BYTES_MAX + waiters.iter().map(|(bytes, ..)| bytes).sum::<usize>(),
+            "the estimate of a command's size is never too low"
+        );
         let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
         let batch = batch
             .map(
@@ -979,7 +986,9 @@ mod tests {
                 Poll::Pending => waiting.push(next),
                 Poll::Ready(outcome) => break outcome,
             }
-            assert!(waiting.len() * value.len() < QUEUED_BYTES_MAX);
+            assert!(
+                waiting.len() * value.len() < REQUEST_MEMORY_OF_TESTS / REQUEST_MEMORY_PER_QUEUES
+            );
         };
         assert_eq!(refusal, Err(ProposeError::TooMany));
         waiting.pop();
@@ -1020,7 +1029,7 @@ mod tests {
                     ..Default::default()
                 })
             };
-            let share = Share::of_store(false);
+            let share = Share::Store;
             let ahead = put(if is_queued { PARTITION_BYTES_MAX } else { 0 });
             let mut ahead = Box::pin(proposer.propose_for(ahead, None, false, share));
             assert!(futures::poll!(&mut ahead).is_pending());

@@ -124,6 +124,9 @@ impl Batch {
     /// Adds the changes of one entry, and the records that it changed. Entries must be added in
     /// their order.
     pub fn add(&mut self, changes: Vec<Row>, dirty: &BTreeSet<MetaKey>) {
+        if let (Some(last), Some(next)) = (self.rows.last(), changes.first()) {
+            debug_assert!(last.at < next.at, "entries are added in their order");
+        }
         self.bytes += changes
             .iter()
             .map(|row| row.key.len() + row.value.len())
@@ -147,6 +150,7 @@ impl Batch {
 
     /// Encodes the batch. `state` must be the state right after the batch's last entry.
     pub fn seal(self, state: &State, origin: Origin) -> EncodedBatch {
+        debug_assert!(state.is_whole(), "a batch ends between two entries");
         let keys = self.dirty.into_iter().chain([MetaKey::Scalars]);
         let mut records: Vec<_> = keys
             .map(|key| (key.to_bytes(), state.record(key)))

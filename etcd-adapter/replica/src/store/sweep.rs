@@ -29,6 +29,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use journal_client::assert_promise;
 use parking_lot::{Mutex, RwLock};
 
 use super::regions::{Depth, Regions, Selection};
@@ -136,6 +137,7 @@ impl Sweeps {
         let Some(index) = self.index.read().clone() else {
             return;
         };
+        debug_assert!(ranges.is_sorted_by(|one, other| one.end <= other.start));
         let mut places = Vec::new();
         if !ranges.is_empty() {
             index.each(&mut |at, _| {
@@ -208,7 +210,7 @@ impl Sweeps {
             }
         });
         let selection = regions.select(&known, floor, depth);
-        assert!(
+        assert_promise!(
             selection.ranges.iter().all(|range| range.end <= floor + 1),
             "a sweep stays below its floor"
         );
@@ -240,6 +242,7 @@ impl Sweeps {
             self.fully_swept.fetch_max(floor, Ordering::AcqRel);
         }
         self.swept.fetch_max(floor, Ordering::AcqRel);
+        debug_assert!(self.fully_swept() <= self.swept());
     }
 
     /// The floor of the last sweep that has ended.

@@ -33,25 +33,26 @@ pub struct Behind {
 
 impl Behind {
     pub fn insert(&mut self, key: WatcherKey, from: At) {
-        self.count += usize::from(
-            self.sessions
-                .entry(key.session)
-                .or_default()
-                .insert((from, key.id)),
-        );
+        let places = self.sessions.entry(key.session).or_default();
+        let is_new = places.insert((from, key.id));
+        debug_assert!(is_new, "a watcher is listed once");
+        self.count += usize::from(is_new);
     }
 
     pub fn remove(&mut self, key: WatcherKey, from: At) {
         let Some(places) = self.sessions.get_mut(&key.session) else {
             return;
         };
-        self.count -= usize::from(places.remove(&(from, key.id)));
+        let was_listed = places.remove(&(from, key.id));
+        debug_assert!(was_listed, "a watcher is listed at its place");
+        self.count -= usize::from(was_listed);
         if places.is_empty() {
             self.sessions.remove(&key.session);
         }
     }
 
     pub fn len(&self) -> usize {
+        debug_assert_eq!(self.count == 0, self.sessions.is_empty());
         self.count
     }
 

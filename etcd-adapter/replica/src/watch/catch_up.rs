@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_memory::{Pool, READ_TIMEOUT};
+use journal_client::assert_promise;
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
@@ -419,6 +420,12 @@ impl HubState {
     /// The source of the events (the ring or the log) may lack events before `complete`, so members
     /// whose place is below `complete` are skipped. Returns the queues to be woken.
     fn deliver(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
+        assert_promise!(
+            next <= At::start_of(self.revision + 1),
+            "the catch-up reader at {next} has passed the hub's revision {}",
+            self.revision
+        );
+        debug_assert_eq!(group.members.len(), group.found.len());
         let mut staging = Staging::new(&self.memory);
         let mut finished = Vec::new();
         for (Member { key, from, options }, mut events) in
@@ -437,6 +444,11 @@ impl HubState {
             if !events.is_empty() && self.sessions[&key.session].bytes_max() == 0 {
                 continue;
             }
+            assert_promise!(
+                events.first().is_none_or(|first| from <= first.row.at),
+                "a watcher must not get an event before its place {from} again"
+            );
+            debug_assert!(events.is_sorted_by(|one, other| one.row.at < other.row.at));
             let mut reached = from.max(next);
             // If `next` lies in the middle of a revision, only some of that revision's events were
             // found. Split them off as a part.
@@ -476,6 +488,7 @@ impl HubState {
                 // revision must follow each other. If another watcher is receiving parts, this one
                 // stops before the revision.
                 if self.begin(key) {
+                    debug_assert!(staged.last.is_none(), "one watcher receives parts");
                     staged.last = Some(item(part, true));
                 } else {
                     reached = At::start_of(next.main);

@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use etcd_memory::Pool;
+use journal_client::assert_promise;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -244,8 +245,16 @@ impl Hub {
     /// function looks that version up at once, because a compaction may remove it before the event
     /// is sent.
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
+        let compacted = self.view.compact_revision();
+        // Walk backwards, because only the check of the first place needs the lock.
+        let mut first = At::start_of(revision + 1);
+        for row in rows.iter().rev() {
+            assert_no_gap(row.at, first, compacted);
+            first = row.at;
+        }
         let parts = self.parts(rows);
         let mut state = self.state.lock();
+        assert_no_gap(At::end_of(state.revision), first, compacted);
         let mut staging = Staging::new(&state.memory);
         for part in parts {
             let rows = match part {
@@ -256,12 +265,6 @@ impl Hub {
                 }
             };
             for row in rows {
-                let main = row.at.main;
-                let before = state.revision;
-                assert!(
-                    before < main && main <= revision,
-                    "an event of revision {main} is not in ({before}, {revision}]"
-                );
                 let event = Event::new(row, &state.memory);
                 let with_prev = state.hand_out(&event, &mut staging);
                 if !with_prev.is_empty() {
@@ -278,12 +281,6 @@ impl Hub {
             }
         }
         let before = std::mem::replace(&mut state.revision, revision);
-        // Apply passes the view's revision, which never goes back, and from which the hub has
-        // started.
-        assert!(
-            before <= revision,
-            "progress must not go back: {revision} after {before}"
-        );
         let mut woken = state.queue(staging);
         // Progress comes after the events that it covers.
         for (keys, seen) in std::mem::take(&mut state.awaited) {
@@ -355,6 +352,22 @@ impl Hub {
     }
 }
 
+/// Asserts that no change lies between the places `earlier` and `next`. Every revision has a
+/// change, except for the revisions that a restore skips, which are compacted.
+fn assert_no_gap(earlier: At, next: At, compacted: Revision) {
+    let follows = match next.sub.checked_sub(1) {
+        Some(sub) => earlier == At { sub, ..next },
+        None => {
+            let previous = next.main - 1;
+            earlier.main <= previous && previous <= earlier.main.max(compacted)
+        }
+    };
+    assert_promise!(
+        follows,
+        "watchers would skip or repeat an event: {next} comes after {earlier}"
+    );
+}
+
 impl HubState {
     /// Queues progress for each watcher of this key range that has asked for progress and is up to
     /// date. Skips a watcher whose last event or notification has already reached revision `seen`.
@@ -408,9 +421,8 @@ impl HubState {
                 .expect("every key in `synced` is in `watchers`");
             // `set_sync_state` changes both together, whatever a client requests. A watcher that is
             // behind would get this event a second time from the catch-up reader.
-            assert_eq!(
-                watcher.sync_state,
-                SyncState::Synced,
+            assert_promise!(
+                watcher.sync_state == SyncState::Synced,
                 "a watcher in `synced` is not synced"
             );
             if !staging.visit(key.session) {
@@ -422,6 +434,7 @@ impl HubState {
             }
             let gets_parts = !unfinished.is_empty() && unfinished.contains_key(&key.session);
             if !gets_parts && staging.add(key, watcher, &sessions[&key.session], event) {
+                debug_assert!(watcher.handed <= main, "events are handed out in order");
                 watcher.handed = main;
                 if watcher.options.wants_prev(main) && with_prev.last() != Some(&key.session) {
                     with_prev.push(key.session);
@@ -466,6 +479,7 @@ impl HubState {
     ) {
         for key in watchers {
             let watcher = &self.watchers[&key];
+            debug_assert_eq!(watcher.sync_state, SyncState::Synced);
             let staged = staging.of(key.session);
             if watcher.handed == revision {
                 staged.taken_back.insert(key.id, revision);
@@ -562,6 +576,12 @@ impl HubState {
         match sync_state {
             SyncState::Synced => self.synced.insert(&watcher.options.keys, key),
             SyncState::Behind(from) => {
+                // A new watcher has `handed` at 0, whatever revision its client has asked for.
+                assert_promise!(
+                    watcher.handed == 0 || watcher.handed < from.main,
+                    "a watcher that has revision {} must not resume at {from}",
+                    watcher.handed
+                );
                 self.behind.insert(key, from);
                 self.reader.notify_one();
             }
@@ -570,6 +590,8 @@ impl HubState {
     }
 
     fn insert(&mut self, key: WatcherKey, watcher: Watcher) {
+        debug_assert!(self.sessions.contains_key(&key.session));
+        debug_assert!(!self.watchers.contains_key(&key), "the ID is free");
         if watcher.options.progress {
             self.prompted
                 .entry(watcher.options.keys.clone())

@@ -138,6 +138,7 @@ impl Queue {
             if let Item::Progress { watcher, revision } = item
                 && of.remove(watcher)
             {
+                debug_assert!(*revision <= upto, "progress never goes back");
                 *revision = upto;
             }
         }

@@ -30,6 +30,7 @@ impl Ring {
 
     /// Drops all events. The ring then collects the events from revision `from` on.
     pub fn restart(&mut self, from: Revision) {
+        debug_assert!(from >= self.from, "dropped events do not return");
         *self = Ring::new(from, self.bytes_max);
     }
 
@@ -39,6 +40,7 @@ impl Ring {
 
     /// Adds the newest event.
     pub fn push(&mut self, event: Arc<Event>) {
+        debug_assert!(self.events.back().is_none_or(|it| it.row.at < event.row.at));
         let bytes = event.size();
         self.events.push_back(event);
         self.grow(bytes);

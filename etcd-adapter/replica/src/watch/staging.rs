@@ -159,6 +159,10 @@ impl StagedEvents {
                 !events.is_empty()
             });
         }
+        debug_assert!(
+            !self.items.iter().any(Item::is_unfinished),
+            "a part of a revision is queued last"
+        );
         self.items.extend(self.last);
         queue.push_all(
             self.items,

@@ -201,6 +201,18 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     ));
 }
 
+#[test]
+#[should_panic(expected = "watchers would skip")]
+fn a_revision_without_its_events_fails_an_assertion() {
+    let World { hub, .. } = World::new(Pool::new(usize::MAX));
+    hub.publish(Vec::new(), 2).unwrap();
+}
+
+#[test]
+fn the_revisions_that_a_restore_skips_are_no_gap() {
+    assert_no_gap(At::end_of(7), At::start_of(1001), 1000);
+}
+
 /// A revision is readable before it is published to watchers. A client that has read it and then
 /// watches "from now" expects only the events of later revisions.
 #[test]
