@@ -31,6 +31,16 @@ pub use guards::Guard;
 use guards::Guard::*;
 use raft::{A, D, Log, Members, NodeId, Nodes, nodes};
 
+/// How D replaces a voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// Through a joint configuration.
+    Joint,
+    /// One step adds D and another removes the voter, in either order. openraft uses no joint
+    /// configuration for such a step.
+    SingleSteps,
+}
+
 /// The bounds of a search, and the guards that it removes.
 #[derive(Debug, Clone, Copy)]
 pub struct Journal {
@@ -41,6 +51,7 @@ pub struct Journal {
     pub entries: u8,
     /// The voter that D may replace. Without one, D does not exist.
     pub leaves: Option<NodeId>,
+    pub change: Change,
     pub removed: &'static [Guard],
     /// The names of the properties to check.
     pub properties: &'static [&'static str],
@@ -113,7 +124,7 @@ struct Answer {
 pub enum Step {
     Vote { candidate: NodeId, voter: NodeId },
     Append,
-    ChangeMembers,
+    ChangeMembers(Members),
     PublishMembers,
     Sync,
     Crash,
@@ -148,13 +159,27 @@ impl Journal {
         match members {
             Members::Old => [old, old],
             Members::Joint => [old, new],
+            Members::Four => [old | new; 2],
+            Members::Two => [old & new; 2],
             Members::New => [new, new],
+        }
+    }
+
+    fn next_members(&self, members: Members) -> &'static [Members] {
+        if self.leaves.is_none() {
+            return &[];
+        }
+        match (members, self.change) {
+            (Members::Old, Change::Joint) => &[Members::Joint],
+            (Members::Old, Change::SingleSteps) => &[Members::Four, Members::Two],
+            (Members::Joint | Members::Four | Members::Two, _) => &[Members::New],
+            (Members::New, _) => &[],
         }
     }
 
     fn majorities(&self, members: Members, nodes: Nodes) -> [bool; 2] {
         let configurations = self.configurations(members);
-        configurations.map(|voters| (voters & nodes).count_ones() >= 2)
+        configurations.map(|voters| 2 * (voters & nodes).count_ones() > voters.count_ones())
     }
 
     /// openraft's own majority, for votes and commits.
@@ -205,19 +230,19 @@ impl Journal {
                 t.log = t.log.with(term, members);
                 s.logs[t.leader] = t.log;
             }
-            Step::ChangeMembers => {
-                require(leads && self.leaves.is_some())?;
+            Step::ChangeMembers(next) => {
+                require(leads)?;
                 require(self.passes(MetricsLagOneStep, t.published == members))?;
                 // The leader may know of any commit, also of one in an earlier term.
                 let is_committed = |tail| {
                     let log = t.log.up_to(tail);
                     log.members() == members && s.delivered.holds(log)
                 };
-                let next = match members {
-                    Members::Old => Members::Joint,
-                    Members::Joint if (1..=t.log.tail()).any(is_committed) => Members::New,
-                    _ => return None,
-                };
+                require((1..=t.log.tail()).any(is_committed))?;
+                // openraft first commits an entry of the leader's term. A joint change is safe even
+                // without that.
+                let has_committed = t.log.up_to(t.tail).last_term() == term;
+                require(has_committed || self.change == Change::Joint)?;
                 t.log = t.log.with(term, next);
                 s.logs[t.leader] = t.log;
             }
@@ -567,7 +592,9 @@ impl Model for Journal {
             }
             if t.phase == Phase::Leading {
                 offer(Step::Append);
-                offer(Step::ChangeMembers);
+                for next in self.next_members(t.log.members()) {
+                    offer(Step::ChangeMembers(*next));
+                }
                 offer(Step::PublishMembers);
                 offer(Step::Sync);
                 offer(Step::Crash);

@@ -33,6 +33,9 @@ pub fn all() -> Vec<Property<Journal>> {
         }),
         sometimes("notice", |_, s| by_notice(s).is_some()),
         sometimes("notice, joint", |_, s| by_notice(s).is_some_and(is_joint)),
+        sometimes("notice, two", |_, s| {
+            by_notice(s).is_some_and(|log| log.members() == Members::Two)
+        }),
         sometimes("notice, new and later", |_, s| {
             by_notice(s).is_some_and(is_new_and_later)
         }),

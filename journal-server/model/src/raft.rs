@@ -20,6 +20,10 @@ pub enum Members {
     #[default]
     Old,
     Joint,
+    /// D votes, and the voter that it replaces still does.
+    Four,
+    /// That voter has left, and D does not vote yet.
+    Two,
     New,
 }
 
@@ -34,7 +38,7 @@ impl Log {
     }
 
     pub fn with(self, term: u8, members: Members) -> Log {
-        Log(self.0 | u64::from(term << 2 | members as u8) << (8 * self.tail()))
+        Log(self.0 | u64::from(term << 3 | members as u8) << (8 * self.tail()))
     }
 
     pub fn up_to(self, tail: u8) -> Log {
@@ -46,7 +50,7 @@ impl Log {
     }
 
     pub fn last_term(self) -> u8 {
-        self.last() >> 2
+        self.last() >> 3
     }
 
     /// Orders logs as an election does.
@@ -55,7 +59,8 @@ impl Log {
     }
 
     pub fn members(self) -> Members {
-        [Members::Old, Members::Joint, Members::New][usize::from(self.last() & 3)]
+        use Members::*;
+        [Old, Joint, Four, Two, New][usize::from(self.last() & 7)]
     }
 
     fn last(self) -> u8 {

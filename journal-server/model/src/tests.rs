@@ -3,9 +3,9 @@
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::Guard::{self, *};
-use crate::Journal;
 use crate::properties::{COMMITTED, DURABLE, FRESH, OF_TERM};
 use crate::raft::{A, C, NodeId};
+use crate::{Change, Journal};
 
 /// The guards that no property needs within the bounds. `docs/internals/testing.md` says why.
 const SPARE: &[Guard] = &[NoticeIsOfTerm, NoticeNeedsCurrentMembers, CheckNeedsCommit];
@@ -15,8 +15,16 @@ fn within(terms: u8, entries: u8, leaves: Option<NodeId>) -> Journal {
         terms,
         entries,
         leaves,
+        change: Change::Joint,
         removed: &[],
         properties: &[DURABLE, FRESH, COMMITTED, OF_TERM],
+    }
+}
+
+fn in_single_steps(journal: Journal) -> Journal {
+    Journal {
+        change: Change::SingleSteps,
+        ..journal
     }
 }
 
@@ -31,11 +39,12 @@ fn assert_safe(journal: Journal) {
         terms,
         entries,
         leaves,
+        change,
         ..
     } = journal;
     let states = checker.unique_state_count();
     let leaves = leaves.map_or("none", |node| ["A", "B", "C"][node]);
-    println!("terms {terms}, entries {entries}, leaves {leaves}: {states} states");
+    println!("terms {terms}, entries {entries}, leaves {leaves}, {change:?}: {states} states");
 }
 
 /// Prints a shortest counter-example of an `always` property, or example of a `sometimes` property.
@@ -75,11 +84,29 @@ fn a_change_of_members_is_safe() {
 }
 
 #[test]
+fn adding_or_removing_one_voter_is_safe() {
+    assert_safe(in_single_steps(within(1, 1, Some(A))));
+    assert_safe(in_single_steps(within(1, 1, Some(C))));
+    assert_safe(in_single_steps(within(2, 0, Some(A))));
+}
+
+#[test]
+fn single_steps_need_the_guards_of_a_joint_change() {
+    let without = |removed| Journal {
+        removed,
+        ..in_single_steps(within(2, 0, Some(C)))
+    };
+    assert_found(without(&[NoticeNeedsMajority]), &[DURABLE]);
+    assert_found(without(&[MetricsLagOneStep]), &[FRESH]);
+}
+
+#[test]
 #[ignore = "takes minutes"]
 fn larger_bounds_are_safe() {
     assert_safe(within(2, 0, Some(C)));
     assert_safe(within(2, 1, Some(A)));
     assert_safe(within(3, 2, None));
+    assert_safe(in_single_steps(within(2, 0, Some(C))));
 }
 
 #[test]
@@ -103,6 +130,7 @@ fn notices_are_safe_while_the_metrics_lag() {
 fn a_notice_commits_before_the_leader_does() {
     assert_found(within(1, 1, None), &["notice"]);
     assert_found(within(1, 1, Some(C)), &["notice, joint"]);
+    assert_found(in_single_steps(within(1, 0, Some(C))), &["notice, two"]);
     assert_found(within(2, 0, Some(A)), &["notice, new and later"]);
 }
 

@@ -3,8 +3,9 @@
 //! timer (`node/membership.rs`). So a new leader continues where the last one stopped.
 //!
 //! This module does no I/O. The steps are small, and the group can work after each of them. First,
-//! new nodes are added as learners. Once they hold the whole log, one joint-consensus change sets
-//! the voters. Finally, the remaining former members are removed.
+//! new nodes are added as learners. Once they hold the whole log, one change sets the voters. It
+//! uses joint consensus unless it only adds or removes one voter. Finally, the remaining former
+//! members are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
