@@ -162,7 +162,7 @@ impl Recovery {
         }
         sleep(2 * CALL_TIMEOUT).await;
         self.world.trace.counted("two-branches", "from copies");
-        self.members.forget_history(None);
+        self.members.forget_branch(None);
         for (slot, disk) in disks.into_iter().enumerate() {
             self.put_image(slot, disk);
         }
