@@ -9,8 +9,8 @@ use std::time::Duration;
 use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
 use journal_client::{Description, ReadJournal, TrimPolicy};
+use proto::ListedName;
 use proto::tool::JOURNAL_TOOL;
-use proto::{JournalName, ListedName};
 
 /// Number of entries among which one must be an adapter's. One entry would not do, because a stray
 /// `journal append` must not keep a cluster from its backups.
