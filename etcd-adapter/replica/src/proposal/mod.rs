@@ -47,8 +47,6 @@ use etcd_state::mvcc::Reply;
 /// Bytes of the commands that are sent and not yet applied, above which only status reports are
 /// sent. The shares keep the clients' commands far below it, but this adapter's own have no share.
 const SENT_BYTES_MAX: usize = 64 << 20;
-/// Bytes that the queues of one class of shares may hold, however much memory there is.
-const QUEUED_BYTES_MAX: usize = 256 << 20;
 /// The queues of the ordinary partitions may hold the memory for requests divided by this number,
 /// and so may those of the essential ones. A queued command keeps its request's memory. One flood
 /// then takes a sixteenth of that memory, which is well below the share of its connection (a
