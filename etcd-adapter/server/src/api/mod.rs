@@ -28,10 +28,12 @@ mod unary;
 mod watch;
 mod watch_body;
 mod watch_cache;
+mod watch_order;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal_client::assert_promise;
 use parking_lot::Mutex;
 use proto::etcd::ResponseHeader;
 use tokio::time::Instant;
@@ -245,7 +247,11 @@ impl Shared {
             .proposer
             .propose_for(command, caller, is_limited, share)
             .await;
-        if outcome.is_ok() {
+        if let Ok(reply) = &outcome {
+            assert_promise!(
+                reply.revision <= self.replica.view.revision(),
+                "a write is acknowledged before reads can show it"
+            );
             std::mem::forget(failure);
         }
         if matches!(outcome, Err(ProposeError::TooMany)) {

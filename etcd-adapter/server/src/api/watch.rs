@@ -34,6 +34,7 @@ use tonic::{Code, Status};
 use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
 use super::watch_body::{self, Counted, Responses};
+use super::watch_order::Order;
 use super::{Shared, drain_of};
 use crate::auth::Credentials;
 use crate::drain::Drain;
@@ -97,6 +98,7 @@ impl WatchService {
             shared,
             outbound,
             watchers: BTreeMap::new(),
+            order: Order::default(),
             progress_requests: 0,
             leader_required,
             drain,
@@ -234,6 +236,7 @@ struct Stream {
     session: Session,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
+    order: Order,
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`,
     /// which counts only watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
@@ -537,12 +540,14 @@ impl Stream {
                     if let Some((options, events)) = live.remove(&watcher) {
                         self.send_live(watcher, &options, &events).await?;
                     }
+                    self.order.on_progress(watcher, revision);
                     if self.watchers.contains_key(&watcher) {
                         self.send_progress(watcher, revision).await?;
                     }
                 }
                 Item::Created { watcher, revision } => {
                     self.flush(&mut live).await?;
+                    self.order.on_created(watcher);
                     let created = WatchResponse {
                         watch_id: watcher,
                         created: true,
@@ -568,6 +573,7 @@ impl Stream {
                 }
                 Item::Canceled { watcher, revision } => {
                     self.flush(&mut live).await?;
+                    self.order.on_ended(watcher);
                     let canceled = WatchResponse {
                         watch_id: watcher,
                         canceled: true,
@@ -577,6 +583,7 @@ impl Stream {
                 }
                 Item::Compacted { watcher, compacted } => {
                     self.flush(&mut live).await?;
+                    self.order.on_ended(watcher);
                     let head = WatchResponse {
                         watch_id: watcher,
                         canceled: true,
@@ -590,6 +597,7 @@ impl Stream {
                 }
                 Item::ProgressOfAll { revision, times } => {
                     self.flush(&mut live).await?;
+                    self.order.on_progress_of_all(revision);
                     for _ in 0..times {
                         self.send_progress(NO_ID, revision).await?;
                     }
@@ -655,6 +663,8 @@ impl Stream {
         current: Option<Revision>,
         unfinished: bool,
     ) -> Result<(), End> {
+        let places = events.iter().map(|event| event.row.at);
+        self.order.on_events(watcher, places);
         self.events_sent += events.len();
         if let Some(local) = self.watchers.get_mut(&watcher) {
             local.sent = true;
