@@ -30,6 +30,41 @@ use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
 /// message.
 const STREAM_KEYS: i64 = 10;
 
+/// The state that a read must show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Consistency {
+    /// Every write that was acknowledged before the read began.
+    Linearizable,
+    /// Any state that is not older than one which this adapter's clients have seen.
+    Serializable,
+}
+
+impl Consistency {
+    fn of_range(request: &RangeRequest) -> Consistency {
+        if request.serializable {
+            Consistency::Serializable
+        } else {
+            Consistency::Linearizable
+        }
+    }
+
+    /// A Txn is serializable if all its ranges are. A Txn with only comparisons is linearizable,
+    /// because it has no range that asks for a serializable read.
+    fn of_txn(request: &TxnRequest) -> Consistency {
+        use proto::etcd::request_op::Request;
+        let is_serializable = |op: &RequestOp| match &op.request {
+            Some(Request::RequestRange(range)) => range.serializable,
+            _ => false,
+        };
+        let mut ops = request.success.iter().chain(&request.failure).peekable();
+        if ops.peek().is_some() && ops.all(is_serializable) {
+            Consistency::Serializable
+        } else {
+            Consistency::Linearizable
+        }
+    }
+}
+
 #[derive(Clone)]
 pub struct KvService(pub Arc<Shared>);
 
@@ -63,10 +98,10 @@ impl Shared {
         client: &Credentials,
         request: RangeRequest,
     ) -> Result<BuiltResponse<RangeResponse>, Status> {
-        let serializable = request.serializable;
+        let consistency = Consistency::of_range(&request);
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
-        self.before_read(client, serializable).await?;
+        self.before_read(client, consistency).await?;
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
@@ -82,7 +117,8 @@ impl Shared {
         };
         self.check_unchanged(&caller)?;
         let page = &response.message;
-        if !serializable
+        assert_snapshot(page);
+        if consistency == Consistency::Linearizable
             && self.config.prompt_progress
             && let Some(keys) = watch_cache::after_read(&range, page)
         {
@@ -93,15 +129,18 @@ impl Shared {
 
     /// Waits until this adapter has the state that a read must show. A serializable read may show
     /// an older state, but none older than the clients have seen during a failover.
-    async fn before_read(&self, client: &Credentials, serializable: bool) -> Result<(), Status> {
+    async fn before_read(
+        &self,
+        client: &Credentials,
+        consistency: Consistency,
+    ) -> Result<(), Status> {
         let is_behind = || match &client.forwarded {
             Some(seen) => seen.is_above(self.replica.view.applied()),
             None => self.replica.is_behind_its_clients(),
         };
-        if serializable && !is_behind() {
-            Ok(())
-        } else {
-            self.confirm().await
+        match consistency {
+            Consistency::Serializable if !is_behind() => Ok(()),
+            Consistency::Serializable | Consistency::Linearizable => self.confirm().await,
         }
     }
 
@@ -200,7 +239,7 @@ impl Shared {
         request: TxnRequest,
     ) -> Result<BuiltResponse<TxnResponse>, Status> {
         let bytes = request.encoded_len();
-        let serializable = is_serializable(&request);
+        let consistency = Consistency::of_txn(&request);
         let txn = convert::txn(request);
         if !is_read_only(&txn) {
             let needed_on_conflict = watch_cache::key_needed_on_conflict(&txn);
@@ -234,7 +273,7 @@ impl Shared {
             unreachable!("the command was built from a Txn above")
         };
         let began = tokio::time::Instant::now();
-        let answer = self.read_txn(client, &txn, serializable).await;
+        let answer = self.read_txn(client, &txn, consistency).await;
         self.metrics
             .request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);
         answer
@@ -244,9 +283,9 @@ impl Shared {
         &self,
         client: &Credentials,
         txn: &Txn,
-        serializable: bool,
+        consistency: Consistency,
     ) -> Result<BuiltResponse<TxnResponse>, Status> {
-        self.before_read(client, serializable).await?;
+        self.before_read(client, consistency).await?;
         let caller = self
             .permitted(client, |state, caller| state.check_txn(caller, txn))
             .await?;
@@ -264,6 +303,13 @@ impl Shared {
             }
         };
         self.check_unchanged(&caller)?;
+        for page in &response.message.pages {
+            debug_assert_eq!(
+                page.revision, response.message.revision,
+                "the ranges of a Txn are read at different revisions"
+            );
+            assert_snapshot(page);
+        }
         Ok(response.map(
             |TxnRead {
                  revision,
@@ -436,16 +482,12 @@ fn is_read_only(txn: &Txn) -> bool {
         .all(|op| matches!(op, Op::Range(_)))
 }
 
-/// Whether all ranges of a Txn are serializable, so that it may read stale data. A Txn with only
-/// comparisons is linearizable, because it has no range that asks for a serializable read.
-fn is_serializable(request: &TxnRequest) -> bool {
-    use proto::etcd::request_op::Request;
-    let mut ops = request.success.iter().chain(&request.failure).peekable();
-    ops.peek().is_some()
-        && ops.all(|op| match &op.request {
-            Some(Request::RequestRange(range)) => range.serializable,
-            _ => false,
-        })
+/// Checks that a page is a snapshot: it shows no version from after its revision.
+fn assert_snapshot(page: &Page) {
+    debug_assert!(
+        page.kvs.iter().all(|kv| kv.mod_revision <= page.revision),
+        "a read shows a version from after its revision"
+    );
 }
 
 #[tonic::async_trait]
@@ -469,7 +511,7 @@ impl Kv for KvService {
         let shared = self.0.clone();
         let client = Credentials::of(&request);
         let request = request.into_inner();
-        let serializable = request.serializable;
+        let consistency = Consistency::of_range(&request);
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
         let by_key = range.sort_target == SortTarget::Key && range.sort_order == SortOrder::Ascend;
@@ -479,7 +521,7 @@ impl Kv for KvService {
         if range.has_filters() {
             return Err(status::STREAM_REVISION_FILTERS.into());
         }
-        shared.before_read(&client, serializable).await?;
+        shared.before_read(&client, consistency).await?;
         let caller = shared.may_read(&client, &range).await?;
         let (sender, pieces) = mpsc::channel(2);
         let sending = Arc::<Sending>::default();
@@ -634,6 +676,7 @@ async fn stream_range(
         };
         shared.check_unchanged(caller)?;
         let page = response.message;
+        assert_snapshot(&page);
         let memory = response.claim.finish(usize::MAX);
         if range.revision <= 0 {
             range.revision = page.revision;
