@@ -1,6 +1,6 @@
 //! Reads the state of a source, and checks that a log has the branch that was acknowledged.
 
-use std::io::{Empty, Seek};
+use std::io::Empty;
 use std::sync::Arc;
 use std::time::Duration;
 
