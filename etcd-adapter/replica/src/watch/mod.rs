@@ -200,6 +200,14 @@ struct UnfinishedRevision {
     waiting: Vec<Item>,
 }
 
+impl UnfinishedRevision {
+    fn holds_cancellation_of(&self, id: i64) -> bool {
+        self.waiting
+            .iter()
+            .any(|item| matches!(item, Item::Canceled { watcher, .. } if *watcher == id))
+    }
+}
+
 /// A group of whole revisions within one call of [`Hub::publish`]. The groups are in revision
 /// order.
 enum Part {
@@ -556,7 +564,12 @@ impl HubState {
             }
             let queue = self.sessions[&session].clone();
             for (id, from) in queue.drop_events() {
-                self.set_back(WatcherKey { session, id }, from);
+                // The queue cannot see a cancellation that is held back. The ID may belong to a new
+                // watcher by now, which must keep its own place.
+                let unfinished = self.unfinished.get(&session);
+                if !unfinished.is_some_and(|one| one.holds_cancellation_of(id)) {
+                    self.set_back(WatcherKey { session, id }, from);
+                }
             }
             woken.push(queue);
         }

@@ -425,6 +425,26 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     );
 }
 
+/// While another watcher receives parts, a client cancels a watcher and uses its ID again. Then the
+/// old watcher's events are dropped for lack of memory.
+#[test]
+fn dropped_events_do_not_move_a_new_watcher_of_the_same_id() {
+    let mut world = World::new(Pool::new(0));
+    world.put("a", Bytes::new());
+    let mut session = Session::open(&world.hub);
+    let options = WatchOptions::plain(keys("a", ""));
+    session.create(1, WatchOptions::plain(keys("large", "")));
+    session.create(2, options.clone());
+    world.put("a", Bytes::new());
+    let key = |id| WatcherKey { session: 1, id };
+    assert!(world.hub.state.lock().begin(key(1)));
+    session.cancel(2);
+    session.create(2, WatchOptions { from: 2, ..options });
+    world.put("other", Bytes::new());
+    assert_eq!(world.hub.state.lock().sessions[&1].oldest(), None);
+    assert_eq!(behind(&world.hub), [(key(2), At::start_of(2))]);
+}
+
 /// The watchers of a very large revision fall behind, and get it from the catch-up reader. If it
 /// were queued directly, apply would have to build all its events in memory before it could
 /// continue, and read the store for the previous version of each.
