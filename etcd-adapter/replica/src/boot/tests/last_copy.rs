@@ -4,6 +4,7 @@ use journal_client::{Error, FilledFrom, Tail, TailStream};
 use proto::{JournalId, Lineage};
 
 use super::*;
+use crate::directory::{is_data_directory, read_stopped};
 use crate::process::store_space::{Measure, Space};
 
 const FULL: Measure = |_| {
