@@ -12,9 +12,10 @@
 use std::fmt;
 use std::io::Write;
 use std::panic::Location;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-static EXITS: AtomicBool = AtomicBool::new(false);
+use parking_lot::Mutex;
+
+static HANDLER: Mutex<fn(&str)> = Mutex::new(|line| panic!("{line}"));
 
 /// Like `assert!`, but ends the whole process. See [`promise`](crate::promise).
 #[macro_export]
@@ -29,21 +30,28 @@ macro_rules! assert_promise {
 
 /// From now on, a failed [`assert_promise!`](crate::assert_promise) ends the process with code 1.
 pub fn exit_if_broken() {
-    EXITS.store(true, Ordering::Relaxed);
+    set_handler(|line| {
+        // Bypass the log, because its queue would not be written before the exit.
+        let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
+        std::process::exit(1);
+    });
+}
+
+/// Like [`exit_if_broken`], for a program that has its own way to end. Only the handler of a
+/// simulation may return.
+pub fn set_handler(handler: fn(&str)) {
+    *HANDLER.lock() = handler;
 }
 
 #[doc(hidden)]
 #[cold]
 #[track_caller]
-pub fn broken(message: fmt::Arguments<'_>) -> ! {
-    if EXITS.load(Ordering::Relaxed) {
-        let place = Location::caller();
-        let line = format!("assertion failed at {place}, which is a bug: {message}\n");
-        // Bypass the log, because its queue would not be written before the exit.
-        let _ = std::io::stderr().write_all(line.as_bytes());
-        std::process::exit(1);
-    }
-    panic!("assertion failed: {message}");
+pub fn broken(message: fmt::Arguments<'_>) {
+    let place = Location::caller();
+    let handler = *HANDLER.lock();
+    handler(&format!(
+        "assertion failed at {place}, which is a bug: {message}"
+    ));
 }
 
 #[cfg(test)]

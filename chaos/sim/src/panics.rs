@@ -24,6 +24,14 @@ pub fn record() {
     }));
 }
 
+/// Lets a task go on after a failed `assert_promise!`, which is still recorded. So one world shows
+/// whether the checker finds a planted bug, too.
+pub fn survive_broken_promises() {
+    journal_client::promise::set_handler(|line| {
+        let _ = std::panic::catch_unwind(|| panic!("{line}"));
+    });
+}
+
 /// Notes that the checker has found a violation.
 pub fn on_violation() {
     HAS_VIOLATION.store(true, Ordering::Relaxed);

@@ -94,6 +94,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         }
         if let Some(bug) = options.bug {
             profile.expose(bug);
+            panics::survive_broken_promises();
             if let PlantedBug::Raft(flaw) = bug {
                 flaw.plant();
             }

@@ -195,7 +195,7 @@ impl Both {
 
 /// The part of the run that the caller has not received yet.
 fn unseen(reader: &mut RunReader, mut run: Run) -> Option<Run> {
-    assert!(
+    crate::assert_promise!(
         run.from <= reader.next,
         "each stream begins at or before the caller's position, and has no gaps"
     );

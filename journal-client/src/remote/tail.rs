@@ -177,7 +177,10 @@ impl RemoteTail {
                 .await
             {
                 Event::Run(run) => {
-                    assert_eq!(run.from, from, "a run must begin where the last one ended");
+                    crate::assert_promise!(
+                        run.from == from,
+                        "a run must begin where the last one ended"
+                    );
                     debug_assert_eq!(run.to, self.reader.next);
                     self.leader.saw_tail(run.watermark);
                     self.leader.refresh_members_if_due(Some(&source.address));

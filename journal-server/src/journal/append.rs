@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use journal_client::assert_promise;
 use proto::ENTRY_OVERHEAD_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
@@ -30,7 +31,6 @@ use super::condition::Condition;
 use super::{Group, Leadership, NODE_INFLIGHT_BYTES};
 use crate::process::metrics::{self, Histogram};
 use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
-use crate::raft::promise::assert_promise;
 use crate::refusal::{self, Reason, Refusal};
 use journal_log::{Kind, Stamp};
 

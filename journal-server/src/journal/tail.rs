@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
+use journal_client::assert_promise;
 use proto::Mark;
 use tokio::sync::watch;
 
 use super::closing::is_closing;
 use super::{Group, Intake};
 use crate::raft::progress::Progress;
-use crate::raft::promise::assert_promise;
 use crate::raft::terms::checksum;
 use crate::refusal::Refusal;
 use journal_log::{Kind, LogEntry};

@@ -199,7 +199,9 @@ pub fn essentially<T>(run: impl FnOnce() -> T) -> T {
 }
 
 /// From now on a panic on any thread ends the process, unless it is [`contained`].
+/// A failed `assert_promise!` ends it even then, because it shows that shared state is wrong.
 pub fn exit_on_panic() {
+    journal_client::promise::set_handler(|line| essentially(|| panic!("{line}")));
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if CONTAINED.get() {
@@ -222,6 +224,8 @@ pub fn exit_on_panic() {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
     use crate::identity::IdentityError;
 
@@ -281,6 +285,26 @@ mod tests {
             String::from_utf8_lossy(&ended.stdout).contains("the call alone ended"),
             "{ended:?}"
         );
+        assert_eq!(
+            ended.status.code(),
+            Some(ExitReason::Bug as i32),
+            "{ended:?}"
+        );
+    }
+
+    #[test]
+    #[ignore = "it ends its process: the test below runs it in another one"]
+    fn a_call_breaks_a_promise() {
+        exit_on_panic();
+        let call = async { journal_client::assert_promise!(false, "this cannot happen") };
+        contained(call).now_or_never();
+    }
+
+    #[test]
+    fn a_broken_promise_in_a_clients_call_ends_the_process() {
+        let name = "process::fatal::tests::a_call_breaks_a_promise";
+        let mut other = std::process::Command::new(std::env::current_exe().unwrap());
+        let ended = other.args(["--ignored", "--exact", name]).output().unwrap();
         assert_eq!(
             ended.status.code(),
             Some(ExitReason::Bug as i32),

@@ -47,10 +47,6 @@ pub(super) fn wrong_suspicion() -> Option<Duration> {
         .then(|| Duration::from_millis(next_seed() % 1000))
 }
 
-pub(super) fn is_any_planted() -> bool {
-    PLANTED.get().is_some()
-}
-
 impl Flaw {
     /// Gives this flaw to all replicas that run on this thread.
     pub fn plant(self) {

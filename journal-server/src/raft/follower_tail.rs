@@ -9,13 +9,13 @@
 use std::collections::BTreeSet;
 
 use journal_client::LONG_DEADLINE;
+use journal_client::assert_promise;
 use journal_log::LogId;
 use proto::peer::{self, control_reply, control_request};
 
 use super::errors::RequestError;
 use super::types::is_majority;
 use super::{ConfirmedTail, Replica, Role};
-use crate::raft::promise::assert_promise;
 use crate::refusal::{self, Refusal};
 
 impl Replica {

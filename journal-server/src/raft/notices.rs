@@ -28,6 +28,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
+use journal_client::assert_promise;
 use journal_log::LogId;
 use openraft::type_config::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -36,7 +37,6 @@ use tokio::sync::watch;
 use super::ReplicaStatus;
 use super::progress::ProgressTracker;
 use super::types::{self, ServerMetrics, is_majority};
-use crate::raft::promise::assert_promise;
 use crate::refusal::{Reason, Refusal};
 
 /// What one group's replica needs in order to send notices.

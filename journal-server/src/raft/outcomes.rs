@@ -12,11 +12,11 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use journal_client::assert_promise;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::raft::promise::assert_promise;
 use crate::refusal::Refusal;
 
 /// An outcome other than committed: the entry was rejected, or its outcome is unknown.

@@ -95,8 +95,9 @@ impl Catalogue {
         }
         let mut inherited = 0;
         if let Some(old) = self.journals.get_mut(&holder) {
-            (old.stage, old.retention, inherited) =
-                (Stage::Replaced, Retention::default(), old.quota_bytes);
+            old.stage = Stage::Replaced;
+            old.retention = Retention::default();
+            inherited = old.quota_bytes;
             // The writer of an unfinished checkpoint moves on to the replacement, and nothing else
             // would delete it.
             self.remove(|_, it| {
