@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_load::{LoadPlan, Outcome, Profile};
-use journal_client::{ReadJournal, RemoteJournal};
+use journal_client::RemoteJournal;
 use local_cluster::members::{Program, Stock};
 use local_cluster::{Deployment, Server, Setup, Timers};
 
