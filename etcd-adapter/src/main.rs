@@ -256,8 +256,13 @@ mod tests {
 
     #[test]
     fn a_value_may_be_named_like_a_subcommand() {
-        let matches =
-            command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "usage"]);
+        let matches = command().get_matches_from([
+            "etcd-adapter",
+            "--name",
+            "restore",
+            "--data-dir",
+            "usage",
+        ]);
         assert_eq!(matches.subcommand_name(), None);
     }
 }
