@@ -393,7 +393,8 @@ impl Replica {
         // under load.
         let announced_tail = self.notices.announced_tail(status.term);
         claim.confirm(&status, || self.own_term()).await?;
-        let skips_wait = is_planted!(AnnouncedIgnored) || is_planted!(AnnouncedAnswered);
+        let is_ignored = is_planted!(AnnouncedIgnored);
+        let skips_wait = is_ignored || is_planted!(AnnouncedAnswered);
         if self.progress.get().tail < announced_tail && !skips_wait {
             let settled = self
                 .notices
