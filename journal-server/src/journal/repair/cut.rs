@@ -26,9 +26,9 @@
 //! (joint consensus). This node reads that membership from its own log. The chain checksum proves
 //! that the membership and E belong to the same log.
 //!
-//! E may be cut if every majority of every voter set contains a voter that rules E out. Before the
-//! cut, this node takes the newest vote among the voters that rule E out, and stores it as its own
-//! vote.
+//! E may be cut if a majority of every voter set rules E out. Half of a set is not enough, because
+//! the other half may be a majority once one voter is added or removed. Before the cut, this node
+//! takes the newest vote among the voters that rule E out, and stores it as its own vote.
 //!
 //! # Why this is safe
 //!
@@ -37,11 +37,11 @@
 //! - Case `t` > `b`. By the definition of `b`, this node has not acknowledged E in term `t`, and it
 //!   will not do so before it has stored E again. So the leader did not count the damaged copy.
 //! - Case `t` <= `b`.
-//!   1. A majority of at least one voter set has acknowledged E in term `t`. (This holds even if
-//!      the voters change. If E is the entry that ends a joint membership, the new set decides
-//!      alone, but that set is one of the two voter sets. Any other set takes over only through a
-//!      joint membership, and committing that membership also needs a majority of the older set.)
-//!   2. By the rule, this majority contains a voter V that rules E out.
+//!   1. A majority has acknowledged E in term `t`. It is a majority of one of the voter sets, or of
+//!      a set with one voter more or less, to which openraft changes in a single step. Any other
+//!      set takes over only after such a majority has committed a membership at or above E.
+//!   2. This majority overlaps every majority of that voter set. So by the rule, it contains a
+//!      voter V that rules E out.
 //!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge
 //!      anything in term `t`. So V acknowledged E before that vote.
 //!   4. V lacks E now. So a leader of a term above `t`, whose log lacks E, has removed E from the
@@ -137,7 +137,7 @@ impl HoleFacts {
         }
         let blocked = |voters: &BTreeSet<u64>| {
             let left = voters.difference(&without).count();
-            !voters.is_empty() && left * 2 <= voters.len()
+            !voters.is_empty() && left * 2 < voters.len()
         };
         let all_blocked = !self.voters.is_empty() && self.voters.iter().all(blocked);
         match newest {
@@ -364,6 +364,15 @@ mod tests {
             answer(4, 7, shorter),
         ];
         assert_eq!(case(joint).rule(&all), cut(4, 7));
+    }
+
+    /// Nodes 1 and 2 alone may have committed the entry, together with the removal of node 4.
+    #[test]
+    fn half_of_the_voters_cannot_rule_an_entry_out() {
+        let four = case(&[&[1, 2, 3, 4]]);
+        let answers = [2, 3, 4].map(|node| answer(node, 6, LogId::new(5, 9)));
+        assert_eq!(four.rule(&answers[1..]), Decision::Wait);
+        assert_eq!(four.rule(&answers), cut(2, 6));
     }
 
     #[test]
