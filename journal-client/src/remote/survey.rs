@@ -248,14 +248,15 @@ impl Survey {
                 }
             }
         }
-        // During a change, a leader needs a majority of both sets, so the loss of one is enough.
+        // A joint configuration needs a majority of both sets, so the loss of one is enough.
         let is_lost = |set: &Vec<u64>| {
             2 * gone.iter().filter(|it| set.contains(&it.node_id)).count() >= set.len().max(1)
         };
         // This membership may be outdated. Silent spares may have got the votes of the lost nodes
         // since, and then work on behind a partition. So the silent members together must be too
-        // few for a majority.
-        if !sets().any(is_lost) || sets().any(|set| 2 * silent.len() > set.len()) {
+        // few for a majority. Half of a set is too many, because it can commit the removal of
+        // another voter by itself, and is a majority from then on.
+        if !sets().any(is_lost) || sets().any(|set| 2 * silent.len() >= set.len().max(1)) {
             return Err(format!(
                 "a majority of the voters may still have its data: {}",
                 others.join("; ")
@@ -504,6 +505,16 @@ mod tests {
             lost([empty(11), empty(12), with_spares(&[4, 5]), empty(14)]),
             Ok(vec![1, 2])
         );
+    }
+
+    /// Nodes 4 and 5 alone may have committed the removal of node 1. Node 3 is a spare.
+    #[test]
+    fn a_silent_half_of_the_voters_may_have_become_the_majority() {
+        let spare = || old(3, 1, &[&[1, 2, 4, 5]]);
+        let refused = lost([empty(11), empty(12), spare()]).unwrap_err();
+        assert!(refused.contains("n5 (h:5) does not answer"), "{refused}");
+        let voter = old(4, 1, &[&[1, 2, 4, 5]]);
+        assert_eq!(lost([empty(11), empty(12), spare(), voter]), Ok(vec![1, 2]));
     }
 
     #[test]
