@@ -133,7 +133,7 @@ impl Flusher {
             // Flush in the background, because apply must not wait for it.
             self.drive.begin(move || {
                 let began = Instant::now();
-                let flushed = store.flush().and_then(|()| store.flushed());
+                let flushed = store.flush_slowly().and_then(|()| store.flushed());
                 metrics.flush.observe(began.elapsed());
                 if let Ok(flushed) = view.record_failure(flushed.map_err(ReadError::from)) {
                     apply_status.lock().flushed =

@@ -10,8 +10,6 @@
 //! cannot keep up, the pipeline fills. The task then waits for all answers, and rests after that
 //! wait as it does after a step of work. So slow disks keep time for clients.
 //!
-//! The upload also gives way while the store flushes ([`FlushWaits`]).
-//!
 //! The [`CheckpointWriter`] puts each piece into the journal once, in order, also across an
 //! election. If it fails, the checkpoint is never registered.
 
@@ -28,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{GivenUp, Progress};
 use crate::env::Drive;
 use crate::snapshot::{Closed, Snapshot};
-use crate::store::{Store, read_records};
+use crate::store::read_records;
 use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
 use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
@@ -42,45 +40,6 @@ const IN_FLIGHT_BYTES_MAX: u64 = 2 << 20;
 const READ_BACK_MAX: Duration = Duration::from_secs(30);
 /// Interval between two progress lines in the log.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-
-/// Interval between two looks whether the store still flushes.
-const FLUSH_EVERY: Duration = Duration::from_millis(10);
-/// How long an upload may wait for flushes before it has done any work. It covers one flush on a
-/// slow disk.
-const FLUSH_WAIT_FIRST: Duration = Duration::from_secs(2);
-
-/// Keeps an upload from writing while the store flushes. A member's store shares its disk with the
-/// log, and all members flush at the same moment. Pieces on top of that would fill the disks, and
-/// clients' writes would wait behind both.
-///
-/// A store may flush all the time, and the journal grows until the checkpoint is done. So these
-/// waits take at most half of an upload's time, and [`FLUSH_WAIT_FIRST`] more.
-struct FlushWaits {
-    began: Instant,
-    waited: Duration,
-}
-
-impl FlushWaits {
-    fn begin() -> FlushWaits {
-        FlushWaits {
-            began: Instant::now(),
-            waited: Duration::ZERO,
-        }
-    }
-
-    async fn wait_while(&mut self, is_flushing: impl Fn() -> bool) {
-        while self.has_time() && is_flushing() {
-            let asleep = Instant::now();
-            sleep(FLUSH_EVERY).await;
-            self.waited += asleep.elapsed();
-        }
-    }
-
-    fn has_time(&self) -> bool {
-        let worked = self.began.elapsed().saturating_sub(self.waited);
-        self.waited < FLUSH_WAIT_FIRST + worked
-    }
-}
 
 /// Encodes a snapshot as the pieces of a checkpoint.
 pub struct SnapshotPieces {
@@ -185,12 +144,7 @@ impl Upload {
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
-    pub async fn write(
-        &mut self,
-        mut source: SnapshotPieces,
-        store: &Store,
-    ) -> Result<u128, GivenUp> {
-        let mut flush_waits = FlushWaits::begin();
+    pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
         loop {
             let began = Instant::now();
             let next = self.drive.run(move || {
@@ -201,7 +155,6 @@ impl Upload {
             (source, encoded) = next.await.ok_or(Closed::Stopped)?;
             let took = began.elapsed();
             let Some(pieces) = encoded? else { break };
-            flush_waits.wait_while(|| store.is_flushing()).await;
             self.send(pieces).await?;
             self.rest_after(took).await;
         }
@@ -323,29 +276,8 @@ mod tests {
 
     use super::*;
     use crate::snapshot::Snapshots;
-    use crate::store::{Batch, Memory, Origin};
+    use crate::store::{Batch, Memory, Origin, Store};
     use crate::view::View;
-
-    #[tokio::test(start_paused = true)]
-    async fn an_upload_waits_until_a_flush_has_ended() {
-        let flush = Duration::from_millis(600);
-        let began = Instant::now();
-        let mut waits = FlushWaits::begin();
-        waits.wait_while(|| began.elapsed() < flush).await;
-        assert_eq!(began.elapsed(), flush);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn endless_flushes_leave_an_upload_half_of_the_time() {
-        let work = Duration::from_secs(100);
-        let began = Instant::now();
-        let mut waits = FlushWaits::begin();
-        for _ in 0..1000 {
-            sleep(work / 1000).await;
-            waits.wait_while(|| true).await;
-        }
-        assert_eq!(began.elapsed(), 2 * work + FLUSH_WAIT_FIRST);
-    }
 
     #[test]
     fn no_checkpoint_is_made_of_a_damaged_record() {

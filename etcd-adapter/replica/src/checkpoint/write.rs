@@ -216,7 +216,7 @@ impl Writer {
         );
         // Upload the pieces while waiting for the adapters' content hashes. An error in either ends
         // both, so the upload stops as soon as two adapters differ.
-        let written = upload.write(source, self.view.store());
+        let written = upload.write(source);
         let (verdict, hash) = tokio::try_join!(self.confirmed(position), written)?;
         match verdict {
             Verdict::Confirmed(expected) | Verdict::Alone(expected) if hash != expected => {

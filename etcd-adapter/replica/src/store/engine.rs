@@ -122,9 +122,10 @@ pub(super) trait Engine: Send + Sync {
     /// The record as it would be found after a crash of this process.
     fn flushed_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
     fn flush(&self) -> Result<(), StoreError>;
+    fn flush_slowly(&self) -> Result<(), StoreError> {
+        self.flush()
+    }
     fn unflushed_bytes(&self) -> u64;
-    /// Whether a flush is under way in the background.
-    fn is_flushing(&self) -> bool;
     /// Tells the engine that the index is attached to the store, so the engine may drop rows from
     /// now on.
     fn attached(&self);

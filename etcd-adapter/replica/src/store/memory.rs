@@ -199,10 +199,6 @@ impl Engine for Memory {
         self.content.read().unflushed_bytes
     }
 
-    fn is_flushing(&self) -> bool {
-        false
-    }
-
     fn attached(&self) {}
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {

@@ -25,6 +25,8 @@ mod engine;
 mod exit;
 mod load;
 mod memory;
+mod pace;
+mod rate_limiter;
 mod regions;
 mod rocks;
 mod row;
@@ -318,6 +320,12 @@ impl Store {
         self.engine.flush()
     }
 
+    /// Like [`Store::flush`], for a flush that nothing waits for. It leaves the disk time for the
+    /// log.
+    pub fn flush_slowly(&self) -> Result<(), StoreError> {
+        self.engine.flush_slowly()
+    }
+
     /// The position and compact revision that the store would have if the process died now. `None`
     /// if the store would be empty.
     pub fn flushed(&self) -> Result<Option<Flushed>, StoreError> {
@@ -343,11 +351,6 @@ impl Store {
     /// Approximate number of bytes that are written and not flushed yet.
     pub fn unflushed_bytes(&self) -> u64 {
         self.engine.unflushed_bytes()
-    }
-
-    /// Whether a flush is under way in the background.
-    pub fn is_flushing(&self) -> bool {
-        self.engine.is_flushing()
     }
 
     /// Compacts `[from, to)` of `log` now. The engine may do the same by itself at any time.

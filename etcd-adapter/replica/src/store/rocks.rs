@@ -16,6 +16,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::time::Instant;
 
 use bytes::Bytes;
 use rocksdb::compaction_filter::Decision;
@@ -29,6 +30,7 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::engine::{Engine, EngineSnapshot, Record, StoreError};
 use super::exit::Database;
+use super::pace::Pace;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
 use super::sweep::Sweeps;
 use etcd_state::mvcc::{At, Revision, Row, RowRef};
@@ -81,8 +83,16 @@ const READ_THREADS_MAX: usize = 4;
 
 pub struct Rocks {
     db: Database,
+    pace: Pace,
     /// The lock file of a store that is opened read-only.
     _lock: Option<File>,
+}
+
+impl Drop for Rocks {
+    /// The database flushes when it closes.
+    fn drop(&mut self) {
+        self.pace.lift();
+    }
 }
 
 impl Rocks {
@@ -96,9 +106,12 @@ impl Rocks {
             ColumnFamilyDescriptor::new(META, meta_options()),
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
-        match DB::open_cf_descriptors(&db_options(options)?, dir, families) {
+        let mut db_options = db_options(options)?;
+        let pace = Pace::attach(&mut db_options, options.memtable_bytes);
+        match DB::open_cf_descriptors(&db_options, dir, families) {
             Ok(db) => Ok(Rocks {
                 db: Database::new(db),
+                pace,
                 _lock: None,
             }),
             Err(error) if error.kind() == rocksdb::ErrorKind::IOError => {
@@ -127,10 +140,12 @@ impl Rocks {
         ];
         let mut options = db_options(&RocksOptions::default())?;
         options.create_if_missing(false);
+        let pace = Pace::attach(&mut options, RocksOptions::default().memtable_bytes);
         let db =
             DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
         Ok(Rocks {
             db: Database::new(db),
+            pace,
             _lock: lock,
         })
     }
@@ -327,6 +342,7 @@ impl Engine for Rocks {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
+        self.pace.on_write(batch.size_in_bytes(), Instant::now());
         self.db.write_opt(batch, &options).map_err(engine)
     }
 
@@ -434,6 +450,10 @@ impl Engine for Rocks {
     }
 
     fn flush(&self) -> Result<(), StoreError> {
+        self.pace.at_full_speed(|| self.flush_slowly())
+    }
+
+    fn flush_slowly(&self) -> Result<(), StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.db
@@ -446,13 +466,6 @@ impl Engine for Rocks {
             .db
             .property_int_value_cf(self.log(), rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES);
         bytes.ok().flatten().unwrap_or(0)
-    }
-
-    fn is_flushing(&self) -> bool {
-        let full = self
-            .db
-            .property_int_value_cf(self.log(), rocksdb::properties::NUM_IMMUTABLE_MEM_TABLE);
-        matches!(full, Ok(Some(1..)))
     }
 
     fn attached(&self) {
@@ -497,12 +510,15 @@ impl Engine for Rocks {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_cf_opt(
-            self.log(),
-            Some(put_place(from)),
-            Some(put_place(to)),
-            &options,
-        );
+        // A sweep rests between its pieces, and a store may be waiting for the space.
+        self.pace.at_full_speed(|| {
+            self.db.compact_range_cf_opt(
+                self.log(),
+                Some(put_place(from)),
+                Some(put_place(to)),
+                &options,
+            )
+        });
         Ok(failures()? == before)
     }
 }
