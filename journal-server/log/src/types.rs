@@ -376,7 +376,7 @@ impl Default for Options {
         Options {
             segment_bytes: 64 << 20,
             preallocate: true,
-            preallocate_batch_bytes: 64 << 10,
+            preallocate_batch_bytes: 16 << 10,
             ring_bytes: 16 << 20,
             ring_budget: Arc::default(),
             batch_bytes: 4 << 20,
