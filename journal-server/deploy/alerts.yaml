@@ -112,7 +112,7 @@ groups:
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalfollowerbehind
       - alert: JournalNoCheckpoint
         expr: >-
-          (journal_checkpoint_tail_bytes > 4 * journal_checkpoint_bytes + 512 * 1024 * 1024)
+          (journal_checkpoint_tail_bytes > 5 * journal_checkpoint_bytes + 512 * 1024 * 1024)
           * on (cluster, job, instance, journal) group_left (name) (journal_info == 1)
         for: 15m
         labels: {severity: warning}

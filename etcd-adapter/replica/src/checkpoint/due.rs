@@ -1,10 +1,11 @@
 //! When a checkpoint is due, and when this adapter begins it.
 //!
-//! A checkpoint is due when the entries after the last checkpoint take as many bytes as that
-//! checkpoint, and at least `--checkpoint-tail-bytes`. With this rule, checkpoints write no more
-//! bytes than clients do, and the journal's disk usage stays within a fixed multiple of the state's
-//! size. A checkpoint is also due when replaying these entries at a start would take long, because
-//! many small entries take little space but much time to apply.
+//! A checkpoint is due when the entries after the last checkpoint take twice as many bytes as that
+//! checkpoint, and at least `--checkpoint-tail-bytes`. With this rule, checkpoints of a state that
+//! has stopped growing write half as many bytes as clients do, and the journal's disk usage stays
+//! within a fixed multiple of the state's size. A checkpoint is also due when replaying these
+//! entries at a start would take long, because many small entries take little space but much time
+//! to apply.
 //!
 //! While the journal refuses writes for lack of space, the entries after the last checkpoint hardly
 //! grow, so those rules may never apply. A checkpoint is then also due if it would free space, as
@@ -30,6 +31,9 @@ use journal_client::{Backoff, Checkpoint, Description};
 use proto::{JournalId, Position};
 use tokio::time::Instant;
 
+/// A checkpoint is due once the entries after the last one take this many times its bytes. A higher
+/// factor writes less, but lengthens a start, and needs more disk space (`partitions/tier.rs`).
+const TAIL_FACTOR: u64 = 2;
 /// A checkpoint is due once replaying the entries after the last checkpoint would take longer than
 /// this, and also longer than loading that checkpoint.
 const REPLAY_MAX: Duration = Duration::from_secs(30);
@@ -117,8 +121,8 @@ impl SinceCheckpoint {
     fn is_long(&self, bytes_min: u64, entries_per_second: f64) -> bool {
         let replay = self.entries as f64 / entries_per_second;
         let load = self.checkpoint_bytes as f64 / LOAD_PER_SECOND;
-        self.bytes >= self.checkpoint_bytes.max(bytes_min)
-            || replay > REPLAY_MAX.as_secs_f64().max(load)
+        let due_bytes = self.checkpoint_bytes.saturating_mul(TAIL_FACTOR);
+        self.bytes >= due_bytes.max(bytes_min) || replay > REPLAY_MAX.as_secs_f64().max(load)
     }
 
     /// Whether the next checkpoint is clearly smaller than the checkpoint and the entries that it
@@ -288,8 +292,8 @@ mod tests {
             (0, 0, 0, false),
             (0, 63 * MIB, 1000, false),
             (0, 64 * MIB, 1000, true),
-            (1 << 30, 512 * MIB, 1000, false),
-            (1 << 30, 1 << 30, 1000, true),
+            (1 << 30, 2047 * MIB, 1000, false),
+            (1 << 30, 2 << 30, 1000, true),
             // 29 and 31 seconds of replay.
             (0, MIB, 29 * 50_000, false),
             (0, MIB, 31 * 50_000, true),

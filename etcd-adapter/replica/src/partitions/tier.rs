@@ -56,7 +56,7 @@ pub const TIERS: &[Tier] = &[
         watchers: 2_000,
         memory_bytes: 7 * GIB,
         store_bytes: 5 * GIB,
-        disk_bytes: 18 * GIB,
+        disk_bytes: 24 * GIB,
     },
     Tier {
         name: "large",
@@ -67,7 +67,7 @@ pub const TIERS: &[Tier] = &[
         watchers: 2_000,
         memory_bytes: 13 * GIB,
         store_bytes: 9 * GIB,
-        disk_bytes: 32 * GIB,
+        disk_bytes: 44 * GIB,
     },
 ];
 
@@ -143,7 +143,7 @@ mod tests {
                 tier.name
             );
             assert!(
-                5 * (tier.bytes / 3) + GIB < tier.disk_bytes,
+                7 * (tier.bytes / 3) + GIB < tier.disk_bytes,
                 "{}",
                 tier.name
             );
