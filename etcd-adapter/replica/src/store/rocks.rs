@@ -77,6 +77,8 @@ const BLOCK_BYTES: usize = 16 << 10;
 /// before them. A member's log shares that disk, and all members flush at the same moment. So a
 /// file that was synced at once would stop all writes for as long as the disk needs for it.
 const WRITE_STEP_BYTES: usize = 256 << 10;
+/// The most bytes that a row or a record takes in a batch, beside its key and its value.
+const FRAMING_BYTES: usize = 64;
 /// Maximum number of threads that share one long read. More would gain little, because one thread
 /// must still take all their results, and encode them or insert them into the index.
 const READ_THREADS_MAX: usize = 4;
@@ -326,7 +328,16 @@ fn engine(error: rocksdb::Error) -> StoreError {
 
 impl Engine for Rocks {
     fn write(&self, rows: &[Row], records: &[Record]) -> Result<(), StoreError> {
-        let mut batch = WriteBatch::default();
+        // A batch that grew with each row would copy the values once more.
+        let row_bytes = |row: &Row| FRAMING_BYTES + row.key.len() + row.value.len();
+        let record_bytes = |(key, record): &Record| {
+            FRAMING_BYTES + key.len() + record.as_ref().map_or(0, |it| it.len())
+        };
+        let sizes = rows
+            .iter()
+            .map(row_bytes)
+            .chain(records.iter().map(record_bytes));
+        let mut batch = WriteBatch::with_capacity_bytes(sizes.sum());
         let log = self.log();
         let meta = self.meta();
         let mut value = Vec::new();

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Bytes, BytesMut};
 use etcd_memory::{Pool, PoolShare};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use proto::etcd::WatchResponse;
 use proto::mvccpb;
 
@@ -15,16 +15,22 @@ use etcd_state::mvcc::Row;
 
 /// Field number of `events` in a watch response.
 const EVENTS: u32 = 11;
+/// Field numbers of `kv` and `prev_kv` in an event, and of `value` in each of those.
+const KV: u32 = 2;
+const PREV_KV: u32 = 3;
+const VALUE: u32 = 5;
+/// A value of this many bytes is not copied into the encoding, but is a piece of its own.
+const SHARED_BYTES_MIN: usize = 4 << 10;
 
 /// A row, and the version that it replaced. While the event exists, its bytes count against the
 /// memory budget of watches. They count only once, however many queues hold the event.
 pub struct Event {
     pub row: Row,
     share: PoolShare,
-    without_prev: OnceLock<Bytes>,
+    without_prev: OnceLock<Encoded>,
     /// The encoding with the previous version. It contains that version's whole value, so it can be
     /// large even for a deletion.
-    with_prev: OnceLock<Bytes>,
+    with_prev: OnceLock<Encoded>,
 }
 
 impl Event {
@@ -41,21 +47,21 @@ impl Event {
     /// Approximate size in memory and on the wire. The size includes the previous version once that
     /// is kept, so even a deletion can be large.
     pub fn size(&self) -> usize {
-        size_of_row(&self.row) + self.with_prev.get().map_or(0, Bytes::len)
+        size_of_row(&self.row) + self.with_prev.get().map_or(0, Encoded::bytes)
     }
 
-    /// The event as a field of a watch response. It includes the previous version only after
-    /// [`Event::keep_prev`].
-    pub fn encoded(&self, with_prev: bool) -> Bytes {
-        if with_prev && let Some(bytes) = self.with_prev.get() {
-            return bytes.clone();
+    /// The event as a field of a watch response, in pieces. It includes the previous version only
+    /// after [`Event::keep_prev`].
+    pub fn encoded(&self, with_prev: bool) -> &[Bytes] {
+        if with_prev && let Some(encoded) = self.with_prev.get() {
+            return encoded.pieces();
         }
         let write = || {
-            let bytes = encode(&self.row, None);
-            self.share.add(bytes.len());
-            bytes
+            let encoded = encode(&self.row, None);
+            self.share.add(encoded.bytes());
+            encoded
         };
-        self.without_prev.get_or_init(write).clone()
+        self.without_prev.get_or_init(write).pieces()
     }
 
     /// Looks up the key's previous version with `find`, and stores it in the event for all watchers
@@ -67,8 +73,9 @@ impl Event {
         if self.with_prev.get().is_some() {
             return Ok(false);
         }
-        let bytes = encode(&self.row, find(&self.row)?.as_ref());
-        self.share.add(self.with_prev.get_or_init(|| bytes).len());
+        let encoded = encode(&self.row, find(&self.row)?.as_ref());
+        self.share
+            .add(self.with_prev.get_or_init(|| encoded).bytes());
         Ok(true)
     }
 }
@@ -79,7 +86,27 @@ impl std::fmt::Debug for Event {
     }
 }
 
-fn encode(row: &Row, prev: Option<&Row>) -> Bytes {
+enum Encoded {
+    Whole(Bytes),
+    /// The values are slices, which may keep the larger buffer of their entry in memory, as the row
+    /// does. So they count against the budget like copies.
+    Pieces(Vec<Bytes>),
+}
+
+impl Encoded {
+    fn pieces(&self) -> &[Bytes] {
+        match self {
+            Encoded::Whole(bytes) => std::slice::from_ref(bytes),
+            Encoded::Pieces(pieces) => pieces,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.pieces().iter().map(Bytes::len).sum()
+    }
+}
+
+fn encode(row: &Row, prev: Option<&Row>) -> Encoded {
     let (kind, kv) = if row.is_tombstone() {
         let key = Bytes::copy_from_slice(&row.key);
         let tombstone = mvccpb::KeyValue {
@@ -96,12 +123,42 @@ fn encode(row: &Row, prev: Option<&Row>) -> Bytes {
         kv: Some(kv),
         prev_kv: prev.map(key_value),
     };
+    let is_large = |row: &Row| row.value.len() >= SHARED_BYTES_MIN;
+    if is_large(row) || prev.is_some_and(is_large) {
+        return Encoded::Pieces(around_values(event));
+    }
     let len = event.encoded_len();
-    let mut bytes = BytesMut::with_capacity(len + 12);
-    encode_key(EVENTS, WireType::LengthDelimited, &mut bytes);
-    encode_varint(len as u64, &mut bytes);
+    let mut bytes = BytesMut::with_capacity(key_len(EVENTS) + encoded_len_varint(len as u64) + len);
+    begin_field(EVENTS, len, &mut bytes);
     event.encode_raw(&mut bytes);
-    bytes.freeze()
+    Encoded::Whole(bytes.freeze())
+}
+
+/// Encodes an event without copying its values. Each value becomes the last field of its message,
+/// because protobuf allows any order.
+fn around_values(mut event: mvccpb::Event) -> Vec<Bytes> {
+    let mut pieces = Vec::new();
+    let mut fields = BytesMut::new();
+    begin_field(EVENTS, event.encoded_len(), &mut fields);
+    let versions = [(KV, event.kv.take()), (PREV_KV, event.prev_kv.take())];
+    event.encode_raw(&mut fields);
+    for (number, version) in versions {
+        let Some(mut version) = version else { continue };
+        begin_field(number, version.encoded_len(), &mut fields);
+        let value = std::mem::take(&mut version.value);
+        version.encode_raw(&mut fields);
+        // `encoded_len` has not counted an empty value.
+        if !value.is_empty() {
+            begin_field(VALUE, value.len(), &mut fields);
+        }
+        pieces.extend([fields.split().freeze(), value]);
+    }
+    pieces
+}
+
+fn begin_field(number: u32, len: usize, out: &mut BytesMut) {
+    encode_key(number, WireType::LengthDelimited, out);
+    encode_varint(len as u64, out);
 }
 
 /// A watch response whose events are already encoded.
@@ -109,6 +166,7 @@ fn encode(row: &Row, prev: Option<&Row>) -> Bytes {
 pub struct Frame {
     /// Everything but the events.
     pub head: WatchResponse,
+    /// The pieces of all events.
     pub events: Vec<Bytes>,
 }
 
@@ -168,6 +226,23 @@ mod tests {
     }
 
     #[test]
+    fn a_large_value_is_encoded_without_a_copy() {
+        let large = Row {
+            value: vec![7; SHARED_BYTES_MIN].into(),
+            lease: 9,
+            ..row(3, "", 2)
+        };
+        let empty = row(2, "", 1);
+        for (now, before) in [(&large, &large), (&large, &empty), (&empty, &large)] {
+            let pieces = encode(now, Some(before)).pieces().to_vec();
+            assert!(pieces.iter().any(|it| it.as_ptr() == large.value.as_ptr()));
+            let event = decode(pieces).events.remove(0);
+            assert_eq!(event.kv, Some(key_value(now)));
+            assert_eq!(event.prev_kv, Some(key_value(before)));
+        }
+    }
+
+    #[test]
     fn a_pre_encoded_event_decodes_as_an_etcd_event() {
         let event = Event::new(row(3, "new", 2), &Pool::new(0));
         assert!(
@@ -176,7 +251,7 @@ mod tests {
                 .unwrap()
         );
         assert!(!event.keep_prev(|_| Err("it is looked up again")).unwrap());
-        let response = decode(vec![event.encoded(false), event.encoded(true)]);
+        let response = decode([event.encoded(false), event.encoded(true)].concat());
         assert_eq!(response.watch_id, 5);
         let kv = Some(key_value(&row(3, "new", 2)));
         let put = mvccpb::event::EventType::Put.into();
@@ -205,7 +280,7 @@ mod tests {
             create: 0,
             ..row(4, "", 0)
         };
-        let response = decode(vec![Event::new(gone, &Pool::new(0)).encoded(false)]);
+        let response = decode(Event::new(gone, &Pool::new(0)).encoded(false).to_vec());
         let kv = response.events[0].kv.clone().unwrap();
         assert_eq!((kv.mod_revision, kv.create_revision, kv.version), (4, 0, 0));
         assert_eq!(

@@ -677,11 +677,13 @@ impl Stream {
         let mut response = EncodedEvents::default();
         for event in events {
             let revision = event.row.at.main;
-            let bytes = event.encoded(options.wants_prev(revision));
+            let pieces = event.encoded(options.wants_prev(revision));
             if !response.takes(revision, bytes_max) {
                 self.send_written(watcher, std::mem::take(&mut response), current, false)
                     .await?;
-            } else if !response.events.is_empty() && response.bytes + bytes.len() >= fragment_max {
+            } else if !response.events.is_empty()
+                && response.bytes + bytes_of(pieces) >= fragment_max
+            {
                 let fragment = EncodedEvents {
                     events: std::mem::take(&mut response.events),
                     ..response
@@ -689,7 +691,7 @@ impl Stream {
                 response.bytes = 0;
                 self.send_written(watcher, fragment, current, true).await?;
             }
-            response.add(revision, bytes);
+            response.add(revision, pieces);
         }
         self.send_written(watcher, response, current, unfinished)
             .await
@@ -776,12 +778,16 @@ struct EncodedEvents {
     revisions: usize,
 }
 
+fn bytes_of(pieces: &[Bytes]) -> usize {
+    pieces.iter().map(Bytes::len).sum()
+}
+
 impl EncodedEvents {
-    fn add(&mut self, revision: Revision, event: Bytes) {
+    fn add(&mut self, revision: Revision, pieces: &[Bytes]) {
         self.revisions += usize::from(revision != self.revision);
-        self.bytes += event.len();
+        self.bytes += bytes_of(pieces);
         self.revision = revision;
-        self.events.push(event);
+        self.events.extend_from_slice(pieces);
     }
 
     /// Whether an event of this revision may be added to the response. An event of the response's
@@ -812,7 +818,7 @@ mod tests {
                 if !written.events.is_empty() && !written.takes(revision, EVENTS_BYTES_MAX) {
                     lengths.push(std::mem::take(&mut written).events.len());
                 }
-                written.add(revision, event);
+                written.add(revision, &[event]);
             }
             lengths.push(written.events.len());
             lengths
