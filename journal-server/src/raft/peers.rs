@@ -3,7 +3,7 @@
 //! for votes, and one for all other control messages. Without these streams, openraft would open a
 //! stream for every heartbeat.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,24 +61,26 @@ pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 /// How long a slow answer is remembered.
 const SLOW_ANSWER_WINDOW: Duration = Duration::from_secs(60);
 
-/// The recent answers of one peer to calls that need no disk: when each came, and how long it
-/// took. An answer is kept only while all later ones were faster, so the first is the slowest.
+/// How long one peer has recently taken for calls that need no disk: for each number of
+/// milliseconds, when an answer last took that long. One call is timed at a time, so a minute has
+/// room for only a few hundred different numbers.
 #[derive(Default)]
-struct SlowestAnswer(Mutex<VecDeque<(Instant, Duration)>>);
+struct SlowestAnswer(Mutex<BTreeMap<u64, Instant>>);
 
 impl SlowestAnswer {
-    fn get(&self) -> Duration {
+    fn within(&self, limit: Duration) -> Duration {
         let answers = self.0.lock();
         answers
-            .iter()
-            .find(|(at, _)| at.elapsed() < SLOW_ANSWER_WINDOW)
-            .map_or(Duration::ZERO, |(_, took)| *took)
+            .range(..=limit.as_millis() as u64)
+            .rfind(|(_, at)| at.elapsed() < SLOW_ANSWER_WINDOW)
+            .map_or(Duration::ZERO, |(took, _)| Duration::from_millis(*took))
     }
 
     fn note(&self, took: Duration) {
+        let now = Instant::now();
         let mut answers = self.0.lock();
-        answers.retain(|(at, earlier)| *earlier > took && at.elapsed() < SLOW_ANSWER_WINDOW);
-        answers.push_back((Instant::now(), took));
+        answers.retain(|_, at| now - *at < SLOW_ANSWER_WINDOW);
+        answers.insert(took.as_millis() as u64, now);
     }
 }
 
@@ -124,10 +126,10 @@ impl Peers {
     }
 
     /// How long the slowest answer of any peer took in the last minute, which shows how busy the
-    /// machines are.
-    pub(super) fn slowest_answer(&self) -> Duration {
+    /// machines are. Answers beyond `limit` are left out.
+    pub(super) fn slowest_answer(&self, limit: Duration) -> Duration {
         let peers = self.peers.lock();
-        let of_each = peers.values().map(|peer| peer.slowest_answer());
+        let of_each = peers.values().map(|peer| peer.slowest_answer(limit));
         of_each.max().unwrap_or_default()
     }
 
@@ -196,9 +198,10 @@ impl Peer {
         &self.address
     }
 
-    /// How long the slowest answer of this peer took in the last minute.
-    pub(super) fn slowest_answer(&self) -> Duration {
-        self.slowest.get()
+    /// How long the slowest answer of this peer took in the last minute. Answers beyond `limit` are
+    /// left out.
+    pub(super) fn slowest_answer(&self, limit: Duration) -> Duration {
+        self.slowest.within(limit)
     }
 
     /// The bulk connection itself, for services that are not Raft's.
@@ -364,9 +367,18 @@ mod tests {
         tokio::time::advance(seconds(58)).await;
         slowest.note(seconds(1));
         for expected in [5, 1, 0] {
-            assert_eq!(slowest.get(), seconds(expected));
+            assert_eq!(slowest.within(seconds(9)), seconds(expected));
             tokio::time::advance(seconds(40)).await;
         }
+    }
+
+    #[test]
+    fn the_answer_after_a_freeze_does_not_hide_the_slow_ones() {
+        let slowest = SlowestAnswer::default();
+        let millis = Duration::from_millis;
+        slowest.note(millis(300));
+        slowest.note(millis(8000));
+        assert_eq!(slowest.within(millis(4000)), millis(300));
     }
 
     #[tokio::test]

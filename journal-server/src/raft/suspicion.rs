@@ -267,8 +267,8 @@ impl Replica {
         });
         let peer = self.peers.get(node, &status.nodes.get(&node)?.address);
         let slowest = Slowest {
-            of_this_peer: peer.slowest_answer(),
-            of_any_peer: self.peers.slowest_answer(),
+            of_this_peer: peer.slowest_answer(self.lease),
+            of_any_peer: self.peers.slowest_answer(self.election_timeout),
         };
         let wait = patience(slowest, self.election_timeout);
         match peer.control(request, wait).await {
@@ -281,7 +281,10 @@ impl Replica {
 /// How long the slowest answers of the last minute took.
 #[derive(Clone, Copy)]
 struct Slowest {
+    /// Without answers that took longer than the lease, because no patience outlasts such a freeze.
     of_this_peer: Duration,
+    /// Without answers that took longer than an election timeout. They show that one machine was
+    /// frozen, and say nothing about the load of the others.
     of_any_peer: Duration,
 }
 
@@ -295,7 +298,7 @@ struct Slowest {
 /// most once a minute.
 fn patience(slowest: Slowest, election_timeout: Duration) -> Duration {
     let shortest = election_timeout / 8;
-    if slowest.of_any_peer >= 2 * shortest {
+    if slowest.of_any_peer.max(slowest.of_this_peer) >= 2 * shortest {
         let longest = super::lease(election_timeout) / 2;
         election_timeout.max(2 * slowest.of_this_peer).min(longest)
     } else {
@@ -520,7 +523,12 @@ mod tests {
 
     #[test]
     fn the_pause_of_another_peer_adds_one_election_timeout_at_most() {
-        assert_eq!(patience_ms(1, 2500), 1000);
+        assert_eq!(patience_ms(1, 900), 1000);
+    }
+
+    #[test]
+    fn a_peer_that_has_paused_for_long_gets_time_for_its_next_pause() {
+        assert_eq!(patience_ms(1500, 1), 2000);
     }
 
     #[test]
