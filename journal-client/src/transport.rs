@@ -28,13 +28,19 @@ use tonic::transport::Endpoint;
 
 use crate::LONG_DEADLINE;
 pub use crate::channel::Channel;
-use crate::tls::{CertificateStatus, PresentsCertificate, Reloading, Role, Tls, TlsError};
+use crate::tls::{
+    CertificateStatus, PresentsCertificate, ReadAhead, Reloading, Role, Tls, TlsError,
+};
 
 /// TCP user timeout of a connection to a node: the connection is closed if the node's kernel
 /// acknowledges nothing for this long. That allows three retransmissions of a lost packet.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The TCP user timeout of [`TcpConnector::patient`].
 const PATIENT_USER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The largest HTTP/2 frame that nodes and their clients accept. Each frame costs its sender a
+/// system call. With its header of 9 bytes, this one just fills rustls's buffer for sending.
+pub const FRAME_BYTES: u32 = (64 << 10) - 9;
 
 /// A connection: bytes in, bytes out.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -143,7 +149,7 @@ impl Connector for TcpConnector {
             .await
             .map_err(io::Error::other)?;
         let stream = tokio_rustls::TlsConnector::from(config)
-            .connect(name, stream)
+            .connect(name, ReadAhead::new(stream))
             .await?;
         Ok(Box::new(stream))
     }
@@ -210,6 +216,7 @@ pub fn channel(
         .map_err(|_| InvalidAddress(address.to_owned()))?
         .initial_stream_window_size(options.stream_window)
         .initial_connection_window_size(options.connection_window)
+        .max_frame_size(FRAME_BYTES)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
         // Ping idle connections too. Otherwise pings are sent only while a call is running. If

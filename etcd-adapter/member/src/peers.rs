@@ -19,7 +19,7 @@ use etcd_replica::env::OwnCluster;
 use etcd_server::config::{self, Place, Url};
 use etcd_server::front::connection::{Certificates, Security, Stream, admitted, certificates};
 use etcd_server::front::passed;
-use journal_client::tls::{FrontTls, Identity, Reloading, is_valid_for, log_refused};
+use journal_client::tls::{FrontTls, Identity, ReadAhead, Reloading, is_valid_for, log_refused};
 use journal_client::transport::Io;
 use journal_client::{Connector, LONG_DEADLINE, TcpConnector};
 use journal_server::identity::{self, NodeFile};
@@ -236,7 +236,7 @@ impl Peers {
         config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
         Ok(Box::new(
             tokio_rustls::TlsConnector::from(Arc::new(config))
-                .connect(host, stream)
+                .connect(host, ReadAhead::new(stream))
                 .await?,
         ))
     }

@@ -9,6 +9,7 @@
 
 mod clients;
 mod handshakes;
+mod read_ahead;
 mod refused;
 mod roles;
 mod signatures;
@@ -35,6 +36,7 @@ use x509_parser::prelude::{FromDer, X509Version};
 use clients::Verifier;
 pub use clients::{Clients, common_name, is_valid_for};
 pub use handshakes::Handshakes;
+pub use read_ahead::ReadAhead;
 pub use refused::log_refused;
 pub use roles::{Role, matches, names};
 pub use signatures::signing_key;

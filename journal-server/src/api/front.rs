@@ -21,7 +21,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use journal_client::LONG_DEADLINE;
-use journal_client::tls::{Handshakes, Reloading, log_refused};
+use journal_client::tls::{Handshakes, ReadAhead, Reloading, log_refused};
+use journal_client::transport::FRAME_BYTES;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -218,6 +219,7 @@ impl Front {
             // h2 reads all buffered frames before it accepts a call, and by default closes the
             // connection at the 21st cancelled one. A node finds more than that after a pause.
             .max_pending_accept_reset_streams(streams_max as usize)
+            .max_frame_size(FRAME_BYTES)
             .initial_stream_window_size(window_bytes.min(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(window_bytes)
             // These keep-alives can be rare, because the connecting end sends its own more often.
@@ -311,7 +313,7 @@ async fn handshake(
     io: BoxedIo,
 ) -> Result<(BoxedIo, Caller), BoxError> {
     let config = tokio::task::spawn_blocking(move || tls.current()).await?;
-    let accept = tokio_rustls::TlsAcceptor::from(config).accept(io);
+    let accept = tokio_rustls::TlsAcceptor::from(config).accept(ReadAhead::new(io));
     let stream = tokio::time::timeout(LONG_DEADLINE, accept).await??;
     let caller = {
         let (_, connection) = stream.get_ref();

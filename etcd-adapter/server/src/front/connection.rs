@@ -19,7 +19,7 @@ use etcd_replica::metrics::traffic::CountingIo;
 use futures::future::BoxFuture;
 use http::{Request, Response, header};
 use journal_client::LONG_DEADLINE;
-use journal_client::tls::{FrontTls, Handshakes, Reloading, TlsError, log_refused};
+use journal_client::tls::{FrontTls, Handshakes, ReadAhead, Reloading, TlsError, log_refused};
 use journal_client::transport::Io;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -308,7 +308,9 @@ pub async fn admitted(
         let config = tokio::task::spawn_blocking(move || tls.current())
             .await
             .map_err(io::Error::other)?;
-        tokio_rustls::TlsAcceptor::from(config).accept(stream).await
+        tokio_rustls::TlsAcceptor::from(config)
+            .accept(ReadAhead::new(stream))
+            .await
     };
     let secured = tokio::time::timeout(LONG_DEADLINE, HANDSHAKES.run(address, secured)).await;
     let secured = secured
