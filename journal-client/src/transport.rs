@@ -192,7 +192,7 @@ impl Default for ChannelOptions {
         ChannelOptions {
             stream_window: 2 << 20,
             connection_window: 64 << 20,
-            keep_alive_interval: Duration::from_millis(500),
+            keep_alive_interval: Duration::from_secs(2),
             keep_alive_timeout: LONG_DEADLINE,
             connect_timeout: LONG_DEADLINE,
         }

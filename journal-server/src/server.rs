@@ -663,13 +663,7 @@ struct Dialer {
 
 impl Dial for Dialer {
     fn channel(&self, address: &str) -> transport::Channel {
-        // Clients send a keep-alive twice a second. Nodes need fewer, because heartbeats detect a
-        // dead peer and every call has its own timeout. Between nodes, a keep-alive only has to
-        // close dead connections eventually.
-        let options = ChannelOptions {
-            keep_alive_interval: Duration::from_secs(2),
-            ..ChannelOptions::default()
-        };
+        let options = ChannelOptions::default();
         let channel = transport::channel(address, self.connector.clone(), &options);
         channel.unwrap_or_else(|error| {
             tracing::error!("a member's address cannot be used: {error}");
