@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::LONG_DEADLINE;
+use journal_client::ticks;
 use journal_service::level::Support;
 use proto::peer::{control_reply, control_request};
 use proto::{NodeId, Trouble};
@@ -182,7 +183,7 @@ pub async fn run(
             // transferred its leaderships.
             _ = space_levels.changed() => {}
             () = node.handover.wanted.notified() => {}
-            () = tokio::time::sleep(pause) => {}
+            () = ticks::pause(pause) => {}
         }
     }
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal_client::ticks;
 use proto::JournalId;
 use proto::journal::{CheckTailRequest, journal_client::JournalClient};
 use proto::peer::{ProposeRequest, peer_client::PeerClient};
@@ -57,7 +58,7 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
-            () = tokio::time::sleep(if busy { INTERVAL_BUSY } else { INTERVAL }) => {}
+            () = ticks::pause(if busy { INTERVAL_BUSY } else { INTERVAL }) => {}
         }
     }
 }

@@ -21,6 +21,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::future::join_all;
+use journal_client::ticks;
 use journal_client::{Admin, Survey};
 use parking_lot::Mutex;
 use proto::peer::{Generation, ProbeReply, ProbeRequest, Supersession, peer_client::PeerClient};
@@ -300,7 +301,7 @@ impl Retirement {
         let note = async {
             loop {
                 self.note_leaders();
-                sleep(NOTE_INTERVAL).await;
+                ticks::pause(NOTE_INTERVAL).await;
             }
         };
         let probe = async {

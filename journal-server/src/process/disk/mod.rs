@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
+use journal_client::ticks;
 use journal_service::metrics::{Histogram, SYNC_BOUNDS};
 use parking_lot::Mutex;
 use proto::{NodeKind, Trouble};
@@ -54,7 +55,7 @@ const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
 
 /// Time between two checks of the syncs under way.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a node cannot work on its disk.
 #[derive(Debug, thiserror::Error)]
@@ -322,12 +323,10 @@ impl Disk {
     /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if
     /// the disk hangs and a healthy majority remains without this node.
     pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
-        let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let gauge = metrics::journal_disk_health.series([]);
         gauge.set(0.0);
         loop {
-            ticks.tick().await;
+            ticks::pause(HEALTH_CHECK_INTERVAL).await;
             let now = Instant::now();
             let (verdict, waiting) = self.evaluate(now);
             let before = self.0.health.swap(verdict.health as u8, Ordering::Relaxed);
