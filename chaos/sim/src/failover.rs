@@ -46,6 +46,15 @@ pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow:
         heal(cluster).await?;
         sleep(ms(2000)).await;
     }
+    // A freeze beyond the lease uses up no rate limit either, although its late answers arrive.
+    for event in ["a leader froze", "its successor froze"] {
+        let [leader, ..] = roles(cluster)?;
+        cluster.world.wire.freeze(leader);
+        ensure_gap(cluster, event, ms(1000)).await?;
+        sleep(ms(6000)).await;
+        heal(cluster).await?;
+        sleep(ms(3000)).await;
+    }
     // A leader that answers after all was only busy. For the next minute, silence deposes no other.
     for is_first in [true, false] {
         sleep(ms(rng.random_range(2000..2200))).await;
