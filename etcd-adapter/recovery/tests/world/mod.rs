@@ -226,8 +226,8 @@ pub async fn any_moment_is_restored(archive: &Archive) {
         !contents.checkpoints.is_empty()
     })
     .await;
-    // The adapter writes the next checkpoint only when the new entries together are larger than the
-    // last checkpoint. That checkpoint may hold all 300 puts, so write more than 300 new ones.
+    // The adapter writes the next checkpoint only when the new entries are twice as large as the
+    // last checkpoint. That checkpoint may hold all 300 puts, so write more than 600 new ones.
     puts.extend(world.put_without_gap(archive, 300..1000).await);
     let tail = world.journal.check_tail().await.unwrap().tail;
     let has_their_entries = |it: &Contents| {
