@@ -20,7 +20,8 @@ const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 const VALUE: u32 = 5;
 /// A value of this many bytes is not copied into the encoding, but is a piece of its own.
-const SHARED_BYTES_MIN: usize = 4 << 10;
+/// A smaller one would keep too much of its entry in memory, for the bytes that it is counted as.
+const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// A row, and the version that it replaced. While the event exists, its bytes count against the
 /// memory budget of watches. They count only once, however many queues hold the event.
@@ -134,8 +135,8 @@ fn encode(row: &Row, prev: Option<&Row>) -> Encoded {
     Encoded::Whole(bytes.freeze())
 }
 
-/// Encodes an event without copying its values. Each value becomes the last field of its message,
-/// because protobuf allows any order.
+/// Encodes an event without copying large values. Each value becomes the last field of its
+/// message, because protobuf allows any order.
 fn around_values(mut event: mvccpb::Event) -> Vec<Bytes> {
     let mut pieces = Vec::new();
     let mut fields = BytesMut::new();
@@ -151,8 +152,13 @@ fn around_values(mut event: mvccpb::Event) -> Vec<Bytes> {
         if !value.is_empty() {
             begin_field(VALUE, value.len(), &mut fields);
         }
-        pieces.extend([fields.split().freeze(), value]);
+        if value.len() < SHARED_BYTES_MIN {
+            fields.extend_from_slice(&value);
+        } else {
+            pieces.extend([fields.split().freeze(), value]);
+        }
     }
+    pieces.push(fields.freeze());
     pieces
 }
 
