@@ -3,8 +3,9 @@
 //! A member's store shares its disk with the log, and all members flush at the same moment. At the
 //! disk's full speed, a flush would make every client's write queue behind it.
 //!
-//! The pace never stalls apply, because it is a multiple of the load: a memtable is flushed long
-//! before the next one is full. It does not apply while a caller waits for the files.
+//! Apply does not wait for the pace, because that is a multiple of the load: a memtable is flushed
+//! long before the next one is full. RocksDB's own compactions share the pace, but give way to a
+//! flush, and mostly only move files. There is no limit while a caller waits for the files.
 
 use std::time::Instant;
 
