@@ -20,7 +20,7 @@ const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 const VALUE: u32 = 5;
 /// A value of this many bytes is not copied into the encoding, but is a piece of its own.
-/// A smaller one would keep too much of its entry in memory, for the bytes that it is counted as.
+/// Apply has given most values a buffer of their own (`mvcc/txn.rs`), so few keep their entry.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// A row, and the version that it replaced. While the event exists, its bytes count against the
