@@ -52,7 +52,7 @@ journal:
   create: true
   # A volume for each node, with ext4 or xfs. docs/guides/sizing.md explains the size.
   storage:
-    size: 20Gi
+    size: 24Gi
     # Default: the cluster's default class.
     className: ""
   # More flags of journal-server.
