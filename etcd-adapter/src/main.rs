@@ -126,7 +126,6 @@ fn has_subcommand(args: &[OsString]) -> bool {
 
 fn main() -> ExitCode {
     journal_client::promise::exit_if_broken();
-    journal_client::ticks::align();
     let mut args: Vec<_> = std::env::args_os().collect();
     if is_named_etcd(&args) {
         proto::tool::use_names_of_member();

@@ -26,7 +26,6 @@ pub mod metrics;
 pub mod promise;
 pub mod refusal;
 mod remote;
-pub mod ticks;
 pub mod tls;
 pub mod transport;
 

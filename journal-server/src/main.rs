@@ -47,7 +47,6 @@ mod allocator {
 const FILES_MIN: u64 = 65_536;
 
 fn main() -> ExitCode {
-    journal_client::ticks::align();
     let matches = config::command().get_matches();
     if print_completions(config::command, &matches) {
         return ExitCode::SUCCESS;

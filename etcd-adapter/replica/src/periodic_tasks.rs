@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::Journal;
-use journal_client::ticks;
 use journal_service::level::Support;
 use proto::Trouble;
 use tokio::time::Instant;
@@ -65,7 +64,7 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
 /// process, so no adapter will read the applied entries again.
 pub async fn trim_applied(replica: Arc<Replica>, journal: Arc<dyn Journal>) {
     loop {
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
         let _ = journal.trim(replica.view.applied()).await;
     }
 }
@@ -77,7 +76,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
     }
     let mut schedule = Schedule::new(replica.config.compaction, Instant::now());
     loop {
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
         let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else {
             continue;
         };
@@ -96,7 +95,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
 pub async fn raise_level(replica: Arc<Replica>) {
     let mut support = Support::default();
     loop {
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
         let (in_force, common) = replica
             .view
             .with_state(|state| (state.level(), state.common_level()));
@@ -126,7 +125,7 @@ pub async fn watch_quota(replica: Arc<Replica>) {
     let mut changes = replica.view.changes();
     let mut before = replica.view.logical_bytes();
     while changes.changed().await.is_ok() {
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
         let bytes = replica.view.logical_bytes();
         // Only growth counts, so that a disarmed alarm stays off until the next write.
         let has_grown = std::mem::replace(&mut before, bytes) < bytes;
@@ -146,7 +145,7 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
     }
     let quota = replica.config.limits.quota_bytes.unwrap_or(u64::MAX);
     loop {
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
         // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of
         // free space, so that the next write does not raise the alarm again. With partitions no
         // quota raises the alarm.
@@ -187,7 +186,7 @@ pub async fn watch_journal(replica: Arc<Replica>) {
     let mut answered = false;
     let mut lost = false;
     loop {
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
         let answers = replica.has_leader();
         if answered && !answers {
             tracing::error!(
@@ -207,7 +206,7 @@ pub async fn watch_journal(replica: Arc<Replica>) {
 pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
     let mut flushed = None;
     loop {
-        ticks::pause(TICK / 2).await;
+        tokio::time::sleep(TICK / 2).await;
         let applied = Some(replica.view.applied());
         if replica.has_lost_journal() && applied != flushed {
             replica.flush(drive).await;
@@ -259,6 +258,6 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
         }
-        ticks::pause(TICK).await;
+        tokio::time::sleep(TICK).await;
     }
 }

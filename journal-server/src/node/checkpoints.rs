@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use journal_client::ticks;
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
@@ -307,7 +306,7 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
         }
     };
     while stop
-        .run_until_cancelled(ticks::pause(TRIM_EVERY))
+        .run_until_cancelled(tokio::time::sleep(TRIM_EVERY))
         .await
         .is_some()
     {

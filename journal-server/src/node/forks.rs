@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::ticks;
 use proto::journal::{Fork, JournalInfo, Stage};
 use proto::peer::{Comparison, control_reply, control_request};
 use proto::tool::TOOL;
@@ -60,7 +59,7 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
     let mut outvoted = Since::default();
     let mut is_spared = Since::default();
     loop {
-        ticks::pause(INTERVAL).await;
+        sleep(INTERVAL).await;
         peers
             .forks()
             .forget(|node| peers.quarantined().has_left(node));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::LONG_DEADLINE;
-use journal_client::ticks;
 use journal_service::level::Support;
 use proto::peer::{control_reply, control_request};
 use proto::{NodeId, Trouble};
@@ -183,7 +182,7 @@ pub async fn run(
             // transferred its leaderships.
             _ = space_levels.changed() => {}
             () = node.handover.wanted.notified() => {}
-            () = ticks::pause(pause) => {}
+            () = tokio::time::sleep(pause) => {}
         }
     }
 }

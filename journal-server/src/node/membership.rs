@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::ticks;
 use proto::JournalId;
 use proto::journal::{CheckTailRequest, journal_client::JournalClient};
 use proto::peer::{ProposeRequest, peer_client::PeerClient};
@@ -58,7 +57,7 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
-            () = ticks::pause(if busy { INTERVAL_BUSY } else { INTERVAL }) => {}
+            () = tokio::time::sleep(if busy { INTERVAL_BUSY } else { INTERVAL }) => {}
         }
     }
 }

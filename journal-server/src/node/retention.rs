@@ -14,8 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::ticks;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::journal::{Group, Leadership};
 use crate::node::Node;
@@ -54,7 +53,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
     let mut searches: BTreeMap<u64, (Retention, Instant)> = BTreeMap::new();
     let mut failures: BTreeMap<u64, u32> = BTreeMap::new();
     loop {
-        ticks::pause(INTERVAL).await;
+        sleep(INTERVAL).await;
         let failed_before = std::mem::take(&mut failures);
         searches.retain(|id, (limits, due)| {
             *limits == limits_of(&groups, *id) && Instant::now() < *due

@@ -21,7 +21,6 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::ticks;
 use journal_client::{Admin, Survey};
 use parking_lot::Mutex;
 use proto::peer::{Generation, ProbeReply, ProbeRequest, Supersession, peer_client::PeerClient};
@@ -301,7 +300,7 @@ impl Retirement {
         let note = async {
             loop {
                 self.note_leaders();
-                ticks::pause(NOTE_INTERVAL).await;
+                sleep(NOTE_INTERVAL).await;
             }
         };
         let probe = async {

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use journal_client::ticks;
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::time::Instant;
@@ -71,7 +70,7 @@ impl Liveness {
         CURRENT_LOOP.set(Arc::downgrade(&own));
         loop {
             own.moved.store(true, Ordering::Relaxed);
-            ticks::pause(EVERY).await;
+            tokio::time::sleep(EVERY).await;
         }
     }
 

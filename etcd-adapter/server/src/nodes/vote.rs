@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use etcd_replica::Replica;
 use etcd_replica::failover::supervisor_stats;
-use journal_client::ticks;
 use journal_client::{Error, NodeStatus};
 use proto::{JournalId, NodeId, Trouble};
 use tokio::time::{Instant, sleep};
@@ -168,7 +167,7 @@ impl Nodes {
         let mut logged = None;
         loop {
             if !self.has_own_node() {
-                ticks::pause(ASK_EVERY).await;
+                sleep(ASK_EVERY).await;
                 continue;
             }
             let mut answer = self.ask_own().await;
@@ -196,7 +195,7 @@ impl Nodes {
             let Some(missing) = self.missing_vote(&replica) else {
                 missing_since = Instant::now();
                 logged = None;
-                ticks::pause(ASK_EVERY).await;
+                sleep(ASK_EVERY).await;
                 continue;
             };
             if missing_since.elapsed() >= LOG_AFTER

@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use journal_client::ticks;
 use journal_service::metrics::{Histogram, SYNC_BOUNDS};
 use parking_lot::Mutex;
 use proto::{NodeKind, Trouble};
@@ -326,7 +325,7 @@ impl Disk {
         let gauge = metrics::journal_disk_health.series([]);
         gauge.set(0.0);
         loop {
-            ticks::pause(HEALTH_CHECK_INTERVAL).await;
+            tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
             let now = Instant::now();
             let (verdict, waiting) = self.evaluate(now);
             let before = self.0.health.swap(verdict.health as u8, Ordering::Relaxed);
