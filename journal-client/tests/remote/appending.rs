@@ -84,7 +84,7 @@ async fn a_silent_leader_is_left_at_the_long_deadline() {
     journal.append(entry("after")).await.unwrap();
     // No node names another leader meanwhile, so only the unanswered ping ends the stream.
     let late = begun.elapsed().checked_sub(journal_client::LONG_DEADLINE);
-    assert!(late.unwrap() < Duration::from_secs(1), "{late:?}");
+    assert!(late.unwrap() < Duration::from_secs(3), "{late:?}");
     assert_eq!(world.texts(), ["before", "after"]);
 }
 

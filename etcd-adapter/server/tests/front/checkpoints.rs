@@ -257,7 +257,7 @@ async fn an_uploader_may_die_at_any_step() {
             registered(&journal).await.first().map(|it| it.hash),
             first.first().map(|it| it.hash)
         );
-        two.put("k", 30_000).await;
+        two.put("k", 70_000).await;
         eventually("a second checkpoint is registered", async || {
             registered(&journal).await.len() == 2
         })
