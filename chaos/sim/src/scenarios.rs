@@ -11,6 +11,7 @@ use journal_log::{Kind, Stamp};
 use journal_server::journal::Leadership;
 use journal_server::process::fatal::ExitReason;
 use journal_server::raft::Role;
+use journal_server::raft::outcomes::AppendOutcomes;
 use journal_server::state::{Command, LEVEL};
 use local_cluster::check::history::Outcome;
 use prost::Message;
@@ -1022,8 +1023,9 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
         }
         .encode_to_vec(),
     );
+    let outcomes = Arc::new(AppendOutcomes::default());
     let entry = (
-        0,
+        outcomes.issue(0, Arc::new(())),
         Kind::Control,
         crc32fast::hash(&body),
         Stamp::default(),
@@ -1031,7 +1033,7 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     );
     group
         .replica()
-        .propose(group.status().term, vec![entry], &Arc::default())
+        .propose(group.status().term, vec![entry], &outcomes)
         .await;
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
     eventually("all state machines are frozen", || {

@@ -11,6 +11,7 @@ use futures::{FutureExt, StreamExt};
 use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailFrom};
 use journal_log::{Kind, Stamp};
 use journal_server::journal::{Group, TailEnd};
+use journal_server::raft::outcomes::AppendOutcomes;
 use local_cluster::check::history::{EntryId, Outcome};
 use proto::Position;
 use rand::Rng;
@@ -556,6 +557,7 @@ async fn propose(
         .log()
         .last()
         .map_or(0, |last| last.position + 1);
+    let outcomes = Arc::new(AppendOutcomes::default());
     let entry = |number| {
         let body = EntryId {
             appender: PROBE,
@@ -563,7 +565,7 @@ async fn propose(
         }
         .payload(bytes);
         (
-            number,
+            outcomes.issue(0, Arc::new(())),
             Kind::Entry,
             crc32fast::hash(&body),
             Stamp::default(),
@@ -575,7 +577,7 @@ async fn propose(
         .propose(
             leader.status().term,
             (0..count).map(entry).collect::<Vec<_>>(),
-            &Arc::default(),
+            &outcomes,
         )
         .await;
     Ok(at)
