@@ -326,7 +326,8 @@ async fn put_until(mut client: Client, until: Instant, slowness: Slowness) -> an
 }
 
 /// Returns once the term of a group rises on one of these nodes. A group counts once they all know
-/// its leader, because each checkpoint founds a new group, whose founders compete.
+/// its leader, because each checkpoint founds a new group, whose founders compete. That leader
+/// must still lead, because slow nodes may hear of it only after a rival has deposed it.
 async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
     let mut led_terms = BTreeMap::new();
     loop {
@@ -341,7 +342,7 @@ async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
         }
         for (group, views) in views {
             let term = views.iter().map(|(term, _)| *term).max().unwrap_or(0);
-            if views == vec![(term, true); nodes.len()] {
+            if views == vec![(term, true); nodes.len()] && is_led(world, group, term) {
                 led_terms.entry(group).or_insert(term);
             }
             if let Some(led) = led_terms.get(&group).filter(|led| **led < term) {
@@ -350,6 +351,14 @@ async fn election(world: &World, nodes: &[Host]) -> anyhow::Error {
         }
         sleep(ms(200)).await;
     }
+}
+
+fn is_led(world: &World, group: u64, term: u64) -> bool {
+    let running = world.nodes.iter().filter_map(|it| it.server()?.groups());
+    running
+        .filter_map(|groups| groups.get(group).ok())
+        .map(|group| group.status())
+        .any(|status| status.role == Role::Leader && status.term == term)
 }
 
 /// One watch on each of some adapters. It requires a leader, as the watches of Kubernetes do.
