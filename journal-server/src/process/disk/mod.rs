@@ -54,7 +54,7 @@ const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
 
 /// Time between two checks of the syncs under way.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a node cannot work on its disk.
 #[derive(Debug, thiserror::Error)]
@@ -322,10 +322,12 @@ impl Disk {
     /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if
     /// the disk hangs and a healthy majority remains without this node.
     pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
+        let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let gauge = metrics::journal_disk_health.series([]);
         gauge.set(0.0);
         loop {
-            tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
+            ticks.tick().await;
             let now = Instant::now();
             let (verdict, waiting) = self.evaluate(now);
             let before = self.0.health.swap(verdict.health as u8, Ordering::Relaxed);
