@@ -57,7 +57,7 @@ impl Replica {
         let mut saves = self.vote_saves.0.subscribe();
         let mut status = self.status();
         let mut last_event = Instant::now();
-        let mut timeout = self.random_timeout();
+        let mut lot = Lot::draw();
         let mut led_term = self.log.vote().map_or(0, |vote| vote.term);
         loop {
             let heard_term = self.contact.heard().map_or(0, |(term, _)| term);
@@ -68,7 +68,8 @@ impl Replica {
             };
             led_term = led_term.max(heard_term).max(own_term);
             let leaderless_terms = status.term.saturating_sub(led_term);
-            let backoff = backoff(leaderless_terms, self.election_timeout);
+            let timeout = lot.between(self.election_min, self.election_timeout);
+            let backoff = backoff(leaderless_terms, self.election_timeout, lot);
             let save = *saves.borrow_and_update();
             let is_sole_voter = !status.configs.is_empty()
                 && status.configs.iter().flatten().all(|it| *it == self.node);
@@ -106,13 +107,25 @@ impl Replica {
                 return;
             }
             last_event = Instant::now();
-            timeout = self.random_timeout();
+            lot = Lot::draw();
         }
     }
+}
 
-    fn random_timeout(&self) -> Duration {
-        let spread = self.election_timeout.saturating_sub(self.election_min);
-        self.election_min + spread * (next_seed() % 1000) as u32 / 1000
+/// Where in its range the next timeout lies.
+#[derive(Debug, Clone, Copy)]
+struct Lot {
+    per_mille: u32,
+}
+
+impl Lot {
+    fn draw() -> Lot {
+        let per_mille = (next_seed() % 1000) as u32;
+        Lot { per_mille }
+    }
+
+    fn between(self, shortest: Duration, longest: Duration) -> Duration {
+        shortest + longest.saturating_sub(shortest) * self.per_mille / 1000
     }
 }
 
@@ -120,10 +133,14 @@ impl Replica {
 ///
 /// A node's own saves say nothing about slower disks. Two fast candidates would depose each other
 /// for ever, each before the slow voters have answered the other.
-fn backoff(leaderless_terms: u64, election_timeout: Duration) -> Duration {
+///
+/// The range widens, too. Two candidates split the vote if they begin within a round trip of each
+/// other, and a round trip can be longer than the ordinary range.
+fn backoff(leaderless_terms: u64, election_timeout: Duration, lot: Lot) -> Duration {
     let steps = leaderless_terms.saturating_sub(SPLIT_VOTES_MAX);
     let steps = u32::try_from(steps).unwrap_or(u32::MAX);
-    election_timeout.saturating_mul(steps).min(LONG_DEADLINE)
+    let mean = election_timeout.saturating_mul(steps).min(LONG_DEADLINE);
+    lot.between(mean / 2, mean * 3 / 2)
 }
 
 /// When the silence begins: at the timer's own last event, at a leader's last request, or when the
@@ -144,8 +161,16 @@ mod tests {
 
     #[test]
     fn the_timeout_grows_while_elections_keep_failing() {
-        let added = |terms| backoff(terms, Duration::from_secs(1)).as_secs();
+        let middle = Lot { per_mille: 500 };
+        let added = |terms| backoff(terms, Duration::from_secs(1), middle).as_secs();
         assert_eq!([0, 3, 4, 6, u64::MAX].map(added), [0, 0, 1, 3, 10]);
+    }
+
+    #[test]
+    fn candidates_drift_apart_while_they_keep_splitting_the_vote() {
+        let added = |terms, per_mille| backoff(terms, Duration::from_secs(1), Lot { per_mille });
+        let apart = |terms| (added(terms, 750) - added(terms, 250)).as_millis();
+        assert_eq!([3, 4, 7].map(apart), [0, 500, 2000]);
     }
 
     #[tokio::test(start_paused = true)]
