@@ -23,6 +23,9 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Check the settings before the long build
+        run: test ${{ vars.REGISTRY != '' && secrets.REGISTRY_PASSWORD != '' && secrets.COSIGN_KEY != '' }} = true
+      - run: .ci/dist/notes >"$RUNNER_TEMP/notes"
       - run: make dist
       - run: .ci/dist/check
       # Each test gets namespaces of its own, which Ubuntu allows only to root.
@@ -40,4 +43,5 @@ jobs:
           docker login "${REGISTRY%%/*}" --username "$REGISTRY_USER" --password-stdin <<<"$REGISTRY_PASSWORD"
           .ci/dist/sign
           .ci/dist/publish
-          gh release create "$GITHUB_REF_NAME" --draft --notes-file CHANGELOG.md dist/*
+          gh release create "$GITHUB_REF_NAME" --verify-tag --title "kube-journal ${GITHUB_REF_NAME#v}" \
+            --notes-file "$RUNNER_TEMP/notes" dist/*
