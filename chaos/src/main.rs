@@ -29,6 +29,8 @@ enum Command {
     Figures(commands::figures::Args),
     /// Run a load against an etcd endpoint, or two in turn, and report the results.
     Load(commands::load::Args),
+    /// Keep a control plane on one shape under faults for hours (needs root).
+    LongRun(commands::long_run::Args),
     /// Simulate whole clusters under faults, by seed.
     Sim(commands::sim::Args),
     /// Before go-live: test whether this machine and the journal's nodes hold a tier.
@@ -40,6 +42,7 @@ fn main() -> std::process::ExitCode {
     let done = match cli.command {
         Command::Figures(args) => commands::figures::run(args),
         Command::Load(args) => commands::load::run(args),
+        Command::LongRun(args) => commands::long_run::run(args),
         Command::Sim(args) => commands::sim::run(args),
         Command::TierCheck(args) => commands::tier_check::run(args),
     };

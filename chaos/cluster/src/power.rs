@@ -232,6 +232,11 @@ pub struct Disk {
 impl Disk {
     /// Mounts an empty disk at `dir`, in this thread's own mount namespace.
     pub fn create(dir: PathBuf, file_system: FileSystem) -> anyhow::Result<Disk> {
+        Disk::with_size(dir, file_system, DISK_BYTES)
+    }
+
+    /// Like `create`, with a size in bytes.
+    pub fn with_size(dir: PathBuf, file_system: FileSystem, bytes: u64) -> anyhow::Result<Disk> {
         if !has_own_mounts() {
             sys::unshare_mounts().context("cannot make a mount namespace")?;
             // Otherwise a mount below a shared one would appear on the host, too.
@@ -239,8 +244,8 @@ impl Disk {
             HAS_OWN_MOUNTS.set(true);
         }
         let disk = Disk { dir, file_system };
-        fs::create_dir(&disk.dir)?;
-        File::create(disk.image())?.set_len(DISK_BYTES)?;
+        fs::create_dir_all(&disk.dir)?;
+        File::create(disk.image())?.set_len(bytes)?;
         file_system.format(&disk.image())?;
         disk.mount()?;
         let root = disk.root()?;
@@ -249,7 +254,12 @@ impl Disk {
         Ok(disk)
     }
 
-    fn image(&self) -> PathBuf {
+    /// The mount point.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn image(&self) -> PathBuf {
         self.dir.with_extension("img")
     }
 

@@ -41,6 +41,11 @@ pub fn processor_time(pid: u32) -> Option<Duration> {
     is_read.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
+/// The number of file descriptors that a process has open.
+pub fn descriptors(pid: u32) -> usize {
+    fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count)
+}
+
 /// A running thread of a process.
 #[derive(Debug)]
 pub struct Thread {

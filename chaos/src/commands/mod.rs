@@ -2,5 +2,6 @@
 
 pub mod figures;
 pub mod load;
+pub mod long_run;
 pub mod sim;
 pub mod tier_check;

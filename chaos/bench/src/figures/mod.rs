@@ -23,6 +23,8 @@ use samples::{list, lowest, median, range, ratios, worst};
 
 pub use document::write_into;
 pub use plan::Plan;
+pub(crate) use pods::kwok::kubernetes::{Kubernetes, Size};
+pub use shape::Shape;
 pub use table::{Comparison, Figure, Table};
 
 /// Measures everything that the plan includes.

@@ -296,6 +296,11 @@ impl ControlPlane {
         certificate_files(&self.dir, "apiserver").ca
     }
 
+    /// The file to which the components of this name append their output.
+    pub fn log(&self, name: &str) -> PathBuf {
+        component::log(&self.dir, name)
+    }
+
     /// Runs kubectl against this API server, and returns its output.
     pub fn kubectl(&self, server: &Component, args: &[&str]) -> anyhow::Result<String> {
         let output = self.kubectl_command(server, args)?.output();

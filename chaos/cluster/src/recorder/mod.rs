@@ -78,6 +78,16 @@ impl Default for Workload {
     }
 }
 
+/// A put that was answered, or has timed out.
+#[derive(Debug)]
+pub struct EndedPut {
+    /// The name of the server that it was sent to.
+    pub server: String,
+    pub sent: Instant,
+    pub ended: Instant,
+    pub is_acknowledged: bool,
+}
+
 /// Clients that write without end. Dropping it stops them.
 pub struct Recorder {
     written: Written,
@@ -133,6 +143,20 @@ impl Recorder {
     /// The number of acknowledged puts so far.
     pub fn acknowledged(&self) -> usize {
         self.written.acknowledged()
+    }
+
+    /// The puts from number `first` on, in the order of sending, up to the first that is in flight.
+    pub fn ended_puts(&self, first: usize) -> Vec<EndedPut> {
+        let history = self.written.shared.history.lock();
+        let puts = history.puts.iter().skip(first);
+        puts.take_while(|put| put.ended > put.sent)
+            .map(|put| EndedPut {
+                server: self.servers[put.client].clone(),
+                sent: put.sent,
+                ended: put.ended,
+                is_acknowledged: put.is_acknowledged(),
+            })
+            .collect()
     }
 
     /// Waits until each client of this server has an acknowledgement for a put that it sent after

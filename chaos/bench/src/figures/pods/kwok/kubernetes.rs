@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -27,6 +28,10 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 const PRINT_EVERY: Duration = Duration::from_secs(15);
 /// Kubernetes' default, for compactions and for the comparison of the watch caches with the store.
 const MAINTENANCE_EVERY: Duration = Duration::from_secs(300);
+const INTERVALS: Intervals = Intervals {
+    compaction: MAINTENANCE_EVERY,
+    comparison: MAINTENANCE_EVERY,
+};
 
 /// With their default rate limits, the controllers would wait for those and not for the store.
 const RATE_LIMITS: [&str; 2] = ["--kube-api-qps=500", "--kube-api-burst=500"];
@@ -38,7 +43,7 @@ const NODE_GRACE: &str = "--node-monitor-grace-period=1h";
 pub struct Size {
     pub nodes: usize,
     /// The pods of each ReplicaSet.
-    replicas: usize,
+    pub replicas: usize,
 }
 
 impl Size {
@@ -66,10 +71,19 @@ struct Batch {
     wanted: usize,
 }
 
+#[derive(Clone, Copy)]
+enum Controller {
+    Manager,
+    Scheduler,
+    Kwok,
+}
+
 /// Dropping it kills the components.
 pub struct Kubernetes<'a> {
-    controllers: Vec<Component>,
+    controllers: Vec<(Controller, Component)>,
     server: Component,
+    storage: Storage,
+    server_flags: Vec<String>,
     servers: &'a Deployment,
     /// The last field, so that its directory is removed after the components are killed.
     plane: ControlPlane,
@@ -79,20 +93,28 @@ impl<'a> Kubernetes<'a> {
     /// Starts an API server that uses all servers. It is not ready yet when this returns.
     pub fn start(programs: Programs, servers: &'a Deployment) -> anyhow::Result<Kubernetes<'a>> {
         let plane = ControlPlane::prepare(programs)?;
+        Kubernetes::start_with(plane, servers, servers, Vec::new())
+    }
+
+    /// Like `start`, with an API server that has more flags, and knows only the servers in `used`.
+    pub fn start_with(
+        plane: ControlPlane,
+        servers: &'a Deployment,
+        used: &[Server],
+        mut server_flags: Vec<String>,
+    ) -> anyhow::Result<Kubernetes<'a>> {
         let storage = Storage {
-            endpoints: servers.iter().map(Server::client_url).collect(),
+            endpoints: used.iter().map(Server::client_url).collect(),
             certificate_files: servers[0].client_certificate(),
         };
-        let intervals = Intervals {
-            compaction: MAINTENANCE_EVERY,
-            comparison: MAINTENANCE_EVERY,
-        };
         // This is Kubernetes' default, which the test bed shortens.
-        let flags = ["--event-ttl=1h".into()];
-        let server = plane.api_server_with(0, &storage, &intervals, &flags)?;
+        server_flags.push("--event-ttl=1h".into());
+        let server = plane.api_server_with(0, &storage, &INTERVALS, &server_flags)?;
         Ok(Kubernetes {
             controllers: Vec::new(),
             server,
+            storage,
+            server_flags,
             servers,
             plane,
         })
@@ -105,17 +127,61 @@ impl<'a> Kubernetes<'a> {
             self.check(began, &format!("the API server is not ready ({error})"))?;
             sleep(CHECK_EVERY).await;
         }
-        let flags = [RATE_LIMITS.as_slice(), &[NODE_GRACE]].concat();
-        self.controllers = vec![
-            self.plane.controller_manager_with(&self.server, &flags)?,
-            self.plane.scheduler_with(&self.server, &RATE_LIMITS)?,
-            self.plane.kwok(&self.server, kwok)?,
-        ];
+        for controller in [Controller::Manager, Controller::Scheduler, Controller::Kwok] {
+            let component = self.start_controller(controller, kwok)?;
+            self.controllers.push((controller, component));
+        }
         Ok(())
     }
 
+    fn start_controller(&self, controller: Controller, kwok: &Path) -> anyhow::Result<Component> {
+        match controller {
+            Controller::Manager => {
+                let flags = [RATE_LIMITS.as_slice(), &[NODE_GRACE]].concat();
+                self.plane.controller_manager_with(&self.server, &flags)
+            }
+            Controller::Scheduler => self.plane.scheduler_with(&self.server, &RATE_LIMITS),
+            Controller::Kwok => self.plane.kwok(&self.server, kwok),
+        }
+    }
+
+    /// Starts the components that have exited, as a kubelet would. Returns their names and statuses.
+    pub fn restart_exited(&mut self, kwok: &Path) -> anyhow::Result<Vec<(String, ExitStatus)>> {
+        let mut exits = Vec::new();
+        if let Some(status) = self.server.end() {
+            exits.push((self.server.name().to_owned(), status));
+            self.server =
+                self.plane
+                    .api_server_with(0, &self.storage, &INTERVALS, &self.server_flags)?;
+        }
+        for index in 0..self.controllers.len() {
+            let (controller, component) = &self.controllers[index];
+            if let Some(status) = component.end() {
+                exits.push((component.name().to_owned(), status));
+                self.controllers[index].1 = self.start_controller(*controller, kwok)?;
+            }
+        }
+        Ok(exits)
+    }
+
+    /// Starts a kubectl that deletes the pods of the ReplicaSet whose turn it is. The controllers
+    /// then replace them. There is no grace period, because KWOK may give up after an error.
+    pub fn delete_pods(&self, turn: usize) -> anyhow::Result<Component> {
+        let selector = format!("--selector=job=workers-{}", turn % REPLICA_SETS);
+        let args = [
+            "delete",
+            "pods",
+            &selector,
+            "--force",
+            "--wait=false",
+            "--request-timeout=60s",
+        ];
+        self.plane.start_kubectl(&self.server, "delete-pods", &args)
+    }
+
     pub fn components(&self) -> impl Iterator<Item = &Component> {
-        std::iter::once(&self.server).chain(&self.controllers)
+        let controllers = self.controllers.iter().map(|(_, component)| component);
+        std::iter::once(&self.server).chain(controllers)
     }
 
     /// Runs `kubectl get`.

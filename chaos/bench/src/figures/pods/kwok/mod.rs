@@ -3,7 +3,7 @@
 
 mod calls;
 mod failure;
-mod kubernetes;
+pub(crate) mod kubernetes;
 mod usage;
 
 use std::path::Path;

@@ -1,0 +1,398 @@
+//! The long run (a soak test): a stock control plane replaces large pods for hours, while one fault
+//! after the other hits the three machines of its storage. The servers have TLS and their default
+//! settings. The API server knows only the server of its own machine, as the manual advises.
+//!
+//! A run fails if an acknowledged put is lost, if the servers or a watch cache disagree, if the
+//! cluster does not heal, if a server panics, or if a resource does not level off.
+
+mod chart;
+mod faults;
+mod machine;
+mod report;
+mod requests;
+mod resources;
+
+use std::cell::RefCell;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use local_cluster::kubernetes::{Component, ControlPlane, Programs};
+use local_cluster::members::Stock;
+use local_cluster::{Deployment, Recorder, Server, Timers, Workload, build_peer, eventually};
+use proto::etcd::RangeRequest;
+use proto::mvccpb::KeyValue;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::figures::{Kubernetes, Shape, Size};
+use faults::{DECK, Fault, MACHINES, SPARED};
+use machine::Machine;
+use report::Report;
+use requests::Audit;
+use resources::{Role, Sample};
+
+/// The cluster has 400 pods. It has few nodes, so that the processor time goes to pods, not leases.
+const SIZE: Size = Size {
+    nodes: 10,
+    replicas: 10,
+};
+/// Ten pods are replaced at this interval, which lets two runs share two cores.
+const CHURN_EVERY: Duration = Duration::from_secs(5);
+/// The pause between two puts through one server. Each put has a key of its own, so this bounds the
+/// recorder's memory and the time of a check: two hours make at most 54,000 keys.
+const PUT_EVERY: Duration = Duration::from_millis(400);
+/// A put's timeout. It equals the API server's, and is longer than any fault.
+const PUT_MAX: Duration = Duration::from_secs(60);
+/// The interval at which exited servers are restarted, which is `RestartSec` of our units.
+const RESTART_EVERY: Duration = Duration::from_secs(2);
+const SAMPLE_EVERY: Duration = Duration::from_secs(10);
+/// How long healing may take. It only ends a run that hangs, and covers an admission's backoff.
+const HEAL_MAX: Duration = Duration::from_secs(600);
+const PROBE_EVERY: Duration = Duration::from_millis(250);
+
+/// The components of the control plane whose logs are kept.
+const COMPONENTS: [&str; 5] = [
+    "apiserver-0",
+    "controller-manager",
+    "scheduler",
+    "kwok",
+    "delete-pods",
+];
+/// What our programs log at a panic, and the API server if a watch cache differs from the storage.
+const DEFECTS: [&str; 2] = ["panicked at", "Cache consistency check failed"];
+
+pub struct Plan {
+    pub shape: Shape,
+    /// The run takes longer if the cluster heals too slowly for its faults.
+    pub length: Duration,
+    pub seed: u64,
+    pub fault_every: Duration,
+    /// An absolute path for data, logs and results. It must not exist.
+    pub dir: PathBuf,
+    pub repository: PathBuf,
+}
+
+impl Plan {
+    fn logs(&self) -> PathBuf {
+        self.dir.join("logs")
+    }
+
+    fn log(&self, name: &str) -> PathBuf {
+        self.logs().join(format!("{name}.log"))
+    }
+}
+
+/// Needs a runtime with one thread, because only the calling thread sees the machines' disks.
+pub async fn run(plan: &Plan) -> anyhow::Result<()> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    // A signal drops the run instead of ending the process, so that its data is removed.
+    tokio::select! {
+        outcome = start_and_run(plan) => return outcome,
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    Err(anyhow!("stopped by a signal"))
+}
+
+async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
+    let dir = plan.dir.display();
+    ensure!(!plan.dir.exists(), "{dir} exists: delete it, or set --dir");
+    fs::create_dir_all(plan.logs())?;
+    let kwok = build_peer(&plan.repository, "kwok")?.context("KWOK could not be built here")?;
+    eprintln!("==> starting the servers and the control plane in {dir}");
+    let servers = prepare_servers(plan).await?;
+    let machines = prepare_machines(plan, &servers)?;
+    servers.start().await?;
+    let mut kubernetes = start_kubernetes(plan, &servers, &kwok).await?;
+    let workload = Workload {
+        pause: PUT_EVERY,
+        timeout: PUT_MAX,
+        ..Workload::default()
+    };
+    let run = Run {
+        plan,
+        servers: &servers,
+        machines: &machines,
+        report: RefCell::new(Report::begin(plan)?),
+        recorder: Recorder::start(&servers, workload),
+    };
+    let outcome = tokio::select! {
+        outcome = run.inject_faults() => outcome,
+        failure = run.churn(&mut kubernetes, &kwok) => failure,
+        failure = run.supervise() => failure,
+        failure = run.sample() => failure,
+    };
+    run.finish(outcome)
+}
+
+async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
+    let setup = match plan.shape {
+        Shape::Members => Deployment::members(MACHINES),
+        Shape::Separate => Deployment::separate(MACHINES).stores_in_memory(),
+        Shape::Etcd => {
+            let stock = Stock::build(&plan.repository, "3.7")?;
+            Deployment::members(MACHINES).stock(stock.context("etcd could not be built here")?)
+        }
+    };
+    // The zones add no delay. Their borders cut the links.
+    let setup = setup
+        .tls()
+        .timers(Timers::Production)
+        .zones(Duration::ZERO)
+        .below(&plan.dir);
+    plan.shape.prepare(setup).await
+}
+
+/// The logs are links, so that they outlast both a full disk and the deployment.
+fn prepare_machines<'a>(plan: &Plan, servers: &'a Deployment) -> anyhow::Result<Vec<Machine<'a>>> {
+    let mut machines = Vec::new();
+    for number in 0..MACHINES {
+        let machine = Machine::prepare(servers, number)?;
+        symlink(plan.log(&format!("server-{number}")), machine.server.log())?;
+        if let Some(node) = machine.node {
+            symlink(plan.log(&format!("node-{number}")), node.log())?;
+        }
+        machines.push(machine);
+    }
+    Ok(machines)
+}
+
+async fn start_kubernetes<'a>(
+    plan: &Plan,
+    servers: &'a Deployment,
+    kwok: &Path,
+) -> anyhow::Result<Kubernetes<'a>> {
+    let programs = match Programs::prebuilt(&plan.repository)? {
+        Some(programs) => programs,
+        None => Programs::built(&plan.repository)?,
+    };
+    let plane = ControlPlane::prepare(programs)?;
+    for name in COMPONENTS {
+        symlink(plan.log(name), plane.log(name))?;
+    }
+    let flags = Audit::prepare(&plan.logs())?;
+    let local = std::slice::from_ref(&servers[SPARED]);
+    let mut kubernetes = Kubernetes::start_with(plane, servers, local, flags)?;
+    kubernetes.start_controllers(kwok).await?;
+    kubernetes.add_nodes(SIZE).await?;
+    kubernetes.add_pods(SIZE).await?;
+    Ok(kubernetes)
+}
+
+/// What the activities of a run share.
+struct Run<'a> {
+    plan: &'a Plan,
+    servers: &'a Deployment,
+    machines: &'a [Machine<'a>],
+    report: RefCell<Report<'a>>,
+    recorder: Recorder,
+}
+
+impl Run<'_> {
+    fn progress(&self, text: &str) -> anyhow::Result<()> {
+        Ok(self.report.borrow().progress(text)?)
+    }
+
+    async fn inject_faults(&self) -> anyhow::Result<()> {
+        let plan = self.plan;
+        let count = (plan.length.as_secs() / plan.fault_every.as_secs()) as usize;
+        let mut due = self.report.borrow().began;
+        self.wait_for_work().await?;
+        for (number, fault) in (1..=count).zip(faults::of_seed(plan.seed)) {
+            let what = format!("fault {number:03}: {fault}");
+            self.inject(&fault, &what).await.context(what)?;
+            if number.is_multiple_of(DECK.len()) && number < count {
+                self.check().await?;
+            }
+            due += plan.fault_every;
+            sleep_until(due).await;
+            self.count_requests()?;
+            self.progress(&self.report.borrow().totals().join("; "))?;
+            self.report.borrow().write("The run has not ended.")?;
+        }
+        self.wait_for_work().await?;
+        self.check().await
+    }
+
+    /// Returns when the cluster has healed.
+    async fn inject(&self, fault: &Fault, what: &str) -> anyhow::Result<()> {
+        self.progress(what)?;
+        for &number in &fault.machines {
+            self.report.borrow_mut().begin_outage(what.into(), number);
+            self.machines[number]
+                .inject(fault.kind, fault.length)
+                .await?;
+            let ended = Instant::now();
+            self.wait_ready().await?;
+            self.report.borrow_mut().end_outage();
+            let took = ended.elapsed();
+            self.progress(&format!(
+                "all are ready {took:.1?} after machine {number} has returned"
+            ))?;
+        }
+        self.wait_for_work().await
+    }
+
+    async fn wait_ready(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + HEAL_MAX;
+        for machine in self.machines {
+            while let Err(why) = machine.ready().await {
+                ensure!(
+                    Instant::now() < deadline,
+                    "machine {} does not heal: {why:#}",
+                    machine.number
+                );
+                sleep(PROBE_EVERY).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until every server has acknowledged a new put, and a new pod is scheduled.
+    async fn wait_for_work(&self) -> anyhow::Result<()> {
+        for server in self.servers.iter() {
+            let write = async || self.recorder.wait_for_write(server).await;
+            // The inner wait fails at an exit, after which the server is restarted.
+            eventually(&format!("{} takes a put", server.name()), write).await?;
+        }
+        self.count_requests()?;
+        let scheduled = || self.report.borrow().scheduled_pods;
+        let before = scheduled();
+        eventually("a pod is scheduled", async || scheduled() > before).await
+    }
+
+    /// Checks that every server has all acknowledged puts, and the same objects of Kubernetes.
+    async fn check(&self) -> anyhow::Result<()> {
+        let puts = self.recorder.acknowledged();
+        let revision = self.recorder.check_so_far(self.servers).await?;
+        let expected = objects(&self.servers[0], revision).await?;
+        for server in &self.servers[1..] {
+            let is_same = objects(server, revision).await? == expected;
+            ensure!(
+                is_same,
+                "{} has other objects at revision {revision}",
+                server.name()
+            );
+        }
+        let count = expected.len();
+        self.progress(&format!(
+            "every server has all {puts} acknowledged puts, and the same {count} objects"
+        ))
+    }
+
+    /// Deletes pods at a fixed rate, and keeps the control plane running. Returns only an error.
+    async fn churn(&self, kubernetes: &mut Kubernetes<'_>, kwok: &Path) -> anyhow::Result<()> {
+        let mut deletions: Vec<Component> = Vec::new();
+        let mut turn = 0;
+        loop {
+            let exits = kubernetes.restart_exited(kwok)?;
+            self.report.borrow_mut().count_exits(exits)?;
+            deletions.retain(|kubectl| kubectl.end().is_none());
+            deletions.push(kubernetes.delete_pods(turn)?);
+            turn += 1;
+            sleep(CHURN_EVERY).await;
+        }
+    }
+
+    /// Keeps the servers running, and the counts current. Returns only an error.
+    async fn supervise(&self) -> anyhow::Result<()> {
+        loop {
+            for machine in self.machines {
+                let exits = machine.restart_exited().await?;
+                self.report.borrow_mut().count_exits(exits)?;
+            }
+            self.count_requests()?;
+            sleep(RESTART_EVERY).await;
+        }
+    }
+
+    fn count_requests(&self) -> anyhow::Result<()> {
+        let mut report = self.report.borrow_mut();
+        report.count_requests(&self.recorder, self.servers)
+    }
+
+    /// Samples the resources. Returns only an error.
+    async fn sample(&self) -> anyhow::Result<()> {
+        loop {
+            for machine in self.machines {
+                self.sample_machine(machine)?;
+            }
+            sleep(SAMPLE_EVERY).await;
+        }
+    }
+
+    fn sample_machine(&self, machine: &Machine<'_>) -> std::io::Result<()> {
+        let mut report = self.report.borrow_mut();
+        let at = report.began.elapsed();
+        let mut add = |role, pids, dir: PathBuf| {
+            report.add_sample(role, machine.number, Sample::take(at, role, pids, &dir))
+        };
+        let server = machine.server;
+        match machine.node {
+            Some(node) => {
+                add(Role::Node, Vec::from_iter(node.pid()), node.dir())?;
+                add(Role::Adapter, server.pids(), server.data_dir())
+            }
+            None => add(Role::Member, server.pids(), server.data_dir()),
+        }
+    }
+
+    /// Adds the last verdicts, and writes the results. A failed run keeps the images of its disks.
+    fn finish(&self, outcome: anyhow::Result<()>) -> anyhow::Result<()> {
+        let outcome = outcome.and(self.count_requests());
+        self.servers.kill_all();
+        let outcome = outcome.and_then(|()| self.judge());
+        let sentence = match &outcome {
+            Ok(()) => "The run has passed, and no acknowledged put is lost.".to_owned(),
+            Err(error) => format!("The run has FAILED: {error:#}"),
+        };
+        self.progress(&sentence)?;
+        self.report.borrow().write(&sentence)?;
+        if outcome.is_err() {
+            for machine in self.machines {
+                let kept = self.plan.dir.join(format!("disk-{}.img", machine.number));
+                fs::rename(machine.disk.image(), kept)?;
+            }
+        }
+        outcome
+    }
+
+    fn judge(&self) -> anyhow::Result<()> {
+        let mut logs = self.servers.logs();
+        logs.push(self.plan.log(COMPONENTS[0]));
+        for log in logs {
+            let log = log.canonicalize()?;
+            let bytes = fs::read(&log)?;
+            let text = String::from_utf8_lossy(&bytes);
+            for defect in DEFECTS {
+                ensure!(
+                    !text.contains(defect),
+                    "{} contains `{defect}`",
+                    log.display()
+                );
+            }
+        }
+        let trends = self.report.borrow().trends();
+        let fails = trends.iter().any(|trend| trend.verdict.fails());
+        ensure!(!fails, "not every resource levels off: see summary.md");
+        Ok(())
+    }
+}
+
+/// All objects of Kubernetes, as this server has them at this revision.
+async fn objects(server: &Server, revision: i64) -> anyhow::Result<Vec<KeyValue>> {
+    let request = RangeRequest {
+        key: "/registry/".into(),
+        range_end: "/registry0".into(),
+        revision,
+        ..RangeRequest::default()
+    };
+    let mut client = server.client();
+    let read = async || client.kv.range(request.clone()).await;
+    let response = eventually(&format!("{} returns all objects", server.name()), read).await?;
+    Ok(response.into_inner().kvs)
+}
