@@ -378,7 +378,7 @@ impl Run<'_> {
         }
         let trends = self.report.borrow().trends();
         let fails = trends.iter().any(|trend| trend.verdict.fails());
-        ensure!(!fails, "not every resource levels off: see summary.md");
+        ensure!(!fails, "not every resource levels off: see summary.txt");
         Ok(())
     }
 }

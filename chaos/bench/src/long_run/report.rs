@@ -3,7 +3,7 @@
 //! - `progress.log` has the faults, the exits, the checks, and the shares after each fault;
 //! - `slow.tsv` and `failed.tsv` have every such request, with the fault at its time;
 //! - `samples.tsv` and `curves.svg` have the resources;
-//! - `summary.md` has the totals and the verdicts.
+//! - `summary.txt` has the totals and the verdicts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -250,7 +250,7 @@ impl<'a> Report<'a> {
                 trend.verdict.text()
             ));
         }
-        fs::write(dir.join("summary.md"), lines.join("\n") + "\n")?;
+        fs::write(dir.join("summary.txt"), lines.join("\n") + "\n")?;
         fs::write(dir.join("curves.svg"), chart::draw(&self.curves, length))
     }
 }
