@@ -46,7 +46,7 @@ impl Request {
         self.what.ends_with("/binding: 201")
     }
 
-    /// Answers such as "conflict" and "not found" count as successes, because they are correct.
+    /// The answers "not found" and "conflict" count as successes, because they are correct.
     fn of_audit(line: &[u8], machine: usize, began: SystemTime) -> Option<Request> {
         let event: Value = serde_json::from_slice(line).ok()?;
         let time = |field: &str| {
@@ -60,7 +60,7 @@ impl Request {
             what: format!("{verb} {uri}: {code}"),
             machine,
             open: time("requestReceivedTimestamp")?..time("stageTimestamp")?,
-            has_succeeded: (200..500).contains(&code) && code != 429,
+            has_succeeded: matches!(code, 200..300 | 404 | 409),
         })
     }
 }
@@ -160,9 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_succeeds_but_overload_and_timeouts_fail() {
-        let successes = [201, 409, 429, 504].map(|code| binding(code).has_succeeded);
-        assert_eq!(successes, [true, true, false, false]);
+    fn a_conflict_succeeds_but_refusals_and_timeouts_fail() {
+        let successes = [201, 409, 403, 429, 504].map(|code| binding(code).has_succeeded);
+        assert_eq!(successes, [true, true, false, false, false]);
         assert!(binding(201).has_scheduled_a_pod());
         assert!(!binding(409).has_scheduled_a_pod());
     }
