@@ -16,8 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::faults::{Kind, MACHINES};
 
-/// The disk that the manual asks for in the tier `small`, in bytes. Its image is sparse.
-pub const DISK_BYTES: u64 = 10 << 30;
+/// What the manual asks for in the tier `small`, and room for a history. The image is sparse.
+const DISK_BYTES: u64 = 16 << 30;
+/// The only setting that is no default. A separate node's history would otherwise grow for a day.
+const SEPARATE_HISTORY: &str = "20m";
 /// A full disk is filled again at this interval, because a node frees space when it runs short.
 const FILL_EVERY: Duration = Duration::from_secs(1);
 /// The time after which systemd and the kubelet kill a process that they have asked to stop.
@@ -40,6 +42,9 @@ impl<'a> Machine<'a> {
     pub fn prepare(deployment: &'a Deployment, number: usize) -> anyhow::Result<Machine<'a>> {
         let server = &deployment[number];
         let node = deployment.nodes().get(number);
+        if let Some(node) = node {
+            node.set_variable("JOURNAL_HISTORY", SEPARATE_HISTORY);
+        }
         let (dir, flag) = match node {
             Some(node) => (node.home().to_owned(), "record-dir"),
             None => (server.home().join("disk"), "data-dir"),

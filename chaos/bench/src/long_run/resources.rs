@@ -6,8 +6,8 @@
 //!
 //! Only the spared machine can show a slow leak, so its processes must live through both quarters.
 //! The level of another server depends on its last restart, so that server is compared with the
-//! highest earlier level in its role. The history grows for a day by design, so it is only compared
-//! with its limit.
+//! highest earlier level in its role. The history begins late and changes in large steps, so it has
+//! a fixed limit.
 
 use std::fs;
 use std::ops::Range;
@@ -18,12 +18,14 @@ use std::time::Duration;
 use local_cluster::procfs;
 
 use super::faults::SPARED;
-use super::machine::DISK_BYTES;
 
 /// A shorter run gets no verdict, because a quarter of it would not span a cycle of checkpoints.
 const JUDGED_FROM: Duration = Duration::from_secs(90 * 60);
 /// A level may rise by this percentage, plus the resource's slack.
 const RISE_PERCENT: u64 = 10;
+/// A member's largest history and one segment, in MiB. A run writes about twice as much, so a
+/// separate node also exceeds this unless its history expires.
+const HISTORY_MAX: u64 = 1024 + 64;
 const MIB: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,17 +57,15 @@ impl Resource {
     }
 
     /// The highest level that passes after this earlier one.
-    fn limit(self, role: Role, earlier: u64) -> u64 {
-        let slack = match (self, role) {
-            (Resource::Memory, _) => 8,
-            (Resource::Descriptors, _) => 4,
+    fn limit(self, earlier: u64) -> u64 {
+        let slack = match self {
+            Resource::Memory => 8,
+            Resource::Descriptors => 4,
             // Pools of threads grow and shrink with the load.
-            (Resource::Threads, _) => 4,
+            Resource::Threads => 4,
             // Files come and go in steps of one segment or one memtable.
-            (Resource::Data, _) => 64,
-            (Resource::History, Role::Member) => return 1024,
-            (Resource::History, Role::Node) => return DISK_BYTES / 2 / MIB,
-            (Resource::History, Role::Adapter) => return 0,
+            Resource::Data => 64,
+            Resource::History => return HISTORY_MAX,
         };
         earlier + earlier * RISE_PERCENT / 100 + slack
     }
@@ -183,7 +183,7 @@ pub fn trends(curves: &Curves, length: Duration) -> Vec<Trend> {
                 let levels = peers.map(|(_, samples)| level(samples, resource, &third));
                 levels.fold(earlier, u64::max)
             };
-            let limit = resource.limit(role, base);
+            let limit = resource.limit(base);
             let verdict = if length < JUDGED_FROM {
                 Verdict::TooShort
             } else if later > limit {
