@@ -18,8 +18,8 @@ use super::faults::{Kind, MACHINES};
 
 /// What the manual asks for in the tier `small`, and room for a history. The image is sparse.
 const DISK_BYTES: u64 = 16 << 30;
-/// The only setting that is no default. A separate node's history would otherwise grow for a day.
-const SEPARATE_HISTORY: &str = "20m";
+/// The only setting that is no default. A history would otherwise grow throughout the run.
+const HISTORY: &str = "20m";
 /// A full disk is filled again at this interval, because a node frees space when it runs short.
 const FILL_EVERY: Duration = Duration::from_secs(1);
 /// The time after which systemd and the kubelet kill a process that they have asked to stop.
@@ -42,8 +42,9 @@ impl<'a> Machine<'a> {
     pub fn prepare(deployment: &'a Deployment, number: usize) -> anyhow::Result<Machine<'a>> {
         let server = &deployment[number];
         let node = deployment.nodes().get(number);
-        if let Some(node) = node {
-            node.set_variable("JOURNAL_HISTORY", SEPARATE_HISTORY);
+        match node {
+            Some(node) => node.set_variable("JOURNAL_HISTORY", HISTORY),
+            None => server.set_variable("JOURNAL_HISTORY", HISTORY),
         }
         let (dir, flag) = match node {
             Some(node) => (node.home().to_owned(), "record-dir"),

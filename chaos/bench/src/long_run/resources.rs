@@ -6,8 +6,7 @@
 //!
 //! Only the spared machine can show a slow leak, so its processes must live through both quarters.
 //! The level of another server depends on its last restart, so that server is compared with the
-//! highest earlier level in its role. The history begins late and changes in large steps, so it has
-//! a fixed limit.
+//! highest earlier level in its role.
 
 use std::fs;
 use std::ops::Range;
@@ -23,9 +22,6 @@ use super::faults::SPARED;
 const JUDGED_FROM: Duration = Duration::from_secs(90 * 60);
 /// A level may rise by this percentage, plus the resource's slack.
 const RISE_PERCENT: u64 = 10;
-/// A member's largest history and one segment, in MiB. A run writes about twice as much, so a
-/// separate node also exceeds this unless its history expires.
-const HISTORY_MAX: u64 = 1024 + 64;
 const MIB: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,8 +60,7 @@ impl Resource {
             // Pools of threads grow and shrink with the load.
             Resource::Threads => 4,
             // Files come and go in steps of one segment or one memtable.
-            Resource::Data => 64,
-            Resource::History => return HISTORY_MAX,
+            Resource::Data | Resource::History => 64,
         };
         earlier + earlier * RISE_PERCENT / 100 + slack
     }
