@@ -278,10 +278,12 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
     member.set_variable("NOTIFY_SOCKET", path.to_str().unwrap());
     member.start_as(Program::Ours).unwrap();
     assert_eq!(next(), "READY=1");
-    // The notification means that the adapter serves. It may learn of its node's vote a moment
-    // later.
-    let page = member.page("/readyz?exclude=vote").await.unwrap();
+    // The notification means that the adapter serves. It may learn a moment later that its node
+    // votes, and that its supervisor has stopped forwarding.
+    let path = "/readyz?exclude=vote&exclude=linearizable_read";
+    let page = member.page(path).await.unwrap();
     assert_eq!(page.status, 200, "{}", page.body);
+    member.client().put("key", "value").await.unwrap();
 
     let all = member
         .children()
