@@ -41,9 +41,10 @@ const SIZE: Size = Size {
 };
 /// Ten pods are replaced at this interval, which lets two runs share two cores.
 const CHURN_EVERY: Duration = Duration::from_secs(5);
-/// The pause between two puts through one server. Each put has a key of its own, so this bounds the
-/// recorder's memory and the time of a check: two hours make at most 54,000 keys.
+/// The pause between two puts through one server. Two hours make at most 54,000 puts.
 const PUT_EVERY: Duration = Duration::from_millis(400);
+/// Nearly all of these keys exist after half an hour, so later growth is not that of the data.
+const KEYS: usize = 3000;
 /// A put's timeout. It equals the API server's, and is longer than any fault.
 const PUT_MAX: Duration = Duration::from_secs(60);
 /// The interval at which exited servers are restarted, which is `RestartSec` of our units.
@@ -111,6 +112,7 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
     let workload = Workload {
         pause: PUT_EVERY,
         timeout: PUT_MAX,
+        keys: Some(KEYS),
         ..Workload::default()
     };
     let run = Run {

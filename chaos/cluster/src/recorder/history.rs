@@ -6,7 +6,8 @@
 //!
 //! - a put has at most one revision, and a revision has at most one put. A refused put has none;
 //! - a put's revision is above every revision that any client had seen when the put was sent;
-//! - a key is not changed more often than puts were sent for it;
+//! - a key is not changed more often than puts were sent for it, and not less often than puts are
+//!   known to have changed it. So a loss can show even after the key is overwritten;
 //! - a read is not older than any revision that a client had seen when the read began, and it
 //!   returns the latest put of its key;
 //! - a watcher receives every revision once, in order.
@@ -177,6 +178,13 @@ impl History {
             ));
         }
         self.learn(seen.revision, Some(seen.number));
+        let puts = &self.keys[&seen.key].puts;
+        let known_changes = puts.len() - puts.range(seen.revision + 1..).count();
+        if seen.version < known_changes as i64 && !self.is_recovered {
+            self.violations.push(format!(
+                "an overwritten put is lost: {seen:?} after {known_changes} changes"
+            ));
+        }
     }
 
     /// Records that this revision belongs to this put, or to a write of another client.
@@ -321,6 +329,17 @@ mod tests {
         let mut history = history();
         history.read(None, 3, 2, &[FIRST]);
         assert_eq!(history.lost(), 1);
+    }
+
+    #[test]
+    fn a_lost_put_is_found_after_its_key_was_overwritten() {
+        let without_first = Seen {
+            version: 1,
+            ..SECOND
+        };
+        assert_found("overwritten put is lost", |history| {
+            history.read(None, 3, 3, &[without_first])
+        });
     }
 
     #[test]
