@@ -40,9 +40,10 @@ use crate::metrics::{Metrics, now_ms};
 
 /// A part (one object in the archive) is written as soon as its payloads reach this many bytes.
 const PART_BYTES: usize = 48 << 20;
-/// Longest interval between two checks for a new checkpoint, or for a replacement of the journal.
+/// Longest interval between two checks for a new checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Limits on the pause after a failure. Between them, the pause is [`Copier::every`].
+/// Limits on the pause after a failure, and between two checks for a replacement of the journal.
+/// Between them, the pause is [`Copier::every`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Limits on the attempts to archive the rest of a replaced journal, and on the time for each. They
@@ -350,7 +351,7 @@ impl Copier {
         // replacement.
         let replaced = async {
             loop {
-                sleep(self.every.clamp(RETRY_MIN, POLL_INTERVAL)).await;
+                sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
                 let found = (self.open)(Some((timeline, id))).await;
                 if found.is_ok_and(|found| Timeline::of(&found.description) != timeline) {
                     return Ok(());
@@ -488,6 +489,9 @@ impl Copier {
         tracing::info!(%timeline, %from, encrypted = self.archive.has_key(), "archiving");
         let mut runs = journal.tail(from).await?;
         let mut due = None;
+        // The entries up to this tail have waited already, and a timeline without a part cannot be
+        // restored. So the part that reaches it is written at once.
+        let mut first_tail = Some(bounds.tail);
         loop {
             let next = match due {
                 None => Ok(runs.next().await),
@@ -505,10 +509,11 @@ impl Copier {
                 if run.from == run.to {
                     continue;
                 }
+                let has_caught_up = first_tail.take_if(|tail| run.to >= *tail).is_some();
                 received.bytes += bytes_of(&run);
                 received.runs.push(run);
                 due.get_or_insert(Instant::now() + self.every);
-                if received.bytes < PART_BYTES {
+                if received.bytes < PART_BYTES && !has_caught_up {
                     continue;
                 }
             }
@@ -702,7 +707,7 @@ mod tests {
     use crate::archive::moment::end_in_archive;
     use crate::archive::moment::tests::written;
 
-    /// A journal with two entries, and a copier that would archive them only after an hour.
+    /// A journal with two entries, and a copier that archives later ones only after an hour.
     async fn slow_copier() -> (MemoryJournal, Copier, Timeline) {
         let journal = MemoryJournal::new("copied");
         for payload in ["one", "two"] {
@@ -737,13 +742,50 @@ mod tests {
         (journal, copier, timeline)
     }
 
+    /// Appends a third entry, which a running slow copier receives, and keeps in memory.
+    async fn append_unarchived(journal: &MemoryJournal, copier: &Copier, timeline: Timeline) {
+        sleep(Duration::from_secs(1)).await;
+        journal.append(Entry::new("three")).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let contents = copier.archive.contents(timeline).await.unwrap();
+        assert_eq!(contents.end(), Some(Position(3)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replacement_is_archived_within_the_usual_interval() {
+        let (journal, copier, _) = slow_copier().await;
+        let mut replacement = journal.describe().await.unwrap();
+        replacement.generation += 1;
+        let began = Instant::now();
+        let open: Open = Arc::new(move |_| {
+            let is_replaced = !began.elapsed().is_zero();
+            let found = Found::of(journal.clone());
+            Box::pin(async move {
+                let mut found = found.await?;
+                found.description.generation += u64::from(is_replaced);
+                Ok(found)
+            })
+        });
+        let copier = Copier {
+            open,
+            every: Duration::from_secs(30),
+            ..copier
+        };
+        let archived = copier.run(async {
+            sleep(copier.every).await;
+            copier.archive.contents(Timeline::of(&replacement)).await
+        });
+        assert_eq!(archived.await.unwrap().unwrap().end(), Some(Position(3)));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn received_entries_are_archived_at_a_stop() {
-        let (_journal, copier, timeline) = slow_copier().await;
-        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        let (journal, copier, timeline) = slow_copier().await;
+        let stop = append_unarchived(&journal, &copier, timeline);
+        copier.run(stop).await.unwrap();
         assert_eq!(
             copier.archive.contents(timeline).await.unwrap().end(),
-            Some(Position(3))
+            Some(Position(4))
         );
     }
 
@@ -751,18 +793,18 @@ mod tests {
     async fn received_entries_are_archived_when_the_stream_fails() {
         let (journal, copier, timeline) = slow_copier().await;
         let archived = copier.run(async {
-            sleep(Duration::from_secs(1)).await;
+            append_unarchived(&journal, &copier, timeline).await;
             // The copier does not run between these two calls, so its stream fails with a gap.
             journal
-                .append(Entry::new("three"))
+                .append(Entry::new("four"))
                 .now_or_never()
                 .unwrap()
                 .unwrap();
-            journal.trim(Position(4)).now_or_never().unwrap().unwrap();
+            journal.trim(Position(5)).now_or_never().unwrap().unwrap();
             sleep(Duration::from_secs(1)).await;
             copier.archive.contents(timeline).await.unwrap().end()
         });
-        assert_eq!(archived.await.unwrap(), Some(Position(3)));
+        assert_eq!(archived.await.unwrap(), Some(Position(4)));
     }
 
     #[tokio::test(start_paused = true)]
