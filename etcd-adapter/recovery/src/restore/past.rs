@@ -121,7 +121,8 @@ fn check_reaches(contents: &Contents, moment: Moment) -> anyhow::Result<()> {
         let last_ms = times.max().unwrap_or(0);
         ensure!(
             time_ms <= last_ms,
-            "the timeline ends at {} UTC: name an earlier time, or take the newest moment by leaving out --at",
+            "the timeline ends at {} UTC. If the backup still runs, try again in a minute. \
+             Otherwise name an earlier time, or take the newest moment by leaving out --at",
             time(last_ms)
         );
     }
