@@ -192,7 +192,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Starts the processes that have exited by themselves, and returns their names and statuses.
-    /// Fails if systemd would leave one of them down.
+    /// Fails if a signal has ended one of them, or if systemd would leave it down.
     pub async fn restart_exited(&self) -> anyhow::Result<Vec<(String, ExitStatus)>> {
         let mut exits = Vec::new();
         if self.is_stopping.get() {
@@ -211,6 +211,7 @@ impl<'a> Machine<'a> {
             self.deployment.start_server(self.number)?;
         }
         for (name, status) in &exits {
+            ensure!(status.code().is_some(), "{name} has crashed ({status})");
             let is_final = self.node.is_some() && FINAL_CODES.contains(&status.code());
             ensure!(!is_final, "{name} needs an operator ({status})");
         }

@@ -2,8 +2,8 @@
 //! after the other hits the three machines of its storage. The servers have TLS and their default
 //! settings. The API server knows only the server of its own machine, as the manual advises.
 //!
-//! A run fails if an acknowledged put is lost, if the servers or a watch cache disagree, if the
-//! cluster does not heal, if a server panics, or if a resource does not level off.
+//! A run fails if an acknowledged put is lost, if a read is stale, if the servers or a watch cache
+//! disagree, if the cluster does not heal, if a server crashes, or if a resource does not level off.
 
 mod chart;
 mod faults;
@@ -45,6 +45,7 @@ const CHURN_EVERY: Duration = Duration::from_secs(5);
 const PUT_EVERY: Duration = Duration::from_millis(400);
 /// Nearly all of these keys exist after half an hour, so later growth is not that of the data.
 const KEYS: usize = 3000;
+const READ_EVERY: Duration = Duration::from_secs(1);
 /// A put's timeout. It equals the API server's, and is longer than any fault.
 const PUT_MAX: Duration = Duration::from_secs(60);
 /// The interval at which exited servers are restarted, which is `RestartSec` of our units.
@@ -62,8 +63,15 @@ const COMPONENTS: [&str; 5] = [
     "kwok",
     "delete-pods",
 ];
-/// What our programs log at a panic, and the API server if a watch cache differs from the storage.
-const DEFECTS: [&str; 2] = ["panicked at", "Cache consistency check failed"];
+/// What our programs log at a crash, and the API server if a watch cache differs from the storage.
+const DEFECTS: [&str; 6] = [
+    "panicked at",
+    "SIGABRT",
+    "SIGBUS",
+    "SIGILL",
+    "SIGSEGV",
+    "Cache consistency check failed",
+];
 
 pub struct Plan {
     pub shape: Shape,
@@ -115,12 +123,19 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
         keys: Some(KEYS),
         ..Workload::default()
     };
+    let with_reads = Workload {
+        pause: READ_EVERY,
+        keys: Some(MACHINES),
+        readers: servers.to_vec(),
+        ..Workload::default()
+    };
     let run = Run {
         plan,
         servers: &servers,
         machines: &machines,
         report: RefCell::new(Report::begin(plan)?),
         recorder: Recorder::start(&servers, workload),
+        reader: Recorder::start(&servers, with_reads),
     };
     let outcome = tokio::select! {
         outcome = run.inject_faults() => outcome,
@@ -192,6 +207,8 @@ struct Run<'a> {
     machines: &'a [Machine<'a>],
     report: RefCell<Report<'a>>,
     recorder: Recorder,
+    /// It looks for stale reads. Its clients wait for any server, so they count in no share.
+    reader: Recorder,
 }
 
 impl Run<'_> {
@@ -269,6 +286,7 @@ impl Run<'_> {
 
     /// Checks that every server has all acknowledged puts, and the same objects of Kubernetes.
     async fn check(&self) -> anyhow::Result<()> {
+        self.reader.check_so_far(self.servers).await?;
         let puts = self.recorder.acknowledged();
         let revision = self.recorder.check_so_far(self.servers).await?;
         let expected = objects(&self.servers[0], revision).await?;
@@ -305,7 +323,11 @@ impl Run<'_> {
         loop {
             for machine in self.machines {
                 let exits = machine.restart_exited().await?;
-                self.report.borrow_mut().count_exits(exits)?;
+                let mut report = self.report.borrow_mut();
+                if !exits.is_empty() {
+                    report.judge_exit(machine.number);
+                }
+                report.count_exits(exits)?;
             }
             self.count_requests()?;
             sleep(RESTART_EVERY).await;
@@ -378,6 +400,10 @@ impl Run<'_> {
                 );
             }
         }
+        ensure!(
+            !self.report.borrow().has_unexplained_exit,
+            "a server has exited without a fault on its machine: see progress.log"
+        );
         let trends = self.report.borrow().trends();
         let fails = trends.iter().any(|trend| trend.verdict.fails());
         ensure!(!fails, "not every resource levels off: see summary.txt");

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::faults::SPARED;
 use super::requests::{Audit, Outage, Request, Share};
 use super::resources::{Curves, Resource, Role, Sample, Trend, trends};
-use super::{Plan, chart};
+use super::{Plan, SAMPLE_EVERY, chart};
 
 /// A request that takes longer than this is listed.
 const SLOW: Duration = Duration::from_secs(5);
@@ -38,6 +38,7 @@ pub struct Report<'a> {
     /// The times that the slow requests took, by their cause.
     slow: BTreeMap<String, Vec<Duration>>,
     exits: BTreeMap<String, u64>,
+    pub has_unexplained_exit: bool,
     curves: Curves,
 }
 
@@ -56,6 +57,7 @@ impl<'a> Report<'a> {
             outages: Vec::new(),
             slow: BTreeMap::new(),
             exits: BTreeMap::new(),
+            has_unexplained_exit: false,
             curves: Curves::new(),
         };
         for file in ["slow.tsv", "failed.tsv"] {
@@ -105,6 +107,14 @@ impl<'a> Report<'a> {
         Ok(())
     }
 
+    /// Call it when a server's process has exited. Only a fault of its own machine explains that.
+    pub fn judge_exit(&mut self, machine: usize) {
+        // The exit of a child shows only in the next sample, which may itself be late.
+        let earliest = self.began.elapsed().saturating_sub(2 * SAMPLE_EVERY);
+        let explains = |it: &Outage| it.machine == machine && it.time.end >= earliest;
+        self.has_unexplained_exit |= !self.outages.iter().any(explains);
+    }
+
     pub fn add_sample(&mut self, role: Role, machine: usize, sample: Sample) -> io::Result<()> {
         let second = sample.at.as_secs();
         let values = sample.values.map(|value| value.to_string()).join("\t");
@@ -115,6 +125,7 @@ impl<'a> Report<'a> {
             .is_some_and(|last| sample.lacks_a_child_of(last));
         samples.push(sample);
         if has_lost_a_child {
+            self.judge_exit(machine);
             let name = format!("a child of {role:?} {machine}");
             self.progress(&format!("{name} has exited"))?;
             *self.exits.entry(name).or_default() += 1;
