@@ -153,6 +153,8 @@ impl Group {
                 return Err(refusal.clone());
             }
         };
+        // A client asks again for a stream that is refused. A refused entry would end its appender.
+        self.entry_time_ms()?;
         Ok(AppendStream {
             group: self.clone(),
             writer,
@@ -168,6 +170,12 @@ impl Group {
             ended: None,
             deposed: false,
         })
+    }
+
+    /// The time for an entry that is admitted now.
+    fn entry_time_ms(&self) -> Result<u64, Refusal> {
+        self.intake()
+            .time_ms(&self.shared.env.wall_clock, &*self.shared.admission)
     }
 
     /// Whether the disk is so far behind, for this journal or for the whole node, that new entries
@@ -294,10 +302,7 @@ impl AppendStream {
             Err(why) => return self.end(why),
         };
         let message = UndecidedMessage::hold(permit, &self.group.undecided);
-        let stamp = match group
-            .intake()
-            .time_ms(&group.shared.env.wall_clock, &*group.shared.admission)
-        {
+        let stamp = match group.entry_time_ms() {
             Ok(time_ms) => Stamp::new(time_ms, self.writer.clone()),
             Err(why) => return self.end(why),
         };
@@ -504,5 +509,27 @@ fn count(run: &Outcomes) -> u64 {
     match run {
         Outcomes::Committed { first, last } => last - first + 1,
         Outcomes::Rejected { count, .. } | Outcomes::Unknown { count, .. } => *count,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::Intake;
+    use crate::journal::test_group::{self, Clocks};
+    use crate::state::TrimPolicy;
+
+    #[tokio::test]
+    async fn no_stream_opens_before_its_entries_can_get_a_time() {
+        let (_shared, group) = test_group::open_with(Clocks::NotHeard).await;
+        let refusal_with = |policy| {
+            group.set_intake(Intake::Entries {
+                quota_bytes: 0,
+                policy,
+            });
+            group.append(Arc::default()).err().map(|why| why.reason)
+        };
+        assert_eq!(refusal_with(TrimPolicy::Free), Some(Reason::NotReady));
+        assert_eq!(refusal_with(TrimPolicy::Checkpointed), None);
     }
 }

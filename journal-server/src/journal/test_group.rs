@@ -20,19 +20,32 @@ use super::{
 };
 use crate::identity::Identity;
 use crate::process::disk::history::HistoryFiles;
-use crate::process::env::{Drive, Env};
+use crate::process::env::{Drive, Env, WallClock};
 use crate::process::fatal::Failure;
 use crate::process::health::Health;
 use crate::raft::{Timing, fake_peer};
 use crate::refusal::Refusal;
 use crate::state::{GroupState, Journal, Member};
 
+/// Whether the node has heard the clocks of a majority.
+pub enum Clocks {
+    Heard,
+    NotHeard,
+}
+
 /// Admits every entry, as if disk space were unlimited.
-struct AdmitAll;
+struct AdmitAll(Clocks);
 
 impl Admission for AdmitAll {
     fn may_lead(&self, _: u64) -> bool {
         true
+    }
+
+    fn time_ms(&self, clock: &WallClock) -> Option<u64> {
+        match self.0 {
+            Clocks::Heard => Some(clock.now_ms()),
+            Clocks::NotHeard => None,
+        }
     }
 
     fn admit(&self, _: bool, _: usize) -> Result<(), Refusal> {
@@ -72,7 +85,7 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
             election_ms_max: 1000,
         },
         peers: Arc::new(fake_peer::peers()),
-        admission: Arc::new(AdmitAll),
+        admission: Arc::new(AdmitAll(Clocks::Heard)),
         limits: Limits::default(),
         inflight: Arc::new(Semaphore::new(NODE_INFLIGHT_BYTES)),
         append_latencies: Default::default(),
@@ -91,7 +104,12 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
 
 /// Opens the journal, and waits until this node leads it.
 pub async fn open() -> (Arc<Shared>, Arc<Group>) {
-    let (shared, voters) = shared(mpsc::channel(1).0);
+    open_with(Clocks::Heard).await
+}
+
+pub async fn open_with(clocks: Clocks) -> (Arc<Shared>, Arc<Group>) {
+    let (mut shared, voters) = shared(mpsc::channel(1).0);
+    Arc::get_mut(&mut shared).unwrap().admission = Arc::new(AdmitAll(clocks));
     let on_wait: repair::OnWait = Arc::new(|_| ());
     let opening = Opening {
         give_up: &shared.stop,
