@@ -12,7 +12,7 @@ use etcd_file::{Reader, Tail, Unreadable};
 use etcd_state::command::{self, EntryBody, Hello};
 use etcd_state::mvcc::{At, HashKv, Restore, Row, State, ValueLost, Values, apply};
 use local_cluster::members::{Member, Program, Stock, stock};
-use local_cluster::{Channel, Deployment, Server, peer};
+use local_cluster::{Channel, Deployment, Server, eventually, peer};
 use proto::Position;
 use proto::authpb::Permission;
 use proto::etcd::auth_client::AuthClient;
@@ -351,6 +351,18 @@ async fn restored(
     (etcd, channel)
 }
 
+/// A new etcd can be ready before it has written its storage version. If its first attempt comes too
+/// early, it makes the next one four seconds later.
+async fn wait_storage_version(etcd: &Server, version: &str) {
+    let mut maintenance = MaintenanceClient::new(etcd.channel());
+    eventually("etcd has written its storage version", async || {
+        let status = maintenance.status(StatusRequest {}).await.unwrap();
+        status.into_inner().storage_version == version
+    })
+    .await
+    .unwrap();
+}
+
 #[tokio::test]
 async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
     let Some(stock) = programs("3.7") else { return };
@@ -367,6 +379,7 @@ async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
     // A snapshot of an etcd with the same history must restore to the same content.
     let source = prepare_etcd(&stock).await;
     assert_eq!(write_all(&start_etcd(&source[0]).await).await, latest);
+    wait_storage_version(&source[0], "3.7.0").await;
     let (_reference, reference) = restored(&stock, &source[0], latest, "3.7.0").await;
     assert_eq!(
         (
