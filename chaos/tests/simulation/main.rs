@@ -68,13 +68,11 @@ fn share_of(count: u64) -> u64 {
     }
 }
 
+/// `SIM_SCENARIO_PERCENT` runs only a part of the worlds, as CI does.
 fn run_scenario(scenario: &str, times: u64) {
-    let output = sim(&[
-        "--scenario",
-        scenario,
-        "--seeds",
-        &format!("0..{}", share_of(times)),
-    ]);
+    let percent = number("SIM_SCENARIO_PERCENT", 100);
+    let count = (share_of(times) * percent).div_ceil(100);
+    let output = sim(&["--scenario", scenario, "--seeds", &format!("0..{count}")]);
     let output_text = text(&output);
     println!(
         "{scenario}: {}",
