@@ -1,7 +1,8 @@
-// The two functions of RocksDB's C API that the adapter links, and that Debian 12's version (7.8) lacks. They are weak,
+// The functions of RocksDB's C API that the adapter links, and that Debian 12's version (7.8) lacks. They are weak,
 // so the functions of a newer package win.
 
 #include <rocksdb/db.h>
+#include <rocksdb/write_batch.h>
 
 #include <cstdlib>
 #include <cstring>
@@ -20,6 +21,12 @@ extern "C" __attribute__((weak)) void rocksdb_flush_cfs(
     for (int i = 0; i < count; i++) handles.push_back(families[i]->wrapped);
     rocksdb::Status status = db->wrapped->Flush(options->wrapped, handles);
     if (!status.ok()) *error = strdup(status.ToString().c_str());
+}
+
+extern "C" __attribute__((weak)) Handle<rocksdb::WriteBatch> *rocksdb_writebatch_create_with_params(
+    size_t reserved_bytes, size_t max_bytes, size_t protection_bytes, size_t timestamp_bytes) {
+    return new Handle<rocksdb::WriteBatch>{
+        rocksdb::WriteBatch(reserved_bytes, max_bytes, protection_bytes, timestamp_bytes)};
 }
 
 // The bindings name this function in a destructor. It never runs, because the adapter creates no such manager.
