@@ -10,7 +10,7 @@ ARG STOCK=gcr.io/etcd-development/etcd:v3.7.5
 
 FROM $STOCK AS stock
 
-FROM docker.io/library/rust:1.94-bookworm AS build
+FROM docker.io/library/rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
 # `make release` installs libclang and RocksDB with apt-get. jemalloc does not start on a kernel with larger pages than
