@@ -17,6 +17,7 @@ mod history;
 mod import;
 mod kinds;
 mod level;
+mod local;
 mod places;
 mod recover;
 mod rehearse;

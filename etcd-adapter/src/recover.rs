@@ -3,7 +3,6 @@
 
 mod copies;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 use std::rc::Rc;
@@ -29,15 +28,13 @@ use self::copies::Copies;
 use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
 use crate::kinds;
+use crate::local::{installed, locate};
 use crate::places::connect;
 use crate::rescue::{Access, endpoints_of_shell};
 use crate::split::journals;
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
 const MAX_LOSS: Duration = Duration::from_secs(60);
-/// The settings of the packaged archiver, and of the packaged node and adapter. The later file
-/// wins.
-const INSTALLED: [&str; 2] = ["/etc/etcd-archiver/environment", "/etc/default/journal"];
 
 #[derive(clap::Args)]
 #[command(
@@ -312,80 +309,6 @@ fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
     Ok(Conclusion::Done)
 }
 
-/// The settings of the package or the member on this machine, or else of a member among the
-/// `places`, as variables.
-pub fn installed(places: &[String]) -> BTreeMap<String, String> {
-    let mut installed = variables(
-        INSTALLED
-            .iter()
-            .filter_map(|file| std::fs::read_to_string(file).ok()),
-    );
-    if let Some(nodes) = place::nodes(places) {
-        installed.entry("JOURNAL_ENDPOINTS".into()).or_insert(nodes);
-    }
-    installed
-}
-
-/// The journal, and the addresses at which its adapters may listen. Flags and variables win over
-/// what is `installed`.
-pub fn locate(
-    flags: &JournalFlags,
-    installed: &BTreeMap<String, String>,
-) -> Result<(Journal, Vec<String>), LoadError> {
-    let is_inherited = |name: &String| name == "JOURNAL_ENDPOINTS" || name == "ETCD_JOURNAL";
-    let journal = flags.journal_or(
-        installed
-            .clone()
-            .into_iter()
-            .filter(|(name, _)| is_inherited(name))
-            .collect(),
-    )?;
-    let mut hints = hints(installed);
-    hints.extend(
-        journal
-            .endpoints
-            .iter()
-            .filter_map(|node| place::client_address(node)),
-    );
-    Ok((journal, hints))
-}
-
-/// The variables in systemd's environment files.
-fn variables(files: impl Iterator<Item = String>) -> BTreeMap<String, String> {
-    let lines: Vec<String> = files
-        .flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>())
-        .collect();
-    let pairs = lines.iter().filter_map(|line| line.split_once('='));
-    pairs
-        .map(|(name, value)| {
-            (
-                name.trim().to_owned(),
-                value.trim().trim_matches(['"', '\'']).to_owned(),
-            )
-        })
-        .collect()
-}
-
-/// Where adapters may listen: this machine's, and the hosts of its peers with the same port.
-fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
-    let urls = |name: &str| {
-        installed
-            .get(name)
-            .into_iter()
-            .flat_map(|list| list.split(','))
-            .map(address_of)
-    };
-    let port = urls("ETCD_ADVERTISE_CLIENT_URLS")
-        .find_map(|own| Some(own.rsplit_once(':')?.1))
-        .unwrap_or("2379");
-    let peers = urls("ETCD_INITIAL_CLUSTER")
-        .filter_map(|peer| Some(format!("{}:{port}", peer.rsplit_once(':')?.0)));
-    urls("ETCD_ADVERTISE_CLIENT_URLS")
-        .map(str::to_owned)
-        .chain(peers)
-        .collect()
-}
-
 impl Flags {
     /// The addresses in `--endpoints`.
     fn addresses(&self) -> anyhow::Result<Vec<String>> {
@@ -508,27 +431,6 @@ impl Site for Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_settings_of_the_package_name_the_adapters() {
-        let file = "# cp1\nETCD_ADVERTISE_CLIENT_URLS=\"https://10.0.0.11:2479\"\n\
-                    ETCD_INITIAL_CLUSTER=cp1=https://10.0.0.11:2380,cp2=https://[::2]:2380\n";
-        assert_eq!(
-            hints(&variables([file.to_owned()].into_iter())),
-            ["10.0.0.11:2479", "10.0.0.11:2479", "[::2]:2479"]
-        );
-    }
-
-    #[test]
-    fn the_settings_of_the_package_name_the_journal() {
-        use clap::{Args as _, FromArgMatches as _};
-
-        let matches = JournalFlags::augment_args(clap::Command::new("x")).get_matches_from(["x"]);
-        let flags = JournalFlags::from_arg_matches(&matches).unwrap();
-        let file = "JOURNAL_ENDPOINTS=127.0.0.1:7400\nETCD_JOURNAL=events\n";
-        let (journal, _) = locate(&flags, &variables([file.to_owned()].into_iter())).unwrap();
-        assert_eq!(journal.name.as_str(), "events");
-    }
 
     #[test]
     fn a_recovery_succeeds_only_if_every_journal_works() {

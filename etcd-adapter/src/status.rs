@@ -4,12 +4,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_member::{ARCHIVER_PATH, place};
 use etcd_replica::summary::address_of;
-use etcd_server::config::{Journal, kind};
+use etcd_server::config::Journal;
 use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::pages::PROCESS_SILENT;
 use etcd_server::front::status::{Adapter, AdapterState, Report, System};
@@ -26,13 +25,10 @@ use tokio::time::timeout;
 
 use crate::flags::JournalFlags;
 use crate::kinds;
+use crate::local::{ANSWER_MAX, installed, local_page, locate};
 use crate::places::connect;
-use crate::recover::{installed, locate};
 use crate::rescue::{Access, ENDPOINTS};
 
-/// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait
-/// without an answer.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Limit on the adapters that are asked, because a member list may name any number.
 const ADAPTERS_MAX: usize = 256;
 /// Number of kinds that are shown.
@@ -273,30 +269,6 @@ async fn ask_adapters(
         silent,
         others,
     }
-}
-
-/// The status page of the adapter on this machine.
-async fn local_page(
-    access: &Access,
-    installed: &BTreeMap<String, String>,
-    kind: Option<Kind>,
-) -> Option<System> {
-    const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
-    let urls = std::env::var(VARIABLE)
-        .ok()
-        .or_else(|| installed.get(VARIABLE).cloned())
-        .unwrap_or_default();
-    let port = urls.rsplit_once(':').map_or("2381", |(_, port)| port);
-    let mut url = format!("http://127.0.0.1:{port}");
-    if let Some(kind) = kind {
-        url = kind::address_of(&url, kind)?;
-    }
-    let page = timeout(
-        ANSWER_MAX,
-        access.certificates.page(&url, "/status.json", None),
-    )
-    .await;
-    serde_json::from_str(&page.ok()?.ok()?).ok()
 }
 
 fn lines(system: &System) -> Vec<String> {

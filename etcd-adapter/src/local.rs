@@ -1,0 +1,146 @@
+//! What commands learn from this machine: the settings of its package or member, and the status page
+//! of its adapter.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use etcd_member::place;
+use etcd_replica::summary::address_of;
+use etcd_server::config::{Journal, LoadError, kind};
+use etcd_server::front::status::System;
+use etcd_state::kind::Kind;
+use tokio::time::timeout;
+
+use crate::flags::JournalFlags;
+use crate::rescue::Access;
+
+/// The settings of the packaged archiver, and of the packaged node and adapter. The later file
+/// wins.
+const INSTALLED: [&str; 2] = ["/etc/etcd-archiver/environment", "/etc/default/journal"];
+/// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait
+/// without an answer.
+pub const ANSWER_MAX: Duration = Duration::from_secs(5);
+
+/// The settings of the package or the member on this machine, or else of a member among the
+/// `places`, as variables.
+pub fn installed(places: &[String]) -> BTreeMap<String, String> {
+    let mut installed = variables(
+        INSTALLED
+            .iter()
+            .filter_map(|file| std::fs::read_to_string(file).ok()),
+    );
+    if let Some(nodes) = place::nodes(places) {
+        installed.entry("JOURNAL_ENDPOINTS".into()).or_insert(nodes);
+    }
+    installed
+}
+
+/// The journal, and the addresses at which its adapters may listen. Flags and variables win over
+/// what is `installed`.
+pub fn locate(
+    flags: &JournalFlags,
+    installed: &BTreeMap<String, String>,
+) -> Result<(Journal, Vec<String>), LoadError> {
+    let is_inherited = |name: &String| name == "JOURNAL_ENDPOINTS" || name == "ETCD_JOURNAL";
+    let journal = flags.journal_or(
+        installed
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| is_inherited(name))
+            .collect(),
+    )?;
+    let mut hints = hints(installed);
+    hints.extend(
+        journal
+            .endpoints
+            .iter()
+            .filter_map(|node| place::client_address(node)),
+    );
+    Ok((journal, hints))
+}
+
+/// The variables in systemd's environment files.
+fn variables(files: impl Iterator<Item = String>) -> BTreeMap<String, String> {
+    let lines: Vec<String> = files
+        .flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>())
+        .collect();
+    let pairs = lines.iter().filter_map(|line| line.split_once('='));
+    pairs
+        .map(|(name, value)| {
+            (
+                name.trim().to_owned(),
+                value.trim().trim_matches(['"', '\'']).to_owned(),
+            )
+        })
+        .collect()
+}
+
+/// Where adapters may listen: this machine's, and the hosts of its peers with the same port.
+fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
+    let urls = |name: &str| {
+        installed
+            .get(name)
+            .into_iter()
+            .flat_map(|list| list.split(','))
+            .map(address_of)
+    };
+    let port = urls("ETCD_ADVERTISE_CLIENT_URLS")
+        .find_map(|own| Some(own.rsplit_once(':')?.1))
+        .unwrap_or("2379");
+    let peers = urls("ETCD_INITIAL_CLUSTER")
+        .filter_map(|peer| Some(format!("{}:{port}", peer.rsplit_once(':')?.0)));
+    urls("ETCD_ADVERTISE_CLIENT_URLS")
+        .map(str::to_owned)
+        .chain(peers)
+        .collect()
+}
+
+/// The status page of the adapter on this machine.
+pub async fn local_page(
+    access: &Access,
+    installed: &BTreeMap<String, String>,
+    kind: Option<Kind>,
+) -> Option<System> {
+    const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
+    let urls = std::env::var(VARIABLE)
+        .ok()
+        .or_else(|| installed.get(VARIABLE).cloned())
+        .unwrap_or_default();
+    let port = urls.rsplit_once(':').map_or("2381", |(_, port)| port);
+    let mut url = format!("http://127.0.0.1:{port}");
+    if let Some(kind) = kind {
+        url = kind::address_of(&url, kind)?;
+    }
+    let page = timeout(
+        ANSWER_MAX,
+        access.certificates.page(&url, "/status.json", None),
+    )
+    .await;
+    serde_json::from_str(&page.ok()?.ok()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_of_the_package_name_the_adapters() {
+        let file = "# cp1\nETCD_ADVERTISE_CLIENT_URLS=\"https://10.0.0.11:2479\"\n\
+                    ETCD_INITIAL_CLUSTER=cp1=https://10.0.0.11:2380,cp2=https://[::2]:2380\n";
+        assert_eq!(
+            hints(&variables([file.to_owned()].into_iter())),
+            ["10.0.0.11:2479", "10.0.0.11:2479", "[::2]:2479"]
+        );
+    }
+
+    #[test]
+    fn the_settings_of_the_package_name_the_journal() {
+        use clap::{Args as _, FromArgMatches as _};
+
+        let matches = JournalFlags::augment_args(clap::Command::new("x")).get_matches_from(["x"]);
+        let flags = JournalFlags::from_arg_matches(&matches).unwrap();
+        let file = "JOURNAL_ENDPOINTS=127.0.0.1:7400\nETCD_JOURNAL=events\n";
+        let (journal, _) = locate(&flags, &variables([file.to_owned()].into_iter())).unwrap();
+        assert_eq!(journal.name.as_str(), "events");
+    }
+}
