@@ -23,6 +23,7 @@ use journal_client::Journal;
 use journal_service::values::duration;
 
 use crate::flags::{JournalFlags, Work};
+use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, connect, place_of, source_of};
 use crate::recover;
 
@@ -51,7 +52,7 @@ pub enum Command {
         kind: Option<Kind>,
     },
     /// Serve an earlier moment to etcd clients. Their writes are kept only in memory
-    Serve(Serve),
+    Serve(Box<Serve>),
 }
 
 #[derive(Args)]
@@ -145,7 +146,7 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Run(run) => archive(*run).await,
         Command::List { from, kind } => list(&Archive::open(&place_of(&from, kind))?).await,
-        Command::Serve(args) => serve(args).await,
+        Command::Serve(args) => serve(*args).await,
     }
 }
 
@@ -154,10 +155,11 @@ async fn serve(
         from,
         when,
         work,
-        journal,
+        mut journal,
         flags,
     }: Serve,
 ) -> anyhow::Result<()> {
+    find_nodes(&mut journal, &[]).await;
     let work = work.begin()?;
     let from = source_of(&from, &journal)?;
     let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
@@ -185,10 +187,11 @@ async fn archive(run: Run) -> anyhow::Result<()> {
         verify_every,
         metrics_listen,
         work,
-        journal,
+        mut journal,
         recover,
         ..
     } = run;
+    find_nodes(&mut journal, &[]).await;
     let journal = journal.journal()?;
     let archive = Archive::open(&place_of(&to, journal.kind))?;
     let metrics_listen = match journal.kind {

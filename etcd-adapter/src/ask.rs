@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES_MAX: usize = 256 << 20;
 
 /// The TLS files for calls to adapters. The flags are spelled as in `etcdctl`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Certificates {
     /// Use TLS, and verify the adapters' certificates with these CA certificates
     #[arg(long, value_name = "FILE")]

@@ -19,6 +19,7 @@ use proto::tool::TOOL;
 use tokio::sync::mpsc;
 
 use crate::flags::{JournalFlags, Work};
+use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, connect, source_of};
 
 /// The most bytes of a key in the name of a file. File systems allow 255 for the whole name.
@@ -174,13 +175,14 @@ async fn open_archive(place: &str) -> anyhow::Result<Archive> {
 
 pub async fn run(
     Args {
-        scope,
+        mut scope,
         deleted,
         values,
         json,
     }: Args,
 ) -> anyhow::Result<()> {
     let selection = scope.selection()?;
+    find_nodes(&mut scope.journal, &[]).await;
     let say = |line: String| {
         if json {
             writeln!(io::stderr(), "{line}")

@@ -19,6 +19,7 @@ use journal_client::{FillingKind, Published};
 use proto::tool::TOOL;
 
 use crate::flags::{JournalFlags, Work};
+use crate::local::find_nodes;
 use crate::places::connect;
 
 #[derive(clap::Args)]
@@ -44,7 +45,8 @@ pub struct Args {
     journal: JournalFlags,
 }
 
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub async fn run(mut args: Args) -> anyhow::Result<()> {
+    find_nodes(&mut args.journal, &[]).await;
     let journal = args.journal.journal()?;
     let name = &journal.name;
     let destination = Destination::new(connect(&journal)?, name.clone(), FillingKind::Import);

@@ -11,8 +11,9 @@ use etcd_server::front::status::System;
 use etcd_state::kind::Kind;
 use tokio::time::timeout;
 
+use crate::ask::Certificates;
 use crate::flags::JournalFlags;
-use crate::rescue::Access;
+use crate::rescue::endpoints_of_shell;
 
 /// The settings of the packaged archiver, and of the packaged node and adapter. The later file
 /// wins.
@@ -20,6 +21,48 @@ const INSTALLED: [&str; 2] = ["/etc/etcd-archiver/environment", "/etc/default/jo
 /// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait
 /// without an answer.
 pub const ANSWER_MAX: Duration = Duration::from_secs(5);
+
+/// The variable for the addresses of the nodes.
+pub const NODES: &str = "JOURNAL_ENDPOINTS";
+/// The variable for the name of the journal.
+const JOURNAL: &str = "ETCD_JOURNAL";
+/// The client addresses at which commands expect this machine's adapter.
+const USUAL_ADDRESSES: [&str; 3] = ["127.0.0.1:2379", "localhost:2379", "[::1]:2379"];
+
+/// If the operator has named no nodes, gives the flags those of this machine's adapter: from its
+/// settings, or else from its status page. `adapters` are the client URLs that the command uses.
+///
+/// The flags stay as they are if these URLs or the shell name an adapter that is not known to be of
+/// this cluster. The operator may mean another cluster, and a restore must not replace this one.
+pub async fn find_nodes(flags: &mut JournalFlags, adapters: &[String]) {
+    if flags.names_nodes() {
+        return;
+    }
+    let installed = installed(&[]);
+    let mut variables = journal_variables(&installed);
+    let mut own = hints(&installed);
+    if !variables.contains_key(NODES)
+        && let Some(page) = local_page(&installed, None).await
+    {
+        let nodes: Vec<_> = page.view.nodes.into_iter().map(|it| it.address).collect();
+        variables.insert(NODES.into(), nodes.join(","));
+        variables.insert(JOURNAL.into(), page.journal);
+        own.extend(page.adapters.into_iter().map(|it| it.address));
+    }
+    own.extend(USUAL_ADDRESSES.map(str::to_owned));
+    let is_own = |url: &String| own.iter().any(|it| address_of(it) == address_of(url));
+    if adapters.iter().chain(&endpoints_of_shell()).all(is_own) {
+        flags.set_defaults(variables);
+    }
+}
+
+/// The installed variables that name the journal and its nodes. The certificates are left out,
+/// because an operator has other rights than a server.
+fn journal_variables(installed: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut variables = installed.clone();
+    variables.retain(|name, _| name == NODES || name == JOURNAL);
+    variables
+}
 
 /// The settings of the package or the member on this machine, or else of a member among the
 /// `places`, as variables.
@@ -30,7 +73,7 @@ pub fn installed(places: &[String]) -> BTreeMap<String, String> {
             .filter_map(|file| std::fs::read_to_string(file).ok()),
     );
     if let Some(nodes) = place::nodes(places) {
-        installed.entry("JOURNAL_ENDPOINTS".into()).or_insert(nodes);
+        installed.entry(NODES.into()).or_insert(nodes);
     }
     installed
 }
@@ -41,14 +84,7 @@ pub fn locate(
     flags: &JournalFlags,
     installed: &BTreeMap<String, String>,
 ) -> Result<(Journal, Vec<String>), LoadError> {
-    let is_inherited = |name: &String| name == "JOURNAL_ENDPOINTS" || name == "ETCD_JOURNAL";
-    let journal = flags.journal_or(
-        installed
-            .clone()
-            .into_iter()
-            .filter(|(name, _)| is_inherited(name))
-            .collect(),
-    )?;
+    let journal = flags.journal_or(journal_variables(installed))?;
     let mut hints = hints(installed);
     hints.extend(
         journal
@@ -97,7 +133,6 @@ fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
 
 /// The status page of the adapter on this machine.
 pub async fn local_page(
-    access: &Access,
     installed: &BTreeMap<String, String>,
     kind: Option<Kind>,
 ) -> Option<System> {
@@ -113,7 +148,7 @@ pub async fn local_page(
     }
     let page = timeout(
         ANSWER_MAX,
-        access.certificates.page(&url, "/status.json", None),
+        Certificates::default().page(&url, "/status.json", None),
     )
     .await;
     serde_json::from_str(&page.ok()?.ok()?).ok()

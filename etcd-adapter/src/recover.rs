@@ -28,7 +28,7 @@ use self::copies::Copies;
 use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
 use crate::kinds;
-use crate::local::{installed, locate};
+use crate::local::{NODES, find_nodes, installed, locate};
 use crate::places::connect;
 use crate::rescue::{Access, endpoints_of_shell};
 use crate::split::journals;
@@ -119,11 +119,15 @@ pub async fn run(
         continues,
         flags,
         work,
-        journal,
+        mut journal,
     }: Args,
 ) -> anyhow::Result<Conclusion> {
     let places: Vec<String> = places.into_iter().flat_map(place::parts).collect();
-    let (journal, mut hints) = locate(&journal, &installed(&places))?;
+    let installed = installed(&places);
+    if !installed.contains_key(NODES) {
+        find_nodes(&mut journal, &flags.endpoints).await;
+    }
+    let (journal, mut hints) = locate(&journal, &installed)?;
     // Only hints, because the variable may still name a machine that was replaced long ago.
     hints.extend(endpoints_of_shell());
     let mut recovery = Recovery {

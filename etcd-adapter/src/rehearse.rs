@@ -14,6 +14,7 @@ use journal_service::metrics::Process;
 use tokio::time::Instant;
 
 use crate::flags::{JournalFlags, Work};
+use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, connect, source_of};
 
 #[derive(clap::Args)]
@@ -41,7 +42,8 @@ pub struct Args {
     journal: JournalFlags,
 }
 
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub async fn run(mut args: Args) -> anyhow::Result<()> {
+    find_nodes(&mut args.journal, &[]).await;
     let began = Instant::now();
     let Findings {
         from,

@@ -33,6 +33,7 @@ use crate::archive::{When, open};
 use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
 use crate::import;
+use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, source_of};
 use crate::rescue::{Access, ENDPOINTS, endpoints_of_shell, names_adapter};
 use crate::split::journals;
@@ -129,7 +130,8 @@ enum Form {
     EtcdFiles,
 }
 
-pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
+pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
+    find_nodes(&mut args.journal, std::slice::from_ref(&args.endpoint)).await;
     if let Some(file) = &args.file {
         ensure!(!file.exists(), "{} exists already", file.display());
     }

@@ -19,6 +19,7 @@ use proto::tool::TOOL;
 use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
 use crate::kinds;
+use crate::local::find_nodes;
 use crate::places::connect;
 use crate::rescue::{Access, ENDPOINTS};
 
@@ -76,7 +77,8 @@ pub fn journals(flags: &Journal) -> anyhow::Result<Journals> {
     })
 }
 
-pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
+pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
+    find_nodes(&mut args.journal, &args.endpoints).await;
     until_stopped(args.split())
         .await?
         .context("interrupted: run this command again")?

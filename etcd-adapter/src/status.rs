@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::flags::JournalFlags;
 use crate::kinds;
-use crate::local::{ANSWER_MAX, installed, local_page, locate};
+use crate::local::{ANSWER_MAX, NODES, installed, local_page, locate};
 use crate::places::connect;
 use crate::rescue::{Access, ENDPOINTS};
 
@@ -82,7 +82,7 @@ pub async fn run(
     };
     let mut installed = installed(&[]);
     installed
-        .entry("JOURNAL_ENDPOINTS".into())
+        .entry(NODES.into())
         .or_insert_with(|| "127.0.0.1:7400".into());
     let (journal, mut hints) = locate(&journal, &installed)?;
     if hints.is_empty() && endpoints.is_empty() {
@@ -117,7 +117,7 @@ pub async fn run(
 
     let mut is_page = false;
     if reports.is_empty()
-        && let Some(page) = local_page(&access, &installed, journal.kind).await
+        && let Some(page) = local_page(&installed, journal.kind).await
         && page.journal == name
         // This machine's adapter must not stand in for another cluster that is down.
         && if system.view.nodes.is_empty() { !names_cluster } else { page.view.cluster_id == system.view.cluster_id }

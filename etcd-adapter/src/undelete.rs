@@ -22,6 +22,7 @@ use crate::capacity::client::Connection;
 use crate::conclusion::Conclusion;
 use crate::history::{CHOOSE_GROUP, Scope, describe, span, undelete_command, usage};
 use crate::import;
+use crate::local::find_nodes;
 use crate::places::connect;
 
 /// Attempts of the final check to read the keys, and the pause between them. They outlast the
@@ -101,7 +102,8 @@ struct Chosen {
     save: Option<String>,
 }
 
-pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
+pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
+    find_nodes(&mut args.scope.journal, &args.connection.endpoints).await;
     until_stopped(args.undelete())
         .await?
         .context("interrupted: run this command again")?

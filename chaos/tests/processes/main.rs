@@ -13,6 +13,7 @@ mod failover;
 mod forks;
 mod killed;
 mod last_copy;
+mod local_nodes;
 mod lost_for_good;
 mod member;
 mod open_ports;

@@ -9,7 +9,11 @@ use super::{Journal, LoadError, build_journal, environment, flags, journal_flags
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because
 /// some subcommands do not always need a journal.
-pub struct JournalFlags(ArgMatches);
+pub struct JournalFlags {
+    matches: ArgMatches,
+    /// Values for the variables that are not set.
+    defaults: BTreeMap<String, String>,
+}
 
 impl JournalFlags {
     /// The journal that the flags name. Environment variables count as for an adapter.
@@ -17,9 +21,20 @@ impl JournalFlags {
         self.journal_or(BTreeMap::new())
     }
 
+    /// Whether the flag or the variable for the nodes is given.
+    pub fn names_nodes(&self) -> bool {
+        let (given, _) = flags::collect(&self.matches, &environment());
+        given.text("journal-endpoints").is_some()
+    }
+
+    /// Gives values to the variables that are not set.
+    pub fn set_defaults(&mut self, variables: BTreeMap<String, String>) {
+        self.defaults = variables;
+    }
+
     /// The value of `--kind`, for a command that may name no nodes.
     pub fn kind(&self) -> Result<Option<Kind>, LoadError> {
-        let (mut given, _) = flags::collect(&self.0, &environment());
+        let (mut given, _) = flags::collect(&self.matches, &environment());
         // The other flags count only for a command that needs a journal.
         given.problems.clear();
         let kind = kind::parse(&mut given);
@@ -31,8 +46,9 @@ impl JournalFlags {
         &self,
         mut variables: BTreeMap<String, String>,
     ) -> Result<Journal, LoadError> {
+        variables.extend(self.defaults.clone());
         variables.extend(environment());
-        let (mut given, _) = flags::collect(&self.0, &variables);
+        let (mut given, _) = flags::collect(&self.matches, &variables);
         let kind = kind::parse(&mut given);
         let journal = build_journal(&mut given, kind, "");
         given.finish(journal)
@@ -51,11 +67,14 @@ impl Args for JournalFlags {
 
 impl FromArgMatches for JournalFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<JournalFlags, clap::Error> {
-        Ok(JournalFlags(matches.clone()))
+        Ok(JournalFlags {
+            matches: matches.clone(),
+            defaults: BTreeMap::new(),
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0 = matches.clone();
+        self.matches = matches.clone();
         Ok(())
     }
 }
