@@ -1,100 +1,101 @@
-//! Keeps a database from closing while the process exits.
+//! Keeps RocksDB's static objects alive while the process exits.
 //!
-//! `exit` destroys RocksDB's static objects, while other threads still run. If one of these threads
-//! then closes a database, RocksDB locks a destroyed mutex, and aborts the process. The exit code
-//! is lost, and with it a supervisor's reason not to restart the adapter.
+//! `exit` would destroy these objects while other threads still run. A thread that then flushes,
+//! compacts, reads or closes a database crashes the process. The exit code is lost, and with it a
+//! supervisor's reason not to restart the adapter.
+//!
+//! So a program with a store runs no destructor of C++ at its exit. That covers every way to
+//! `exit`, also that of a test program. No data depends on these destructors, because a store must
+//! survive a kill. C's handlers still run, because jemalloc and profilers print their results there.
 
-use std::ops::Deref;
-use std::sync::Once;
+#![expect(unsafe_code, reason = "this replaces two functions of the C library")]
 
-use parking_lot::RwLock;
-use rocksdb::DB;
+use std::ffi::{c_int, c_void};
 
-/// Each closing holds this lock for reading. The exit takes it for writing, and never releases it.
-static CLOSINGS: RwLock<()> = RwLock::new(());
+type Handler = extern "C" fn();
+type Register = extern "C" fn(*const c_void, *const c_void, *const c_void) -> c_int;
 
-/// An open database. Once the process has begun to exit, dropping it blocks until the process has
-/// ended.
-pub struct Database(Option<DB>);
+/// C++ calls this function for each static object that it constructs. This version forgets the
+/// destructor, and reports success.
+// SAFETY: the signature is that of the C++ ABI, and an object that is never destroyed stays valid.
+#[unsafe(no_mangle)]
+extern "C" fn __cxa_atexit(
+    _destructor: *const c_void,
+    _object: *const c_void,
+    _library: *const c_void,
+) -> c_int {
+    0
+}
 
-impl Database {
-    pub fn new(db: DB) -> Database {
-        extern "C" fn stop_closings() {
-            std::mem::forget(CLOSINGS.write());
-        }
-        // Handlers run in reverse order. So register this one after an opening has made RocksDB's
-        // static objects.
-        static REGISTERED: Once = Once::new();
-        REGISTERED.call_once(|| at_exit(stop_closings));
-        Database(Some(db))
+unsafe extern "C" {
+    safe fn on_exit(call: extern "C" fn(c_int, Handler), argument: Handler) -> c_int;
+}
+
+/// glibc's own version would call the function above.
+// SAFETY: the signature and the effect are those of the C standard.
+#[unsafe(no_mangle)]
+extern "C" fn atexit(handler: Handler) -> c_int {
+    extern "C" fn call(_exit_code: c_int, handler: Handler) {
+        handler();
     }
+    on_exit(call, handler)
 }
 
-impl Deref for Database {
-    type Target = DB;
-
-    fn deref(&self) -> &DB {
-        self.0.as_ref().expect("only `drop` takes the database")
-    }
-}
-
-impl Drop for Database {
-    fn drop(&mut self) {
-        let _closing = CLOSINGS.read();
-        self.0 = None;
-    }
-}
-
-#[expect(
-    unsafe_code,
-    reason = "the standard library has no handlers for the exit"
-)]
-fn at_exit(handler: extern "C" fn()) {
-    // SAFETY: the handler is a safe function, and lives as long as the process.
-    unsafe { libc::atexit(handler) };
-}
+/// Makes the linker take these functions, in whichever order it reads the libraries.
+#[used]
+static REPLACEMENTS: (Register, extern "C" fn(Handler) -> c_int) = (__cxa_atexit, atexit);
 
 #[cfg(test)]
 mod tests {
     use std::process::Command;
-    use std::time::Duration;
 
     use parking_lot::Mutex;
-
-    use super::*;
+    use rocksdb::DB;
+    use tempfile::TempDir;
 
     #[test]
     #[ignore = "it changes how its process ends: the test below runs it in another one"]
     fn close_during_the_exit() {
-        static OPEN: Mutex<Option<Database>> = Mutex::new(None);
+        static OPEN: Mutex<Option<(DB, TempDir)>> = Mutex::new(None);
         extern "C" fn close() {
-            let Some(database) = OPEN.lock().take() else {
+            let Some((db, _dir)) = OPEN.lock().take() else {
                 return;
             };
-            std::thread::spawn(|| drop(database));
-            std::thread::sleep(Duration::from_millis(300));
+            let work = move || {
+                assert!(db.property_value("rocksdb.stats").unwrap().is_some());
+                db.put("key", "value").unwrap();
+                db.flush().unwrap();
+                drop(db);
+                eprintln!("closed");
+            };
+            std::thread::spawn(work).join().unwrap();
         }
-        #[expect(
-            unsafe_code,
-            reason = "only these functions run after RocksDB's static objects are destroyed"
-        )]
+        // These functions run after the handlers of the exit.
         #[unsafe(link_section = ".fini_array")]
         #[used]
         static CLOSE: extern "C" fn() = close;
-        *OPEN.lock() = Some(Database::new(
-            DB::open_default(tempfile::tempdir().unwrap().path()).unwrap(),
-        ));
+        extern "C" fn handle() {
+            eprintln!("handled");
+        }
+        assert_eq!(super::atexit(handle), 0);
+        let dir = tempfile::tempdir().unwrap();
+        *OPEN.lock() = Some((DB::open_default(dir.path()).unwrap(), dir));
     }
 
     #[test]
     fn a_closing_during_the_exit_keeps_the_exit_code() {
         let mut test = Command::new(std::env::current_exe().unwrap());
         let output = test
-            .args(["--ignored", "exit::tests::close_during_the_exit"])
+            .args([
+                "--ignored",
+                "--nocapture",
+                "exit::tests::close_during_the_exit",
+            ])
             .output()
             .unwrap();
         assert!(
-            output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"),
+            output.status.success()
+                && String::from_utf8_lossy(&output.stderr).contains("handled\nclosed"),
             "{output:?}"
         );
     }

@@ -29,7 +29,6 @@ use rocksdb::{
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::engine::{Engine, EngineSnapshot, Record, StoreError};
-use super::exit::Database;
 use super::pace::Pace;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
 use super::sweep::Sweeps;
@@ -84,7 +83,7 @@ const FRAMING_BYTES: usize = 64;
 const READ_THREADS_MAX: usize = 4;
 
 pub struct Rocks {
-    db: Database,
+    db: DB,
     pace: Pace,
     /// The lock file of a store that is opened read-only.
     _lock: Option<File>,
@@ -112,7 +111,7 @@ impl Rocks {
         let pace = Pace::attach(&mut db_options, options.memtable_bytes);
         match DB::open_cf_descriptors(&db_options, dir, families) {
             Ok(db) => Ok(Rocks {
-                db: Database::new(db),
+                db,
                 pace,
                 _lock: None,
             }),
@@ -146,7 +145,7 @@ impl Rocks {
         let db =
             DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
         Ok(Rocks {
-            db: Database::new(db),
+            db,
             pace,
             _lock: lock,
         })
