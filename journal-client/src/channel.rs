@@ -9,37 +9,53 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::TryFutureExt;
-use futures::future::MapOk;
+use futures::future::{BoxFuture, Either, MapOk};
 use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
+use tonic::transport::channel::ResponseFuture;
 use tower::Service;
 
+use crate::retry;
+
 type Inner = tonic::transport::Channel;
+/// A call without retries, or one with them.
+type Call =
+    Either<ResponseFuture, BoxFuture<'static, Result<Response<Body>, tonic::transport::Error>>>;
 
 #[derive(Debug, Clone)]
-pub struct Channel(Inner);
+pub struct Channel {
+    pub(crate) inner: Inner,
+    pub(crate) retries_unseen: bool,
+}
 
 impl From<Inner> for Channel {
     fn from(inner: Inner) -> Channel {
-        Channel(inner)
+        Channel {
+            inner,
+            retries_unseen: false,
+        }
     }
 }
 
 impl Service<Request<Body>> for Channel {
     type Response = Response<Answer>;
     type Error = tonic::transport::Error;
-    type Future =
-        MapOk<<Inner as Service<Request<Body>>>::Future, fn(Response<Body>) -> Response<Answer>>;
+    type Future = MapOk<Call, fn(Response<Body>) -> Response<Answer>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(cx)
+        self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        self.0.call(request).map_ok(|mut response| {
+        let call = if self.retries_unseen {
+            Either::Right(retry::call(&mut self.inner, request))
+        } else {
+            Either::Left(self.inner.call(request))
+        };
+        call.map_ok(|mut response| {
             drop_invalid_details(response.headers_mut());
             response.map(Answer)
         })

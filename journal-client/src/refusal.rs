@@ -127,8 +127,8 @@ fn message_with_cause(status: &Status) -> String {
     }
 }
 
-/// Whether the call failed before a connection was established, so that no node can have received
-/// it.
+/// Whether no node can have received the call: it failed before a connection was established, or
+/// HTTP/2 refused it.
 pub fn never_sent(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
@@ -137,7 +137,7 @@ pub fn never_sent(status: &Status) -> bool {
         }
         source = error.source();
     }
-    false
+    crate::retry::is_unseen(status)
 }
 
 /// Maps each `Reason` to its wire counterpart. Conversions in both directions use this table.

@@ -185,6 +185,10 @@ pub struct ChannelOptions {
     pub keep_alive_timeout: Duration,
     /// Covers name resolution, TCP and TLS together.
     pub connect_timeout: Duration,
+    /// Whether the channel repeats a call that the server has refused unseen, as Go's gRPC does.
+    /// The callers of nodes leave this off, because they retry by themselves, and may choose another
+    /// node.
+    pub retries_unseen: bool,
 }
 
 impl Default for ChannelOptions {
@@ -195,6 +199,7 @@ impl Default for ChannelOptions {
             keep_alive_interval: Duration::from_secs(2),
             keep_alive_timeout: LONG_DEADLINE,
             connect_timeout: LONG_DEADLINE,
+            retries_unseen: false,
         }
     }
 }
@@ -241,7 +246,10 @@ pub fn channel(
             connected
         }
     }));
-    Ok(channel.into())
+    Ok(Channel {
+        inner: channel,
+        retries_unseen: options.retries_unseen,
+    })
 }
 
 /// Fails unless the text is `host:port`.

@@ -244,6 +244,7 @@ impl Server {
         let options = ChannelOptions {
             keep_alive_interval: Duration::from_secs(3600),
             connect_timeout: PATIENCE,
+            retries_unseen: true,
             ..ChannelOptions::default()
         };
         let connector = TcpConnector::to(Role::Adapter, tls, false)

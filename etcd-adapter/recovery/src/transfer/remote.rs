@@ -51,6 +51,7 @@ impl Dialer {
             keep_alive_interval: TIMEOUT,
             keep_alive_timeout: TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,
+            retries_unseen: true,
             ..ChannelOptions::default()
         };
         Ok(journal_client::transport::channel(
