@@ -275,39 +275,55 @@ fn print_text(cluster: &Cluster, adapters: &[Adapter]) {
             adapter.log().display()
         );
     }
-    let journal = sibling_program("journal").unwrap_or_else(|_| "journal".into());
-    let journal = journal.display();
     println!();
-    println!("  try, in another terminal:");
-    if !adapters.is_empty() {
-        let endpoint = adapters[0].endpoint();
-        println!(
-            r#"    curl {endpoint}/v3/kv/put -d '{{"key": "Z3JlZXRpbmc=", "value": "aGVsbG8="}}'"#
-        );
-        println!(r#"    curl {endpoint}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'"#);
-        println!();
-        println!("  or, if you have etcdctl (Debian's package etcd-client):");
-        let endpoints: Vec<_> = adapters
-            .iter()
-            .map(|adapter| adapter.endpoint().to_string())
-            .collect();
-        println!("    export ETCDCTL_ENDPOINTS={}", endpoints.join(","));
-        println!("    etcdctl put greeting 'hello again'");
-        println!("    etcdctl watch greeting --rev 1");
-        println!();
-        println!("  and on the journal that the adapters use:");
+    println!("  Paste this into another terminal:");
+    print_variables(cluster, adapters);
+    match adapters.first() {
+        Some(adapter) => print_undo(adapter),
+        None => print_log_example(),
     }
-    println!(
-        "    export JOURNAL_ENDPOINTS={}",
-        cluster.endpoints().join(",")
-    );
-    println!("    {journal} status");
-    println!("    {journal} create greetings");
-    println!("    {journal} append greetings hello world");
-    println!("    {journal} tail greetings --follow");
     println!();
     println!(
         "  Ctrl-C stops it; the data stays in {}",
         cluster.dir().display()
     );
+}
+
+/// Prints what a shell needs for the examples. The addresses are always set, because the shell may
+/// name a real cluster.
+fn print_variables(cluster: &Cluster, adapters: &[Adapter]) {
+    if let Ok(tool) = sibling_program("journal")
+        && let Some(folder) = tool.parent()
+    {
+        println!(r#"    export PATH="{}:$PATH""#, folder.display());
+    }
+    if let Some(adapter) = adapters.first() {
+        println!("    export ETCDCTL_ENDPOINTS={}", adapter.endpoint());
+    }
+    println!(
+        "    export JOURNAL_ENDPOINTS={}",
+        cluster.endpoints().join(",")
+    );
+}
+
+/// `.ci/test/bare` runs these lines. They name a moment, so that they also work a second time.
+fn print_undo(adapter: &Adapter) {
+    let url = format!("{}/v3/kv", adapter.endpoint());
+    println!(
+        r#"    curl -w '\n' {url}/put -d '{{"key": "Z3JlZXRpbmc=", "value": "aGVsbG8="}}'
+    before=$(date -u +%FT%T.%3NZ)
+    curl -w '\n' {url}/deleterange -d '{{"key": "Z3JlZXRpbmc="}}'
+    etcd-adapter undelete greeting --at $before --check-after 1s --yes
+    curl -w '\n' {url}/range -d '{{"key": "Z3JlZXRpbmc="}}'
+
+  It writes the key `greeting`, deletes it, brings it back, and reads it. etcd's JSON has keys in base64.
+  etcdctl works too, and docs/quickstart.md goes on from here."#
+    );
+}
+
+fn print_log_example() {
+    println!("    journal status");
+    println!("    journal create greetings");
+    println!("    journal append greetings hello world");
+    println!("    journal tail greetings --follow");
 }

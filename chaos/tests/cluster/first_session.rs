@@ -361,13 +361,23 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
             "the program ended before it was ready: {text}"
         );
     }
-    let suggestions: [&str; 3] = [
-        &format!("export ETCDCTL_ENDPOINTS={adapter}\n"),
-        &format!("curl {adapter}/v3/kv/put -d "),
-        // The cluster uses the same ports as before.
-        &format!("export JOURNAL_ENDPOINTS={endpoints}\n"),
-    ];
-    assert!(suggestions.iter().all(|line| text.contains(line)), "{text}");
+    // The cluster uses the same ports as before.
+    assert!(
+        text.contains(&format!("export JOURNAL_ENDPOINTS={endpoints}\n")),
+        "{text}"
+    );
+    let example: Vec<_> = text
+        .lines()
+        .filter(|line| line.starts_with("    "))
+        .collect();
+    for _ in 0..2 {
+        let printed =
+            local_cluster::run(Command::new("sh").arg("-ec").arg(example.join("\n"))).unwrap();
+        assert!(
+            printed.contains("Done: restored 1 key.") && printed.contains("aGVsbG8="),
+            "{printed}"
+        );
+    }
     assert_eq!(tool.stdout(&["tail", "kept", "--raw"]), "over a restart\n");
     signal(launcher.id(), "TERM");
     assert!(launcher.wait().unwrap().success());
