@@ -8,6 +8,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -150,6 +151,15 @@ fn heading(text: &str) {
 
 fn say(text: impl std::fmt::Display) {
     println!("    {text}");
+}
+
+/// Shows what a command has printed.
+fn show(printed: &str) {
+    printed.lines().for_each(|line| say(format!("  {line}")));
+}
+
+fn show_line(printed: &str, text: &str) {
+    show(printed.lines().find(|line| line.contains(text)).unwrap());
 }
 
 struct Demo {
@@ -305,43 +315,24 @@ impl Demo {
         self.furnish("blog").await;
         self.furnish("shop").await;
         let before = self.objects("shop").await;
-        say(
-            "The namespace `shop` has a Deployment with two Pods, a Service and a Secret. Someone deletes it.",
-        );
-        let shop = format!("{NAMESPACES}/shop");
-        self.api.delete(&shop).await.unwrap();
-        eventually("the namespace is gone", async || {
-            self.api.is_gone(&shop).await
-        })
-        .await
-        .unwrap();
-        say(
-            "The namespace is gone. The journal still holds the past, so a dry run finds the moment before:",
-        );
-        let plan = self
-            .command("undelete --namespace shop")
-            .finish()
-            .await
-            .unwrap_err();
-        let line = |text: &str| {
-            plan.lines()
-                .find(|it| it.contains(text))
-                .unwrap_or_else(|| panic!("{plan}"))
-        };
-        say(format!("  {}", line(" to create").trim()));
-        let moment = line("To carry this out: ")
-            .split(' ')
-            .skip_while(|word| *word != "--at")
-            .nth(1)
-            .unwrap();
+        say("The namespace `shop` has a Deployment with two Pods, a Service and a Secret.");
+        self.kubectl("delete namespace shop").await;
+        let dry_run = self.command("undelete --namespace shop");
+        let plan = dry_run.finish().await.unwrap_err();
+        show(&plan);
+        let advice = plan
+            .lines()
+            .find_map(|line| line.strip_prefix("To carry this out: etcd "));
         let began = Instant::now();
-        let undelete = self.command(&format!(
-            "undelete --namespace shop --at {moment} --check-after 5s --yes"
-        ));
+        let undelete = self.command(advice.unwrap());
         undelete.wait_printed("keys are written").await.unwrap();
         let took = began.elapsed().as_secs_f64();
+        say("  ...");
+        show_line(&undelete.printed(), "keys are written");
         self.wait_for_pods("shop").await;
-        undelete.finish().await.unwrap();
+        show_line(&undelete.finish().await.unwrap(), "Done: ");
+        self.kubectl("get deployments,services,secrets --namespace shop --output name")
+            .await;
         assert_eq!(self.objects("shop").await, before);
         say(format!(
             "After {took:.1} s the objects were back, with the same UIDs. The Deployment has made new Pods."
@@ -484,8 +475,18 @@ impl Demo {
             .env("ETCDCTL_CACERT", files.ca)
             .env("ETCDCTL_CERT", files.cert)
             .env("ETCDCTL_KEY", files.key);
-        command.arg(format!("--endpoints={}", members[0].endpoint()));
+        command.env("ETCDCTL_ENDPOINTS", members[0].endpoint().to_string());
+        command.arg0("etcd");
         members.spawn(command).unwrap()
+    }
+
+    /// Shows and runs a command of kubectl.
+    async fn kubectl(&self, line: &str) {
+        say(format!("  $ kubectl {line}"));
+        let args: Vec<_> = line.split(' ').collect();
+        let command = self.stack.plane.kubectl_command(&self.server, &args);
+        let running = self.stack.deployment.spawn(command.unwrap()).unwrap();
+        show(&running.finish().await.unwrap());
     }
 
     async fn furnish(&self, namespace: &str) {

@@ -324,7 +324,8 @@ impl ControlPlane {
         Component::start(name.into(), None, command, &self.dir)
     }
 
-    fn kubectl_command(&self, server: &Component, args: &[&str]) -> anyhow::Result<Command> {
+    /// A command line of kubectl for this API server.
+    pub fn kubectl_command(&self, server: &Component, args: &[&str]) -> anyhow::Result<Command> {
         let flags = [
             format!("--server={}", server.url()?),
             format!(
