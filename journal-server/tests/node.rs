@@ -90,8 +90,8 @@ fn a_closed_log_pipe_does_not_crash_the_node() {
     drop(node.log.take());
     // On the signal, the node writes a log line to the closed pipe, and then shuts down gracefully.
     assert!(
-        Command::new("kill")
-            .arg(node.process.id().to_string())
+        Command::new("sh")
+            .args(["-c", &format!("kill {}", node.process.id())])
             .status()
             .unwrap()
             .success()

@@ -472,8 +472,8 @@ fn systemd_is_notified_of_readiness_and_stop() {
         let (process, _) = start(&[("NOTIFY_SOCKET", &socket)]);
         expect("READY=1");
         assert!(
-            Command::new("kill")
-                .arg(process.0.id().to_string())
+            Command::new("sh")
+                .args(["-c", &format!("kill {}", process.0.id())])
                 .status()
                 .unwrap()
                 .success()
