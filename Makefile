@@ -85,10 +85,10 @@ prepare: ### install what a build needs, after which plain cargo works; the othe
 	@.ci/build/prepare
 
 fix: prepare ### fix the findings of `make verify` that tools can fix
-	$(CARGO) fmt --all
-	$(CARGO) clippy --workspace --all-targets --locked --fix --allow-dirty --allow-staged
-	$(CARGO) fmt --all
-	$(CARGO) fmt --manifest-path journal-server/model/Cargo.toml
+	@set -e; . .ci/test/steps; use_oldest_rust; set -x; \
+		cargo clippy --workspace --all-targets --locked --fix --allow-dirty --allow-staged; \
+		cargo fmt --all; \
+		cargo fmt --manifest-path journal-server/model/Cargo.toml
 
 docs: ### build the docs into a site with search, and check its links
 	@.ci/dist/site

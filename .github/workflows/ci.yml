@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
-      - run: cargo fmt --all --check
+      - run: . .ci/test/steps && use_oldest_rust && cargo fmt --all --check
       - run: .ci/check/docs
 
   lints:
