@@ -9,11 +9,10 @@ use std::path::Path;
 
 fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
-    println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
     let Some(dir) = var_os("ROCKSDB_LIB_DIR") else {
         return;
     };
-    if var_os("ROCKSDB_COMPILE").is_none() && !Path::new(&dir).join("librocksdb.a").exists() {
+    if !Path::new(&dir).join("librocksdb.a").exists() {
         println!(
             "cargo::error=RocksDB is not installed yet. Run `make prepare`, which installs what a build needs."
         );
