@@ -81,7 +81,6 @@ impl S3 {
             ("AWS_ACCESS_KEY_ID", "tests".to_owned()),
             ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
             ("AWS_REGION", "us-east-1".to_owned()),
-            ("AWS_ALLOW_HTTP", "true".to_owned()),
             ("AWS_ENDPOINT", format!("http://127.0.0.1:{}", self.port)),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value));

@@ -27,7 +27,7 @@ use std::io::{self, Read, Write};
 use std::path::absolute;
 use std::sync::Arc;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use bytes::{Buf, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -35,6 +35,7 @@ use journal_client::{
     ContentHash, Description, Error, JournalIdentity, Registered, Run, RunReader, TailError,
     TailStream,
 };
+use object_store::aws::AmazonS3ConfigKey;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
@@ -43,6 +44,7 @@ use proto::journal::TailRun;
 use proto::{Lineage, Position};
 use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
+use tonic::transport::Uri;
 use url::Url;
 
 use crate::archive::key::{self, DecryptError, Key, WrongKey};
@@ -198,6 +200,31 @@ pub struct ReportRecord {
     pub lines: Vec<String>,
 }
 
+/// Whether the variables name an S3 server without TLS. Fails if an endpoint is no URL, because
+/// `object_store` would panic at its first request.
+fn has_plain_endpoint(variables: &[(String, String)]) -> anyhow::Result<bool> {
+    let mut is_plain = false;
+    for (name, value) in variables {
+        let key = name.to_ascii_lowercase().parse();
+        if !matches!(
+            key,
+            Ok(AmazonS3ConfigKey::Endpoint | AmazonS3ConfigKey::S3Endpoint)
+        ) {
+            continue;
+        }
+        // A request passes through both parsers.
+        let uri = Url::parse(value).ok().and(value.parse::<Uri>().ok());
+        match uri.as_ref().and_then(Uri::scheme_str) {
+            Some("https") => {}
+            Some("http") => is_plain = true,
+            _ => {
+                bail!("{name} is `{value}`, but must be a URL such as https://s3.example.com:9000")
+            }
+        }
+    }
+    Ok(is_plain)
+}
+
 /// A location in an object store or a directory that holds archived journals.
 #[derive(Clone)]
 pub struct Archive {
@@ -238,7 +265,11 @@ impl Archive {
                     .map_err(|()| anyhow!("`{place}` is neither a URL nor a directory"))?
             }
         };
-        let variables = Vec::from_iter(variables);
+        let mut variables = Vec::from_iter(variables);
+        if matches!(url.scheme(), "s3" | "s3a") && has_plain_endpoint(&variables)? {
+            // As in Amazon's tools, the scheme decides. The operator's own variable comes later, and wins.
+            variables.insert(0, ("AWS_ALLOW_HTTP".into(), "true".into()));
+        }
         let key_file = variables.iter().find(|(name, _)| name == key::VARIABLE);
         let key = key_file
             .map(|(_, file)| Key::read(file))
@@ -878,6 +909,25 @@ mod tests {
         generation: 1,
         key: 9,
     };
+
+    #[test]
+    fn an_endpoint_that_is_no_url_is_refused() {
+        for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
+            let open =
+                |value: &str| Archive::open_with("s3://backup", [(name.into(), value.into())]);
+            for value in [
+                "127.0.0.1:9000",
+                "minio:9000",
+                "",
+                " http://a",
+                "http://a:99999",
+            ] {
+                let error = open(value).err().expect(value).to_string();
+                assert!(error.starts_with(name), "{error}");
+            }
+            assert!(open("http://minio:9000").is_ok());
+        }
+    }
 
     fn run(from: u64, to: u64) -> Run {
         let entry = |position: u64| {
