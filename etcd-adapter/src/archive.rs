@@ -187,11 +187,11 @@ async fn archive(run: Run) -> anyhow::Result<()> {
         verify_every,
         metrics_listen,
         work,
-        mut journal,
+        journal,
         recover,
         ..
     } = run;
-    find_nodes(&mut journal, &[]).await;
+    // A server is told its nodes, because its cluster must not depend on what else has started.
     let journal = journal.journal()?;
     let archive = Archive::open(&place_of(&to, journal.kind))?;
     let metrics_listen = match journal.kind {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etcd_member::place;
+use etcd_recovery::undelete::printable;
 use etcd_replica::summary::address_of;
 use etcd_server::config::{Journal, LoadError, kind};
 use etcd_server::front::status::System;
@@ -33,7 +34,8 @@ const USUAL_ADDRESSES: [&str; 3] = ["127.0.0.1:2379", "localhost:2379", "[::1]:2
 /// settings, or else from its status page. `adapters` are the client URLs that the command uses.
 ///
 /// The flags stay as they are if these URLs or the shell name an adapter that is not known to be of
-/// this cluster. The operator may mean another cluster, and a restore must not replace this one.
+/// this cluster. An address proves nothing, though, because a port may be forwarded. So a command
+/// that overwrites data also compares the adapter's ids with the journal's.
 pub async fn find_nodes(flags: &mut JournalFlags, adapters: &[String]) {
     if flags.names_nodes() {
         return;
@@ -44,16 +46,36 @@ pub async fn find_nodes(flags: &mut JournalFlags, adapters: &[String]) {
     if !variables.contains_key(NODES)
         && let Some(page) = local_page(&installed, None).await
     {
-        let nodes: Vec<_> = page.view.nodes.into_iter().map(|it| it.address).collect();
-        variables.insert(NODES.into(), nodes.join(","));
+        variables.extend(nodes_on(&page).map(|nodes| (NODES.into(), nodes)));
         variables.insert(JOURNAL.into(), page.journal);
         own.extend(page.adapters.into_iter().map(|it| it.address));
     }
+    let Some(nodes) = variables.get(NODES) else {
+        return;
+    };
     own.extend(USUAL_ADDRESSES.map(str::to_owned));
-    let is_own = |url: &String| own.iter().any(|it| address_of(it) == address_of(url));
-    if adapters.iter().chain(&endpoints_of_shell()).all(is_own) {
-        flags.set_defaults(variables);
+    let is_unknown = |url: &&String| own.iter().all(|it| address_of(it) != address_of(url));
+    if let Some(url) = adapters
+        .iter()
+        .chain(&endpoints_of_shell())
+        .find(is_unknown)
+    {
+        eprintln!(
+            "This machine's nodes are not used, because {url} may belong to another cluster."
+        );
+        return;
     }
+    eprintln!(
+        "Using the nodes of this machine's adapter: {}",
+        printable(nodes)
+    );
+    flags.set_defaults(variables);
+}
+
+/// The addresses of the nodes on an adapter's page, separated by commas.
+pub fn nodes_on(page: &System) -> Option<String> {
+    let nodes: Vec<_> = page.view.nodes.iter().map(|it| &it.address[..]).collect();
+    (!nodes.is_empty()).then(|| nodes.join(","))
 }
 
 /// The installed variables that name the journal and its nodes. The certificates are left out,

@@ -33,7 +33,7 @@ use crate::archive::{When, open};
 use crate::conclusion::Conclusion;
 use crate::flags::{JournalFlags, Work};
 use crate::import;
-use crate::local::find_nodes;
+use crate::local::{ANSWER_MAX, find_nodes};
 use crate::places::{JOURNAL_PREFIX, source_of};
 use crate::rescue::{Access, ENDPOINTS, endpoints_of_shell, names_adapter};
 use crate::split::journals;
@@ -306,6 +306,13 @@ impl Args {
                 .any(|it| journal.endpoints.contains(it));
             names.contains(&adapter.journal_name.as_str()) && (has_cluster || has_node)
         };
+        if !self.journal.names_nodes() {
+            let adapter = dialer.summary(address, ANSWER_MAX).await;
+            ensure!(
+                adapter.is_ok_and(|it| is_affected(&it)),
+                "{address} does not confirm that it serves this journal: name the nodes with --journal-endpoints"
+            );
+        }
         check_api_servers_stopped(&addresses, &dialer, is_affected, &print).await
     }
 

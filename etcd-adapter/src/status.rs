@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::flags::JournalFlags;
 use crate::kinds;
-use crate::local::{ANSWER_MAX, NODES, installed, local_page, locate};
+use crate::local::{ANSWER_MAX, NODES, installed, local_page, locate, nodes_on};
 use crate::places::connect;
 use crate::rescue::{Access, ENDPOINTS};
 
@@ -81,9 +81,11 @@ pub async fn run(
         switch => switch,
     };
     let mut installed = installed(&[]);
-    installed
-        .entry(NODES.into())
-        .or_insert_with(|| "127.0.0.1:7400".into());
+    if !journal.names_nodes() && !installed.contains_key(NODES) {
+        let page = local_page(&installed, None).await;
+        let nodes = page.as_ref().and_then(nodes_on);
+        installed.insert(NODES.into(), nodes.unwrap_or("127.0.0.1:7400".into()));
+    }
     let (journal, mut hints) = locate(&journal, &installed)?;
     if hints.is_empty() && endpoints.is_empty() {
         hints.push("127.0.0.1:2379".into());

@@ -15,21 +15,27 @@ async fn commands_find_the_nodes_of_the_local_adapter() {
         command.env("ETCDCTL_ENDPOINTS", adapter.endpoint().to_string());
         run(command.env_remove("JOURNAL_ENDPOINTS")).unwrap_or_else(|printed| printed)
     };
-    for (line, expected) in [
-        ("history greeting", "created"),
-        ("undelete greeting", "Reading the changes"),
-        ("restore --from journal:kubernetes --replace", "--yes"),
-        ("split events", "--yes"),
-        ("recover", "nothing to recover"),
-    ] {
-        // On a busy machine, the adapter's page may come too late.
-        let finds_nodes = async || Some(tool(line)).filter(|it| !it.contains(NO_NODES));
-        let printed = eventually(line, finds_nodes).await.unwrap();
-        assert!(printed.contains(expected), "{line}: {printed}");
-    }
+    // On a busy machine, the adapter's page may come too late.
+    let prints = async |line: &str, expected: &str| {
+        let attempt = async || {
+            let printed = tool(line);
+            printed.contains(expected).then_some(()).ok_or(printed)
+        };
+        eventually(line, attempt).await.unwrap();
+    };
+    let restore = "restore --from journal:kubernetes --replace";
+    prints("history greeting", "created").await;
+    prints("undelete greeting", "Reading the changes").await;
+    prints(restore, "nothing was changed").await;
+    prints("split events", "--yes").await;
+    prints("recover", "nothing to recover").await;
 
-    let printed = tool("restore --from journal:kubernetes --replace --endpoint 192.0.2.1:2379");
-    assert!(printed.contains(NO_NODES), "{printed}");
+    let elsewhere = format!("{restore} --yes --endpoint 192.0.2.1:2379");
+    prints(&elsewhere, "may belong to another cluster").await;
+    // This adapter does not listen at the usual address.
+    let unconfirmed = format!("{restore} --yes --endpoint 127.0.0.1:2379");
+    prints(&unconfirmed, "does not confirm").await;
+
+    deployment.cluster().node(0).kill9();
+    prints("status", "2 of 3 voters").await;
 }
-
-const NO_NODES: &str = "list the journal's nodes";
