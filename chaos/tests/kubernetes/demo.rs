@@ -444,7 +444,7 @@ impl Demo {
             .unwrap_or_default()
     }
 
-    /// The member whose node leads the journal. The node's name is the member's peer address.
+    /// The member whose node leads the journal.
     async fn leader(&self) -> &Member {
         let mut leader = None;
         eventually("a node leads", async || {
@@ -454,9 +454,7 @@ impl Demo {
                 .into_iter()
                 .flatten()
                 .find(|it| it["name"] == status["journal"]);
-            let leads = |member: &&Member| {
-                journal.is_some_and(|it| it["leader"] == member.peer_endpoint().to_string())
-            };
+            let leads = |member: &&Member| journal.is_some_and(|it| it["leader"] == member.name());
             leader = self.stack.deployment.iter().find(leads);
             leader.is_some()
         })
