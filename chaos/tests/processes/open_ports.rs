@@ -4,7 +4,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use local_cluster::{Cluster, Deployment, Options, PATIENCE, get};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -107,6 +106,17 @@ async fn a_foreign_host_name_gets_probes_but_no_status() {
     }
 }
 
+/// Discards what has arrived, and does not wait for more.
+fn is_closed_by_server(stream: &TcpStream) -> bool {
+    loop {
+        match stream.try_read(&mut [0; 1024]) {
+            Ok(0) => return true,
+            Ok(_) => {}
+            Err(error) => return error.kind() != std::io::ErrorKind::WouldBlock,
+        }
+    }
+}
+
 /// Each connection is a probe itself, and then stays open. The node gets more than its main port
 /// would admit.
 #[tokio::test]
@@ -118,15 +128,6 @@ async fn idle_connections_keep_no_probe_out() {
         .unwrap();
     let adapter = &deployment[0];
     let node = deployment.cluster().node(0);
-    let files = getrlimit(Resource::Nofile);
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: files.maximum,
-            ..files
-        },
-    )
-    .unwrap();
     let _archiver = deployment.archiver(&[]).unwrap();
     let archiver = deployment.archiver_metrics();
     adapter
@@ -136,22 +137,21 @@ async fn idle_connections_keep_no_probe_out() {
         .await
         .unwrap();
     for (port, count) in [(node.metrics_endpoint(), 1100), (archiver, 100)] {
+        let probe = async |number: u32| {
+            let request = "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n";
+            let asked = ask(Ipv4Addr::new(127, 0, 0, 2), port, request).await;
+            let (stream, _) = asked.unwrap_or_else(|error| panic!("probe {number}: {error}"));
+            stream
+        };
+        let mut oldest = probe(0).await;
         let mut held = Vec::new();
-        for number in 0..count {
-            let asked = ask(
-                Ipv4Addr::new(127, 0, 0, 2),
-                port,
-                "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n",
-            )
-            .await;
-            held.push(
-                asked
-                    .unwrap_or_else(|error| panic!("probe {number}: {error}"))
-                    .0,
-            );
+        for number in 1..count {
+            held.push(probe(number).await);
+            // This process may have only 1,024 open files, for all its tests.
+            held.retain(|stream| !is_closed_by_server(stream));
         }
-        let oldest = tokio::time::timeout(PATIENCE, held[0].read_to_end(&mut Vec::new())).await;
-        assert!(oldest.is_ok(), "{port} keeps every connection");
+        let closed = tokio::time::timeout(PATIENCE, oldest.read_to_end(&mut Vec::new())).await;
+        assert!(closed.is_ok(), "{port} keeps every connection");
     }
 }
 
