@@ -297,20 +297,24 @@ impl Args {
         let mut addresses = BTreeSet::from([address.to_owned()]);
         addresses.extend(endpoints_of_shell());
         let names = [journal.name.as_str(), journal.main_name.as_str()];
+        let has_name = |adapter: &Summary| names.contains(&adapter.journal_name.as_str());
+        let has_cluster =
+            |adapter: &Summary| replaced.is_some_and(|it| it.cluster_id == adapter.cluster_id);
         let is_affected = |adapter: &Summary| {
-            let has_cluster = replaced.is_some_and(|it| it.cluster_id == adapter.cluster_id);
             // An adapter also follows onto new nodes at the addresses that it has.
             let has_node = adapter
                 .nodes
                 .iter()
                 .any(|it| journal.endpoints.contains(it));
-            names.contains(&adapter.journal_name.as_str()) && (has_cluster || has_node)
+            has_name(adapter) && (has_cluster(adapter) || has_node)
         };
         if !self.journal.names_nodes() {
+            // Only the cluster's id counts here, because any cluster may have a node on loopback.
             let adapter = dialer.summary(address, ANSWER_MAX).await;
             ensure!(
-                adapter.is_ok_and(|it| is_affected(&it)),
-                "{address} does not confirm that it serves this journal: name the nodes with --journal-endpoints"
+                adapter.is_ok_and(|it| has_name(&it) && has_cluster(&it)),
+                "{address} does not confirm that it serves this journal: name the journal with --journal, and \
+                 its nodes with --journal-endpoints"
             );
         }
         check_api_servers_stopped(&addresses, &dialer, is_affected, &print).await
