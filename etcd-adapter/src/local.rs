@@ -69,6 +69,9 @@ pub async fn find_nodes(flags: &mut JournalFlags, adapters: &[String]) {
         "Using the nodes of this machine's adapter: {}",
         printable(nodes)
     );
+    if let Some(journal) = variables.get(JOURNAL) {
+        eprintln!("That adapter serves the journal {}.", printable(journal));
+    }
     flags.set_defaults(variables);
 }
 
