@@ -10,15 +10,17 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_load::{API_SERVERS, LoadPlan, Outcome, Profile};
 use etcd_recovery::transfer::Line;
+use etcd_recovery::transfer::remote::Dialer;
 use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{TABLE_KEY, Tier};
 use etcd_server::api::Shared;
 use futures::StreamExt;
+use journal_client::TcpConnector;
+use journal_client::transport::Channel;
 use journal_service::metrics::Process;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 
 const OBJECT_BYTES: usize = 1024;
 /// What one version adds to the logical size: its value, its key of 30 bytes, and a fixed 64.
@@ -92,7 +94,11 @@ impl Trial<'_> {
         } = *self.tier;
         // Checkpoints during the fill would cost time and disk space, and test nothing.
         self.shared.replica.checkpoints.lock().is_held = true;
-        let mut kv = KvClient::connect(format!("http://{}", self.address)).await?;
+        let dialer = Dialer {
+            connector: Arc::new(TcpConnector::new(None, false)?),
+            user: None,
+        };
+        let mut kv = KvClient::new(dialer.channel(self.address)?);
         kv.put(PutRequest {
             key: TABLE_KEY.into(),
             value: format!("tier {name}").into(),
