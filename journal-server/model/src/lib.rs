@@ -29,7 +29,7 @@ use stateright::{Model, Property};
 
 pub use guards::Guard;
 use guards::Guard::*;
-use raft::{A, D, Log, Members, NodeId, Nodes, nodes};
+use raft::{A, B, D, Log, Members, NodeId, Nodes, nodes};
 
 /// How D replaces a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +39,9 @@ pub enum Change {
     /// One step adds D and another removes the voter, in either order. openraft uses no joint
     /// configuration for such a step.
     SingleSteps,
+    /// One step removes a voter, and another replaces B by D. Among two voters, that needs no joint
+    /// configuration either, because every old majority shares a voter with every new one.
+    AmongTwo,
 }
 
 /// The bounds of a search, and the guards that it removes.
@@ -162,6 +165,7 @@ impl Journal {
             Members::Four => [old | new; 2],
             Members::Two => [old & new; 2],
             Members::New => [new, new],
+            Members::OtherTwo => [new & nodes(|node| node != B); 2],
         }
     }
 
@@ -172,8 +176,10 @@ impl Journal {
         match (members, self.change) {
             (Members::Old, Change::Joint) => &[Members::Joint],
             (Members::Old, Change::SingleSteps) => &[Members::Four, Members::Two],
+            (Members::Old, Change::AmongTwo) => &[Members::Two],
+            (Members::Two, Change::AmongTwo) => &[Members::OtherTwo],
             (Members::Joint | Members::Four | Members::Two, _) => &[Members::New],
-            (Members::New, _) => &[],
+            (Members::New | Members::OtherTwo, _) => &[],
         }
     }
 

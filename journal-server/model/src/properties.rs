@@ -36,6 +36,9 @@ pub fn all() -> Vec<Property<Journal>> {
         sometimes("notice, two", |_, s| {
             by_notice(s).is_some_and(|log| log.members() == Members::Two)
         }),
+        sometimes("notice, other two", |_, s| {
+            by_notice(s).is_some_and(|log| log.members() == Members::OtherTwo)
+        }),
         sometimes("notice, new and later", |_, s| {
             by_notice(s).is_some_and(is_new_and_later)
         }),

@@ -3,6 +3,7 @@
 /// A, B and C vote at the start. D is a learner, which may replace one of them.
 pub type NodeId = usize;
 pub const A: NodeId = 0;
+pub const B: NodeId = 1;
 #[cfg(test)]
 pub const C: NodeId = 2;
 pub const D: NodeId = 3;
@@ -25,6 +26,8 @@ pub enum Members {
     /// That voter has left, and D does not vote yet.
     Two,
     New,
+    /// After `Two`, D has taken the place of B.
+    OtherTwo,
 }
 
 /// One byte for each entry, the first in the lowest. It holds the entry's term, and the members
@@ -60,7 +63,7 @@ impl Log {
 
     pub fn members(self) -> Members {
         use Members::*;
-        [Old, Joint, Four, Two, New][usize::from(self.last() & 7)]
+        [Old, Joint, Four, Two, New, OtherTwo][usize::from(self.last() & 7)]
     }
 
     fn last(self) -> u8 {

@@ -28,6 +28,13 @@ fn in_single_steps(journal: Journal) -> Journal {
     }
 }
 
+fn among_two(journal: Journal) -> Journal {
+    Journal {
+        change: Change::AmongTwo,
+        ..journal
+    }
+}
+
 /// Visits every state.
 fn assert_safe(journal: Journal) {
     let checker = journal.checker().finish_when(HasDiscoveries::Any);
@@ -88,6 +95,14 @@ fn adding_or_removing_one_voter_is_safe() {
     assert_safe(in_single_steps(within(1, 1, Some(A))));
     assert_safe(in_single_steps(within(1, 1, Some(C))));
     assert_safe(in_single_steps(within(2, 0, Some(A))));
+}
+
+#[test]
+fn replacing_one_of_two_voters_in_a_single_step_is_safe() {
+    assert_safe(among_two(within(1, 1, Some(C))));
+    assert_safe(among_two(within(2, 0, Some(A))));
+    assert_safe(among_two(within(2, 0, Some(C))));
+    assert_found(among_two(within(1, 0, Some(C))), &["notice, other two"]);
 }
 
 #[test]

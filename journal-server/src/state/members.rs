@@ -4,8 +4,9 @@
 //!
 //! This module does no I/O. The steps are small, and the group can work after each of them. First,
 //! new nodes are added as learners. Once they hold the whole log, one change sets the voters. It
-//! uses joint consensus unless it only adds or removes one voter. Finally, the remaining former
-//! members are removed.
+//! uses joint consensus unless every old majority overlaps every new one, as when one voter is
+//! added or removed, or when one of two or four is replaced. Finally, the remaining former members
+//! are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -38,8 +38,10 @@
 //!   will not do so before it has stored E again. So the leader did not count the damaged copy.
 //! - Case `t` <= `b`.
 //!   1. A majority has acknowledged E in term `t`. It is a majority of one of the voter sets, or of
-//!      a set with one voter more or less, to which openraft changes in a single step. Any other
-//!      set takes over only after such a majority has committed a membership at or above E.
+//!      a set to which openraft changes in a single step. It does that only if every old majority
+//!      overlaps every new one, as when one voter is added or removed, or when one of two or four
+//!      is replaced. Any other set takes over only after such a majority has committed a
+//!      membership at or above E.
 //!   2. This majority overlaps every majority of that voter set. So by the rule, it contains a
 //!      voter V that rules E out.
 //!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge
