@@ -16,13 +16,16 @@ use journal_server::process::env::{Drive, Env, Pace, Rng, WallClock};
 use journal_server::process::fatal::{ExitReason, FatalError};
 use journal_server::server::Server;
 use journal_server::state::LEVEL;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::decay::Decay;
 use super::flip;
+use super::foundings::Foundings;
+use super::invariants::Invariants;
+use super::log_delays::LogDelays;
 use super::planted_bugs::{self, PlantedBug};
 use super::profile::{DISK_BYTES, DiskSpeed, Sizes};
 use super::trace::Trace;
@@ -58,6 +61,8 @@ pub struct SimNode {
     speed: Arc<Mutex<(StdRng, DiskSpeed)>>,
     /// No write to the disk ends before this time.
     stalled_until: Arc<Mutex<Instant>>,
+    log_delays: Arc<Mutex<LogDelays>>,
+    foundings: Foundings,
     state: Mutex<State>,
 }
 
@@ -108,6 +113,7 @@ impl SimNode {
         members: &[(String, Host)],
         wire: &Wire,
         trace: &Trace,
+        invariants: &Invariants,
     ) -> Arc<SimNode> {
         let Machine {
             host,
@@ -128,6 +134,8 @@ impl SimNode {
             disk_bytes: sizes.disk_bytes,
             speed: Arc::new(Mutex::new((StdRng::seed_from_u64(rng.next_u64()), speed))),
             stalled_until: Arc::new(Mutex::new(Instant::now())),
+            log_delays: Arc::default(),
+            foundings: Foundings::new(name.clone(), invariants.clone()),
             name,
             host,
             config,
@@ -190,6 +198,7 @@ impl SimNode {
     pub fn put_disk(&self, disk: FaultDisk) {
         self.end(End::Kill, "its disk is replaced");
         *self.disk.lock() = disk;
+        self.foundings.forget();
     }
 
     pub fn starts(&self) -> u32 {
@@ -208,6 +217,10 @@ impl SimNode {
     /// The disk finishes no further write for this time.
     pub fn stall_disk(&self, time: Duration) {
         *self.stalled_until.lock() = Instant::now() + time;
+    }
+
+    pub fn log_delays(&self) -> MutexGuard<'_, LogDelays> {
+        self.log_delays.lock()
     }
 
     /// From now on, the wall clock is ahead of the right time by this much.
@@ -295,14 +308,16 @@ impl SimNode {
         let net = self.wire.boot(self.host);
         let speed = self.speed.clone();
         let stalled_until = self.stalled_until.clone();
+        let log_delays = self.log_delays.clone();
+        let fs = self.decay.mount(self.disk(), Path::new(DATA_DIR));
         let env = Env {
-            fs: planted_bugs::fs(self.bug, self.decay.mount(self.disk(), Path::new(DATA_DIR))),
+            fs: self.foundings.watch(planted_bugs::fs(self.bug, fs)),
             net: Arc::new(net.clone()),
             rng: Rng::from_seed(seed),
             drive: Drive::Tasks,
-            pace: Pace::new(move || {
+            pace: Pace::new(move |group| {
                 let stall = stalled_until.lock().duration_since(Instant::now());
-                speed.lock().next().max(stall)
+                speed.lock().next().max(stall) + log_delays.lock().of(group)
             }),
             wall_clock: WallClock::new({
                 let wrong = 1_800_000_000_000 + seed % 3_600_000;
@@ -458,6 +473,7 @@ impl SimNode {
     /// Flips a random bit in the node file or in a group's log. Call only while no process uses the
     /// disk.
     pub fn flip(&self) {
+        self.foundings.forget();
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         if let Some((path, at)) = flip::anywhere(&self.disk(), Path::new(DATA_DIR), &mut rng) {
             self.trace.event(format_args!(

@@ -155,6 +155,7 @@ impl Scenario {
         ("mixed", Scenario::Recovery(Story::Mixed)),
         ("images", Scenario::Recovery(Story::Images)),
         ("copies", Scenario::Recovery(Story::Copies)),
+        ("resizing", Scenario::Recovery(Story::Resizing)),
         ("voter-killed", Scenario::Recovery(Story::VoterKilled)),
         ("rolling-reboot", Scenario::Recovery(Story::RollingReboot)),
         ("partitions", Scenario::Recovery(Story::Partitions)),

@@ -50,6 +50,7 @@ impl World {
             .map(|number| Host(number as u8))
             .collect();
         let (first_site, spares) = hosts.split_at(profile.nodes);
+        let invariants = Invariants::new(trace.clone());
         let mut nodes = Vec::new();
         for &host in &hosts {
             let site = if profile.two_sites && spares.contains(&host) {
@@ -69,13 +70,13 @@ impl World {
                 has_right_clock: profile.heals,
                 bug,
             };
-            nodes.push(SimNode::new(seed, machine, &members, &wire, &trace));
+            let node = SimNode::new(seed, machine, &members, &wire, &trace, &invariants);
+            nodes.push(node);
         }
         let every = Duration::from_millis(if profile.is_long() { 50 } else { 2 });
         for node in &nodes {
             tokio::spawn(node.clone().supervise(every));
         }
-        let invariants = Invariants::new(trace.clone());
         let name = "simulated".parse().expect("a valid name");
         let world = Arc::new(World {
             profile,

@@ -51,7 +51,7 @@ impl Engine {
             Drive::Tasks => {
                 let pace = shared.env.pace.clone();
                 let pause = move |_: &WriteBatch| {
-                    let pause: BoxFuture<'static, ()> = Box::pin(tokio::time::sleep(pace.next()));
+                    let pause: BoxFuture<'static, ()> = Box::pin(tokio::time::sleep(pace.next(id)));
                     pause
                 };
                 shared.tasks.spawn(

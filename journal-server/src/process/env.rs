@@ -76,25 +76,26 @@ impl Env {
 }
 
 /// The latency of a simulated disk. A log's writer waits for one delay before it executes a write
-/// batch, and for another before it reports the completion. Not used with threads, because real
-/// disks have a latency of their own.
+/// batch, and for another before it reports the completion. The delay may depend on the log's
+/// group, because each log has a writer of its own. Not used with threads, because real disks have
+/// a latency of their own.
 #[derive(Clone)]
-pub struct Pace(Arc<dyn Fn() -> Duration + Send + Sync>);
+pub struct Pace(Arc<dyn Fn(u64) -> Duration + Send + Sync>);
 
 impl Pace {
-    pub fn new(next: impl Fn() -> Duration + Send + Sync + 'static) -> Pace {
+    pub fn new(next: impl Fn(u64) -> Duration + Send + Sync + 'static) -> Pace {
         Pace(Arc::new(next))
     }
 
-    pub fn next(&self) -> Duration {
-        (self.0)()
+    pub fn next(&self, group: u64) -> Duration {
+        (self.0)(group)
     }
 }
 
 impl Default for Pace {
     /// Zero latency.
     fn default() -> Pace {
-        Pace::new(|| Duration::ZERO)
+        Pace::new(|_| Duration::ZERO)
     }
 }
 

@@ -2,8 +2,8 @@
 //! checks the voters.
 //!
 //! In every catalogue and in every voter set of every group, the number of voters is the initial
-//! one, and no zone has a majority. The checks of Raft ([`Invariants::check_group`]) apply to each
-//! cluster separately.
+//! one, unless the story resizes the cluster, and no zone has a majority. The checks of Raft
+//! ([`Invariants::check_group`]) apply to each cluster separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::ledger::Ledger;
-use super::name;
+use super::{Story, name};
 use crate::invariants::Invariants;
 use crate::node::SimNode;
 use crate::wire::Host;
@@ -29,6 +29,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub struct Members {
     world: Arc<World>,
+    story: Story,
     /// The zone of each name. Empty if the nodes are not told their zones.
     zones: BTreeMap<String, usize>,
     ledger: Ledger,
@@ -54,9 +55,15 @@ struct Seen {
 }
 
 impl Members {
-    pub fn watch(world: Arc<World>, zones: BTreeMap<String, usize>, ledger: Ledger) -> Members {
+    pub fn watch(
+        world: Arc<World>,
+        story: Story,
+        zones: BTreeMap<String, usize>,
+        ledger: Ledger,
+    ) -> Members {
         let members = Members {
             world,
+            story,
             zones,
             ledger,
             seen: Arc::default(),
@@ -217,7 +224,7 @@ impl Members {
             .collect();
         let has_majority =
             |zone: &&usize| 2 * zones.iter().filter(|other| *other == zone).count() > voters.len();
-        let why = if voters.len() != self.world.profile.nodes {
+        let why = if voters.len() != self.world.profile.nodes && self.story != Story::Resizing {
             "the number of voters has changed"
         } else if zones.iter().any(has_majority) {
             "one zone has a majority of the voters"

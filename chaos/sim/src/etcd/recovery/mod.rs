@@ -2,7 +2,7 @@
 //!
 //! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep
 //! calling every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A
-//! [`Story`] says what happens. Five stories are random, and differ in who repairs the cluster:
+//! [`Story`] says what happens. Six stories are random, and differ in who repairs the cluster:
 //!
 //! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation
 //!   ([`procedure`]).
@@ -14,6 +14,8 @@
 //!   ends the fork.
 //! - **`copies`**: an operator who has two journals, and puts back [`copies`] of running
 //!   directories.
+//! - **`resizing`**: an operator who grows a cluster from one node, shrinks it and replaces nodes,
+//!   and then loses a machine ([`resizing`]).
 //!
 //! [`split`] has worlds of its own, which lose no disk.
 //!
@@ -33,6 +35,7 @@ mod mistakes;
 mod operator;
 mod procedure;
 mod race;
+mod resizing;
 mod rolling;
 mod site;
 mod sources;
@@ -166,7 +169,10 @@ impl Wait {
 
 /// `replace-after` in the worlds of a story.
 fn replace_after(world: &World, story: Story) -> Duration {
-    let has_default = matches!(story, Story::VoterKilled | Story::Disasters);
+    let has_default = matches!(
+        story,
+        Story::VoterKilled | Story::Disasters | Story::Resizing
+    );
     if has_default {
         world.nodes[0].config().replace_after
     } else {
@@ -177,8 +183,8 @@ fn replace_after(world: &World, story: Story) -> Duration {
 impl Recovery {
     /// Configures all machines, and starts none.
     fn new(world: Arc<World>, mut rng: StdRng, story: Story) -> anyhow::Result<Recovery> {
-        let names_zones =
-            story != Story::Disasters && (story.zones().is_some() || rng.random_bool(0.7));
+        let names_zones = !matches!(story, Story::Disasters | Story::Resizing)
+            && (story.zones().is_some() || rng.random_bool(0.7));
         let zones = story
             .zones()
             .unwrap_or_else(|| site::draw_zones(world.profile.nodes, &mut rng));
@@ -226,7 +232,7 @@ impl Recovery {
         let archivers = archiver::HOSTS
             .map(|host| Archiver::new(host, surroundings.clone(), &mut archiver_tasks));
         Ok(Recovery {
-            members: Members::watch(world.clone(), zones, ledger.clone()),
+            members: Members::watch(world.clone(), story, zones, ledger.clone()),
             joins_existing: story.has_operator() && rng.random_bool(0.3),
             archivers: archivers.into(),
             shelf: Vec::new(),
@@ -251,7 +257,8 @@ impl Recovery {
                 .await?,
         );
         let admin = self.client(OPERATOR).admin();
-        for spare in &self.slots[self.world.profile.nodes..] {
+        let spares = self.slots[self.world.profile.nodes..].iter();
+        for spare in spares.filter(|_| story != Story::Resizing) {
             let add = Change::AddLearner {
                 address: spare.address.address(),
             };

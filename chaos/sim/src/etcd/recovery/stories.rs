@@ -29,6 +29,9 @@ pub enum Story {
     /// An operator has two journals, and starts everything from copies of running directories, or
     /// loses a majority.
     Copies,
+    /// An operator grows a cluster from one node, shrinks it and replaces nodes, until a machine is
+    /// lost for good.
+    Resizing,
     /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This
     /// story alone runs with the default of `replace-after`.
     VoterKilled,
@@ -72,16 +75,13 @@ const EXPECTED: Wait = Wait {
 
 impl Story {
     pub fn is_random(self) -> bool {
-        matches!(
-            self,
-            Story::Disasters | Story::Healing | Story::Mixed | Story::Images | Story::Copies
-        )
+        self == Story::Healing || self.has_operator()
     }
 
     pub(super) fn has_operator(self) -> bool {
         matches!(
             self,
-            Story::Disasters | Story::Mixed | Story::Images | Story::Copies
+            Story::Disasters | Story::Mixed | Story::Images | Story::Copies | Story::Resizing
         )
     }
 
@@ -95,6 +95,9 @@ impl Story {
         }
         // Two machines for spares, and enough for the twins of a majority.
         (profile.extra_nodes, profile.heals) = (2 + profile.nodes / 2 + 1, true);
+        if self == Story::Resizing {
+            (profile.nodes, profile.extra_nodes) = (1, 3);
+        }
         // The smallest sizes that adapters accept, because filling new segments with zeros costs
         // CPU time.
         (profile.sizes.entry_bytes_max, profile.sizes.segment_bytes) = (192 << 10, 384 << 10);
@@ -106,7 +109,8 @@ impl Story {
             Story::VoterKilled
             | Story::RollingReboot
             | Story::BrokenExchange
-            | Story::AlwaysEmpty => Some(vec![0, 1, 2, 3]),
+            | Story::AlwaysEmpty
+            | Story::Resizing => Some(vec![0, 1, 2, 3]),
             Story::ZoneFails => Some(vec![0, 1, 2, 1]),
             Story::Disasters | Story::Images | Story::Copies => Some(vec![0, 1, 2]),
             _ => None,
@@ -147,6 +151,10 @@ impl Recovery {
             }
             Story::Copies => {
                 self.copies().await?;
+                &["lost-write"]
+            }
+            Story::Resizing => {
+                self.resize().await?;
                 &["lost-write"]
             }
             Story::Healing => {
