@@ -50,13 +50,13 @@ pub enum PlantedBug {
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,
     /// A follower delivers too early, a tail check ignores that followers deliver early, a node
-    /// overlooks a fork, a minority begins an election, a conditional append overlooks an entry, or
-    /// a leader gives a heartbeat up after 160 ms.
+    /// overlooks a fork, a minority begins an election, a conditional append overlooks an entry, a
+    /// leader gives a heartbeat up after 160 ms, or a rule of a group's life is broken.
     Raft(Flaw),
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 26] = [
+    pub const ALL: [(&'static str, PlantedBug); 27] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -97,6 +97,10 @@ impl PlantedBug {
         (
             "uncommitted-ignored",
             PlantedBug::Raft(Flaw::UncommittedIgnored),
+        ),
+        (
+            "catalogue-unsynced",
+            PlantedBug::Raft(Flaw::CatalogueUnsynced),
         ),
     ];
 }

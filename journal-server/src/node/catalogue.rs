@@ -2,6 +2,10 @@
 //!
 //! A node does this from its own copy of the catalogue's state, without waiting for a leader. This
 //! module owns the open groups; all other code looks them up here by id.
+//!
+//! **A node id founds a group's log at most once.** The node file lists every log that this node has
+//! opened, and a listed log is never created again. A log leaves that list only after this node has
+//! synced the group's deletion (`synced_catalogue.rs`), and no later group has the same id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use journal_client::Backoff;
+use journal_client::{Backoff, assert_promise};
 use parking_lot::{Mutex, RwLock};
 use proto::{JournalId, JournalName, Trouble};
 use tokio::sync::{mpsc, watch};
@@ -19,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::journal::{Group, Intake, Leadership, Opening, Shared};
 use crate::node::reach::{self, Memory};
+use crate::node::synced_catalogue::CatalogueSyncs;
 use crate::process::fatal::{ExitReason, Failure};
 use crate::process::health::Check;
 use crate::raft::CommandError;
@@ -72,6 +77,7 @@ pub struct Groups {
     closing: AtomicBool,
     lost: mpsc::Sender<u64>,
     pub reach: Memory,
+    pub syncs: CatalogueSyncs,
 }
 
 struct Attempt {
@@ -166,6 +172,7 @@ impl Groups {
         drop(on_wait);
         let groups = Arc::new(Groups {
             shared: shared.clone(),
+            syncs: CatalogueSyncs::new(shared.clone(), system.clone()),
             system,
             journals: RwLock::default(),
             closed: Arc::default(),
@@ -404,9 +411,7 @@ impl Groups {
         if self.closing.load(Ordering::Acquire) {
             return true;
         }
-        // Read `applied` before the catalogue, so that the catalogue reflects every entry below
-        // that position.
-        let applied = self.system.progress().applied;
+        self.syncs.request();
         let (records, level) =
             self.with_catalogue(|catalogue| (catalogue.journals.clone(), catalogue.level));
         self.shared.level.store(level, Ordering::Relaxed);
@@ -453,16 +458,16 @@ impl Groups {
         {
             attempt.give_up.cancel();
         }
-        let deleted = self.reach.deleted_checkpoints(&records);
-        let unwanted = |id: &&u64| !records.contains_key(id);
-        let closed: Vec<u64> = self
-            .journals
-            .read()
-            .keys()
-            .filter(unwanted)
-            .copied()
-            .collect();
-        for id in closed {
+        all_done & self.drop_unlisted(&records).await
+    }
+
+    /// Closes the groups that `records` does not list, and removes their files once the deletion is
+    /// synced. Returns false if something is left to do.
+    async fn drop_unlisted(&self, records: &BTreeMap<u64, JournalRecord>) -> bool {
+        let deleted = self.reach.deleted_checkpoints(records);
+        let unlisted = |id: &u64| !records.contains_key(id);
+        let open: Vec<u64> = self.journals.read().keys().copied().collect();
+        for id in open.into_iter().filter(unlisted) {
             let Some(group) = self.journals.write().remove(&id) else {
                 continue;
             };
@@ -472,20 +477,11 @@ impl Groups {
             }
             self.with_files.lock().insert(id);
         }
-        // A journal's id is the position of the catalogue entry that created it. Until this node
-        // has applied that position, a journal that is missing from the catalogue may be new
-        // instead of deleted, so its files must stay.
-        let unwanted =
-            |id: &&u64| !records.contains_key(id) && !self.openings.lock().contains_key(id);
-        let with_files: Vec<u64> = self
-            .with_files
-            .lock()
-            .iter()
-            .filter(unwanted)
-            .copied()
-            .collect();
+        let mut with_files = self.with_files.lock().clone();
+        with_files.retain(|id| unlisted(id) && !self.openings.lock().contains_key(id));
+        let mut all_done = true;
         for id in with_files {
-            if id >= applied {
+            if !self.syncs.latest().has_deleted(id) {
                 all_done = false;
                 continue;
             }
@@ -649,14 +645,18 @@ impl Groups {
         Ok(ids)
     }
 
-    /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, even
-    /// after a crash at any moment. The node file lists the groups that this node stores, and a
-    /// listed group without a directory looks like a lost disk. So the journal is removed from that
-    /// list first. If a crash leaves the directory behind, the next start finds the directory and
-    /// removes it.
+    /// Removes the files of a deleted journal. Safe to repeat, even after a crash at any moment. The
+    /// node file lists the groups that this node stores, and a listed group without a directory
+    /// looks like a lost disk. So the journal is removed from that list first. If a crash leaves the
+    /// directory behind, the next start finds the directory and removes it.
     async fn remove(&self, id: u64) -> io::Result<()> {
+        assert_promise!(
+            self.syncs.latest().has_deleted(id),
+            "a restart could found the group {id} again"
+        );
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
+        reach::keep_checkpoint(self, id).await;
         let fs = self.shared.env.fs.clone();
         let dir = identity.group_dir(JournalId(id));
         let history = self.shared.history.clone();

@@ -3,7 +3,7 @@
 //! checkpoints allow.
 //!
 //! `state/checkpoints.rs` decides which checkpoints exist, and how far they allow a journal to be
-//! trimmed. The leader of a journal trims it according to its own copy of the catalogue, which is
+//! trimmed. The leader of a journal trims it according to the catalogue that it has synced, which is
 //! safe because a stale copy only trims less. Before it trims, the leader waits until a majority of
 //! the voters, including itself, holds the checkpoint that replaces the trimmed entries. It also
 //! waits for every other voter that still sends health reports, so that any one of them can restore
@@ -200,18 +200,13 @@ impl Groups {
             .map_err(late)?
     }
 
-    /// The registered checkpoints that this node holds completely.
+    /// The checkpoints that this node holds completely, together with their registration. A log
+    /// that is trimmed up to a checkpoint could not be read without either.
     pub fn checkpoints_held(&self) -> Vec<u64> {
-        let ends: Vec<(u64, u64)> = self.with_catalogue(|catalogue| {
-            let registered = catalogue
-                .journals
-                .iter()
-                .filter_map(|(id, it)| Some((*id, it.checkpoint.as_ref()?.registered?)));
-            registered
-                .map(|(id, registered)| (id, registered.end))
-                .collect()
-        });
-        ends.into_iter()
+        let synced = self.syncs.latest();
+        let records = synced.catalogue().journals.iter();
+        records
+            .filter_map(|(id, it)| Some((*id, it.checkpoint.as_ref()?.registered?.end)))
             .filter(|(id, end)| self.get(*id).is_ok_and(|it| is_complete(&it, *end)))
             .map(|(id, _)| id)
             .collect()
@@ -265,13 +260,12 @@ pub(super) fn is_complete(checkpoint: &Group, end: u64) -> bool {
 /// Decides how far this journal can be trimmed now. The result is valid only on the journal's
 /// leader, which does the trimming.
 pub fn trim_of(node: &Node, groups: &Groups, journal: &Group) -> Trim {
-    let (trim_point, has_one) = groups.with_catalogue(|catalogue| {
-        let has_one = catalogue
-            .checkpoints(journal.id())
-            .any(|(_, it)| it.registered.is_some());
-        (catalogue.trim_point(journal.id()), has_one)
-    });
-    match trim_point {
+    let synced = groups.syncs.latest();
+    let catalogue = synced.catalogue();
+    let has_one = catalogue
+        .checkpoints(journal.id())
+        .any(|(_, it)| it.registered.is_some());
+    match catalogue.trim_point(journal.id()) {
         _ if journal.progress().closed_at.is_some() => Trim::Done,
         None if has_one => Trim::WaitsForSecond,
         None => Trim::Done,

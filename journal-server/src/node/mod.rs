@@ -22,6 +22,7 @@ mod readiness;
 pub mod retention;
 pub mod retirement;
 mod spread;
+mod synced_catalogue;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

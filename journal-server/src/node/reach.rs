@@ -11,9 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use journal_log::{Ids, LogEntry};
+use journal_log::{Ids, LogEntry, SegmentFile};
 use parking_lot::Mutex;
-use proto::JournalId;
 use proto::journal::{self as wire, HeldHistory, Span};
 use tokio::sync::oneshot;
 
@@ -43,6 +42,8 @@ pub struct Memory {
     /// The registered checkpoints of the last catalogue, by id. The catalogue forgets a checkpoint
     /// when it deletes it, which is when the history needs its record.
     registered: Mutex<BTreeMap<u64, OfJournal>>,
+    /// The closed checkpoints that go into the history once their deletion is synced, by id.
+    to_keep: Mutex<BTreeMap<u64, (OfJournal, Vec<SegmentFile>)>>,
     /// The last description of each journal, because a status must not wait for the disk.
     described: Mutex<BTreeMap<u64, HeldHistory>>,
 }
@@ -96,8 +97,8 @@ pub async fn run(groups: Arc<Groups>) {
     }
 }
 
-/// Closes the group of a deleted checkpoint, and moves its segments into the history if a
-/// checkpoint is due there.
+/// Closes the group of a deleted checkpoint, and notes its segments for [`keep_checkpoint`] if a
+/// checkpoint is due in the history.
 pub(super) async fn close_checkpoint(groups: &Groups, pieces: &Group, checkpoint: OfJournal) {
     let (journal, registered) = checkpoint;
     let shared = groups.shared();
@@ -122,18 +123,24 @@ pub(super) async fn close_checkpoint(groups: &Groups, pieces: &Group, checkpoint
         log.end_segment();
     }
     pieces.close().await;
-    // As in `Groups::remove`, the node file must forget the group before its files go.
-    let id = pieces.id();
-    if is_kept && shared.identity.note_closed(JournalId(id)).await.is_ok() {
-        let history = shared.history.clone();
-        let segments = log.segment_files();
-        let keep = move || {
-            for segment in &segments {
-                history.keep(journal, Some((id, registered)), segment);
-            }
-        };
-        shared.env.blocking(keep).await;
+    if is_kept {
+        let closed = (checkpoint, log.segment_files());
+        groups.reach.to_keep.lock().insert(pieces.id(), closed);
     }
+}
+
+/// Moves the segments of a closed checkpoint into the history, if they are due there.
+pub(super) async fn keep_checkpoint(groups: &Groups, id: u64) {
+    let Some(((journal, registered), segments)) = groups.reach.to_keep.lock().remove(&id) else {
+        return;
+    };
+    let history = groups.shared().history.clone();
+    let keep = move || {
+        for segment in &segments {
+            history.keep(journal, Some((id, registered)), segment);
+        }
+    };
+    groups.shared().env.blocking(keep).await;
 }
 
 /// Whether the history needs this checkpoint. `spans` are the journal's positions on this node.

@@ -143,13 +143,10 @@ async fn trim(
     if before > progress.start {
         // This node's copy of the catalogue may still have a limit that an operator has raised or
         // removed long ago.
-        groups
-            .applied(
-                catalogue_tail(groups)
-                    .await?
-                    .context("the catalogue has no leader")?,
-            )
-            .await;
+        let tail = catalogue_tail(groups).await?;
+        let tail = tail.context("the catalogue has no leader")?;
+        groups.applied(tail).await;
+        groups.syncs.up_to(tail).await;
         ensure!(
             limits_of(groups, journal.id()) == limits,
             "its limits have changed"

@@ -1,6 +1,6 @@
 //! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs`, `suspicion.rs`,
-//! `network.rs` and `journal/condition.rs`, to prove that it would find them. Only the feature
-//! `testing` compiles this module.
+//! `network.rs`, `journal/condition.rs` and a group's life, to prove that it would find them. Only
+//! the feature `testing` compiles this module.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -27,6 +27,8 @@ pub enum Flaw {
     UncommittedIgnored,
     /// A leader gives a heartbeat up after 160 ms.
     ShortHeartbeatDeadline,
+    /// A node acts on an entry of the catalogue that it has not synced.
+    CatalogueUnsynced,
 }
 
 thread_local! {
