@@ -4,6 +4,9 @@
 //! that while the leader's lease holds. So a leader keeps its long lease, and a group without a
 //! leader waits only for the short timeout.
 //!
+//! openraft's timer runs only while this node leads. It then has one effect: it ends a transfer that
+//! no successor has completed, during which the leader takes no entries.
+//!
 //! Safety depends on none of this, because Raft is safe whenever an election begins.
 
 use std::time::Duration;
@@ -60,6 +63,9 @@ impl Replica {
         let mut lot = Lot::draw();
         let mut led_term = self.log.vote().map_or(0, |vote| vote.term);
         loop {
+            self.raft
+                .runtime_config()
+                .elect(status.role == Role::Leader);
             let heard_term = self.contact.heard().map_or(0, |(term, _)| term);
             let own_term = if status.role == Role::Leader {
                 status.term
@@ -158,6 +164,22 @@ fn silent_since(last_event: Instant, heard: Option<Instant>, save: Save) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::journal::{Leadership, test_group};
+
+    /// The successor has left the group, and there is no other voter to take over.
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_that_no_node_completes_ends() {
+        let (shared, group) = test_group::open().await;
+        let before = group.status().term;
+        group.replica().transfer_to(99).await.unwrap();
+        let mut leadership = group.watch_leadership();
+        let leads_again = leadership
+            .wait_for(|now| matches!(now, Leadership::Leading { term } if *term > before));
+        let led = tokio::time::timeout(Duration::from_secs(15), leads_again).await;
+        drop(led.expect("the last voter must lead again"));
+        test_group::append(&group, "entry".into()).await;
+        shared.stop.cancel();
+    }
 
     #[test]
     fn the_timeout_grows_while_elections_keep_failing() {

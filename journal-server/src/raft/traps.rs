@@ -134,11 +134,14 @@
 //!   - The follower first removes those entries, by passing openraft an empty append request that
 //!     conflicts with them (`raft/ingress.rs`).
 //!   - Test: `a_snapshot_replaces_entries_of_a_deposed_leader`, random worlds.
-//! - Only openraft's election timer, which is off, ends a transfer that fails. Until then the
-//!   leader takes no entries.
+//! - Only openraft's election timer ends a transfer that fails, and only after seconds. Until then
+//!   the leader takes no entries.
 //!   - If the successor has not taken over after a heartbeat interval, the leader asks the other
 //!     voters to take over (`journal/mod.rs`).
-//!   - Test: `another_voter_takes_over_from_a_silent_successor`.
+//!   - That timer is on while a node leads, for the case that no other voter can
+//!     (`raft/election_timer.rs`).
+//!   - Tests: `another_voter_takes_over_from_a_silent_successor`,
+//!     `a_transfer_that_no_node_completes_ends`.
 //! - A follower begins an election only after the leader's lease and an election timeout, even if
 //!   the leader is dead.
 //!   - The followers poll each other, and one of them transfers the leadership to itself
