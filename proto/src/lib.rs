@@ -21,6 +21,7 @@ pub use history::Reach;
 pub use journal::NodeKind;
 pub use listed_name::ListedName;
 pub use mark::Mark;
+pub use status::MemberRole;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};
 

@@ -56,7 +56,7 @@ pub enum PlantedBug {
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 27] = [
+    pub const ALL: [(&'static str, PlantedBug); 28] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -102,6 +102,7 @@ impl PlantedBug {
             "catalogue-unsynced",
             PlantedBug::Raft(Flaw::CatalogueUnsynced),
         ),
+        ("uncommitted-done", PlantedBug::Raft(Flaw::UncommittedDone)),
     ];
 }
 

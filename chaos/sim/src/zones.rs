@@ -295,10 +295,11 @@ async fn leader_leaves(cluster: &TestCluster) -> anyhow::Result<()> {
     ]);
     // One voter leaves without a joint configuration.
     let configs = [voters.clone()];
+    let step = journal_server::state::MemberStep::SetVoters(voters);
     tokio::select! {
         biased;
         reached = soon("the leader is no voter", || leader.status().configs == configs) => reached?,
-        ended = leader.replica().set_voters(voters) => anyhow::bail!("the change has ended too early: {ended:?}"),
+        ended = leader.replica().take_step(leader.status().term, step) => anyhow::bail!("the change has ended too early: {ended:?}"),
     }
     alone_with(cluster, f).await
 }

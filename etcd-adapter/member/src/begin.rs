@@ -266,8 +266,7 @@ async fn look(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
         token.is_some_and(|token| !in_cluster().any(|node| was_formed_with(node, token)));
     for node in in_cluster() {
         match node
-            .members
-            .iter()
+            .staying_members()
             .find(|listed| listed.address == initial.address)
         {
             Some(listed) if Some(listed.node_id) == own => {}

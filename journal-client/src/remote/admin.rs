@@ -14,7 +14,7 @@ use proto::journal::Retention;
 use proto::journal::catalogue_client::CatalogueClient;
 use proto::journal::change_members_request as change;
 use proto::journal::cluster_client::ClusterClient;
-use proto::{JournalId, JournalName, Lineage, NodeId, Position};
+use proto::{JournalId, JournalName, Lineage, MemberRole, NodeId, Position};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
@@ -395,14 +395,14 @@ impl Admin {
         })
     }
 
-    /// Describes the remaining steps of a change; `None` once it is complete. Asks all nodes, but a
+    /// Describes the remaining steps of a change; `None` once it is over. Asks all nodes, but a
     /// node's answer counts only on two conditions. The node must have applied the catalogue entry
     /// that records the change. And the node must be a member or lead the catalogue, because only
     /// such nodes still receive the catalogue's updates.
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
-        remaining_of(change.position, &answers).ok_or_else(|| {
+        remaining_of(change, &answers).ok_or_else(|| {
             Error::Unavailable("no current member that has applied the change was reached".into())
         })
     }
@@ -574,19 +574,25 @@ fn to_node(to: Option<NodeId>) -> u64 {
     to.map_or(0, |node| node.0)
 }
 
-/// The remaining steps of the change recorded at `position`, according to these nodes. Returns
-/// `Some(None)` if the change is complete, and `None` if no node's answer counts (see
-/// [`Admin::remaining`]).
-fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>> {
+/// The remaining steps of a change, according to these nodes. Returns `Some(None)` if the change is
+/// over, and `None` if no node's answer counts (see [`Admin::remaining`]).
+fn remaining_of(change: &RecordedChange, answers: &[&NodeStatus]) -> Option<Option<String>> {
+    let RecordedChange { node, position, .. } = *change;
     let informed = |status: &NodeStatus| {
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
     };
     // `change_position` is the position of the change that a node is working on, or 0 for none. Our
-    // change is over if that value is 0. It is also over if the value is above `position`, because
-    // the next change begins only after ours has ended or was replaced.
-    let is_over =
-        |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
+    // change is over if that value is 0. A later change may have taken the place of ours, and then
+    // finishes its work, so the role of our node must have settled, too.
+    let is_unsettled = |member: &wire::MemberStatus| {
+        member.node_id == node.0
+            && (member.is(MemberRole::Joining) || member.is(MemberRole::Leaving))
+    };
+    let is_over = |status: &NodeStatus| {
+        status.change_position == 0
+            || (status.change_position > position && !status.members.iter().any(is_unsettled))
+    };
     let informed_nodes: Vec<_> = answers.iter().filter(|status| informed(status)).collect();
     let first = informed_nodes.first()?;
     let over = informed_nodes.iter().any(|status| is_over(status));
@@ -692,24 +698,50 @@ mod tests {
         }
     }
 
+    fn at(position: u64) -> RecordedChange {
+        RecordedChange {
+            node: NodeId(3),
+            position,
+            message: String::new(),
+        }
+    }
+
+    #[test]
+    fn a_removal_is_not_over_because_another_has_taken_its_place() {
+        let mut displaced = node(true, "leader", 40, 35);
+        displaced.members.push(wire::MemberStatus {
+            node_id: 3,
+            role: "leaving".into(),
+            ..Default::default()
+        });
+        let remaining = remaining_of(&at(22), &[&displaced]);
+        assert_eq!(remaining, Some(Some("change 35".to_owned())));
+    }
+
     #[test]
     fn only_informed_nodes_can_report_the_end_of_a_change() {
         let remaining = Some(Some("change 22".to_owned()));
         let in_progress = node(true, "leader", 30, 22);
-        assert_eq!(remaining_of(22, &[&in_progress]), remaining);
+        assert_eq!(remaining_of(&at(22), &[&in_progress]), remaining);
         for uninformed in [node(true, "leader", 22, 0), node(false, "follower", 40, 0)] {
-            assert_eq!(remaining_of(22, &[&uninformed]), None);
-            assert_eq!(remaining_of(22, &[&uninformed, &in_progress]), remaining);
+            assert_eq!(remaining_of(&at(22), &[&uninformed]), None);
+            assert_eq!(
+                remaining_of(&at(22), &[&uninformed, &in_progress]),
+                remaining
+            );
         }
         for finished in [
             node(true, "follower", 31, 0),
             node(false, "leader", 31, 0),
             node(true, "leader", 40, 35),
         ] {
-            assert_eq!(remaining_of(22, &[&in_progress, &finished]), Some(None));
+            assert_eq!(
+                remaining_of(&at(22), &[&in_progress, &finished]),
+                Some(None)
+            );
         }
         // A repeated request gets a new position (25), but the nodes keep reporting the position of
         // the original request (22). The change must still count as in progress.
-        assert_eq!(remaining_of(25, &[&in_progress]), remaining);
+        assert_eq!(remaining_of(&at(25), &[&in_progress]), remaining);
     }
 }

@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use proto::journal::{self as wire, change_members_request, cluster_server};
 use proto::peer::control_request;
 use proto::tool::JOURNAL_TOOL;
-use proto::{JournalName, NodeId, NodeKind};
+use proto::{JournalName, MemberRole, NodeId, NodeKind};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -17,7 +17,7 @@ use super::{
     show_only, status_of,
 };
 use crate::api::rules::{Action, Rules};
-use crate::journal::{Admission, Group};
+use crate::journal::{Admission, Group, Leadership};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::node::checkpoints::{Trim, trim_of};
@@ -111,23 +111,20 @@ impl cluster_server::Cluster for ClusterService {
         show_only(&mut status, context.rules.shows_all(asking), |id| {
             context.shows(asking, id)
         });
-        status.members = catalogue
-            .members
-            .iter()
-            .map(|(node, record)| {
-                let own = *node == groups.shared().node();
-                wire::MemberStatus {
-                    node_id: *node,
-                    name: record.member.name.clone(),
-                    address: record.member.address.clone(),
-                    role: if record.voter { "voter" } else { "learner" }.to_owned(),
-                    reachable: own || self.node.reachable(NodeId(*node)),
-                    quarantined: catalogue.quarantined.contains(node),
-                    zone: record.zone.clone(),
-                    kind: record.member.kind.into(),
-                }
-            })
-            .collect();
+        let member_status = |(node, member, role): (u64, &Member, MemberRole)| {
+            let zone = catalogue.members.get(&node).map(|record| &record.zone);
+            wire::MemberStatus {
+                node_id: node,
+                name: member.name.clone(),
+                address: member.address.clone(),
+                role: role.as_str().to_owned(),
+                reachable: self.answers(&context, node),
+                quarantined: catalogue.quarantined.contains(&node),
+                zone: zone.cloned().unwrap_or_default(),
+                kind: member.kind.into(),
+            }
+        };
+        status.members = catalogue.reported_members().map(member_status).collect();
         let steps = catalogue.steps.into_iter();
         status.steps = steps
             .map(|step| wire::ExchangeStep {
@@ -529,6 +526,8 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
             .copied()
             .collect(),
         voters: voters.into_iter().collect(),
+        voter_sets: status.configs.iter().map(wire::Voters::from).collect(),
+        lacks_quorum: matches!(group.leadership(), Leadership::Not(why) if why.reason == Reason::NoQuorum),
         ..wire::GroupStatus::default()
     }
 }

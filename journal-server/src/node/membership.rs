@@ -6,6 +6,11 @@
 //! whenever the catalogue changes, and also on a timer: five times a second while a change of
 //! members is under way, and every ten seconds otherwise. So the next leader finishes what a dead
 //! leader left half-way.
+//!
+//! **No leader takes a group back to an earlier change.** A leader notes its term first, then reads
+//! the catalogue linearizably, and proposes steps only in that term. It reports the group as done
+//! only if the members are committed, and a majority has then confirmed the term. So every later
+//! leader reads the catalogue later, too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +23,7 @@ use tokio::sync::mpsc;
 
 use crate::journal::{Group, Leadership};
 use crate::node::catalogue::{Groups, next_change};
-use crate::raft::{CommandError, Replica, Role};
+use crate::raft::{CommandError, Role};
 use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
 
 /// Longest time between two runs of the reconciler while no change of members is under way.
@@ -71,9 +76,12 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     };
     report_lost_entries(groups).await;
     redial_moved_members(groups);
-    let leads = |group: &Arc<Group>| matches!(group.leadership(), Leadership::Leading { .. });
-    let led: Vec<_> = groups.all().into_iter().filter(leads).collect();
-    let Some(one) = led.first() else {
+    let with_term = |group: Arc<Group>| match group.leadership() {
+        Leadership::Leading { term } => Some((group, term)),
+        Leadership::Transferring(_) | Leadership::Not(_) => None,
+    };
+    let led: Vec<_> = groups.all().into_iter().filter_map(with_term).collect();
+    let Some((one, _)) = led.first() else {
         // This node leads no group, but may become a leader at any time. So run the reconciler
         // often while a change is under way.
         return Ok(groups.with_catalogue(|catalogue| catalogue.change.is_some()));
@@ -103,11 +111,15 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
         transfer_leaderships(groups, one).await;
         return Ok(false);
     }
-    let catalogue = groups.with_catalogue(Catalogue::clone);
+    let synced = tokio::time::timeout(ANSWER_TIMEOUT, groups.syncs.up_to(tail)).await?;
+    let catalogue = synced.catalogue();
     let mut busy = catalogue.change.is_some();
-    for group in led {
+    for (group, term) in led {
+        if synced.has_deleted(group.id()) {
+            continue;
+        }
         // A group that can take no step now must not hold up the others.
-        match steps(groups, &group, &catalogue).await {
+        match steps(groups, &group, term, catalogue).await {
             Ok(more) => busy |= more,
             Err(error) => {
                 tracing::debug!(journal = group.name(), "membership step failed: {error:#}");
@@ -239,97 +251,104 @@ async fn transfer_leaderships(groups: &Groups, led: &Group) {
     }
 }
 
-/// Takes steps until the group has the members of the catalogue or must wait. Returns true if there
-/// is more to do soon.
+/// Takes steps in `term` until the group has the members of the catalogue or must wait. Returns true
+/// if there is more to do soon.
 async fn steps(
     groups: &Arc<Groups>,
     group: &Arc<Group>,
+    term: u64,
     catalogue: &Catalogue,
 ) -> anyhow::Result<bool> {
     if catalogue.members.is_empty() {
         return Ok(true);
     }
     let replica = group.replica();
-    let own = groups.shared().node();
-    let may_lead = |node| groups.shared().admission.may_lead(node);
+    let id = JournalId(group.id());
     for _ in 0..16 {
         let view = replica.view();
-        let step = state::next_step(catalogue, &view);
-        // A node is removed from `system` (the catalogue's group) after all other groups, because a
-        // node that has left `system` can no longer change the members of the groups that it leads.
-        // But `system` does not wait for the other groups if it is already half-way through a
-        // change of voters (a joint configuration, with two voter sets). It finishes that change,
-        // whatever was requested since. Finishing is safe because the other groups removed the
-        // leaving nodes before `system` began the change.
-        let begins = view.configs.len() < 2;
-        if group.id() == JournalId::SYSTEM.0
-            && begins
-            && removes_node(&step, &view)
-            && other_groups_pending(catalogue)
+        let step = state::next_step(catalogue, id, &view);
+        // A leader that is leaving gives way before the step that removes it. The catalogue's leader
+        // does so as soon as it has added the new set, because it gets no copy of new checkpoints,
+        // and so could not register them.
+        let staying = match &step {
+            MemberStep::SetVoters(voters) => Some(voters),
+            MemberStep::WaitForCommit if id == JournalId::SYSTEM => view.configs.last(),
+            _ => None,
+        };
+        if let Some(staying) = staying
+            && give_way(groups, group, &view, staying).await
         {
             return Ok(true);
         }
         match &step {
             MemberStep::Done => {
-                let pending = catalogue
-                    .change
-                    .as_ref()
-                    .filter(|change| change.groups.contains(&group.id()));
-                if let Some(change) = pending {
-                    tracing::info!(
-                        journal = group.name(),
-                        change = change.id,
-                        "change of members completed"
-                    );
-                    let reconciled = Command::ChangeReconciled {
-                        change_id: change.id,
-                        group_id: group.id(),
-                    };
-                    report(groups, reconciled).await;
-                }
+                report_done(groups, group, term, catalogue).await?;
                 return Ok(false);
             }
-            MemberStep::WaitFor(nodes) => {
-                tracing::debug!(
-                    journal = group.name(),
-                    ?nodes,
-                    "waiting for learners to catch up"
-                );
+            MemberStep::WaitFor(_) | MemberStep::WaitForCommit => {
+                tracing::debug!(journal = group.name(), ?step, "membership step waits");
                 return Ok(true);
             }
-            // If the step removes the leader, the leader transfers its leadership first, and its
-            // successor takes the step. If every possible successor has a slow disk or is silent,
-            // the leader takes the step itself, and the others then elect a new leader. The leader
-            // must not wait for a healthy successor, because this change may be the one that
-            // replaces the slow disks.
-            MemberStep::SetVoters(voters)
-                if !voters.contains(&own)
-                    && successors(&view, voters).into_iter().any(may_lead) =>
-            {
-                let successors = successors(&view, voters);
-                let may = |node| successors.contains(&node) && may_lead(node);
-                if let Err(refusal) = group.transfer(None, may).await {
-                    tracing::debug!(journal = group.name(), "not handed over yet: {refusal}");
-                }
-                return Ok(true);
+            _ => {
+                tokio::time::timeout(ANSWER_TIMEOUT, replica.take_step(term, step.clone()))
+                    .await??
             }
-            step => tokio::time::timeout(ANSWER_TIMEOUT, take(replica, step)).await??,
         }
         tracing::info!(journal = group.name(), ?step, "membership step taken");
     }
     Ok(true)
 }
 
-/// Takes one step. If a step is abandoned half-way for lack of a majority, the next run continues
-/// from the membership that the step left behind.
-async fn take(replica: &Replica, step: &MemberStep) -> Result<(), CommandError> {
-    match step {
-        MemberStep::AddLearner { node, member } => replica.add_learner(*node, member.clone()).await,
-        MemberStep::SetAddress { node, member } => replica.set_member(*node, member.clone()).await,
-        MemberStep::SetVoters(voters) => replica.set_voters(voters.clone()).await,
-        MemberStep::RemoveLearner { node } => replica.remove_learner(*node).await,
-        MemberStep::Done | MemberStep::WaitFor(_) => Ok(()),
+/// Tries to transfer the leadership if this node is not among the `staying` voters. Returns false if
+/// this node is to go on, which includes that every possible successor has a slow disk or is silent.
+/// A leader must not wait for a healthy successor, because this change may be the one that replaces
+/// the slow disks. The others elect a new leader once it has removed itself.
+async fn give_way(
+    groups: &Groups,
+    group: &Group,
+    view: &GroupView,
+    staying: &BTreeSet<u64>,
+) -> bool {
+    let shared = groups.shared();
+    let mut successors = successors(view, staying);
+    successors.retain(|node| shared.admission.may_lead(*node));
+    if staying.contains(&shared.node()) || successors.is_empty() {
+        return false;
     }
+    if let Err(refusal) = group.transfer(None, |it| successors.contains(&it)).await {
+        tracing::debug!(journal = group.name(), "not handed over yet: {refusal}");
+    }
+    true
+}
+
+/// Tells the catalogue that the group has completed the pending change, if it waits for that.
+async fn report_done(
+    groups: &Groups,
+    group: &Group,
+    term: u64,
+    catalogue: &Catalogue,
+) -> anyhow::Result<()> {
+    let group_id = group.id();
+    let pending = catalogue.change.as_ref();
+    let Some(change) = pending.filter(|change| change.groups.contains(&group_id)) else {
+        return Ok(());
+    };
+    // The replica is asked, because a closed journal refuses the tail checks of clients.
+    let confirmation = group.replica().check_tail(ANSWER_TIMEOUT);
+    let confirmed = tokio::time::timeout(ANSWER_TIMEOUT, confirmation).await??;
+    anyhow::ensure!(confirmed.term == term, "another node has led meanwhile");
+    let change_id = change.id;
+    tracing::info!(
+        journal = group.name(),
+        change = change_id,
+        "change of members completed"
+    );
+    let reconciled = Command::ChangeReconciled {
+        change_id,
+        group_id,
+    };
+    report(groups, reconciled).await;
+    Ok(())
 }
 
 /// The possible successors: nodes that are voters before and after the change. A learner that is
@@ -339,28 +358,6 @@ fn successors(view: &GroupView, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
         .last()
         .map(|now| now & voters)
         .unwrap_or_default()
-}
-
-fn removes_node(step: &MemberStep, view: &GroupView) -> bool {
-    match step {
-        MemberStep::SetVoters(voters) => !view
-            .configs
-            .iter()
-            .flatten()
-            .all(|node| voters.contains(node)),
-        MemberStep::RemoveLearner { .. } => true,
-        _ => false,
-    }
-}
-
-fn other_groups_pending(catalogue: &Catalogue) -> bool {
-    let change = catalogue.change.as_ref();
-    change.is_some_and(|change| {
-        change
-            .groups
-            .iter()
-            .any(|group| *group != JournalId::SYSTEM.0)
-    })
 }
 
 /// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::{JournalId, Trouble};
+use proto::{JournalId, MemberRole, Trouble};
 use tokio::time::Instant;
 
 use crate::journal::{Group, Leadership};
@@ -154,10 +154,11 @@ fn missing_vote_in(
     // In a joint configuration, a majority of the old voters is still needed, so only a vote in
     // both sets counts.
     let votes = |status: &ReplicaStatus| status.configs.iter().all(|voters| voters.contains(&own));
-    if groups
+    let votes_everywhere = groups
         .iter()
-        .all(|status| status.is_some_and(|status| status.initialized && votes(status)))
-    {
+        .all(|status| status.is_some_and(|status| status.initialized && votes(status)));
+    // This node's logs may show a vote that is not committed yet.
+    if votes_everywhere && catalogue.role_of(own) != MemberRole::Joining {
         return None;
     }
     // A new node that has not applied its own admission cannot know yet whether it is a spare.

@@ -402,13 +402,7 @@ fn members(system: &Group) -> Option<wire::Members> {
             kind: it.kind.into(),
         })
         .collect();
-    let voters = status
-        .configs
-        .into_iter()
-        .map(|set| wire::Voters {
-            node_ids: set.into_iter().collect(),
-        })
-        .collect();
+    let voters = status.configs.iter().map(wire::Voters::from).collect();
     Some(wire::Members {
         nodes,
         voters,

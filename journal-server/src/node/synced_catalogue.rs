@@ -34,10 +34,10 @@ impl SyncedCatalogue {
         }
     }
 
-    /// Whether the group was deleted. A group's id is the position of the entry that created it, so
-    /// a missing group with a higher id may be new instead.
+    /// Whether the journal was deleted. A journal's id is the position of the entry that created it, so
+    /// a missing one with a higher id may be new instead.
     pub fn has_deleted(&self, id: u64) -> bool {
-        id < self.applied && !self.catalogue().journals.contains_key(&id)
+        (1..self.applied).contains(&id) && !self.catalogue().journals.contains_key(&id)
     }
 }
 

@@ -29,6 +29,8 @@ pub enum Flaw {
     ShortHeartbeatDeadline,
     /// A node acts on an entry of the catalogue that it has not synced.
     CatalogueUnsynced,
+    /// A group reports a change of members that it has not committed.
+    UncommittedDone,
 }
 
 thread_local! {

@@ -72,6 +72,7 @@ use journal_client::assert_promise;
 use openraft::Instant as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::metrics::RaftServerMetrics;
+use openraft::raft::Precondition;
 use openraft::type_config::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EntryPayload, ServerState, SnapshotPolicy};
 use proto::Trouble;
@@ -91,7 +92,7 @@ use crate::raft::leader_contact::LeaderContact;
 use crate::raft::outcomes::AppendOutcomes;
 use crate::raft::progress::ProgressTracker;
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{self, Command, GroupState, GroupView, Member, Outcome};
+use crate::state::{self, Command, GroupState, GroupView, Member, MemberStep, Outcome};
 use journal_log::{Kind, Log, LogEntry, Stamp, Version};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -548,6 +549,7 @@ impl Replica {
             .chain([self.node])
             .collect();
         GroupView {
+            is_committed: status.members_at < Some(tail) || is_planted!(UncommittedDone),
             configs: status.configs,
             nodes: status.nodes,
             caught_up,
@@ -563,46 +565,63 @@ impl Replica {
         answering
     }
 
-    pub async fn add_learner(&self, node: u64, member: Member) -> Result<(), CommandError> {
-        self.raft
-            .add_learner(node, member, false)
-            .await
-            .map(drop)
-            .map_err(command_error)
-    }
-
     /// Replicates to this address of the node from now on, whatever the membership says.
     pub fn dial(&self, node: u64, address: &str) {
         self.connections.set(self.peers.get(node, address));
     }
 
-    pub async fn set_member(&self, node: u64, member: Member) -> Result<(), CommandError> {
-        // Connect to the new address before proposing the change, because committing the change may
-        // need the acknowledgement of the node that has moved.
-        self.dial(node, &member.address);
-        let change = ChangeMembers::SetNodes([(node, member)].into());
-        self.raft
-            .change_membership(change, true)
-            .await
-            .map(drop)
-            .map_err(command_error)
+    /// Takes one step of a change of members, and waits until it is committed. Refuses if the
+    /// leadership of `term` is over, because a later leader may know a later change. If a step is
+    /// abandoned half-way, the next one continues from the membership that it has left behind.
+    pub async fn take_step(&self, term: u64, step: MemberStep) -> Result<(), CommandError> {
+        let leads = Precondition::CommittedLeaderId {
+            committed_leader_id: types::CommittedLeaderId::new(term),
+        };
+        let change = match step {
+            MemberStep::Done | MemberStep::WaitFor(_) | MemberStep::WaitForCommit => return Ok(()),
+            MemberStep::AddVoterSet(voters) => return self.add_voter_set(voters, leads).await,
+            MemberStep::AddLearner { node, member } => {
+                ChangeMembers::AddNodes([(node, member)].into())
+            }
+            MemberStep::SetAddress { node, member } => {
+                // Connect to the new address first, because committing the change may need the
+                // acknowledgement of the node that has moved.
+                self.dial(node, &member.address);
+                ChangeMembers::SetNodes([(node, member)].into())
+            }
+            MemberStep::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
+            MemberStep::RemoveLearner { node } => ChangeMembers::RemoveNodes([node].into()),
+        };
+        let changed = self.raft.change_membership_if(change, false, [leads]).await;
+        changed.map(drop).map_err(command_error)
     }
 
-    pub async fn set_voters(&self, voters: BTreeSet<u64>) -> Result<(), CommandError> {
-        let change = ChangeMembers::ReplaceAllVoters(voters.clone());
-        match self.raft.change_membership(change, false).await {
-            Ok(_) => Ok(()),
-            Err(error) => Err(command_error(error)),
-        }
-    }
-
-    pub async fn remove_learner(&self, node: u64) -> Result<(), CommandError> {
-        let change = ChangeMembers::RemoveNodes([node].into());
-        self.raft
-            .change_membership(change, false)
-            .await
-            .map(drop)
-            .map_err(command_error)
+    /// Enters a joint configuration, and stays in it.
+    async fn add_voter_set(
+        &self,
+        voters: BTreeSet<u64>,
+        leads: Precondition<TypeConfig>,
+    ) -> Result<(), CommandError> {
+        let now = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        let mut configs = now.membership().get_joint_config().clone();
+        configs.retain(|set| *set != voters);
+        configs.push(voters);
+        let nodes = now.membership().nodes().map(|(id, it)| (*id, it.clone()));
+        let joint = types::Membership::new(configs, nodes.collect::<BTreeMap<_, _>>())
+            .map_err(|error| Refusal::new(Reason::ChangeUnderWay, error.to_string()))?;
+        let is_unchanged = Precondition::LastMembershipLogId {
+            last_membership_log_id: *now.log_id(),
+        };
+        let preconditions = [leads, is_unchanged];
+        let appended = self
+            .raft
+            .append_membership(joint, EntryPayload::Blank, preconditions);
+        appended.await.map(drop).map_err(command_error)
     }
 
     /// Asks a follower to become the leader at once. [`Replica::status`] shows whether it did.
@@ -701,7 +720,7 @@ pub enum CommandError {
 }
 
 /// Finds the last membership below `position`, whether or not it is committed, and returns its
-/// voter sets (two during a joint consensus). The result is empty if no membership is known. Used
+/// voter sets (several during a joint consensus). The result is empty if no membership is known. Used
 /// while a log is damaged and its group cannot run yet. `versions` are the log's stored copies of
 /// the state and the membership; the search begins at the last one below `position`. `read(from)`
 /// returns the next entries starting at `from`, and a list of unreadable positions.

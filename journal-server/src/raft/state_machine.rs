@@ -38,7 +38,7 @@ use tokio::sync::{oneshot, watch};
 use super::types::{self, LogId, Membership, StoredMembership, TypeConfig};
 use crate::process::offload::Offload;
 use crate::raft::progress::ProgressTracker;
-use crate::state::{self, BadState, GroupState, Outcome};
+use crate::state::{self, BadState, GroupMembers, GroupState, Outcome};
 use journal_log::{self, Kind, Log, Version};
 
 /// After a trim, the state is saved as a version only once the last version is at least this many
@@ -144,6 +144,9 @@ impl StateMachine {
     ) -> (Outcome, bool) {
         match payload {
             EntryPayload::Membership(membership) => {
+                let mut next = GroupState::clone(&self.state.borrow());
+                next.apply_members(group_members(&membership));
+                self.state.send_replace(Arc::new(next));
                 self.membership = StoredMembership::new(Some(id), membership);
                 (Outcome::Nothing, true)
             }
@@ -504,8 +507,17 @@ fn encode(state: &GroupState, membership: &StoredMembership) -> Bytes {
 
 fn decode(bytes: &[u8]) -> io::Result<(GroupState, StoredMembership)> {
     let bad = |error: BadState| io::Error::other(format!("the written state is unusable: {error}"));
-    let (state, at, membership) = state::decode_version(bytes).map_err(bad)?;
+    let (mut state, at, membership) = state::decode_version(bytes).map_err(bad)?;
     let membership: Membership = types::membership_in(membership).map_err(io::Error::other)?;
     let at = types::maybe_id_in(at).map_err(io::Error::other)?;
+    state.apply_members(group_members(&membership));
     Ok((state, StoredMembership::new(at, membership)))
+}
+
+fn group_members(membership: &Membership) -> GroupMembers {
+    let nodes = membership.nodes();
+    GroupMembers {
+        configs: membership.get_joint_config().clone(),
+        nodes: nodes.map(|(id, member)| (*id, member.clone())).collect(),
+    }
 }

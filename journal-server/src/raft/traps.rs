@@ -166,7 +166,8 @@
 //!   - Test: `damage_found_by_a_reader_is_repaired_before_it_is_served`.
 //! - A group does not leave a joint configuration by itself.
 //!   - While the catalogue records a membership change, each leader checks its group five times a
-//!     second, and proposes the next step of the change (`node/membership.rs`).
+//!     second, and proposes the next step of the change (`node/membership.rs`). The catalogue's
+//!     group stays in one until the other groups have changed (`state/members.rs`).
 //!   - Test: `a_joint_configuration_left_half_way_is_finished_first`.
 //! - By default a snapshot is made at the applied id, so the purge that follows it would remove
 //!   entries that clients may still read.

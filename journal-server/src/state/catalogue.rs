@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Checkpoint, Command, ExchangeStep, FilledFrom, Member, MemberChange, Outcome, Refused,
-    Retention, Stage, Superseded, TrimPolicy, stem,
+    Checkpoint, Command, ExchangeStep, FilledFrom, GroupMembers, Member, MemberChange, Outcome,
+    Refused, Retention, Stage, Superseded, TrimPolicy, stem,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +19,9 @@ pub struct Catalogue {
     pub journals: BTreeMap<u64, JournalRecord>,
     pub members: BTreeMap<u64, MemberRecord>,
     pub change: Option<PendingChange>,
+    /// The applied members of the group `system`. Raft's entries change them, and a version stores
+    /// them beside the state.
+    pub system: GroupMembers,
     /// The position of the last entry that changed `members`.
     pub changed_at: u64,
     /// The latest steps of automatic exchange, the newest last.
@@ -110,6 +113,7 @@ impl Default for Catalogue {
             journals: BTreeMap::new(),
             members: BTreeMap::new(),
             change: None,
+            system: GroupMembers::default(),
             changed_at: 0,
             steps: Vec::new(),
             quarantined: BTreeSet::new(),
@@ -159,20 +163,6 @@ impl Catalogue {
             .iter()
             .filter(|(_, record)| record.voter)
             .map(|(node, record)| (*node, &record.member))
-    }
-
-    /// The voter set of a journal created now. A node that is being promoted is left out, because
-    /// it may not be reachable yet. That node becomes a voter of the new group in the usual way,
-    /// once it answers and holds the whole log.
-    pub fn founders(&self) -> BTreeMap<u64, Member> {
-        let promoted = match self.change.as_ref().map(|change| &change.what) {
-            Some(MemberChange::Promote { node }) => Some(*node),
-            _ => None,
-        };
-        let founders = self.voters().filter(|(node, _)| Some(*node) != promoted);
-        founders
-            .map(|(node, member)| (node, member.clone()))
-            .collect()
     }
 
     pub(super) fn apply(&mut self, position: u64, command: &Command) -> Outcome {
@@ -536,9 +526,17 @@ mod tests {
 
     fn three() -> Catalogue {
         let mut catalogue = Catalogue::default();
-        let members = [(1, member("a")), (2, member("b")), (3, member("c"))].into();
+        let members = BTreeMap::from([(1, member("a")), (2, member("b")), (3, member("c"))]);
+        catalogue.system = GroupMembers {
+            configs: vec![[1, 2, 3].into()],
+            nodes: members.clone(),
+        };
         catalogue.apply(1, &Command::Found { members });
         catalogue
+    }
+
+    fn voters(catalogue: &Catalogue) -> Vec<u64> {
+        catalogue.voters().map(|(node, _)| node).collect()
     }
 
     fn create(catalogue: &mut Catalogue, position: u64, name: &str) -> Outcome {
@@ -793,58 +791,6 @@ mod tests {
     }
 
     #[test]
-    fn a_new_journal_does_not_wait_for_a_member_change() {
-        let mut catalogue = three();
-        let founders = |catalogue: &Catalogue| catalogue.founders().into_keys().collect::<Vec<_>>();
-        catalogue.apply(
-            5,
-            &Command::ChangeMembers(MemberChange::AddLearner {
-                node: 4,
-                member: member("d"),
-            }),
-        );
-        catalogue.apply(
-            6,
-            &Command::ChangeReconciled {
-                change_id: 5,
-                group_id: 0,
-            },
-        );
-        catalogue.apply(
-            7,
-            &Command::ChangeMembers(MemberChange::Promote { node: 4 }),
-        );
-        assert_eq!(founders(&catalogue), [1, 2, 3]);
-        assert_eq!(
-            create(&mut catalogue, 8, "a"),
-            Outcome::Journal {
-                id: 8,
-                created: true
-            }
-        );
-        catalogue.apply(
-            9,
-            &Command::ChangeReconciled {
-                change_id: 7,
-                group_id: 0,
-            },
-        );
-        assert_eq!(
-            founders(&catalogue),
-            [1, 2, 3],
-            "journal 8 has not completed the promotion yet"
-        );
-        catalogue.apply(
-            10,
-            &Command::ChangeReconciled {
-                change_id: 7,
-                group_id: 8,
-            },
-        );
-        assert_eq!(founders(&catalogue), [1, 2, 3, 4]);
-    }
-
-    #[test]
     fn removing_the_new_voter_cancels_its_change() {
         let mut catalogue = three();
         catalogue.apply(
@@ -944,10 +890,7 @@ mod tests {
             catalogue.apply(9, &again),
             Outcome::ChangeRecorded { id: 9 }
         );
-        assert_eq!(
-            catalogue.founders().into_keys().collect::<Vec<_>>(),
-            [1, 3, 10]
-        );
+        assert_eq!(voters(&catalogue), [1, 3, 10]);
         assert!(
             !catalogue.removed.contains(&2),
             "it still votes in `system`"
@@ -1009,10 +952,7 @@ mod tests {
             },
         );
         assert!(catalogue.quarantined.is_empty());
-        assert_eq!(
-            catalogue.founders().into_keys().collect::<Vec<_>>(),
-            [1, 3, 9]
-        );
+        assert_eq!(voters(&catalogue), [1, 3, 9]);
     }
 
     #[test]

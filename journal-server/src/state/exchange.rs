@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn voters(catalogue: &Catalogue) -> Vec<u64> {
-        catalogue.founders().into_keys().collect()
+        catalogue.voters().map(|(node, _)| node).collect()
     }
 
     fn step(catalogue: &Catalogue, change: MemberChange) -> Command {

@@ -24,7 +24,7 @@ pub use codec::{
 pub use command::{Command, MemberChange, Outcome, Refused};
 pub use exchange::ExchangeStep;
 pub use fillings::{FilledFrom, Stage, stem};
-pub use members::{GroupView, MemberStep, next_step};
+pub use members::{GroupMembers, GroupView, MemberStep, next_step};
 pub use superseded::Superseded;
 pub use types::{Member, Retention, TrimPolicy};
 
@@ -97,6 +97,13 @@ impl GroupState {
             (GroupState::Journal(_), _) => Outcome::Refused(Refused::Invalid(
                 "that command is valid only for the catalogue".into(),
             )),
+        }
+    }
+
+    /// Notes the members that the group has applied. Only the catalogue needs them.
+    pub fn apply_members(&mut self, members: GroupMembers) {
+        if let GroupState::Catalogue(catalogue) = self {
+            catalogue.system = members;
         }
     }
 

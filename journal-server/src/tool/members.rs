@@ -17,7 +17,7 @@ use crate::tool::confirm::needs_yes;
 use crate::tool::connect::Connection;
 use crate::tool::exit::Usage;
 use crate::tool::format::Table;
-use crate::view::View;
+use crate::view::{NOT_A_MEMBER, View};
 
 #[derive(Subcommand)]
 #[command(after_help = "\
@@ -97,7 +97,6 @@ pub struct Wait {
 
 pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()> {
     let admin = connection.admin()?;
-    let mut promoted = None;
     // The output refers to the node by the same name, address or id that the operator typed.
     let named = match &command {
         Command::List { .. } => String::new(),
@@ -112,7 +111,6 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
         Command::Add { address, wait } => (Change::AddLearner { address }, Some(wait)),
         Command::Promote { node, wait } => {
             let node = find(&admin, &node).await?;
-            promoted = Some(node);
             (Change::Promote { node }, Some(wait))
         }
         Command::Remove { node, yes, wait } => {
@@ -141,7 +139,7 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
             None,
         ),
     };
-    let changed = admin.change_members(change).await;
+    let changed = admin.change_members(change.clone()).await;
     let recorded = changed.map_err(|error| match error {
         Error::Unconfirmed(_) => anyhow::Error::new(error).context(format!(
             "`{JOURNAL_TOOL} status` shows whether the change is in progress"
@@ -151,33 +149,38 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     println!("{named} ({}): {}", recorded.node, recorded.message);
     match wait {
         Some(wait) if wait.wait => {
+            let begun = Instant::now();
             watch(&admin, &recorded, wait.wait_timeout).await?;
-            match promoted {
-                Some(node) => must_vote(&admin, node).await,
-                None => Ok(()),
-            }
+            check_outcome(&admin, &change, recorded.node).await?;
+            eprintln!("  {:>4} s  done", begun.elapsed().as_secs());
+            Ok(())
         }
         _ => Ok(()),
     }
 }
 
-/// Checks that the promoted node is a voter now. `watch` only shows that the promotion is no longer
-/// in progress, which is also true if another change replaced it before it took effect.
-async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
+/// Checks that `node` has the role that the change asked for. `watch` only shows that the change is
+/// no longer in progress, which is also true if another change has undone it.
+async fn check_outcome(admin: &Admin, change: &Change, node: NodeId) -> anyhow::Result<()> {
+    let expected: &[&str] = match change {
+        Change::Promote { .. } => &["voter"],
+        Change::Remove { .. } => &[NOT_A_MEMBER],
+        _ => &["voter", "learner"],
+    };
     let begun = Instant::now();
-    // Retry for a while, because the node that answers may not have applied the promotion yet.
-    while begun.elapsed() < Duration::from_secs(10) {
+    loop {
         let view = View::take(admin).await?;
-        if view
-            .nodes
-            .iter()
-            .any(|it| it.node_id() == Some(node) && it.role == "voter")
-        {
+        let listed = view.nodes.iter().find(|it| it.node_id() == Some(node));
+        let role = listed.map_or(NOT_A_MEMBER, |it| &it.role);
+        if expected.contains(&role) {
             return Ok(());
+        }
+        // The node that answers may not have applied the end of the change yet.
+        if begun.elapsed() > Duration::from_secs(10) {
+            bail!("another change has undone this one: the role of {node} is `{role}`");
         }
         sleep(Duration::from_millis(200)).await;
     }
-    bail!("{node} is still not a voter: another change may have replaced the promotion");
 }
 
 /// Refuses to remove a managed node while only such nodes vote, because its program would remove
@@ -283,7 +286,7 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the change is complete, and prints what remains to be done whenever that changes.
+/// Waits until the change is over, and prints what remains to be done whenever that changes.
 async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> anyhow::Result<()> {
     let begun = Instant::now();
     let mut printed = String::new();
@@ -306,12 +309,10 @@ async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> any
                 eprintln!("  {:>4} s  {remaining}", begun.elapsed().as_secs());
                 printed = remaining;
             }
-            Ok(None) => break,
+            Ok(None) => return Ok(()),
             // Keep polling after an error, too. An election can cause errors for a moment, but the
             // change continues.
             Ok(Some(_)) | Err(_) => {}
         }
     }
-    eprintln!("  {:>4} s  done", begun.elapsed().as_secs());
-    Ok(())
 }

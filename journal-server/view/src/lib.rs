@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use journal_client::{Admin, Error, NodeStatus};
 use proto::journal::Stage;
 use proto::tool::JOURNAL_TOOL;
-use proto::{JournalId, Lineage, NodeId, NodeKind, Position, Reach, Trouble};
+use proto::{JournalId, Lineage, MemberRole, NodeId, NodeKind, Position, Reach, Trouble};
 use serde::{Deserialize, Serialize};
 
 pub use verdict::{Verdict, Writes};
@@ -115,6 +115,9 @@ pub struct Journal {
     pub growth_bytes_per_hour: u64,
     /// The names of the voters.
     pub voters: Vec<String>,
+    /// The same, in the sets that must each have a majority. There are several only during a change
+    /// of members.
+    pub voter_sets: Vec<Vec<String>>,
     /// The names of the learners.
     pub learners: Vec<String>,
     pub peers: Vec<Peer>,
@@ -284,7 +287,7 @@ impl View {
         let mut members = exact
             .iter()
             .copied()
-            .filter(|node| node.role != NOT_A_MEMBER);
+            .filter(|node| node.role != NOT_A_MEMBER && node.role != MemberRole::Leaving.as_str());
         match (members.next(), members.next()) {
             (Some(member), None) => return Some(member),
             (Some(_), Some(_)) => return None,
@@ -500,10 +503,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
             let info = group.journal.clone().unwrap_or_default();
             // A follower still names a leader that has died, and a leader keeps its role without a
             // majority.
-            let is_cut_off = status
-                .troubles
-                .iter()
-                .any(|it| it.starts_with(&Trouble::NO_QUORUM.to_string()));
+            let is_led = group.leads() && !group.lacks_quorum;
             let named = |ids: &[u64]| {
                 let mut named: Vec<_> = ids.iter().map(|id| name_of(names, *id)).collect();
                 named.sort();
@@ -551,13 +551,18 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                     .iter()
                     .filter_map(|it| it.group(JournalId(id)))
                     .any(|it| it.appended_recently),
-                leader: (group.leads() && !is_cut_off).then(|| name_of(names, status.node_id)),
+                leader: is_led.then(|| name_of(names, status.node_id)),
                 term: group.term,
                 start: group.start,
                 tail: group.tail,
                 disk_bytes: group.disk_bytes,
                 growth_bytes_per_hour: group.growth_bytes_per_hour,
                 voters: named(&group.voters),
+                voter_sets: group
+                    .voter_sets
+                    .iter()
+                    .map(|it| named(&it.node_ids))
+                    .collect(),
                 learners: named(&group.learners),
                 peers,
                 checkpoints: group.checkpoints.iter().map(Checkpoint::from).collect(),
@@ -767,6 +772,7 @@ mod tests {
             leader,
             tail,
             voters: vec![3, 1, 2],
+            voter_sets: vec![(&BTreeSet::from([1, 2, 3])).into()],
             ..GroupStatus::default()
         }
     }
@@ -834,7 +840,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             [true, false]
         );
-        leader.troubles = vec!["no-quorum: audit".into()];
+        leader.groups[0].lacks_quorum = true;
         assert_eq!(View::of(answers(vec![leader])).journals[0].leader, None);
     }
 

@@ -146,17 +146,9 @@ impl View {
     /// `None` if nothing does. `which` is as for [`Verdict::stopped`].
     pub fn finding(&self, journal: &Journal, which: &str) -> Option<Verdict> {
         let members = || self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
-        let lacking = |has: fn(&Node) -> bool| -> Vec<&str> {
-            let names = journal.voters.iter().map(String::as_str);
-            names
-                .filter(|name| !members().any(|node| node.name == *name && has(node)))
-                .collect()
-        };
-        let silent = lacking(|node| node.answers);
-        let unready = lacking(|node| node.ready);
-        let voters = journal.voters.len();
-        let majority = journal.voters.len() / 2 + 1;
-        let lacks_majority = !silent.is_empty() && voters - silent.len() < majority;
+        let answering = self.weakest_set(journal, |node| node.answers);
+        let ready = self.weakest_set(journal, |node| node.ready);
+        let lacks_majority = answering.lacks_majority();
         let stopped = |why: &str, advice: &str| Some(Verdict::stopped(which, why, advice));
 
         if journal.state == JournalState::AwaitsReplacement {
@@ -167,10 +159,10 @@ impl View {
             );
         }
         if journal.leader.is_none() || lacks_majority {
-            let names = silent.join(" and ");
+            let names = answering.lacking.join(" and ");
             return match members()
                 .find(|node| node.ready)
-                .filter(|_| !silent.is_empty())
+                .filter(|_| !answering.lacking.is_empty())
             {
                 Some(ready) => Some(Verdict::unknown(
                     &format!(
@@ -181,12 +173,7 @@ impl View {
                         "Look again in a few seconds. If this lasts, check the network from here to {names}."
                     ),
                 )),
-                None if lacks_majority => stopped(
-                    &format!("{} of {voters} voters cannot be reached", silent.len()),
-                    &format!(
-                        "Start {names}, or repair the network. If their data is lost, follow troubleshooting/quorum-loss.md."
-                    ),
-                ),
+                None if lacks_majority => stopped(&answering.unreached(), &answering.advice()),
                 None => stopped(
                     "the nodes have no leader",
                     "An election takes seconds at most. If this lasts, check the network and the certificates between \
@@ -205,10 +192,17 @@ impl View {
                 "Trim the journal or raise its quota, as troubleshooting/disks.md describes.";
             return stopped("the journal's quota is used up", advice);
         }
-        if voters - unready.len() > majority {
+        if let Some(finding) = self.catalogue_finding() {
+            return Some(finding);
+        }
+        let VoterCount {
+            voters,
+            lacking: unready,
+        } = &ready;
+        if ready.reserve() > 0 {
             None
         } else if unready.is_empty() {
-            let why = format!("the journal has only {}", plural(voters, "voter"));
+            let why = format!("the journal has only {}", plural(*voters, "voter"));
             Some(Verdict::at_risk(
                 &why,
                 "To survive a failure, run three nodes or members.",
@@ -225,6 +219,61 @@ impl View {
             Some(Verdict::at_risk(&why, &advice))
         }
     }
+
+    /// During a change of members, the catalogue can lose its quorum while a journal keeps its own.
+    fn catalogue_finding(&self) -> Option<Verdict> {
+        let catalogue = self.journals.iter().find(|it| it.id == 0)?;
+        let answering = self.weakest_set(catalogue, |node| node.answers);
+        if catalogue.leader.is_some() || !answering.lacks_majority() {
+            return None;
+        }
+        let sentence = format!(
+            "Writes work, but the cluster has no quorum for checkpoints or changes of members: {}.",
+            answering.unreached()
+        );
+        Some(Verdict::new(Writes::AtRisk, sentence, &answering.advice()))
+    }
+
+    /// The journal's set of voters in which the nodes with some property are closest to a minority.
+    fn weakest_set<'a>(&self, journal: &'a Journal, has: fn(&Node) -> bool) -> VoterCount<'a> {
+        let members = || self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
+        let lacks = |name: &&str| !members().any(|node| node.name == *name && has(node));
+        let counts = journal.voter_sets.iter().map(|set| VoterCount {
+            voters: set.len(),
+            lacking: set.iter().map(String::as_str).filter(lacks).collect(),
+        });
+        counts.min_by_key(VoterCount::reserve).unwrap_or_default()
+    }
+}
+
+/// The size of a set of voters, and the names of those that lack some property.
+#[derive(Default)]
+struct VoterCount<'a> {
+    voters: usize,
+    lacking: Vec<&'a str>,
+}
+
+impl VoterCount<'_> {
+    /// How many more voters may lack it, before the others are no majority.
+    fn reserve(&self) -> isize {
+        (self.voters - self.lacking.len()) as isize - (self.voters / 2 + 1) as isize
+    }
+
+    fn lacks_majority(&self) -> bool {
+        !self.lacking.is_empty() && self.reserve() < 0
+    }
+
+    fn unreached(&self) -> String {
+        let silent = self.lacking.len();
+        format!("{silent} of {} voters cannot be reached", self.voters)
+    }
+
+    fn advice(&self) -> String {
+        format!(
+            "Start {}, or repair the network. If their data is lost, follow troubleshooting/quorum-loss.md.",
+            self.lacking.join(" and ")
+        )
+    }
 }
 
 #[cfg(test)]
@@ -232,7 +281,7 @@ mod tests {
     use super::*;
 
     /// Each letter is a voter: ready, unready or silent.
-    fn sentence(nodes: &str, leaders: &[Option<&str>]) -> String {
+    fn view(nodes: &str, leaders: &[Option<&str>]) -> View {
         let node = |(state, name): (char, char)| Node {
             name: name.into(),
             role: "voter".into(),
@@ -246,7 +295,7 @@ mod tests {
             id,
             name: format!("j{id}"),
             leader: leader.map(Into::into),
-            voters: voters.clone(),
+            voter_sets: vec![voters.clone()],
             ..Journal::default()
         };
         View {
@@ -254,8 +303,25 @@ mod tests {
             nodes,
             ..View::default()
         }
-        .judge()
-        .sentence
+    }
+
+    /// The third member c is being promoted, and only the journal has completed that.
+    #[test]
+    fn a_catalogue_without_a_quorum_is_reported_although_writes_work() {
+        let mut view = view("suu", &[Some("b")]);
+        let sets = ["ab", "abc"].map(|set| set.chars().map(String::from).collect());
+        let catalogue = Journal {
+            voter_sets: sets.into(),
+            ..Journal::default()
+        };
+        view.journals.insert(0, catalogue);
+        let verdict = view.judge();
+        assert_eq!(
+            verdict.sentence,
+            "Writes work, but the cluster has no quorum for checkpoints or changes of members: 1 of 2 voters \
+             cannot be reached."
+        );
+        assert!(verdict.advice.contains("troubleshooting/quorum-loss.md"));
     }
 
     #[test]
@@ -314,7 +380,7 @@ mod tests {
             ),
         ];
         for (nodes, leaders, expected) in table {
-            assert_eq!(sentence(nodes, leaders), expected, "{nodes}");
+            assert_eq!(view(nodes, leaders).judge().sentence, expected, "{nodes}");
         }
     }
 }

@@ -652,6 +652,7 @@ pub(super) mod tests {
                 }),
                 role: if node_id == 1 { "leader" } else { "follower" }.into(),
                 voters: vec![1, 2, 3],
+                voter_sets: vec![(&BTreeSet::from([1, 2, 3])).into()],
                 appended_recently: true,
                 archived_ms,
                 ..GroupStatus::default()

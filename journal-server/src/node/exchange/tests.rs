@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use proto::JournalId;
 use proto::peer::NodeHealth;
 
 use super::*;
@@ -63,6 +64,7 @@ impl World {
             },
             group: GroupView {
                 configs: vec![(0..voters as u64).collect()],
+                is_committed: true,
                 ..GroupView::default()
             },
             machines,
@@ -181,20 +183,11 @@ impl World {
             .map(|it| it.node)
             .collect();
         loop {
-            match next_step(&self.catalogue, &self.group) {
-                MemberStep::AddLearner { node, member }
-                | MemberStep::SetAddress { node, member } => {
-                    self.group.nodes.insert(node, member);
-                }
-                MemberStep::SetVoters(voters) => {
-                    let before = std::mem::replace(&mut self.group.configs[0], voters.clone());
-                    self.group
-                        .nodes
-                        .retain(|node, _| voters.contains(node) || !before.contains(node));
-                }
-                MemberStep::RemoveLearner { node } => drop(self.group.nodes.remove(&node)),
-                MemberStep::WaitFor(_) => return,
+            self.catalogue.system.configs = self.group.configs.clone();
+            match next_step(&self.catalogue, JournalId::SYSTEM, &self.group) {
+                MemberStep::WaitFor(_) | MemberStep::WaitForCommit => return,
                 MemberStep::Done => break,
+                step => self.group.take(&step),
             }
         }
         if let Some(change_id) = self.catalogue.change.as_ref().map(|change| change.id) {
