@@ -1,15 +1,17 @@
 //! Members are added, promoted, moved and removed while clients write.
 
+use std::time::Duration;
+
 use journal_client::Change;
 use local_cluster::members::{Member, Program, stock};
-use local_cluster::{Deployment, let_pass};
-use proto::NodeId;
+use local_cluster::{Deployment, SlowSyncs, let_pass, skipped};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
     AlarmRequest, MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest,
     PutRequest, RangeRequest,
 };
+use proto::{MemberRole, NodeId};
 
 use crate::leader::make_leader;
 use crate::operator::*;
@@ -27,11 +29,7 @@ async fn reset(leaving: &Member, id: u64, staying: &Member) {
     let ask = async {
         loop {
             let _ = try_remove(leaving, id).await;
-            let_pass(
-                std::time::Duration::from_millis(100),
-                "the pace of kubeadm's calls",
-            )
-            .await;
+            let_pass(Duration::from_millis(100), "the pace of kubeadm's calls").await;
         }
     };
     let unlisted = staying.wait_until("without the member", async || {
@@ -70,6 +68,63 @@ async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
     third.kill9();
     third.start_as(Program::Ours).unwrap();
     writer.check(&[third]).await.unwrap();
+}
+
+/// The promotion outlasts kubeadm's call. Two members would not survive the loss that follows.
+#[tokio::test]
+async fn a_third_member_counts_as_soon_as_its_slow_promotion_is_reported() {
+    let syncs = match SlowSyncs::build() {
+        Ok(syncs) => syncs,
+        Err(error) => return skipped(&format!("{error:#}")),
+    };
+    let members = Deployment::members(2).prepare().await.unwrap();
+    members.iter().for_each(|member| syncs.attach(member));
+    let mut members = members.start().await.unwrap();
+    let (first, second) = (members[0].clone(), members[1].clone());
+    let first_id = listed_id(&first).await;
+    let writer = members.record();
+    let third = members.add().unwrap();
+    let id = add(&second, &third, true).await;
+    third.start_as(Program::Ours).unwrap();
+    wait_for_id(&third, id).await;
+
+    syncs.delay(Duration::from_millis(200)).unwrap();
+    let is_promoted = async || {
+        let mut request = tonic::Request::new(MemberPromoteRequest { id });
+        request.set_timeout(Duration::from_secs(2));
+        let answer = cluster(&second).member_promote(request).await;
+        answer.is_ok()
+            || record_of(&third, &second)
+                .await
+                .is_some_and(|it| !it.is_learner)
+    };
+    second.wait_until("promoted", is_promoted).await.unwrap();
+    first.kill9();
+    syncs.delay(Duration::ZERO).unwrap();
+
+    remove(&second, first_id).await;
+    wait_for_voters(&[&second, &third]).await;
+    writer.check(&[second, third]).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_new_voter_is_listed_as_unstarted_until_its_node_votes() {
+    let mut members = start(1).await;
+    let first = members[0].clone();
+    let new = members.add().unwrap();
+    add(&first, &new, false).await;
+    new.start_as(Program::Ours).unwrap();
+    let is_started = async || {
+        record_of(&new, &first)
+            .await
+            .is_some_and(|it| !it.name.is_empty())
+    };
+    first
+        .wait_until("listing it as started", is_started)
+        .await
+        .unwrap();
+    let nodes = node_status(&first).await.unwrap().members;
+    assert!(nodes.iter().all(|it| it.is(MemberRole::Voter)), "{nodes:?}");
 }
 
 #[tokio::test]

@@ -12,9 +12,9 @@ use proto::{NodeId, Position};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use super::{Shared, answer_of, status, unexpected};
+use super::{Shared, answer_of, calls, status, unexpected};
 use crate::auth::Credentials;
-use crate::nodes::NotRemoved;
+use crate::nodes::{NotPromoted, NotRemoved};
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Member as StateMember};
 
@@ -26,8 +26,7 @@ const LIVE_WITHIN: Duration = Duration::from_secs(3);
 /// distance from that applied position to the report's own position. The limit is not 0, because
 /// some entries are in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
-/// How long a call waits for the members' nodes. A promotion waits twice, and kubeadm allows a call
-/// 2 s.
+/// How long `MemberAdd` waits for the members' nodes to answer. kubeadm allows a call 2 s.
 const NODE_WAIT_MAX: Duration = Duration::from_millis(900);
 
 /// The metric labels for refused promotions: the error texts that clients get, or `other`.
@@ -173,7 +172,13 @@ impl ClusterService {
         }
     }
 
-    async fn promote(&self, client: &Credentials, id: u64) -> Result<Vec<Member>, Status> {
+    /// Waits for at most `node_timeout` until the member's node votes.
+    async fn promote(
+        &self,
+        client: &Credentials,
+        id: u64,
+        node_timeout: Duration,
+    ) -> Result<Vec<Member>, Status> {
         self.0.check_root(client).await?;
         self.0.confirm().await?;
         if !self.may_be_promoted(id) {
@@ -184,19 +189,16 @@ impl ClusterService {
             .replica
             .view
             .with_state(|state| state.member(id).filter(|member| member.learner)?.node);
-        let node = node.zip(self.0.nodes.as_ref());
-        if let Some((node, nodes)) = node
-            && timeout(NODE_WAIT_MAX, nodes.has_caught_up(node)).await != Ok(true)
-        {
-            return Err(status::LEARNER_NOT_READY.into());
+        if let Some((node, nodes)) = node.zip(self.0.nodes.as_ref()) {
+            let promoted = nodes.promote(node, node_timeout).await;
+            promoted.map_err(|error| match error {
+                NotPromoted::NotReady => Status::from(status::LEARNER_NOT_READY),
+                NotPromoted::Timeout => Status::from(status::TIMEOUT),
+            })?;
         }
         let (_, members) = self
             .change(client, Command::MemberPromote { id }, 0)
             .await?;
-        if let Some((node, nodes)) = node {
-            // The member promotes its node by itself, also after this wait.
-            let _ = timeout(NODE_WAIT_MAX, nodes.wait_for_vote(node)).await;
-        }
         Ok(members)
     }
 
@@ -356,12 +358,15 @@ impl Cluster for ClusterService {
             self.0.confirm().await?;
         }
         self.0.check_known(&client).await?;
-        let state_members = self
+        let mut state_members: Vec<StateMember> = self
             .0
             .replica
             .view
             .published(|state| state.members().cloned().collect())
             .await;
+        if let Some(nodes) = self.0.nodes_of_member() {
+            nodes.show_joining_as_unstarted(&mut state_members).await;
+        }
         Ok(Response::new(MemberListResponse {
             header: self.header(&client),
             members: members(state_members),
@@ -373,7 +378,14 @@ impl Cluster for ClusterService {
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let client = Credentials::of(&request);
-        let promoted = self.promote(&client, request.into_inner().id).await;
+        // Half of the client's time is left for the record, because a client that misses the answer
+        // would repeat the call, and be told that the member is no learner.
+        let allowed = request.metadata().get("grpc-timeout");
+        let allowed = allowed.and_then(|value| calls::timeout(value.as_bytes()));
+        let node_timeout = self.0.config.limits.request_timeout();
+        let node_timeout = allowed.map_or(node_timeout, |it| node_timeout.min(it / 2));
+        let id = request.into_inner().id;
+        let promoted = self.promote(&client, id, node_timeout).await;
         let metrics = &self.0.metrics;
         match &promoted {
             Ok(_) => metrics.promotions.add(1),

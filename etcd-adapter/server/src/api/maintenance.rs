@@ -73,7 +73,7 @@ impl MaintenanceService {
     /// Moves the journal's leadership to the node of the member `target`.
     async fn move_leader_of_members(&self, nodes: &Nodes, target: u64) -> Result<(), Status> {
         let replica = &self.0.replica;
-        nodes.refresh_leader().await;
+        nodes.refresh().await;
         let leader = replica.view.with_state(|state| self.0.shown_leader(state));
         if replica.member_id.get() != Some(&leader.member) {
             return Err(status::NOT_LEADER.into());
@@ -264,7 +264,7 @@ impl Maintenance for MaintenanceService {
             shared.check_known(&client).await?;
         }
         if let Some(nodes) = shared.nodes_of_member() {
-            nodes.refresh_leader().await;
+            nodes.refresh().await;
         }
         let own_alarm = shared.replica.own_alarm();
         let read = shared.replica.view.published(|state| {

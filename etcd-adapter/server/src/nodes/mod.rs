@@ -1,14 +1,16 @@
 //! Membership of the program `etcd`: keeps the journal's nodes in agreement with the members that
 //! have a node.
 //!
-//! The catalogue and the member list cannot change atomically. Yet **a node must vote only while
-//! its member is listed as a voter**, because operators count the majority by that list, and
-//! kubeadm wipes a machine as soon as it is not listed. So the order is fixed:
+//! The catalogue and the member list cannot change atomically. Yet **the list must show no change
+//! before every Raft group has committed it**, because operators count the majority by that list,
+//! and kubeadm wipes a machine as soon as it is not listed. So the order is fixed:
 //!
 //! 1. `MemberAdd` writes the record.
 //! 2. The new member adds its node as a learner ([`Nodes::enter`]), and then names it in its
 //!    `Hello`.
-//! 3. The member promotes its node once the record says so ([`Nodes::follow`]).
+//! 3. `MemberPromote` promotes the node ([`Nodes::promote`]), and then the record. A member that was
+//!    added as a voter promotes its own node ([`Nodes::follow`]), and is listed as unstarted until
+//!    the node votes.
 //! 4. `MemberRemove` removes the node from every Raft group ([`Nodes::remove`]), and then the
 //!    record.
 //!
@@ -17,9 +19,9 @@
 //! node while step 4 runs, apply refuses the removal of the record, and the client must call again.
 //! Each step may be interrupted and repeated.
 //!
-//! No change depends on the call that began it. A member takes steps 2 and 3 whenever it runs, and
-//! the catalogue finishes a removal that it has recorded. Every member then removes the record that
-//! such a removal has left behind.
+//! No change depends on the call that began it. A member takes its own steps whenever it runs, and
+//! the catalogue finishes a change that it has recorded. Every member then changes the record that
+//! such a promotion or removal has left behind.
 
 mod own;
 mod roster;
@@ -37,10 +39,10 @@ use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use etcd_replica::view::View;
 use etcd_state::command::{Command, Hello, HelloNode};
-use etcd_state::mvcc::{Member, Refusal};
+use etcd_state::mvcc::{Member, Refusal, State};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use journal_client::{Cluster, Error, Journal, ReadJournal, RemoteJournal};
+use journal_client::{Change, Cluster, Error, Journal, ReadJournal, RemoteJournal};
 use parking_lot::Mutex;
 use proto::{JournalId, NodeId, Position};
 use tokio::sync::{Notify, watch};
@@ -57,11 +59,12 @@ const STEP_EVERY: Duration = Duration::from_millis(50);
 /// Time between two looks at a node that is catching up, or does not vote yet.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Time between two reads of the catalogue while the member list is unchanged. These reads find the
-/// changes that an operator has made with `journal members`, and the removals that were left half
+/// changes that an operator has made with `journal members`, and the calls that were left half
 /// done.
 const READ_EVERY: Duration = Duration::from_secs(10);
-/// How long a removal may stay half done before another member finishes it, because its call may
-/// still be under way.
+/// How long a promotion or a removal may stay half done before a member finishes it, because its
+/// call may still be under way, or be repeated. Some versions of kubeadm fail if they repeat a
+/// promotion that is complete.
 const FINISH_AFTER: Duration = Duration::from_secs(2);
 /// Pause after a step that failed.
 const RETRY: Duration = Duration::from_millis(250);
@@ -97,6 +100,15 @@ pub enum NotRemoved {
     Refused(String),
     /// The removal may be under way.
     #[error("the journal has not finished the removal in time")]
+    Timeout,
+}
+
+/// Why a member's node does not vote yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NotPromoted {
+    /// The node has not caught up, or another change is under way.
+    NotReady,
+    /// The promotion may be under way.
     Timeout,
 }
 
@@ -177,7 +189,7 @@ impl Nodes {
     }
 
     /// Runs for ever. Makes the adapter's own node match its member's record, and finishes the
-    /// removals of all members.
+    /// promotions and removals of all members.
     pub async fn follow(self: Arc<Self>, own: OwnNode, replica: Arc<Replica>, env: Env) {
         let mut failures = Failures::default();
         let mut was_listed = true;
@@ -244,6 +256,7 @@ impl Nodes {
                         "this member's node has left the journal: remove the member, or set ETCD_JOURNAL_ENDPOINTS"
                     );
                 }
+                finish_promotions(&members, &roster, &replica).await;
                 self.finish_removals(&members, &roster, &replica).await;
             }
             let until = Instant::now() + READ_EVERY;
@@ -323,10 +336,14 @@ impl Nodes {
     }
 
     /// Whether the node is in every Raft group, and follows their leaders closely.
-    pub async fn has_caught_up(&self, id: NodeId) -> bool {
+    async fn has_caught_up(&self, id: NodeId) -> bool {
         let Ok(roster) = self.roster().await else {
             return false;
         };
+        self.is_in_sync(id, &roster).await
+    }
+
+    async fn is_in_sync(&self, id: NodeId, roster: &Roster) -> bool {
         let Some(node) = roster.node(id).filter(|_| !roster.is_changing) else {
             return false;
         };
@@ -366,13 +383,31 @@ impl Nodes {
         true
     }
 
-    /// Returns once the node votes in every Raft group.
-    pub async fn wait_for_vote(&self, id: NodeId) {
-        let votes =
-            |roster: Roster| !roster.is_changing && roster.node(id).is_some_and(|node| node.votes);
-        while !self.roster().await.is_ok_and(votes) {
-            sleep(STEP_EVERY).await;
-        }
+    /// Returns once the node votes in every Raft group. A repeated call waits for the promotion that
+    /// an earlier one has begun.
+    pub async fn promote(&self, id: NodeId, timeout: Duration) -> Result<(), NotPromoted> {
+        let mut late = NotPromoted::NotReady;
+        let promoting = async {
+            loop {
+                let Ok(roster) = self.roster().await else {
+                    sleep(RETRY).await;
+                    continue;
+                };
+                match roster.node(id) {
+                    Some(node) if node.votes => return Ok(()),
+                    Some(node) if node.is_joining => late = NotPromoted::Timeout,
+                    _ if !self.is_in_sync(id, &roster).await => return Err(NotPromoted::NotReady),
+                    _ => {
+                        late = NotPromoted::Timeout;
+                        // The next roster shows whether this had an effect.
+                        let _ = self.take(Step::Ask(Change::Promote { node: id })).await;
+                    }
+                }
+                sleep(STEP_EVERY).await;
+            }
+        };
+        let promoted = tokio::time::timeout(timeout, promoting).await;
+        promoted.unwrap_or(Err(late))
     }
 
     async fn take(&self, step: Step) -> Result<(), Error> {
@@ -410,6 +445,20 @@ impl Nodes {
             }
         }
         bail!("no node with a current list of the nodes has answered")
+    }
+}
+
+/// Promotes the records that interrupted promotions have left. The next read of the catalogue
+/// repeats a failed step.
+async fn finish_promotions(members: &[Member], roster: &Roster, replica: &Replica) {
+    let half_promoted = members.iter().filter(|it| roster.is_half_promoted(it));
+    for &Member { id, .. } in half_promoted {
+        sleep(FINISH_AFTER).await;
+        let is_learner = |state: &State| state.member(id).is_some_and(|member| member.learner);
+        if replica.view.with_state(is_learner) {
+            tracing::info!(member = %format_args!("{id:x}"), "promoting a member whose node votes");
+            replica.proposer.submit(Command::MemberPromote { id });
+        }
     }
 }
 

@@ -4,15 +4,16 @@
 //! because operators drain that machine before they stop it. And a member's metrics show the syncs
 //! of its own disk, because a majority hides one slow disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::{Member, State};
 use journal_client::{Error, NodeStatus};
 use journal_service::metrics::{Histogram, SYNC_BOUNDS};
-use proto::NodeId;
 use proto::journal::DiskStatus;
+use proto::{MemberRole, NodeId};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::vote::ASK_EVERY;
@@ -33,6 +34,8 @@ pub(super) struct Seen {
     term: Option<u64>,
     /// From the last answer that there was, because counters must not fall while the node hangs.
     disk: DiskStatus,
+    /// Whether each node that stays in the journal votes, from the last answer that there was.
+    votes: BTreeMap<NodeId, bool>,
 }
 
 /// The leader that clients see.
@@ -80,6 +83,11 @@ impl Nodes {
             if let Some(disk) = status.and_then(|status| status.disk.clone()) {
                 seen.disk = disk;
             }
+            if let Some(status) = status.filter(|status| status.follows_changes()) {
+                let members = status.staying_members();
+                let votes = members.map(|it| (NodeId(it.node_id), it.is(MemberRole::Voter)));
+                seen.votes = votes.collect();
+            }
         });
         answer
     }
@@ -96,16 +104,31 @@ impl Nodes {
         Histogram::of_counts(SYNC_BOUNDS, &seen.disk.sync_counts, sum)
     }
 
-    /// Brings [`Nodes::shown_leader`] up to date, unless the own node is slow to answer.
-    pub async fn refresh_leader(&self) {
+    /// Asks the own node again, and waits for its answer unless it is slow.
+    pub async fn refresh(&self) {
         let called = Some(Instant::now());
         self.refresh_wanted.notify_one();
         let mut seen = self.seen.subscribe();
         let _ = timeout(ASK_EVERY, seen.wait_for(|seen| seen.asked >= called)).await;
     }
 
-    /// Runs for ever, and asks the own node once for all calls of [`Nodes::refresh_leader`] that
-    /// wait.
+    /// Shows each voter whose node does not vote yet as etcd shows a member that has not started,
+    /// because it protects nothing.
+    pub async fn show_joining_as_unstarted(&self, members: &mut [Member]) {
+        let votes = |member: &Member| match member.node.filter(|_| !member.learner) {
+            Some(node) => self.seen.borrow().votes.get(&node).copied(),
+            None => Some(true),
+        };
+        if members.iter().any(|member| votes(member) != Some(true)) {
+            self.refresh().await;
+        }
+        for member in members.iter_mut().filter(|it| votes(it) == Some(false)) {
+            member.name.clear();
+            member.client_urls.clear();
+        }
+    }
+
+    /// Runs for ever, and asks the own node once for all calls of [`Nodes::refresh`] that wait.
     pub async fn serve_refreshes(self: Arc<Self>) {
         loop {
             self.refresh_wanted.notified().await;

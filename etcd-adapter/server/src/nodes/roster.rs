@@ -4,7 +4,7 @@
 use etcd_state::mvcc::Member;
 use journal_client::transport::check_address;
 use journal_client::{Change, NodeStatus};
-use proto::{NodeId, NodeKind};
+use proto::{MemberRole, NodeId, NodeKind};
 
 /// The nodes that the catalogue lists.
 #[derive(Debug, Clone, Default)]
@@ -19,7 +19,10 @@ pub struct Roster {
 pub struct Node {
     pub id: NodeId,
     pub address: String,
+    /// Every Raft group has committed the node's vote.
     pub votes: bool,
+    /// The node is being added or promoted.
+    pub is_joining: bool,
     /// The program `etcd` runs this node.
     pub is_of_member: bool,
 }
@@ -34,10 +37,11 @@ pub enum Step {
 
 impl Roster {
     pub fn of(status: &NodeStatus) -> Roster {
-        let nodes = status.members.iter().map(|member| Node {
+        let nodes = status.staying_members().map(|member| Node {
             id: NodeId(member.node_id),
             address: member.address.clone(),
-            votes: member.role == "voter",
+            votes: member.is(MemberRole::Voter),
+            is_joining: member.is(MemberRole::Joining),
             is_of_member: member.kind() == NodeKind::Managed,
         });
         Roster {
@@ -93,8 +97,9 @@ impl Roster {
                 node: node.id,
                 address: address.to_owned(),
             }),
+            None if self.is_changing => Step::Wait,
             None if !member.learner && !node.votes => Step::Ask(Change::Promote { node: node.id }),
-            None => self.unless_changing(),
+            None => Step::Done,
         }
     }
 
@@ -128,6 +133,12 @@ impl Roster {
         self.nodes
             .iter()
             .any(|node| node.votes && !node.is_of_member)
+    }
+
+    /// Whether only the record is missing from a member's promotion.
+    pub fn is_half_promoted(&self, member: &Member) -> bool {
+        let node = member.node.and_then(|id| self.node(id));
+        member.learner && node.is_some_and(|node| node.votes)
     }
 
     /// Whether only the record is left of a member's removal. The record must have been read before
@@ -199,6 +210,7 @@ mod tests {
             id,
             address: address.into(),
             votes,
+            is_joining: false,
             is_of_member: true,
         };
         let at_b = at_b.iter().map(|(id, votes)| node(*id, "b:1", *votes));
@@ -241,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_promoted_only_after_its_member() {
+    fn a_member_promotes_its_node_only_if_it_is_listed_as_a_voter() {
         let learner = member(&["https://b:1"], true);
         let voter = member(&["https://b:1"], false);
         assert_eq!(
@@ -254,6 +266,15 @@ mod tests {
         );
         assert_eq!(roster(&[(OWN, true)], true).to_match(&voter), Step::Wait);
         assert_eq!(roster(&[(OWN, true)], false).to_match(&voter), Step::Done);
+    }
+
+    #[test]
+    fn a_learner_whose_node_votes_is_half_promoted() {
+        let is_half_promoted = |learner, votes| {
+            roster(&[(OWN, votes)], false).is_half_promoted(&member(&["https://b:1"], learner))
+        };
+        assert!(is_half_promoted(true, true));
+        assert!(!is_half_promoted(true, false) && !is_half_promoted(false, true));
     }
 
     #[test]
