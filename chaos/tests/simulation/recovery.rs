@@ -2,7 +2,8 @@
 //! random worlds with an operator, of which a quarter are mixed. `SIM_HEALING_SEEDS` sets the
 //! number of those without, `SIM_STORY_SEEDS` the number of worlds for each story,
 //! `SIM_IMAGE_SEEDS` that of worlds with old disk images and of those with copies,
-//! `SIM_SPLIT_SEEDS` that of worlds with a split, and `SIM_FIRST` the first seed.
+//! `SIM_SPLIT_SEEDS` that of worlds with a split, `SIM_RESIZING_SEEDS` that of worlds whose members
+//! change, and `SIM_FIRST` the first seed.
 
 use super::{assert_found, number, share_of, sim, text, trace_of};
 
@@ -101,6 +102,18 @@ fn a_split_cluster_loses_no_write_unnamed() {
                 "named-loss",
                 "unaccounted-journal",
             ],
+        );
+    }
+}
+
+#[test]
+fn a_machine_may_be_lost_at_any_step_of_a_change_of_members() {
+    let count = number("SIM_RESIZING_SEEDS", share_of(30));
+    let output_text = run("resizing", count);
+    if count >= 30 {
+        assert_happened(
+            &output_text,
+            &["power-cut", "removed-lost-member", "lost-quorum"],
         );
     }
 }
