@@ -296,7 +296,7 @@ impl Recovery {
         };
         HEALS.until("the archive has a copy", end).await?;
         // Other worlds may meet their first fault before any node is fit.
-        if story.zones().is_some() {
+        if story.zones().is_some() && story != Story::Resizing {
             tokio::time::sleep_until(fit_at).await;
         }
         Ok(())

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use journal_client::{Admin, Change, NodeStatus, RecordedChange, TrimPolicy};
-use journal_server::config::{Config, Start};
+use journal_server::config::{Config, InitialCluster, Start};
 use journal_server::journal::Group;
 use journal_server::node::catalogue::Groups;
 use journal_server::state::Catalogue;
@@ -24,6 +24,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::site::Slot;
 use super::{HEALS, OPERATOR, RECOVERS, Recovery, Wait};
 use crate::node::End;
 use crate::wire::Host;
@@ -60,10 +61,9 @@ impl Recovery {
     pub(super) async fn resize(&mut self) -> anyhow::Result<()> {
         // With its list of one, the first machine would form a cluster whenever it is emptied.
         let first = self.slots[0].machine.clone();
-        let forming = first.config();
         first.configure(Config {
             start: Start::Join,
-            ..forming.clone()
+            ..first.config()
         });
         let mut creator = JoinSet::new();
         let admin = self.client(CREATOR).admin();
@@ -75,16 +75,35 @@ impl Recovery {
         }
         if !self.get_over(&lost).await? {
             self.world.trace.counted("lost-quorum", lost.node);
-            first.configure(forming);
-            first.end(End::Kill, "it gets an initial-cluster");
+            self.give_initial_cluster(lost.slot);
+            first.end(End::Kill, "it loses its initial-cluster");
         }
         Ok(())
+    }
+
+    /// The first list is out of date, so the successor of the lost member gets a new one.
+    fn give_initial_cluster(&self, slot: usize) {
+        let Slot {
+            name,
+            address,
+            machine,
+            ..
+        } = &self.slots[slot];
+        let start = Start::Form(InitialCluster {
+            members: [(name.clone(), address.address())].into(),
+            token: "recovered".to_owned(),
+        });
+        machine.configure(Config {
+            start,
+            ..machine.config()
+        });
+        machine.end(End::Kill, "it gets an initial-cluster");
     }
 
     async fn resize_until_loss(&mut self) -> anyhow::Result<LostMember> {
         for _ in 0..self.rng.random_range(1..8) {
             let (resize, recorded) = self.begin_resize().await?;
-            if self.rng.random_bool(0.4) {
+            if self.rng.random_bool(0.5) {
                 self.pause(Duration::ZERO, Duration::from_secs(1)).await;
                 self.cut_power().await;
             }
@@ -177,20 +196,29 @@ impl Recovery {
             let longest = *[0, 20, 150].choose(&mut self.rng).expect("not empty");
             let mut delays = slot.machine.log_delays();
             delays.vary(self.rng.random(), Duration::from_millis(longest));
-            if self.rng.random_bool(0.2) {
-                let groups = catalogue.journals.keys().chain([&JournalId::SYSTEM.0]);
-                let group = *groups.choose(&mut self.rng).expect("not empty");
-                delays.stall(group, Duration::from_millis(self.rng.random_range(0..9000)));
-            }
+            let journal = catalogue.journals.keys().choose(&mut self.rng);
+            let (group, seconds) = match self.rng.random_range(0..6) {
+                0 => (JournalId::SYSTEM.0, 0.0..3.0),
+                1 => (*journal.expect("the adapters have one"), 4.0..9.0),
+                _ => continue,
+            };
+            delays.stall(
+                group,
+                Duration::from_secs_f64(self.rng.random_range(seconds)),
+            );
         }
     }
 
-    /// Cuts the power of some machines, which start again at once.
+    /// Cuts the power of some machines, or kills their nodes, which start again at once.
     async fn cut_power(&mut self) {
         let share = *[0.5, 1.0].choose(&mut self.rng).expect("not empty");
         for slot in &self.slots {
             if self.rng.random_bool(share) {
-                slot.machine.end(End::PowerAll, "the power fails");
+                // A kill loses the batches that are not written yet, and keeps everything else.
+                let end = *[End::Kill, End::Power]
+                    .choose(&mut self.rng)
+                    .expect("not empty");
+                slot.machine.end(end, "it crashes");
             }
         }
         self.world.trace.counted("power-cut", share);
