@@ -304,7 +304,6 @@ impl Recovery {
     /// impossible, because the catalogue has no quorum.
     async fn get_over(&mut self, lost: &LostMember) -> anyhow::Result<bool> {
         let deadline = Instant::now() + HEALS.within;
-        let admin = self.client(OPERATOR).admin();
         let mut is_replaced = false;
         loop {
             let answers = async || self.has_majority().await.then_some(()).context("it fails");
@@ -331,6 +330,7 @@ impl Recovery {
                 };
             }
             if is_member {
+                let admin = self.client(OPERATOR).admin();
                 let answer = timeout(COMMAND_TIMEOUT, admin.change_members(change)).await;
                 self.log(format_args!("gets: {answer:?}"));
             }
