@@ -1,6 +1,6 @@
 //! The maintenance loop of a node: exchanges health reports with the peers, and acts on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,10 +111,13 @@ pub async fn run(
             });
             exchanges.insert(id, Exchange { began, task });
         }
-        let votes = |id: &u64| status.configs.iter().any(|config| config.contains(id));
-        let voters: BTreeSet<u64> = status.nodes.keys().copied().filter(votes).collect();
-        node.clocks.lock().set_voters(voters.clone());
-        node.peer_disks.lock().set_voters(voters);
+        // Any one set serves for the clocks, because a majority of each set answers.
+        let mut other_voters = status.configs.first().cloned().unwrap_or_default();
+        other_voters.remove(&own);
+        node.clocks.lock().set_voters(other_voters);
+        node.peer_disks
+            .lock()
+            .set_voters(own, status.configs.clone());
         let quarantined = |id: &u64| groups.shared().peers.quarantined().contains(*id);
         node.peer_disks
             .lock()

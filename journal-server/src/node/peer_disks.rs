@@ -32,7 +32,10 @@ pub struct DiskReport {
 
 #[derive(Debug, Default)]
 pub struct PeerDisks {
-    /// The other voters.
+    own: u64,
+    /// The sets of voters that must each have a majority. There are several during a change.
+    voter_sets: Vec<BTreeSet<u64>>,
+    /// The other voters of all sets.
     voters: BTreeSet<u64>,
     /// Members that lost entries which they had acknowledged. They get no entries and have no vote.
     quarantined: BTreeSet<u64>,
@@ -40,8 +43,27 @@ pub struct PeerDisks {
 }
 
 impl PeerDisks {
-    pub fn set_voters(&mut self, voters: BTreeSet<u64>) {
-        self.voters = voters;
+    pub fn set_voters(&mut self, own: u64, voter_sets: Vec<BTreeSet<u64>>) {
+        self.voters = voter_sets.iter().flatten().copied().collect();
+        self.voters.remove(&own);
+        (self.own, self.voter_sets) = (own, voter_sets);
+    }
+
+    /// Whether every set has a majority of voters that count. `counts` judges the other voters.
+    fn is_majority(&self, own_counts: bool, counts: impl Fn(u64) -> bool) -> bool {
+        // A node that knows no voters yet judges only by itself.
+        if self.voter_sets.is_empty() {
+            return own_counts;
+        }
+        let counts = |node: &&u64| {
+            if **node == self.own {
+                own_counts
+            } else {
+                counts(**node)
+            }
+        };
+        let has_majority = |set: &BTreeSet<u64>| 2 * set.iter().filter(counts).count() > set.len();
+        self.voter_sets.iter().all(has_majority)
     }
 
     pub fn set_quarantined(&mut self, quarantined: BTreeSet<u64>) {
@@ -98,12 +120,7 @@ impl PeerDisks {
             self.counted(*node)
                 .map(|report| report.checkpoints_held.contains(&checkpoint))
         };
-        let holders = self
-            .voters
-            .iter()
-            .filter(|node| holds(node) == Some(true))
-            .count();
-        let is_held_by_majority = 2 * (holders + 1) > self.voters.len() + 1;
+        let is_held_by_majority = self.is_majority(true, |node| holds(&node) == Some(true));
         let mut space_levels = self
             .voters
             .iter()
@@ -124,16 +141,16 @@ impl PeerDisks {
     /// members count as full. If they are dead, a commit may need the member that is short of
     /// space. An admitted entry that this member cannot store would then wait for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
-        let others = self.voters.iter().map(|node| self.space_level(*node));
-        let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();
-        let one_is_short = space_levels
+        let others = self
+            .voters
             .iter()
-            .flatten()
-            .any(|space_level| !space_level.admits(urgent));
-        let has_space = |space_level: &&Option<SpaceLevel>| {
-            space_level.map_or(!one_is_short, |space_level| space_level.admits(urgent))
+            .filter_map(|node| self.space_level(*node));
+        let one_is_short = others.chain([own]).any(|it| !it.admits(urgent));
+        let has_space = |node| {
+            let space_level = self.space_level(node);
+            space_level.map_or(!one_is_short, |it| it.admits(urgent))
         };
-        space_levels.iter().filter(has_space).count() * 2 > space_levels.len()
+        self.is_majority(own.admits(urgent), has_space)
     }
 
     /// Whether a leadership may be transferred to `node`. It must have reported recently, and its
@@ -194,7 +211,7 @@ impl PeerDisks {
 
     /// Whether the other voters for which `counts` is true form a majority without this node.
     fn others_form_majority(&self, counts: impl Fn(u64) -> bool) -> bool {
-        self.voters.iter().filter(|node| counts(**node)).count() * 2 > self.voters.len() + 1
+        self.is_majority(false, counts)
     }
 
     /// Whether this node may exit when its disk hangs. It may if the other voters with usable disks
@@ -221,7 +238,7 @@ mod tests {
     /// The two other voters of a cluster of three. None stands for a report that is too old.
     fn others(report: [Option<(SpaceLevel, DiskHealth)>; 2]) -> PeerDisks {
         let mut others = PeerDisks::default();
-        others.set_voters([2, 3].into());
+        others.set_voters(1, vec![[1, 2, 3].into()]);
         for (node, report) in (2..).zip(report) {
             let (space_level, disk) = report.unwrap_or((SpaceLevel::Ok, DiskHealth::Ok));
             let ago = if report.is_some() {
@@ -243,6 +260,17 @@ mod tests {
             );
         }
         others
+    }
+
+    /// Node 4 replaces node 3. One of the two is silent, and the other one is full.
+    #[test]
+    fn two_voters_with_space_are_enough_during_a_replacement() {
+        let with = |space_level| Some((space_level, DiskHealth::Ok));
+        let mut disks = others([with(SpaceLevel::Ok), with(SpaceLevel::Floor)]);
+        disks.set_voters(1, vec![[1, 2, 3].into(), [1, 2, 4].into()]);
+        assert!(disks.admit(SpaceLevel::Ok, false));
+        disks.set_voters(1, vec![[1, 2, 3].into(), [1, 3, 4].into()]);
+        assert!(!disks.admit(SpaceLevel::Ok, false));
     }
 
     #[test]
@@ -408,7 +436,7 @@ mod tests {
         ];
         for (reports, missing) in table {
             let mut others = PeerDisks::default();
-            others.set_voters((2..).take(reports.len()).collect());
+            others.set_voters(1, vec![(1..).take(reports.len() + 1).collect()]);
             for (node, holds) in (2..).zip(&reports) {
                 let checkpoints_held = if *holds == Some(true) {
                     vec![3, CHECKPOINT]
@@ -449,7 +477,7 @@ mod tests {
         ];
         for (own, space_level, is_held, missing) in table {
             let mut others = PeerDisks::default();
-            others.set_voters([2, 3].into());
+            others.set_voters(1, vec![[1, 2, 3].into()]);
             let checkpoints_held = if is_held { vec![CHECKPOINT] } else { vec![] };
             for (node, space_level, checkpoints_held) in [
                 (2, SpaceLevel::Ok, checkpoints_held),
