@@ -115,8 +115,8 @@ pub struct Journal {
     pub growth_bytes_per_hour: u64,
     /// The names of the voters.
     pub voters: Vec<String>,
-    /// The same, in the sets that must each have a majority. There are several only during a change
-    /// of members.
+    /// Their ids, in the sets that must each have a majority. There are several only during a change
+    /// of members. Names would not do, because a node that returns empty has its predecessor's.
     pub voter_sets: Vec<Vec<String>>,
     /// The names of the learners.
     pub learners: Vec<String>,
@@ -509,6 +509,10 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 named.sort();
                 named
             };
+            let ids = |set: &proto::journal::Voters| {
+                let ids = set.node_ids.iter();
+                ids.map(|id| NodeId(*id).to_string()).collect()
+            };
             let mut peers: Vec<Peer> = group
                 .peers
                 .iter()
@@ -558,11 +562,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 disk_bytes: group.disk_bytes,
                 growth_bytes_per_hour: group.growth_bytes_per_hour,
                 voters: named(&group.voters),
-                voter_sets: group
-                    .voter_sets
-                    .iter()
-                    .map(|it| named(&it.node_ids))
-                    .collect(),
+                voter_sets: group.voter_sets.iter().map(ids).collect(),
                 learners: named(&group.learners),
                 peers,
                 checkpoints: group.checkpoints.iter().map(Checkpoint::from).collect(),
@@ -605,23 +605,6 @@ fn policy(info: &proto::journal::JournalInfo, id: u64) -> String {
     }
 }
 
-/// Whether leaders refuse ordinary entries for lack of disk space. Applies the leaders' own rule:
-/// at least one voter reports a shortage, and at most half of the voters report enough space.
-fn is_out_of_space(nodes: &[Node]) -> bool {
-    let voters: Vec<_> = nodes
-        .iter()
-        .filter(|node| node.role == "voter")
-        .map(|node| node.disk.as_ref())
-        .collect();
-    let has_space = |disk: &&Disk| disk.space_level == "ok";
-    let with_space = voters
-        .iter()
-        .flatten()
-        .filter(|disk| has_space(disk))
-        .count();
-    !voters.iter().flatten().all(has_space) && with_space * 2 <= voters.len()
-}
-
 /// The trouble of a node that does not answer.
 fn down(why: &str) -> String {
     format!("{}: {why}", Trouble::NODE_DOWN)
@@ -629,7 +612,7 @@ fn down(why: &str) -> String {
 
 fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
-    if is_out_of_space(&view.nodes) {
+    if view.is_out_of_space() {
         problems.push(format!(
             "{}: too few nodes have free disk space",
             Trouble::WRITES_REFUSED
@@ -940,12 +923,16 @@ mod tests {
 
     #[test]
     fn refused_writes_are_the_first_problem() {
+        let system = GroupStatus {
+            journal: None,
+            ..group("leader", 1, 1, 1)
+        };
         let with = |id, space_level: &str| NodeStatus {
             disk: Some(proto::journal::DiskStatus {
                 space_level: space_level.into(),
                 ..Default::default()
             }),
-            ..status(id, vec![])
+            ..status(id, vec![system.clone()])
         };
         let refuses = |levels: &[&str]| {
             let view = View::of(answers(

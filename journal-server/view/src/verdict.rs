@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format::plural;
-use crate::{Journal, JournalState, NOT_A_MEMBER, Node, View, is_out_of_space};
+use crate::{Journal, JournalState, NOT_A_MEMBER, Node, View};
 
 const UNKNOWN: &str = "It is unknown whether writes work";
 
@@ -181,7 +181,7 @@ impl View {
                 ),
             };
         }
-        if is_out_of_space(&self.nodes) {
+        if self.is_out_of_space() {
             return stopped(
                 "too few nodes have free disk space",
                 "Free space, as troubleshooting/disks.md describes.",
@@ -220,9 +220,37 @@ impl View {
         }
     }
 
+    /// Whether too few of the journal's voters answer.
+    pub fn lacks_majority(&self, journal: &Journal) -> bool {
+        self.weakest_set(journal, |node| node.answers)
+            .lacks_majority()
+    }
+
+    /// Whether leaders refuse ordinary entries for lack of disk space. Applies the leaders' own rule:
+    /// at least one voter reports a shortage, and those that report enough space are no majority.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        let Some(catalogue) = self.catalogue() else {
+            return false;
+        };
+        let mut voters = catalogue.voter_sets.iter().flatten();
+        let has_space = |node: &Node| node.disk.as_ref().is_some_and(|it| it.space_level == "ok");
+        let is_short = |node: &Node| node.disk.is_some() && !has_space(node);
+        voters.any(|id| self.member(id).is_some_and(is_short))
+            && self.weakest_set(catalogue, has_space).lacks_majority()
+    }
+
+    fn catalogue(&self) -> Option<&Journal> {
+        self.journals.iter().find(|it| it.id == 0)
+    }
+
+    fn member(&self, id: &str) -> Option<&Node> {
+        let mut members = self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
+        members.find(|node| node.id.as_deref() == Some(id))
+    }
+
     /// During a change of members, the catalogue can lose its quorum while a journal keeps its own.
     fn catalogue_finding(&self) -> Option<Verdict> {
-        let catalogue = self.journals.iter().find(|it| it.id == 0)?;
+        let catalogue = self.catalogue()?;
         let answering = self.weakest_set(catalogue, |node| node.answers);
         if catalogue.leader.is_some() || !answering.lacks_majority() {
             return None;
@@ -235,12 +263,17 @@ impl View {
     }
 
     /// The journal's set of voters in which the nodes with some property are closest to a minority.
-    fn weakest_set<'a>(&self, journal: &'a Journal, has: fn(&Node) -> bool) -> VoterCount<'a> {
-        let members = || self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
-        let lacks = |name: &&str| !members().any(|node| node.name == *name && has(node));
-        let counts = journal.voter_sets.iter().map(|set| VoterCount {
-            voters: set.len(),
-            lacking: set.iter().map(String::as_str).filter(lacks).collect(),
+    fn weakest_set<'a>(&'a self, journal: &'a Journal, has: fn(&Node) -> bool) -> VoterCount<'a> {
+        let name_if_lacking = |id: &'a String| match self.member(id) {
+            Some(node) if has(node) => None,
+            Some(node) => Some(node.name.as_str()),
+            None => Some(id.as_str()),
+        };
+        let counts = journal.voter_sets.iter().map(|set| {
+            let mut lacking: Vec<&str> = set.iter().filter_map(name_if_lacking).collect();
+            lacking.sort_unstable();
+            let voters = set.len();
+            VoterCount { voters, lacking }
         });
         counts.min_by_key(VoterCount::reserve).unwrap_or_default()
     }
@@ -283,6 +316,7 @@ mod tests {
     /// Each letter is a voter: ready, unready or silent.
     fn view(nodes: &str, leaders: &[Option<&str>]) -> View {
         let node = |(state, name): (char, char)| Node {
+            id: Some(name.into()),
             name: name.into(),
             role: "voter".into(),
             answers: state != 's',
@@ -303,6 +337,19 @@ mod tests {
             nodes,
             ..View::default()
         }
+    }
+
+    #[test]
+    fn a_lost_voter_does_not_answer_through_its_namesake() {
+        let mut view = view("ssu", &[None]);
+        let successor = Node {
+            id: Some("new".into()),
+            answers: true,
+            ..view.nodes[1].clone()
+        };
+        view.nodes.push(successor);
+        let expected = "Writes have stopped: 2 of 3 voters cannot be reached.";
+        assert_eq!(view.judge().sentence, expected);
     }
 
     /// The third member c is being promoted, and only the journal has completed that.

@@ -383,11 +383,8 @@ impl System {
 
     /// Whether too few voters answer for the journal to have a leader.
     fn lacks_majority(&self) -> bool {
-        self.own_journal().is_some_and(|journal| {
-            let answering = self.view.nodes.iter().filter(|node| node.answers);
-            let voters = answering.filter(|node| journal.voters.contains(&node.name));
-            !journal.voters.is_empty() && voters.count() <= journal.voters.len() / 2
-        })
+        let journal = self.own_journal();
+        journal.is_some_and(|journal| self.view.lacks_majority(journal))
     }
 
     /// Leaves out the problems that only repeat that a majority is down.
