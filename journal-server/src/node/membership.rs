@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal_client::assert_promise;
 use proto::JournalId;
 use proto::journal::{CheckTailRequest, journal_client::JournalClient};
 use proto::peer::{ProposeRequest, peer_client::PeerClient};
@@ -239,7 +240,7 @@ async fn transfer_leaderships(groups: &Groups, led: &Group) {
     if !view.configs.iter().all(suffice) {
         return;
     }
-    let successors = successors(&view, &others);
+    let successors = &view.configs.last().cloned().unwrap_or_default() & &others;
     let chance = groups.shared().env.rng.next_u64() as usize;
     if let Some(chosen) = successors
         .iter()
@@ -267,19 +268,16 @@ async fn steps(
     for _ in 0..16 {
         let view = replica.view();
         let step = state::next_step(catalogue, id, &view);
-        // A leader that is leaving gives way before the step that removes it. The catalogue's leader
-        // does so as soon as it has added the new set, because it gets no copy of new checkpoints,
-        // and so could not register them.
-        let staying = match &step {
-            MemberStep::SetVoters(voters) => Some(voters),
-            MemberStep::WaitForCommit if id == JournalId::SYSTEM => view.configs.last(),
-            _ => None,
-        };
-        if let Some(staying) = staying
-            && give_way(groups, group, &view, staying).await
+        if give_way(
+            groups,
+            group,
+            successors(groups.shared().node(), id, &view, &step),
+        )
+        .await
         {
             return Ok(true);
         }
+        step.assert_keeps_quorums(catalogue, id, &view);
         match &step {
             MemberStep::Done => {
                 report_done(groups, group, term, catalogue).await?;
@@ -299,20 +297,27 @@ async fn steps(
     Ok(true)
 }
 
-/// Tries to transfer the leadership if this node is not among the `staying` voters. Returns false if
-/// this node is to go on, which includes that every possible successor has a slow disk or is silent.
-/// A leader must not wait for a healthy successor, because this change may be the one that replaces
-/// the slow disks. The others elect a new leader once it has removed itself.
-async fn give_way(
-    groups: &Groups,
-    group: &Group,
-    view: &GroupView,
-    staying: &BTreeSet<u64>,
-) -> bool {
-    let shared = groups.shared();
-    let mut successors = successors(view, staying);
-    successors.retain(|node| shared.admission.may_lead(*node));
-    if staying.contains(&shared.node()) || successors.is_empty() {
+/// The nodes to which the leader `own` gives way instead of taking `step`. Empty if it stays a voter.
+fn successors(own: u64, group: JournalId, view: &GroupView, step: &MemberStep) -> BTreeSet<u64> {
+    let newest = view.configs.last().cloned().unwrap_or_default();
+    match step {
+        // A learner that is being promoted cannot lead yet, however much of the log it holds.
+        MemberStep::SetVoters(voters) if !voters.contains(&own) => &newest & voters,
+        // The catalogue's leader must have a copy of each checkpoint that it registers. A node that
+        // is leaving gets none, and one that is joining may lack the journal.
+        MemberStep::WaitForCommit if group == JournalId::SYSTEM && !newest.contains(&own) => {
+            view.configs.iter().fold(newest, |both, set| &both & set)
+        }
+        _ => BTreeSet::new(),
+    }
+}
+
+/// Tries to transfer the leadership. Returns false if each of the `successors` has a slow disk or is
+/// silent. A leader must not wait for a healthy successor, because this change may be the one that
+/// replaces the slow disks. The others elect a new leader once it has removed itself.
+async fn give_way(groups: &Groups, group: &Group, mut successors: BTreeSet<u64>) -> bool {
+    successors.retain(|node| groups.shared().admission.may_lead(*node));
+    if successors.is_empty() {
         return false;
     }
     if let Err(refusal) = group.transfer(None, |it| successors.contains(&it)).await {
@@ -337,6 +342,10 @@ async fn report_done(
     let confirmation = group.replica().check_tail(ANSWER_TIMEOUT);
     let confirmed = tokio::time::timeout(ANSWER_TIMEOUT, confirmation).await??;
     anyhow::ensure!(confirmed.term == term, "another node has led meanwhile");
+    assert_promise!(
+        group.status().members_at < Some(confirmed.tail),
+        "the members of group {group_id} are reported, but not committed"
+    );
     let change_id = change.id;
     tracing::info!(
         journal = group.name(),
@@ -349,15 +358,6 @@ async fn report_done(
     };
     report(groups, reconciled).await;
     Ok(())
-}
-
-/// The possible successors: nodes that are voters before and after the change. A learner that is
-/// being promoted cannot lead yet, however much of the log it holds.
-fn successors(view: &GroupView, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
-    view.configs
-        .last()
-        .map(|now| now & voters)
-        .unwrap_or_default()
 }
 
 /// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next
@@ -399,10 +399,22 @@ mod tests {
             caught_up: BTreeSet::from([1, 5, 7, 9]),
             ..GroupView::default()
         };
-        assert_eq!(
-            successors(&view, &BTreeSet::from([1, 5, 7])),
-            BTreeSet::from([5, 7])
-        );
-        assert!(successors(&view, &BTreeSet::from([1])).is_empty());
+        let successors = |voters: &[u64]| {
+            let step = MemberStep::SetVoters(voters.iter().copied().collect());
+            successors(9, JournalId(3), &view, &step)
+        };
+        assert_eq!(successors(&[1, 5, 7]), BTreeSet::from([5, 7]));
+        assert!(successors(&[1]).is_empty());
+        assert!(successors(&[5, 9]).is_empty());
+    }
+
+    #[test]
+    fn a_leaving_leader_of_the_catalogue_gives_way_to_a_voter_of_both_sets() {
+        let view = GroupView {
+            configs: vec![[5, 7, 9].into(), [1, 5, 7].into()],
+            ..GroupView::default()
+        };
+        let of = |own| successors(own, JournalId::SYSTEM, &view, &MemberStep::WaitForCommit);
+        assert_eq!((of(9), of(5)), ([5, 7].into(), [].into()));
     }
 }

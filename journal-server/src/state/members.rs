@@ -24,6 +24,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use journal_client::assert_promise;
 use proto::{JournalId, MemberRole};
 
 use super::{Catalogue, Member, MemberChange};
@@ -128,6 +129,23 @@ pub fn next_step(catalogue: &Catalogue, group: JournalId, view: &GroupView) -> M
         MemberStep::WaitForCommit
     } else {
         last_step
+    }
+}
+
+impl MemberStep {
+    /// Checks that this step leaves no group with a set of voters that `system` lacks.
+    pub fn assert_keeps_quorums(&self, catalogue: &Catalogue, group: JournalId, view: &GroupView) {
+        let MemberStep::SetVoters(voters) = self else {
+            return;
+        };
+        if group == JournalId::SYSTEM {
+            let may_drop_sets = !catalogue.has_unchanged_journals();
+            assert_promise!(may_drop_sets, "`system` drops voters that a group needs");
+        } else {
+            let is_known =
+                view.configs.contains(voters) || catalogue.system.configs.contains(voters);
+            assert_promise!(is_known, "group {group} takes voters that `system` lacks");
+        }
     }
 }
 
@@ -286,6 +304,7 @@ mod tests {
         fn step(&mut self, group_id: u64) -> MemberStep {
             let view = self.groups.get_mut(&group_id).unwrap();
             let step = next_step(&self.catalogue, JournalId(group_id), view);
+            step.assert_keeps_quorums(&self.catalogue, JournalId(group_id), view);
             view.take(&step);
             if let (MemberStep::Done, Some(change)) = (&step, &self.catalogue.change) {
                 self.apply(Command::ChangeReconciled {
