@@ -77,9 +77,9 @@ async fn a_third_member_counts_as_soon_as_its_slow_promotion_is_reported() {
         Ok(syncs) => syncs,
         Err(error) => return skipped(&format!("{error:#}")),
     };
-    let members = Deployment::members(2).prepare().await.unwrap();
+    let mut members = Deployment::members(2).prepare().await.unwrap();
     members.iter().for_each(|member| syncs.attach(member));
-    let mut members = members.start().await.unwrap();
+    members.start().await.unwrap();
     let (first, second) = (members[0].clone(), members[1].clone());
     let first_id = listed_id(&first).await;
     let writer = members.record();

@@ -9,7 +9,7 @@ use prost::Message;
 use proto::etcd::cluster_server::Cluster;
 use proto::etcd::*;
 use proto::{NodeId, Position};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Shared, answer_of, calls, status, unexpected};
@@ -172,30 +172,30 @@ impl ClusterService {
         }
     }
 
-    /// Waits for at most `node_timeout` until the member's node votes.
+    /// Waits until the member's node votes, but not beyond `deadline`.
     async fn promote(
         &self,
         client: &Credentials,
         id: u64,
-        node_timeout: Duration,
+        deadline: Instant,
     ) -> Result<Vec<Member>, Status> {
         self.0.check_root(client).await?;
         self.0.confirm().await?;
-        if !self.may_be_promoted(id) {
-            return Err(status::LEARNER_NOT_READY.into());
-        }
+        let may_begin = self.may_be_promoted(id);
         let node = self
             .0
             .replica
             .view
             .with_state(|state| state.member(id).filter(|member| member.learner)?.node);
-        if let Some((node, nodes)) = node.zip(self.0.nodes.as_ref()) {
-            let promoted = nodes.promote(node, node_timeout).await;
-            promoted.map_err(|error| match error {
-                NotPromoted::NotReady => Status::from(status::LEARNER_NOT_READY),
-                NotPromoted::Timeout => Status::from(status::TIMEOUT),
-            })?;
-        }
+        let promoted = match node.zip(self.0.nodes.as_ref()) {
+            Some((node, nodes)) => nodes.promote(node, may_begin, deadline).await,
+            None if may_begin => Ok(()),
+            None => Err(NotPromoted::NotReady),
+        };
+        promoted.map_err(|error| match error {
+            NotPromoted::NotReady => Status::from(status::LEARNER_NOT_READY),
+            NotPromoted::Timeout => Status::from(status::TIMEOUT),
+        })?;
         let (_, members) = self
             .change(client, Command::MemberPromote { id }, 0)
             .await?;
@@ -385,7 +385,9 @@ impl Cluster for ClusterService {
         let node_timeout = self.0.config.limits.request_timeout();
         let node_timeout = allowed.map_or(node_timeout, |it| node_timeout.min(it / 2));
         let id = request.into_inner().id;
-        let promoted = self.promote(&client, id, node_timeout).await;
+        let promoted = self
+            .promote(&client, id, Instant::now() + node_timeout)
+            .await;
         let metrics = &self.0.metrics;
         match &promoted {
             Ok(_) => metrics.promotions.add(1),

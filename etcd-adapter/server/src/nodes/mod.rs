@@ -384,8 +384,13 @@ impl Nodes {
     }
 
     /// Returns once the node votes in every Raft group. A repeated call waits for the promotion that
-    /// an earlier one has begun.
-    pub async fn promote(&self, id: NodeId, timeout: Duration) -> Result<(), NotPromoted> {
+    /// an earlier one has begun, even if it may not begin one.
+    pub async fn promote(
+        &self,
+        id: NodeId,
+        may_begin: bool,
+        deadline: Instant,
+    ) -> Result<(), NotPromoted> {
         let mut late = NotPromoted::NotReady;
         let promoting = async {
             loop {
@@ -396,7 +401,9 @@ impl Nodes {
                 match roster.node(id) {
                     Some(node) if node.votes => return Ok(()),
                     Some(node) if node.is_joining => late = NotPromoted::Timeout,
-                    _ if !self.is_in_sync(id, &roster).await => return Err(NotPromoted::NotReady),
+                    _ if !may_begin || !self.is_in_sync(id, &roster).await => {
+                        return Err(NotPromoted::NotReady);
+                    }
                     _ => {
                         late = NotPromoted::Timeout;
                         // The next roster shows whether this had an effect.
@@ -406,7 +413,7 @@ impl Nodes {
                 sleep(STEP_EVERY).await;
             }
         };
-        let promoted = tokio::time::timeout(timeout, promoting).await;
+        let promoted = timeout_at(deadline, promoting).await;
         promoted.unwrap_or(Err(late))
     }
 
