@@ -48,7 +48,14 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
         ));
     }
     let silent_adapters = survey.silent();
-    for (address, answer) in &survey.nodes.nodes {
+    // A member's settings name the first members for ever, also those that were removed.
+    let present = survey.nodes.members(&old.cluster_id);
+    let has_left = |address: &str| {
+        let is_listed =
+            survey.member_at(address).is_some() || present.iter().any(|it| it.address == address);
+        !is_listed && !present.is_empty()
+    };
+    for (address, answer) in survey.nodes.nodes.iter().filter(|it| !has_left(it.0)) {
         let name = survey.member_at(address).unwrap_or(address);
         let is_settled =
             survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);

@@ -909,3 +909,17 @@ fn a_stray_node_with_a_later_journal_of_a_kind_is_ahead() {
         assert!(!super::survey::is_ahead(&stray, &[], recovered));
     }
 }
+
+#[test]
+fn only_a_present_member_must_answer_or_be_given_up() {
+    let mut survey = survey_of([survivor()]);
+    for address in ["h:1", "h:2", "h:9"] {
+        let silence = Err(journal_client::Error::Unavailable("no answer".into()));
+        survey.nodes.nodes.insert(address.into(), silence);
+    }
+    let old = Known::on(&survivor(), NAME).unwrap();
+    survey.nodes.gone = vec!["h:1".into()];
+    assert!(members::check_evidence(&survey, &old).is_err());
+    survey.nodes.gone.push("h:2".into());
+    assert!(members::check_evidence(&survey, &old).is_ok());
+}
