@@ -218,14 +218,11 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let member = Member::separate("a", "a:1");
+            let members = BTreeMap::from([(1, Member::separate("a", "a:1"))]);
             let mut world = World(Catalogue::default());
-            world.0.apply(
-                1,
-                &Command::Found {
-                    members: [(1, member)].into(),
-                },
-            );
+            world.0.system.configs = vec![[1].into()];
+            world.0.system.nodes = members.clone();
+            world.0.apply(1, &Command::Found { members });
             let voters = world.0.founders();
             let record = JournalRecord {
                 name: "k8s".into(),
