@@ -82,7 +82,7 @@ async fn a_third_member_counts_as_soon_as_its_slow_promotion_is_reported() {
     members.start().await.unwrap();
     let (first, second) = (members[0].clone(), members[1].clone());
     let first_id = listed_id(&first).await;
-    let writer = members.record();
+    let mut writer = members.record();
     let third = members.add().unwrap();
     let id = add(&second, &third, true).await;
     third.start_as(Program::Ours).unwrap();
@@ -102,6 +102,7 @@ async fn a_third_member_counts_as_soon_as_its_slow_promotion_is_reported() {
     first.kill9();
     syncs.delay(Duration::ZERO).unwrap();
 
+    writer.add(&third);
     remove(&second, first_id).await;
     wait_for_voters(&[&second, &third]).await;
     writer.check(&[second, third]).await.unwrap();
