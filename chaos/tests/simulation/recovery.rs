@@ -186,6 +186,8 @@ fn planted_bugs_of_recovery_are_found() {
             "which is not a later one",
         ),
         ("kept-deleted", "disasters", 100, "destroyed its copy"),
+        ("catalogue-unsynced", "resizing", 100, "a second time"),
+        ("uncommitted-done", "resizing", 100, "has not committed"),
         (
             "readers-uncompared",
             "images",
