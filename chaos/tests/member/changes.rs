@@ -80,7 +80,8 @@ async fn a_third_member_counts_as_soon_as_its_slow_promotion_is_reported() {
     let mut members = Deployment::members(2).prepare().await.unwrap();
     members.iter().for_each(|member| syncs.attach(member));
     members.start().await.unwrap();
-    let (first, second) = (members[0].clone(), members[1].clone());
+    let first = members[0].clone();
+    let second = members[1].clone();
     let first_id = listed_id(&first).await;
     let mut writer = members.record();
     let third = members.add().unwrap();
