@@ -99,7 +99,7 @@ impl Applier {
     }
 }
 
-/// Flushes the store in the background, one flush at a time.
+/// Flushes the store in the background, one flush at a time, and merges small files after each.
 pub(super) struct Flusher {
     drive: Drive,
     last_flush: Instant,
@@ -138,6 +138,7 @@ impl Flusher {
                 if let Ok(flushed) = view.record_failure(flushed.map_err(ReadError::from)) {
                     apply_status.lock().flushed =
                         flushed.map_or(Position::NONE.next(), |flushed| flushed.applied);
+                    let _ = view.record_failure(store.merge_files().map_err(ReadError::from));
                 }
                 flushing.store(false, Ordering::Release);
             });

@@ -126,6 +126,10 @@ pub(super) trait Engine: Send + Sync {
         self.flush()
     }
     fn unflushed_bytes(&self) -> u64;
+    /// Does at most one merge of small files. An engine without files has nothing to do.
+    fn merge_files(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
     /// Tells the engine that the index is attached to the store, so the engine may drop rows from
     /// now on.
     fn attached(&self);

@@ -25,6 +25,7 @@ mod engine;
 mod exit;
 mod load;
 mod memory;
+mod merge;
 mod pace;
 mod rate_limiter;
 mod regions;
@@ -324,6 +325,12 @@ impl Store {
     /// log.
     pub fn flush_slowly(&self) -> Result<(), StoreError> {
         self.engine.flush_slowly()
+    }
+
+    /// Merges some small files into one, if there are enough of them. Call it after each flush, so
+    /// that the number of files follows the size of the data, and not its age.
+    pub fn merge_files(&self) -> Result<(), StoreError> {
+        self.engine.merge_files()
     }
 
     /// The position and compact revision that the store would have if the process died now. `None`

@@ -19,6 +19,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Instant;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rocksdb::compaction_filter::Decision;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor,
@@ -26,9 +27,11 @@ use rocksdb::{
     IteratorMode, LogLevel, Options, Range, ReadOptions, ReadTier, SstFileWriter, WriteBatch,
     WriteOptions,
 };
-use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::fs::{FlockOperation, fcntl_lock, statvfs};
+use rustix::process::{Resource, getrlimit};
 
 use super::engine::{Engine, EngineSnapshot, Record, StoreError};
+use super::merge::neighbours_to_merge;
 use super::pace::Pace;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
 use super::sweep::Sweeps;
@@ -81,10 +84,22 @@ const FRAMING_BYTES: usize = 64;
 /// Maximum number of threads that share one long read. More would gain little, because one thread
 /// must still take all their results, and encode them or insert them into the index.
 const READ_THREADS_MAX: usize = 4;
+/// Limit on the files that are open and mapped. The kernel allows a process 65,530 mappings, and a
+/// store of 100 GB has about half as many files as this.
+const OPEN_FILES_MAX: u64 = 4096;
+/// RocksDB begins a new MANIFEST, or a new file for its warnings, at this many bytes. By default,
+/// each flush would add to the first until it has 1 GiB, and the second would have no limit.
+const BOOKKEEPING_BYTES: usize = 1 << 20;
+/// A merge takes at most the free space divided by this number. The adapter keeps four times its
+/// largest file free, so the merged file stops no writes.
+const MERGE_SHARE: u64 = 8;
 
 pub struct Rocks {
     db: DB,
     pace: Pace,
+    /// Held during a sweep's piece and during a merge. A merge moves files to lower levels, where a
+    /// piece that has begun already would not look for them.
+    compacting: Mutex<()>,
     /// The lock file of a store that is opened read-only.
     _lock: Option<File>,
 }
@@ -113,6 +128,7 @@ impl Rocks {
             Ok(db) => Ok(Rocks {
                 db,
                 pace,
+                compacting: Mutex::default(),
                 _lock: None,
             }),
             Err(error) if error.kind() == rocksdb::ErrorKind::IOError => {
@@ -147,6 +163,7 @@ impl Rocks {
         Ok(Rocks {
             db,
             pace,
+            compacting: Mutex::default(),
             _lock: lock,
         })
     }
@@ -163,6 +180,15 @@ impl Rocks {
 
     fn meta(&self) -> &ColumnFamily {
         self.family(META)
+    }
+
+    /// Rewrites the files of `log` that overlap these keys, on all levels.
+    fn rewrite(&self, first: &[u8], last: &[u8]) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        self.db
+            .compact_range_cf_opt(self.log(), Some(first), Some(last), &options);
     }
 
     /// An iterator over `[from, to)`, at its first row.
@@ -258,7 +284,12 @@ fn db_options(options: &RocksOptions) -> Result<Options, StoreError> {
     db.set_atomic_flush(true);
     db.set_allow_mmap_reads(true);
     db.set_max_background_jobs(options.background_jobs.max(2).into());
-    db.set_max_open_files(-1);
+    db.set_max_open_files(open_files_max());
+    // Each shard rounds its part of that limit up.
+    db.set_table_cache_num_shard_bits(3);
+    db.set_max_manifest_file_size(BOOKKEEPING_BYTES);
+    db.set_manifest_preallocation_size(BOOKKEEPING_BYTES / 16);
+    db.set_max_log_file_size(BOOKKEEPING_BYTES);
     db.set_keep_log_file_num(2);
     db.set_log_level(LogLevel::Warn);
     db.set_stats_dump_period_sec(0);
@@ -266,6 +297,21 @@ fn db_options(options: &RocksOptions) -> Result<Options, StoreError> {
     // never wait for it.
     db.set_allow_concurrent_memtable_write(false);
     Ok(db)
+}
+
+/// The store takes half of the quarter of the descriptors that clients cannot have.
+fn open_files_max() -> i32 {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (limit / 8).min(OPEN_FILES_MAX) as i32
+}
+
+/// Options for a column family that no clock affects. By default, RocksDB rewrites each file after
+/// 30 days. That gains nothing here, and a step of the clock would rewrite all files at once.
+fn timeless() -> Options {
+    let mut family = Options::default();
+    family.set_ttl(0);
+    family.set_periodic_compaction_seconds(0);
+    family
 }
 
 fn table() -> BlockBasedOptions {
@@ -299,7 +345,7 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
 /// How the files of `log` are written. All levels use the same compression, because RocksDB then
 /// moves a file down without rewriting it.
 fn log_files() -> Options {
-    let mut log = Options::default();
+    let mut log = timeless();
     let mut table = table();
     table.set_block_size(BLOCK_BYTES);
     log.set_block_based_table_factory(&table);
@@ -311,7 +357,7 @@ fn log_files() -> Options {
 }
 
 fn meta_options() -> Options {
-    let mut meta = Options::default();
+    let mut meta = timeless();
     meta.set_write_buffer_size(16 << 20);
     meta.set_block_based_table_factory(&table());
     meta.set_compression_type(DBCompressionType::None);
@@ -478,6 +524,24 @@ impl Engine for Rocks {
         bytes.ok().flatten().unwrap_or(0)
     }
 
+    /// A merge that fails leaves the files as they are, and the next call tries it again.
+    fn merge_files(&self) -> Result<(), StoreError> {
+        let _only_one = self.compacting.lock();
+        let mut files = self.db.live_files().map_err(engine)?;
+        files.retain(|file| file.column_family_name == LOG);
+        files.sort_unstable_by(|one, other| one.start_key.cmp(&other.start_key));
+        let sizes: Vec<u64> = files.iter().map(|file| file.size as u64).collect();
+        let space = statvfs(self.db.path()).map_err(std::io::Error::from)?;
+        let bytes_max = PIECE_BYTES.min(space.f_bavail * space.f_frsize / MERGE_SHARE);
+        if let Some(merge) = neighbours_to_merge(&sizes, bytes_max)
+            && let Some(first) = &files[merge.start].start_key
+            && let Some(last) = &files[merge.end - 1].end_key
+        {
+            self.rewrite(first, last);
+        }
+        Ok(())
+    }
+
     fn attached(&self) {
         // If this fails, the store still works, but it is compacted only by sweeps.
         let _ = self
@@ -517,17 +581,10 @@ impl Engine for Rocks {
                 .map_err(engine)
         };
         let before = failures()?;
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         // A sweep rests between its pieces, and a store may be waiting for the space.
         self.pace.at_full_speed(|| {
-            self.db.compact_range_cf_opt(
-                self.log(),
-                Some(put_place(from)),
-                Some(put_place(to)),
-                &options,
-            )
+            let _only_one = self.compacting.lock();
+            self.rewrite(&put_place(from), &put_place(to));
         });
         Ok(failures()? == before)
     }
@@ -685,6 +742,63 @@ mod tests {
             (revisions / 2..=revisions).contains(&length),
             "{length} revisions"
         );
+    }
+
+    /// Writes one row, and flushes it into a file of its own.
+    fn pass_minute(rocks: &Rocks, main: Revision) {
+        let row = Row {
+            at: At::start_of(main),
+            key: "k".as_bytes().into(),
+            value: Bytes::from_static(b"v"),
+            create: 1,
+            version: main,
+            lease: 0,
+        };
+        let record = (b"r".to_vec(), Some(main.to_be_bytes().to_vec()));
+        rocks.write(&[row], &[record]).unwrap();
+        rocks.flush().unwrap();
+    }
+
+    /// The files of `log`, after a check that they hold one row for each of these minutes.
+    fn files_after(rocks: &Rocks, minutes: Revision) -> usize {
+        let rows = rocks.scan(At::default(), At::end_of(minutes), usize::MAX, usize::MAX);
+        let revisions = rows.unwrap().into_iter().map(|row| row.at.main);
+        assert!(revisions.eq(1..=minutes));
+        let files = rocks.db.live_files().unwrap().into_iter();
+        files.filter(|file| file.column_family_name == LOG).count()
+    }
+
+    fn open_attached(dir: &Path) -> Rocks {
+        let rocks = Rocks::open(dir, &RocksOptions::default(), Arc::default()).unwrap();
+        rocks.attached();
+        rocks
+    }
+
+    #[test]
+    fn the_files_do_not_grow_with_the_flushes() {
+        const MINUTES: Revision = 100;
+        let dir = tempfile::tempdir().unwrap();
+        let rocks = open_attached(dir.path());
+        for main in 1..=MINUTES {
+            pass_minute(&rocks, main);
+            rocks.merge_files().unwrap();
+        }
+        let files = files_after(&rocks, MINUTES);
+        assert!(files < 32, "{files} files");
+    }
+
+    #[test]
+    fn a_store_with_too_many_files_heals() {
+        const MINUTES: Revision = 50;
+        let dir = tempfile::tempdir().unwrap();
+        let aged = open_attached(dir.path());
+        (1..=MINUTES).for_each(|main| pass_minute(&aged, main));
+        assert_eq!(files_after(&aged, MINUTES), MINUTES as usize);
+        drop(aged);
+        let rocks = open_attached(dir.path());
+        rocks.merge_files().unwrap();
+        let files = files_after(&rocks, MINUTES);
+        assert!(files < 16, "{files} files");
     }
 
     #[test]
