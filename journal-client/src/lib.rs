@@ -26,6 +26,7 @@ pub mod metrics;
 pub mod promise;
 pub mod refusal;
 mod remote;
+pub mod resolver;
 mod retry;
 pub mod tls;
 pub mod transport;

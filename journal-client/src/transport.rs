@@ -4,7 +4,7 @@
 //! TLS, and a simulator provides another implementation. [`channel`] puts HTTP/2 on top, with the
 //! settings that all connections of this project share: no Nagle delay, keep-alive pings, and
 //! flow-control windows that bound the bytes in flight to a slow reader. All servers bind their TCP
-//! sockets with [`listen`].
+//! sockets with [`listen`]. Host names go through the [resolver](crate::resolver).
 //!
 //! The kernel tells a dead path from a slow process, because the kernel of a starved or frozen
 //! process still acknowledges packets. So only TCP has short timeouts. Whatever needs the peer's
@@ -28,6 +28,7 @@ use tonic::transport::Endpoint;
 
 use crate::LONG_DEADLINE;
 pub use crate::channel::Channel;
+use crate::resolver::HOSTS;
 use crate::tls::{
     CertificateStatus, PresentsCertificate, ReadAhead, Reloading, Role, Tls, TlsError,
 };
@@ -114,6 +115,52 @@ impl TcpConnector {
             ..self
         }
     }
+
+    /// Connects without this connector's TLS, and passes the socket to `handshake`. If that fails,
+    /// the next address of the host is tried, because DNS may have named a wrong machine.
+    pub async fn connect_with<T, F: Future<Output = io::Result<T>>>(
+        &self,
+        address: &str,
+        handshake: impl Fn(TcpStream) -> F,
+    ) -> io::Result<T> {
+        let mut untried = resolve(address).await?;
+        if let Security::PlaintextOnLoopback = self.security {
+            refuse_beyond_loopback(address, &untried)?;
+        }
+        let mut first_refusal = None;
+        loop {
+            // A connect needs one round trip, so it may take as long as an acknowledgement.
+            let connected =
+                connect_to_any(address, &untried, self.local_address, self.user_timeout);
+            let (stream, to) = match connected.await {
+                Ok(connected) => connected,
+                Err(error) => return Err(first_refusal.unwrap_or(error)),
+            };
+            prepare(&stream, self.user_timeout)?;
+            match handshake(stream).await {
+                Ok(connection) => {
+                    HOSTS.confirm(host_of(address), to.ip());
+                    return Ok(connection);
+                }
+                Err(error) => first_refusal = first_refusal.or(Some(error)),
+            }
+            untried.retain(|other| *other != to);
+        }
+    }
+}
+
+/// The socket addresses of `host:port`, in the order in which to try them.
+async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(literal) = address.parse() {
+        return Ok(vec![literal]);
+    }
+    let port = address.rsplit_once(':').map(|(_, port)| port.parse());
+    let Some(Ok(port)) = port else {
+        let invalid = InvalidAddress(address.to_owned());
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, invalid));
+    };
+    let found = HOSTS.resolve(host_of(address)).await?;
+    Ok(found.into_iter().map(|ip| (ip, port).into()).collect())
 }
 
 impl PresentsCertificate for TcpConnector {
@@ -128,30 +175,27 @@ impl PresentsCertificate for TcpConnector {
 #[async_trait]
 impl Connector for TcpConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        let resolved: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
-        if let Security::PlaintextOnLoopback = self.security {
-            refuse_beyond_loopback(address, &resolved)?;
-        }
-        // A connect needs one round trip, so it may take as long as an acknowledgement.
-        let stream =
-            connect_to_any(address, &resolved, self.local_address, self.user_timeout).await?;
-        prepare(&stream, self.user_timeout)?;
         let Security::Tls(config) = &self.security else {
-            return Ok(Box::new(stream));
+            let plain = |stream| std::future::ready(Ok(stream));
+            return Ok(Box::new(self.connect_with(address, plain).await?));
         };
         let name = config
             .tls()
             .server_name_of(host_of(address))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let config = config.clone();
-        // Use a blocking thread, because `current` reads certificate files and disks may be slow.
-        let config = tokio::task::spawn_blocking(move || config.current())
-            .await
-            .map_err(io::Error::other)?;
-        let stream = tokio_rustls::TlsConnector::from(config)
-            .connect(name, ReadAhead::new(stream))
-            .await?;
-        Ok(Box::new(stream))
+        let handshake = |stream| {
+            let config = config.clone();
+            let name = name.clone();
+            async move {
+                // Use a blocking thread, because `current` reads certificate files and disks may be
+                // slow.
+                let config = tokio::task::spawn_blocking(move || config.current()).await?;
+                tokio_rustls::TlsConnector::from(config)
+                    .connect(name, ReadAhead::new(stream))
+                    .await
+            }
+        };
+        Ok(Box::new(self.connect_with(address, handshake).await?))
     }
 }
 
@@ -295,10 +339,11 @@ async fn connect_to_any(
     resolved: &[SocketAddr],
     from: Option<IpAddr>,
     timeout: Duration,
-) -> io::Result<TcpStream> {
+) -> io::Result<(TcpStream, SocketAddr)> {
     let connect = |to| async move {
         let connected = tokio::time::timeout(timeout, connect_from(from, to)).await;
-        connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+        Ok::<_, io::Error>((stream, to))
     };
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,
@@ -314,7 +359,7 @@ async fn connect_to_any(
         tokio::select! {
             biased;
             Some(tried) = trying.next() => match tried {
-                Ok(stream) => return Ok(stream),
+                Ok(connected) => return Ok(connected),
                 Err(error) => last = io::Error::new(error.kind(), format!("{address}: {error}")),
             },
             () = tokio::time::sleep(NEXT_ADDRESS_DELAY) => {}
@@ -427,14 +472,10 @@ mod tests {
         let addresses = [silent, there.local_addr().unwrap()];
         let connected = connect_to_any("both:1", &addresses, None, 2 * LONG_DEADLINE);
         let connected = tokio::time::timeout(LONG_DEADLINE, connected).await;
-        assert_eq!(
-            connected
-                .expect("the second address was not tried")
-                .unwrap()
-                .peer_addr()
-                .unwrap(),
-            addresses[1]
-        );
+        let (_, to) = connected
+            .expect("the second address was not tried")
+            .unwrap();
+        assert_eq!(to, addresses[1]);
         let alone = connect_to_any("gone:1", &[silent], None, Duration::from_millis(50)).await;
         assert_eq!(alone.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }

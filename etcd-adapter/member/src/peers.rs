@@ -19,6 +19,9 @@ use etcd_replica::env::OwnCluster;
 use etcd_server::config::{self, Place, Url};
 use etcd_server::front::connection::{Certificates, Security, Stream, admitted, certificates};
 use etcd_server::front::passed;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use journal_client::resolver::{HOSTS, Resolver};
 use journal_client::tls::{FrontTls, Identity, ReadAhead, Reloading, is_valid_for, log_refused};
 use journal_client::transport::Io;
 use journal_client::{Connector, LONG_DEADLINE, TcpConnector};
@@ -42,6 +45,12 @@ pub const METRICS: u8 = 2;
 
 /// The protocol (ALPN) of connections to a node.
 pub const NODE_PROTOCOL: &[u8] = b"h2";
+
+/// The names of addresses (reverse DNS), for certificates with wildcards.
+static NAMES: Resolver<String> = Resolver::new(|address| {
+    let address: IpAddr = address.parse().map_err(io::Error::other)?;
+    Ok(vec![dns_lookup::lookup_addr(&address)?])
+});
 
 /// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes
 /// of other members.
@@ -124,11 +133,9 @@ impl Peers {
         let server = self.server.clone().ok_or(io::ErrorKind::Unsupported)?;
         let (io, security) = admitted(stream, Some(server), false).await?;
         if let Some(certificate) = security.certificate.clone() {
-            let peers = self.clone();
-            let checked = tokio::task::spawn_blocking(move || peers.check(&certificate, address));
-            let checked = timeout(LONG_DEADLINE, checked)
+            let checked = timeout(LONG_DEADLINE, self.check(certificate, address))
                 .await
-                .unwrap_or(Ok(Err("the peer's names cannot be looked up")))?;
+                .unwrap_or(Ok(Err("DNS does not resolve the peer's names in time")))?;
             checked
                 .map_err(io::Error::other)
                 .inspect_err(|error| log_refused(address, error))?;
@@ -136,18 +143,25 @@ impl Peers {
         Ok((io, security))
     }
 
-    /// The checks of a peer's certificate that follow the handshake. Blocks for files and DNS
-    /// lookups.
-    fn check(
-        &self,
-        certificate: &CertificateDer<'_>,
+    /// The checks of a peer's certificate that follow the handshake.
+    async fn check(
+        self: &Arc<Self>,
+        certificate: CertificateDer<'static>,
         address: Option<IpAddr>,
-    ) -> Result<(), &'static str> {
-        if self.checks_address
-            && address.is_some_and(|address| !may_connect_from(certificate, address))
+    ) -> io::Result<Result<(), &'static str>> {
+        if let Some(address) = address.filter(|_| self.checks_address)
+            && !may_connect_from(&certificate, address).await
         {
-            return Err("the peer's certificate is not valid for the address that it comes from");
+            return Ok(Err(
+                "the peer's certificate is not valid for the address that it comes from: check its names, and DNS",
+            ));
         }
+        let peers = self.clone();
+        Ok(tokio::task::spawn_blocking(move || peers.check_not_tenant(&certificate)).await?)
+    }
+
+    /// Blocks for files.
+    fn check_not_tenant(&self, certificate: &CertificateDer<'_>) -> Result<(), &'static str> {
         // The node of a member that has just joined may hold data before the adapter has read that
         // there are users.
         let has_joined = || {
@@ -216,10 +230,20 @@ impl Peers {
             Some(_) => &self.to_nodes,
             None => &self.to_etcd,
         };
-        let stream: Box<dyn Io> = match &url.place {
-            Place::Tcp(address) => tcp.connect(address).await?,
-            Place::Unix(path) => Box::new(UnixStream::connect(path).await?),
-        };
+        let secure = |stream: Box<dyn Io>| self.secure(stream, url, protocol);
+        match &url.place {
+            Place::Tcp(address) => tcp.connect_with(address, |it| secure(Box::new(it))).await,
+            Place::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+        }
+    }
+
+    /// Does the TLS handshake, if the URL asks for it.
+    async fn secure(
+        &self,
+        stream: Box<dyn Io>,
+        url: &Url,
+        protocol: Option<&[u8]>,
+    ) -> io::Result<Box<dyn Io>> {
         if !url.tls {
             return Ok(stream);
         }
@@ -330,8 +354,8 @@ pub fn nodes_in(file: &NodeFile) -> &[identity::Member] {
 }
 
 /// etcd's check of a peer's certificate against the peer's address. A certificate without IP
-/// addresses and DNS names passes. Blocks for DNS lookups.
-fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
+/// addresses and DNS names passes.
+async fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
         return false;
     };
@@ -350,15 +374,26 @@ fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
             _ => {}
         }
     }
-    let is_host = |host: &&str| match host.strip_prefix('*') {
-        Some(domain) => dns_lookup::lookup_addr(&address)
-            .is_ok_and(|name| name.trim_end_matches('.').ends_with(domain)),
-        None => dns_lookup::lookup_host(host)
-            .is_ok_and(|mut found| found.any(|it| it.to_canonical() == address)),
-    };
-    (addresses.is_empty() && hosts.is_empty())
-        || addresses.contains(&Some(address))
-        || hosts.iter().any(is_host)
+    if (addresses.is_empty() && hosts.is_empty()) || addresses.contains(&Some(address)) {
+        return true;
+    }
+    // Ask for all names at once, because DNS may be slow for those that no peer has.
+    let asking: FuturesUnordered<_> = hosts.into_iter().map(|it| is_at(it, address)).collect();
+    asking.any(std::future::ready).await
+}
+
+/// Whether DNS gives this address to a name in a certificate, or did when the name last worked.
+async fn is_at(host: &str, address: IpAddr) -> bool {
+    match host.strip_prefix('*') {
+        Some(domain) => {
+            let is_within = |name: &String| name.trim_end_matches('.').ends_with(domain);
+            NAMES.confirm_any(&address.to_string(), is_within).await
+        }
+        None => {
+            let is_same = |found: &IpAddr| found.to_canonical() == address;
+            HOSTS.confirm_any(host, is_same).await
+        }
+    }
 }
 
 fn ip(bytes: &[u8]) -> Option<IpAddr> {
@@ -419,17 +454,19 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_certificate_with_names_must_name_the_peers_address() {
-        let admits = |names: &[&str], address: &str| {
+    #[tokio::test]
+    async fn a_certificate_with_names_must_name_the_peers_address() {
+        let admits = async |names: &[&str], address: &str| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let certified = rcgen::generate_simple_self_signed(names).unwrap();
-            may_connect_from(certified.cert.der(), address.parse().unwrap())
+            may_connect_from(certified.cert.der(), address.parse().unwrap()).await
         };
-        assert!(admits(&[], "10.0.0.1") && admits(&["10.0.0.2", "10.0.0.1"], "10.0.0.1"));
-        assert!(admits(&["10.0.0.2", "localhost"], "127.0.0.1"));
-        assert!(!admits(&["10.0.0.2"], "10.0.0.1") && !admits(&["localhost"], "10.0.0.1"));
-        assert!(!admits(&["*.example.org"], "127.0.0.1"));
+        assert!(admits(&[], "10.0.0.1").await);
+        assert!(admits(&["10.0.0.2", "10.0.0.1"], "10.0.0.1").await);
+        assert!(admits(&["10.0.0.2", "localhost"], "127.0.0.1").await);
+        assert!(!admits(&["10.0.0.2"], "10.0.0.1").await);
+        assert!(!admits(&["localhost"], "10.0.0.1").await);
+        assert!(!admits(&["*.example.org"], "127.0.0.1").await);
     }
 
     #[test]
@@ -454,12 +491,8 @@ mod tests {
         // member.
         let admitted = |peers: &Peers| {
             [&[][..], &["10.0.0.9"], &["10.0.0.2"], &["10.0.0.3"]].map(|hosts| {
-                peers
-                    .check(
-                        certificate(hosts).cert.der(),
-                        hosts.first().unwrap_or(&"10.0.0.9").parse().ok(),
-                    )
-                    .is_ok()
+                let certificate = certificate(hosts);
+                peers.check_not_tenant(certificate.cert.der()).is_ok()
             })
         };
         let member = peers(&["10.0.0.1"], "");

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use etcd_replica::failover::served;
 use futures::future::join_all;
+use journal_client::TcpConnector;
 use journal_client::tls::{FrontTls, Reloading, TlsError};
 use journal_client::transport::Io;
-use journal_client::{Connector, TcpConnector};
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustls::ClientConfig;
@@ -256,10 +256,18 @@ impl StandbyAdapters {
     }
 
     async fn connect(&self, url: &Url) -> io::Result<Box<dyn Io>> {
-        let stream: Box<dyn Io> = match &url.place {
-            Place::Tcp(address) => self.tcp.connect(address).await?,
-            Place::Unix(path) => Box::new(UnixStream::connect(path).await?),
-        };
+        let secure = |stream: Box<dyn Io>| self.secure(stream, url);
+        match &url.place {
+            Place::Tcp(address) => {
+                let handshake = |stream| secure(Box::new(stream));
+                self.tcp.connect_with(address, handshake).await
+            }
+            Place::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+        }
+    }
+
+    /// Does the TLS handshake, if the URL asks for it.
+    async fn secure(&self, stream: Box<dyn Io>, url: &Url) -> io::Result<Box<dyn Io>> {
         if !url.tls {
             return Ok(stream);
         }
