@@ -464,3 +464,22 @@ fn a_nodes_certificate_of_version_1_is_refused_with_advice() {
         "{error}"
     );
 }
+
+/// A named pipe stands for a file whose read hangs.
+#[test]
+fn a_certificate_file_that_hangs_blocks_only_one_caller() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = authority();
+    let tls = identity(dir.path(), "node", &["localhost"], &authority, &authority);
+    let cert = tls.identity.clone().unwrap().cert;
+    let reloading = Arc::new(Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap());
+    let before = reloading.current();
+    std::fs::remove_file(&cert).unwrap();
+    let made = std::process::Command::new("mkfifo").arg(&cert).status();
+    assert!(made.unwrap().success());
+    let hanging = reloading.clone();
+    std::thread::spawn(move || hanging.current());
+    // This returns once the thread has opened the pipe.
+    let _silent_writer = std::fs::File::create(&cert).unwrap();
+    assert!(Arc::ptr_eq(&reloading.current(), &before));
+}

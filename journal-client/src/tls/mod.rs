@@ -260,6 +260,10 @@ pub trait CertificateSource: Send + Sync {
 /// read all the files, including a revocation list that may be long.
 const RETRY: Duration = Duration::from_secs(1);
 
+/// How long callers wait for another caller that is reading the files. After that they use the
+/// last value, so that a file system that hangs stops no new connection.
+const READ_WAIT_MAX: Duration = Duration::from_secs(1);
+
 type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
 
 /// A value, such as a TLS configuration, that is built from certificate files and rebuilt when they
@@ -267,15 +271,22 @@ type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
 pub struct Reloading<T, P = Tls> {
     tls: P,
     make: Make<T, P>,
-    current: Mutex<Current<T>>,
+    /// Locked while the files are read.
+    current: Mutex<Current>,
+    in_use: Mutex<InUse<T>>,
 }
 
-struct Current<T> {
-    stamps: Vec<Stamp>,
+struct InUse<T> {
     value: Arc<T>,
+    /// When the last look at the files began.
+    checked: Instant,
+}
+
+struct Current {
+    stamps: Vec<Stamp>,
     /// The validity period of the certificate in use.
     validity: Option<Validity>,
-    /// Why the files that are now on disk cannot be used. `None` if `value` was built from them.
+    /// Why the files that are now on disk cannot be used. `None` if they are in use.
     failure: Option<Failure>,
 }
 
@@ -331,7 +342,6 @@ impl<T, P: CertificateSource> Reloading<T, P> {
         }
         let current = Mutex::new(Current {
             stamps,
-            value,
             validity,
             failure: None,
         });
@@ -339,14 +349,26 @@ impl<T, P: CertificateSource> Reloading<T, P> {
             tls,
             make: Box::new(make),
             current,
+            in_use: Mutex::new(InUse {
+                value,
+                checked: Instant::now(),
+            }),
         })
     }
 
     /// Returns the value, rebuilt first if the files have changed. If the changed files are
     /// invalid, returns the last valid value. Does file I/O.
     pub fn current(&self) -> Arc<T> {
+        let deadline = self.in_use.lock().checked + READ_WAIT_MAX;
+        if let Some(mut current) = self.current.try_lock_until(deadline) {
+            self.in_use.lock().checked = Instant::now();
+            self.reload_if_changed(&mut current);
+        }
+        self.in_use.lock().value.clone()
+    }
+
+    fn reload_if_changed(&self, current: &mut Current) {
         let stamps = stamps(&self.tls);
-        let mut current = self.current.lock();
         let changed = current.stamps != stamps;
         // Files that failed may become usable without changing: a certificate from an issuer whose
         // clock is ahead may be valid by now, or this process may have been given permission to
@@ -368,7 +390,7 @@ impl<T, P: CertificateSource> Reloading<T, P> {
                         .map(|file| file.display().to_string())
                         .unwrap_or_default();
                     tracing::info!(first, "certificates reloaded");
-                    current.value = Arc::new(value);
+                    self.in_use.lock().value = Arc::new(value);
                     current.validity = validity;
                     current.failure = None;
                 }
@@ -398,7 +420,6 @@ impl<T, P: CertificateSource> Reloading<T, P> {
             }
             current.stamps = stamps;
         }
-        current.value.clone()
     }
 
     pub fn tls(&self) -> &P {
