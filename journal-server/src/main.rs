@@ -72,6 +72,7 @@ fn main() -> ExitCode {
         .build();
     let exit = match runtime {
         Ok(runtime) => {
+            runtime.spawn(journal_service::env::keep_blocking_thread());
             let exit = runtime.block_on(run(config));
             // Do not wait for blocking work, because a disk that hangs must not delay the exit.
             runtime.shutdown_background();

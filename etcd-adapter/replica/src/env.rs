@@ -385,16 +385,16 @@ pub struct Worker(Option<Runtime>);
 
 impl Worker {
     pub fn begin(drive: Drive, name: &str) -> io::Result<Worker> {
-        Ok(Worker(match drive {
-            Drive::Threads => Some(
-                Builder::new_multi_thread()
-                    .worker_threads(1)
-                    .thread_name(name)
-                    .enable_time()
-                    .build()?,
-            ),
-            Drive::Tasks => None,
-        }))
+        if drive == Drive::Tasks {
+            return Ok(Worker(None));
+        }
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name(name)
+            .enable_time()
+            .build()?;
+        runtime.spawn(journal_service::env::keep_blocking_thread());
+        Ok(Worker(Some(runtime)))
     }
 
     /// Runs a task on this worker. Dropping the handle ends the task as soon as it waits for

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The time of day. The clock may jump, even backward.
 #[derive(Clone)]
@@ -34,6 +34,18 @@ impl Default for WallClock {
 impl fmt::Debug for WallClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("WallClock")
+    }
+}
+
+/// Keeps one of the runtime's threads for blocking work alive. Spawn it on each runtime of a server.
+///
+/// tokio ends such a thread after ten idle seconds. If the machine then allows no new thread, tokio
+/// panics, whereas it queues the work as long as one thread is left.
+pub async fn keep_blocking_thread() {
+    const WORK_EVERY: Duration = Duration::from_secs(4);
+    loop {
+        drop(tokio::task::spawn_blocking(|| ()));
+        tokio::time::sleep(WORK_EVERY).await;
     }
 }
 

@@ -378,6 +378,7 @@ impl Threads {
                 .enable_all()
                 .build()?;
             runtime.spawn(liveness.clone().watch(format!("serve-{number}")));
+            runtime.spawn(journal_service::env::keep_blocking_thread());
             let stop = stop.clone();
             let thread = std::thread::Builder::new()
                 .name(format!("serve-{number}"))

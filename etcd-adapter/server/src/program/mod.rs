@@ -125,6 +125,7 @@ pub fn run<E>(
             return ExitCode::FAILURE;
         }
     };
+    runtime.spawn(journal_service::env::keep_blocking_thread());
     let ended = runtime.block_on(role);
     runtime.shutdown_background();
     let code = ended.map_or_else(|error| code_of(&error), |()| ExitCode::SUCCESS);
