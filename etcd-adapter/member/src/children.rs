@@ -7,6 +7,7 @@
 
 use std::io;
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,8 +113,9 @@ pub fn commands(
         supervisor: std::process::id(),
     };
     let assignment = serde_json::to_string(&assignment)?;
+    let program = own_file()?;
     Ok(move || {
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(&program);
         command
             .arg0("etcd")
             .env(ASSIGNMENT, &assignment)
@@ -121,6 +123,16 @@ pub fn commands(
             .kill_on_drop(true);
         command
     })
+}
+
+/// Without `/proc`, only the path under which this program was started leads to its file.
+fn own_file() -> io::Result<PathBuf> {
+    let running = Path::new("/proc/self/exe");
+    if running.is_symlink() {
+        return Ok(running.to_owned());
+    }
+    let name = std::env::args_os().next().unwrap_or_default();
+    etcd_server::config::program(name.as_ref())
 }
 
 /// The task that keeps one child running.
