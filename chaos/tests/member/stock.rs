@@ -50,6 +50,22 @@ async fn a_rolling_change_keeps_the_cluster_on_etcd() {
 }
 
 #[tokio::test]
+async fn a_cleaner_of_temporary_files_locks_no_client_out() {
+    let Some(stock) = stock("3.7") else { return };
+    let setup = Deployment::members(1).stock(stock);
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    let member = &members[0];
+    let temporary = members.path("tmp");
+    std::fs::create_dir(&temporary).unwrap();
+    member.set_variable("TMPDIR", &temporary);
+    member.replace(Program::Ours).await.unwrap();
+    member.client().put("before", "value").await.unwrap();
+    std::fs::remove_dir_all(&temporary).unwrap();
+    member.client().put("after", "value").await.unwrap();
+    member.wait_ready().await.unwrap();
+}
+
+#[tokio::test]
 async fn stock_etcd_and_its_supervisor_end_together() {
     let Some(stock) = stock("3.5") else { return };
     let members = Deployment::members(1)

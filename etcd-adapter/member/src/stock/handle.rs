@@ -1,9 +1,10 @@
 //! The connections to stock etcd's private sockets: those of clients and peers, and this process's
 //! own questions.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +15,8 @@ use bytes::Bytes;
 use etcd_server::front::listen::{ClientListener, connections_max};
 use http::Response;
 use journal_client::transport::Io;
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{RecvFlags, recv};
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
@@ -46,6 +49,9 @@ struct Inner {
     start: Start,
     /// The directory of the sockets.
     dir: File,
+    /// The sockets that were found there, by name. A socket that is held like this can still be
+    /// reached after a cleaner of temporary files has deleted it.
+    sockets: Mutex<BTreeMap<String, OwnedFd>>,
     /// etcd's `NOTIFY_SOCKET`. Its message stays in the queue.
     notify: UnixDatagram,
     /// Cancelled when all connections of clients and peers must end.
@@ -64,6 +70,7 @@ impl Handle {
         Ok(Handle(Arc::new(Inner {
             notify: UnixDatagram::bind(short_path(&dir, NOTIFY))?,
             dir,
+            sockets: Mutex::default(),
             start,
             closed: CancellationToken::new(),
             clients,
@@ -71,12 +78,23 @@ impl Handle {
         })))
     }
 
-    fn path(&self, socket: &str) -> PathBuf {
-        short_path(&self.0.dir, socket)
+    /// Fails until etcd has opened the socket.
+    fn path(&self, socket: &str) -> io::Result<PathBuf> {
+        let mut sockets = self.0.sockets.lock();
+        if !sockets.contains_key(socket) {
+            let flags = OFlags::PATH | OFlags::CLOEXEC;
+            let held = openat(&self.0.dir, socket, flags, Mode::empty())?;
+            sockets.insert(socket.to_owned(), held);
+        }
+        Ok(format!("/proc/self/fd/{}", sockets[socket].as_raw_fd()).into())
+    }
+
+    async fn connect(&self, socket: &str) -> io::Result<UnixStream> {
+        UnixStream::connect(self.path(socket)?).await
     }
 
     pub(super) fn has_socket(&self, socket: &str) -> bool {
-        self.path(socket).exists()
+        self.path(socket).is_ok()
     }
 
     /// Whether etcd has finished its start. Until then, SIGTERM kills it instead of stopping it.
@@ -151,7 +169,7 @@ impl Handle {
     }
 
     async fn copy(&self, mut outside: Box<dyn Io>, socket: &str) -> io::Result<()> {
-        let mut etcd = UnixStream::connect(self.path(socket)).await?;
+        let mut etcd = self.connect(socket).await?;
         tokio::io::copy_bidirectional_with_sizes(
             &mut outside,
             &mut etcd,
@@ -163,9 +181,7 @@ impl Handle {
     }
 
     async fn get(&self, socket: &str, path: &str) -> anyhow::Result<Response<Bytes>> {
-        let connection = UnixStream::connect(self.path(socket))
-            .await
-            .context("etcd does not listen")?;
+        let connection = self.connect(socket).await.context("etcd does not listen")?;
         timeout(ask::TIMEOUT, ask::get(connection, path))
             .await
             .context("etcd does not answer")?
