@@ -89,12 +89,12 @@ async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
             0,
             "the id of the other member must not be shown"
         );
-        // The alarm fails `etcdctl endpoint health`.
-        let alarms = MaintenanceClient::new(member.channel())
+        // The refusal fails `etcdctl endpoint health`, and shows no member's id.
+        let refused = MaintenanceClient::new(member.channel())
             .alarm(AlarmRequest::default())
             .await
-            .unwrap();
-        assert_eq!(alarms.get_ref().alarms.len(), 1);
+            .unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
         writer.check(&members).await.unwrap();
     }
 }

@@ -84,18 +84,9 @@ fn members(members: Vec<StateMember>) -> Vec<Member> {
 }
 
 impl ClusterService {
-    /// The response header without a revision, as in etcd's Cluster service. A forwarded client
-    /// gets no member id, because scripts take that id for the one of the member that they asked.
+    /// The response header without a revision, as in etcd's Cluster service.
     fn header(&self, client: &Credentials) -> Option<ResponseHeader> {
-        let header = self.0.header(0);
-        Some(ResponseHeader {
-            member_id: if client.forwarded.is_some() {
-                0
-            } else {
-                header.member_id
-            },
-            ..header
-        })
+        Some(self.0.identifying_header(client, 0))
     }
 
     /// Refuses a peer URL that the members' nodes could not connect to. This member's settings

@@ -43,19 +43,10 @@ impl MaintenanceService {
     /// vote that it needs. `etcdctl endpoint health` only reads a key and lists the alarms, so
     /// nothing else can fail it while the member serves. The alarm is not in the replicated state,
     /// and refuses no call.
-    fn vote_alarm(&self, client: &Credentials) -> Option<AlarmMember> {
-        let replica = &self.0.replica;
-        let member_id = if client.forwarded.is_some() {
-            // The member's id is unknown here. With 0, etcd's client would repeat `alarm disarm`
-            // without end.
-            self.0.has_node().then_some(u64::MAX)?
-        } else {
-            self.0
-                .missing_vote()
-                .and(replica.member_id.get().copied())?
-        };
+    fn vote_alarm(&self) -> Option<AlarmMember> {
+        self.0.missing_vote()?;
         Some(AlarmMember {
-            member_id,
+            member_id: *self.0.replica.member_id.get()?,
             alarm: AlarmType::None.into(),
         })
     }
@@ -186,6 +177,15 @@ impl Maintenance for MaintenanceService {
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
         let client = Credentials::of(&request);
+        // Installers take a member's id from this header, and its health from this list. An id of 0
+        // would not do, because Talos would keep it.
+        if client.forwarded.is_some() && self.0.has_node() {
+            return Err(status::failed_over());
+        }
+        let header = || {
+            let revision = self.0.replica.view.revision();
+            Some(self.0.identifying_header(&client, revision))
+        };
         let vote_wait = self.vote_wait(&request);
         let AlarmRequest {
             action,
@@ -204,7 +204,7 @@ impl Maintenance for MaintenanceService {
             Ok(WireAction::Deactivate) => Some(AlarmAction::Deactivate),
             Err(_) => {
                 return Ok(Response::new(AlarmResponse {
-                    header: self.header(),
+                    header: header(),
                     alarms: Vec::new(),
                 }));
             }
@@ -246,10 +246,10 @@ impl Maintenance for MaintenanceService {
         let mut alarms: Vec<_> = alarms.into_iter().map(alarm_member).collect();
         if action.is_none() && kind.is_none() {
             let _ = timeout(vote_wait, self.0.wait_for_own_vote()).await;
-            alarms.extend(self.vote_alarm(&client));
+            alarms.extend(self.vote_alarm());
         }
         Ok(Response::new(AlarmResponse {
-            header: self.header(),
+            header: header(),
             alarms,
         }))
     }

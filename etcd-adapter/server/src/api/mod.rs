@@ -135,6 +135,16 @@ impl Shared {
         }
     }
 
+    /// The header of an answer from which scripts take the id of the member that they asked. A
+    /// forwarded client gets none.
+    fn identifying_header(&self, client: &Credentials, revision: Revision) -> ResponseHeader {
+        let mut header = self.header(revision);
+        if client.forwarded.is_some() {
+            header.member_id = 0;
+        }
+        header
+    }
+
     /// The term of the adapters' leader, numbered as in etcd, where the first leader has term 2.
     pub fn raft_term(&self) -> u64 {
         1 + self.replica.view.term()
