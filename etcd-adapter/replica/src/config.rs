@@ -13,6 +13,9 @@ pub const QUOTA_DEFAULT: u64 = 2 << 30;
 /// If an adapter writes no journal entry for this long, the other adapters propose a command that
 /// records the silent adapter as gone. Tests use a shorter time.
 pub const SILENT_MAX: Duration = Duration::from_secs(30);
+/// An adapter that has been stopped for this long leaves the member list. Until then, it may be
+/// under repair. Tests use a shorter time.
+pub const ABSENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long compacted rows are kept for reads that are in progress. Tests use a shorter time.
 pub const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// Mean interval between checks whether a checkpoint is due. Each check sends a request to the
@@ -61,6 +64,8 @@ pub struct ReplicaConfig {
     /// that records the silent adapter as gone. There is no flag, because all adapters of a journal
     /// must use the same value.
     pub silence: Duration,
+    /// See [`ABSENCE_MAX`]. There is no flag for it.
+    pub absence: Duration,
     /// How long compacted rows are kept for reads that are in progress. There is no flag for it.
     pub forget_after: Duration,
     /// The highest feature level that this adapter reports as supported. There is no flag for it.
@@ -103,6 +108,7 @@ impl ReplicaConfig {
             checkpoint_idle: CHECKPOINT_IDLE,
             accept_replay: None,
             silence: SILENT_MAX,
+            absence: ABSENCE_MAX,
             forget_after: FORGET_AFTER,
             level: etcd_state::command::LEVEL,
             level_wait: journal_service::level::WAIT,

@@ -58,7 +58,7 @@ use crate::config::ReplicaConfig;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::{FileSystem, Space, StoreSpace};
-use crate::summary::{Summary, known_adapters, reported_ms};
+use crate::summary::{Summary, departed_adapters, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::{DataDirectory, Drive};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
@@ -177,9 +177,13 @@ impl Replica {
             .forwarded
             .as_ref()
             .map_or(Position::NONE, ForwardedPosition::get);
-        let (known, time_ms) = self
-            .view
-            .with_state(|state| (known_adapters(state), reported_ms(state)));
+        let (known, departed, time_ms) = self.view.with_state(|state| {
+            (
+                known_adapters(state),
+                departed_adapters(state),
+                reported_ms(state),
+            )
+        });
         let Record {
             name: journal_name,
             cluster_id,
@@ -212,6 +216,7 @@ impl Replica {
             fork: self.record.contradiction(),
             marks: marks.into_iter().map(Into::into).collect(),
             known,
+            departed,
             members: self.view.with_state(summary::member_names),
             time_ms,
         })

@@ -1,6 +1,8 @@
-//! The replica's periodic tasks: they expire leases, compact, raise the feature level, raise and
-//! disarm the NOSPACE alarm, and log when the journal does not answer.
+//! The replica's periodic tasks: they expire leases, compact, raise the feature level, forget
+//! adapters that have left, raise and disarm the NOSPACE alarm, and log when the journal does not
+//! answer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +113,32 @@ pub async fn raise_level(replica: Arc<Replica>) {
                 "raising the feature level, because all adapters have supported it for a day"
             );
             replica.proposer.submit(Command::RaiseLevel { level });
+        }
+    }
+}
+
+/// Takes an adapter that has been stopped for a day off the member list, because recoveries, tiers
+/// and feature levels wait for all members. Every adapter keeps the count, and the one that leads
+/// proposes the change.
+pub async fn forget_departed(replica: Arc<Replica>) {
+    let mut stopped_since: BTreeMap<u64, Instant> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(TICK).await;
+        let departed: BTreeMap<u64, String> = replica.view.with_state(|state| {
+            let departed = state.departed();
+            departed.map(|it| (it.id, it.name.clone())).collect()
+        });
+        stopped_since.retain(|id, _| departed.contains_key(id));
+        for (id, name) in departed {
+            let since = stopped_since.entry(id).or_insert_with(Instant::now);
+            let is_due = since.elapsed() >= replica.config.absence;
+            if is_due && replica.leads() && replica.has_leader() {
+                tracing::info!(
+                    name,
+                    "taking an adapter off the member list, because it has been stopped for a day"
+                );
+                replica.proposer.submit(Command::MemberForget { id });
+            }
         }
     }
 }

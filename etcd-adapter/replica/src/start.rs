@@ -26,8 +26,8 @@ use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
 use super::partitions::{Defaults, Partitions, Quotas, Refresh};
 use super::periodic_tasks::{
-    auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied,
-    watch_journal, watch_quota, watch_store_space,
+    auto_compact, auto_disarm, flush_without_journal, forget_departed, raise_level,
+    run_lease_clock, trim_applied, watch_journal, watch_quota, watch_store_space,
 };
 use super::proposal::{Proposals, SelfDescription};
 use super::view::View;
@@ -544,6 +544,7 @@ impl Background {
         self.tasks.until_stop(run_lease_clock(replica.clone()));
         self.tasks.until_stop(auto_compact(replica.clone()));
         self.tasks.until_stop(raise_level(replica.clone()));
+        self.tasks.until_stop(forget_departed(replica.clone()));
         self.tasks.until_stop(watch_quota(replica.clone()));
         self.tasks.until_stop(auto_disarm(replica.clone()));
         self.tasks.until_stop(watch_journal(replica.clone()));

@@ -48,6 +48,9 @@ pub struct Summary {
     pub marks: Vec<SummaryMark>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
+    /// See [`departed_adapters`].
+    #[serde(default)]
+    pub departed: BTreeSet<String>,
     /// See [`member_names`].
     pub members: BTreeMap<String, String>,
     /// See [`reported_ms`].
@@ -104,6 +107,11 @@ pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
             )
         })
         .collect()
+}
+
+/// The names of those [`known_adapters`] that are stopped, and that no node belongs to.
+pub fn departed_adapters(state: &State) -> BTreeSet<String> {
+    state.departed().map(|member| member.name.clone()).collect()
 }
 
 /// The names of the kinds that a state lacks.

@@ -466,7 +466,9 @@ fn machine(
         clock: None,
         seed: rng.random(),
     };
-    Machine::new(options, &world.wire, &world.trace, history)
+    let machine = Machine::new(options, &world.wire, &world.trace, history);
+    machine.forget_soon();
+    machine
 }
 
 /// Records the position and the state hash of each adapter periodically.

@@ -157,6 +157,11 @@ impl Machine {
         };
     }
 
+    /// Lets this adapter take stopped ones off the member list after a second instead of a day.
+    pub fn forget_soon(&self) {
+        self.state.lock().config.absence = Duration::from_secs(1);
+    }
+
     /// Sets `--journal` for the next start, until [`Machine::configure`] is called.
     pub fn set_journal(&self, name: JournalName) {
         if let Source::Cluster(journal) = &mut self.state.lock().config.source {

@@ -31,6 +31,8 @@ const EXPECTED_MAX: usize = 256;
 pub struct Seen {
     /// See [`Survey::expected`].
     pub expected: BTreeMap<String, String>,
+    /// See [`Survey::running`].
+    running: BTreeSet<String>,
     /// See [`Survey::members`].
     pub members: BTreeMap<String, String>,
     /// A retired directory never changes, and opening its log may take long.
@@ -53,13 +55,16 @@ impl Seen {
         self.differing.clear();
     }
 
-    /// Adds adapters to those that each survey asks.
-    pub fn expect(&mut self, known: &BTreeMap<String, String>) {
+    /// Adds the adapters of one copy to those that each survey asks.
+    pub fn expect(&mut self, known: &BTreeMap<String, String>, departed: &BTreeSet<String>) {
         for (name, address) in known {
             if self.expected.len() < EXPECTED_MAX {
                 self.expected
                     .entry(name.clone())
                     .or_insert_with(|| address.clone());
+            }
+            if self.expected.contains_key(name) && !departed.contains(name) {
+                self.running.insert(name.clone());
             }
         }
     }
@@ -99,7 +104,7 @@ impl Recoverer {
         };
         for given in &self.given {
             if let Some(summary) = given.summary() {
-                seen.expect(&summary.known);
+                seen.expect(&summary.known, &summary.departed);
                 survey.stores.push((given.place.clone(), summary.clone()));
             }
         }
@@ -261,7 +266,7 @@ impl Recoverer {
                     }
                     answer => {
                         if let Ok(summary) = &answer {
-                            seen.expect(&summary.known);
+                            seen.expect(&summary.known, &summary.departed);
                         }
                         survey.adapters.insert(address, answer);
                     }
@@ -269,6 +274,7 @@ impl Recoverer {
             }
         }
         survey.expected.clone_from(&seen.expected);
+        survey.running.clone_from(&seen.running);
         // A snapshot lists no adapters. Those that this machine's settings name may hold more, and
         // must not be passed over because they are silent, or refuse the caller's certificate.
         if survey.expected.is_empty() {

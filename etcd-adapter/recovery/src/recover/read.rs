@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_file::{Reader, Tail as Wal};
 use etcd_replica::env::{Env, Hashes};
-use etcd_replica::summary::{known_adapters, reported_ms};
+use etcd_replica::summary::{departed_adapters, known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
     Description, Error, JournalIdentity, ReadJournal, Tail, TailEntry, TailStream,
@@ -79,6 +79,7 @@ impl Recoverer {
                         source,
                         time_ms: summary.time_ms,
                         known: summary.known,
+                        departed: summary.departed,
                     },
                 ))
             }
@@ -128,6 +129,7 @@ impl Recoverer {
                 source,
                 time_ms: summary.time_ms,
                 known: summary.known,
+                departed: summary.departed,
             },
         ))
     }
@@ -149,6 +151,7 @@ impl Recoverer {
             .map_or(0, |part| part.time_ms);
         let time_ms = reported_ms(content.state()).max(written_ms);
         let known = known_adapters(content.state());
+        let departed = departed_adapters(content.state());
         Ok((
             content,
             Chosen {
@@ -156,6 +159,7 @@ impl Recoverer {
                 source,
                 time_ms,
                 known,
+                departed,
             },
         ))
     }
@@ -203,6 +207,7 @@ impl Recoverer {
             replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
         let time_ms = reported_ms(content.state());
         let known = known_adapters(content.state());
+        let departed = departed_adapters(content.state());
         // Renumbering empties the member list of the state.
         content.members = content.state().members().cloned().collect();
         content.renumber_after(revision, self.site.now_ms()).await?;
@@ -213,6 +218,7 @@ impl Recoverer {
                 source,
                 time_ms,
                 known,
+                departed,
             },
         ))
     }

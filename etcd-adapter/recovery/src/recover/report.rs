@@ -29,6 +29,8 @@ pub struct Chosen {
     pub time_ms: u64,
     /// The adapters that are members in its state, by name, each with its address.
     pub known: BTreeMap<String, String>,
+    /// The names of those that are stopped in its state.
+    pub departed: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +83,7 @@ impl Report {
             verified,
             time_ms,
             known,
+            ..
         } = chosen.clone();
         let all = before
             .summaries()
@@ -303,9 +306,13 @@ pub fn listing(
         }
     };
     for (name, address) in survey.silent() {
-        lines.push(format!(
-            "the adapter {name} ({address}) is {}, and may have a copy",
+        let state = if survey.has_left(&name, &address) {
+            "stopped"
+        } else {
             state(&name, &address)
+        };
+        lines.push(format!(
+            "the adapter {name} ({address}) is {state}, and may have a copy"
         ));
     }
     for (address, journal) in &survey.other_adapters {

@@ -88,7 +88,7 @@ impl Recoverer {
         };
         // A journal that no adapter has written to is as new as its generation.
         chosen.time_ms = chosen.time_ms.max(old.generation);
-        outage.seen.expect(&chosen.known);
+        outage.seen.expect(&chosen.known, &chosen.departed);
         outage.moved.clone_from(content.state().moved());
         for member in content.members.iter().filter(|it| !it.name.is_empty()) {
             if let Some(address) = member.address() {

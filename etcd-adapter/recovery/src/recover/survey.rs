@@ -25,6 +25,8 @@ pub struct Survey {
     pub other_adapters: BTreeMap<String, String>,
     /// The adapters that are members in some copy, by name, each with its address.
     pub expected: BTreeMap<String, String>,
+    /// The names of those that are not stopped in some copy.
+    pub running: BTreeSet<String>,
     /// The names of the members of the program `etcd` in the sources that were read, by the
     /// addresses of their nodes.
     pub members: BTreeMap<String, String>,
@@ -58,6 +60,7 @@ impl Default for Survey {
             adapters: BTreeMap::new(),
             other_adapters: BTreeMap::new(),
             expected: BTreeMap::new(),
+            running: BTreeSet::new(),
             members: BTreeMap::new(),
             named: Vec::new(),
             stores: Vec::new(),
@@ -396,12 +399,31 @@ impl Survey {
         all
     }
 
-    /// The silent adapters that the operator has not given up.
+    /// The silent adapters that have not left, and that the operator has not given up.
     pub fn missing(&self) -> Vec<(String, String)> {
         self.silent()
             .into_iter()
             .filter(|(name, address)| !self.nodes.is_gone(name, address))
+            .filter(|(name, address)| !self.has_left(name, address))
             .collect()
+    }
+
+    /// Whether a silent adapter is stopped in every copy that lists it, and its machine says that it
+    /// is stopped now, too.
+    ///
+    /// A recovery does not wait for it. It could hold an acknowledged write that the copies lack
+    /// only if it had both started and stopped since their end. So could an adapter that no copy
+    /// knows. The report still names it as unheard.
+    pub fn has_left(&self, name: &str, address: &str) -> bool {
+        // An address that several adapters advertise, as on loopback, says nothing about one.
+        let owners = self.expected.values().filter(|it| *it == address).count();
+        let is_closed = matches!(self.adapters.get(address), Some(Err(Unheard::Closed(_))));
+        let is_named = self.named.iter().any(|it| it == address);
+        self.expected.contains_key(name)
+            && !self.running.contains(name)
+            && is_closed
+            && owners == 1
+            && !is_named
     }
 
     /// A member whose node answers, and whose adapter is [missing](Survey::missing).

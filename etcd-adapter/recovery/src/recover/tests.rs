@@ -305,6 +305,7 @@ impl Survey {
             source,
             time_ms: 0,
             known: BTreeMap::new(),
+            departed: Default::default(),
         };
         Ok(Report::new(old(), &chosen, [&self, &self], skipped))
     }
@@ -698,6 +699,32 @@ fn a_journal_that_outlives_its_catalogue_is_closed_first() {
     assert_eq!(survey.by_hand(None), Ok(Some((Step::Close, adapter("a")))));
 }
 
+#[test]
+fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
+    let closed = || Err(Unheard::Closed("connection refused".into()));
+    let left = || Survey {
+        expected: [("left".into(), "a:1".into())].into(),
+        adapters: [("a:1".into(), closed())].into(),
+        ..Survey::default()
+    };
+    assert_eq!(left().missing(), []);
+    assert_eq!(left().silent().len(), 1, "the report names it");
+
+    let mut runs_in_a_copy = left();
+    runs_in_a_copy.running.insert("left".into());
+    let mut unreachable = left();
+    let silence = Err(Unheard::Silent("no answer".into()));
+    unreachable.adapters.insert("a:1".into(), silence);
+    let mut shares_its_address = left();
+    let other = ("other".to_owned(), "a:1".to_owned());
+    shares_its_address.expected.extend([other]);
+    let mut named = left();
+    named.named.push("a:1".into());
+    for survey in [runs_in_a_copy, unreachable, shares_its_address, named] {
+        assert!(survey.missing().contains(&("left".into(), "a:1".into())));
+    }
+}
+
 /// The source is a log that ends at 70, and is verified up to 60.
 #[test]
 fn nothing_is_lost_only_if_every_known_adapter_says_so() {
@@ -716,6 +743,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
             verified: Position(60),
             time_ms: 0,
             known,
+            departed: Default::default(),
         };
         let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
         assert_eq!(
@@ -761,6 +789,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
         verified: Position(60),
         time_ms: 0,
         known: BTreeMap::new(),
+        departed: Default::default(),
     };
     assert_eq!(
         Report::new(old(), &chosen, [&one(), &formed()], &BTreeMap::new()).verdict,

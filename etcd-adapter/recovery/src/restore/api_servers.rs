@@ -63,7 +63,7 @@ async fn ask_all(
         match answer {
             Ok(summary) if is_affected(&summary) => summaries.push(summary),
             Ok(_) => warn("it serves another cluster"),
-            Err(Unheard::Silent(why) | Unheard::Refuses(why)) => warn(&why),
+            Err(Unheard::Silent(why) | Unheard::Closed(why) | Unheard::Refuses(why)) => warn(&why),
         }
     }
     summaries

@@ -32,6 +32,8 @@ const LOGIN_TRIES: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unheard {
     Silent(String),
+    /// Its machine answers that no program listens there.
+    Closed(String),
     /// A server is there, but TLS, the login or the call failed.
     Refuses(String),
 }
@@ -76,6 +78,7 @@ impl Dialer {
                     ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
                         Unheard::Refuses(error.to_string())
                     }
+                    ErrorKind::ConnectionRefused => Unheard::Closed(error.to_string()),
                     _ => Unheard::Silent(error.to_string()),
                 })?;
             self.ask_summary(address)

@@ -544,6 +544,7 @@ fn size_of(command: &Command) -> usize {
             | Command::Alarm { .. }
             | Command::MemberPromote { .. }
             | Command::MemberRemove { .. }
+            | Command::MemberForget { .. }
             | Command::MoveLeader { .. }
             | Command::Gone { .. }
             | Command::RaiseLevel { .. } => 0,

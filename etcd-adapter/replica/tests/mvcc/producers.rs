@@ -450,22 +450,27 @@ fn cl_1_a_producer_ends_itself_and_its_member_stays_in_the_list() {
 }
 
 #[test]
-fn at_most_a_hundred_past_members_are_remembered() {
+fn only_a_stopped_adapter_is_forgotten_and_it_may_return() {
     let mut state = State::new(1);
-    for number in 0..250 {
-        let producer = run(
-            &mut state,
-            &hello(&format!("pod-{number}"), number, Position::NONE),
-        )
-        .position;
-        let gone = Command::Gone {
-            producer,
-            last_entry: Position::NONE,
-        };
-        run(&mut state, &entry(producer, 1, vec![gone]));
-        assert!(state.members().count() <= 101);
-    }
-    assert!(state.member_named("pod-249").is_some());
+    run(&mut state, &hello("one", 1, Position::NONE));
+    let two = run(&mut state, &hello("two", 2, Position::NONE)).position;
+    let id = state.member_named("two").unwrap().id;
+    let forget = |seq| entry(Position(1), seq, vec![Command::MemberForget { id }]);
+    run(&mut state, &forget(1));
+    assert!(state.member(id).is_some(), "it still runs");
+    let gone = Command::Gone {
+        producer: two,
+        last_entry: Position::NONE,
+    };
+    run(&mut state, &entry(two, 1, vec![gone]));
+    assert_eq!(state.common_level(), None);
+    run(&mut state, &forget(2));
+    assert!(state.member(id).is_none());
+    assert!(state.common_level().is_some());
+    assert_eq!(
+        only(run(&mut state, &hello("two", 3, Position::NONE))),
+        Ok(Answer::Hello { member: id })
+    );
 }
 
 #[test]

@@ -131,10 +131,10 @@ fn the_records_of_level_1_keep_their_bytes() {
                 .wrapping_add(u64::from(byte) + 1)
         });
     }
-    assert_eq!(checksum, 2_294_595_834_024_120_570);
+    assert_eq!(checksum, 4_287_367_185_875_857_711);
 }
 
-const KINDS: usize = 21;
+const KINDS: usize = 22;
 
 /// Numbers the kinds of commands, so that the test above can check that each kind succeeds in some
 /// recording. A new kind needs a number here, and [`record`] must write a command of that kind.
@@ -161,6 +161,7 @@ fn kind(command: &Command) -> usize {
         Command::Note { .. } => 18,
         Command::Restored { .. } => 19,
         Command::Auth(_) => 20,
+        Command::MemberForget { .. } => 21,
     }
 }
 
@@ -370,6 +371,7 @@ fn members(recorder: &mut Recorder) {
                 producer,
                 last_entry,
             },
+            Command::MemberForget { id: three },
             Command::Note {
                 tag: 64,
                 body: "later".into(),

@@ -24,7 +24,8 @@ use std::time::Duration;
 
 use etcd_http2::connection::Transport;
 use etcd_replica::config::{
-    CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER, QUOTA_DEFAULT, ReplicaConfig, SILENT_MAX,
+    ABSENCE_MAX, CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER, QUOTA_DEFAULT, ReplicaConfig,
+    SILENT_MAX,
 };
 use etcd_replica::process::store_space::{self, FileSystem};
 use etcd_state::kind::Kind;
@@ -77,6 +78,7 @@ pub struct Config {
     pub checkpoint_idle: Duration,
     pub accept_replay: Option<Position>,
     pub silence: Duration,
+    pub absence: Duration,
     pub forget_after: Duration,
     pub level: u32,
     pub level_wait: Duration,
@@ -157,6 +159,7 @@ impl Config {
             checkpoint_idle: self.checkpoint_idle,
             accept_replay: self.accept_replay,
             silence: self.silence,
+            absence: self.absence,
             forget_after: self.forget_after,
             level: self.level,
             level_wait: self.level_wait,
@@ -325,6 +328,7 @@ fn build(
             .filter(|slow| !slow.is_zero())
             .unwrap_or(etcd_replica::metrics::slow_requests::TOO_LONG),
         silence: SILENT_MAX,
+        absence: ABSENCE_MAX,
         forget_after: FORGET_AFTER,
         level: etcd_state::command::LEVEL,
         level_wait: journal_service::level::WAIT,

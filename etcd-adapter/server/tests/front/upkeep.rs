@@ -209,6 +209,24 @@ async fn the_level_rises_by_command_only_if_all_members_support_it() {
 }
 
 #[tokio::test]
+async fn an_adapter_that_has_left_holds_no_level_back() {
+    let journal = MemoryJournal::new("upkeep");
+    let two = start_at_level(&journal, "two", LEVEL, Duration::MAX).await;
+    let config = Config {
+        level: LEVEL + 1,
+        level_wait: Duration::ZERO,
+        absence: Duration::from_secs(1),
+        ..config(&["--name", "one"], "http://127.0.0.1:0")
+    };
+    let one = Adapter::start_on(config, Some(Arc::new(journal.clone())))
+        .await
+        .unwrap();
+    two.shutdown().await;
+    until(&one, |state| state.level() == LEVEL + 1).await;
+    until(&one, |state| state.member_named("two").is_none()).await;
+}
+
+#[tokio::test]
 async fn mt_7_defragmentation_frees_space_and_blocks_nothing() {
     let forget_after = Duration::from_secs(3600);
     let mut world = World::of(Config {

@@ -158,6 +158,11 @@ pub enum Command {
         producer: Position,
         last_entry: Position,
     },
+    /// Takes an adapter that has left off the member list. Unlike `MemberRemove`, it does not bar
+    /// the name. Has no effect if the adapter runs again.
+    MemberForget {
+        id: u64,
+    },
     /// Raises the level in force, if every member has a live producer that has announced support
     /// for the new level.
     RaiseLevel {

@@ -608,6 +608,7 @@ fn decide(
         )?,
         Command::MemberPromote { id } => registry.promote(*id)?,
         Command::MemberRemove { id, node } => registry.remove(*id, *node)?,
+        Command::MemberForget { id } => registry.forget(*id),
         Command::MemberUpdate { id, peer_urls } => registry.update(*id, peer_urls)?,
         Command::MoveLeader { target, term } => registry.move_leader(*target, *term)?,
     };

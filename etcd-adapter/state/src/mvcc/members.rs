@@ -14,7 +14,8 @@
 //! a new name, or when an operator adds one. As in etcd, a member remains after its process exits,
 //! until it is removed. If an operator has added a member that was never started, a `Hello` with
 //! the same peer URLs takes over that member and its id. The name of a removed member is barred: a
-//! `Hello` with this name is refused until the member is added again.
+//! `Hello` with this name is refused until the member is added again. A plain adapter that has been
+//! stopped for a day is **forgotten**: it leaves the list, but may return at any time.
 //!
 //! A member may have a **node**: the journal node that the program `etcd` runs beside the adapter.
 //! Such a member is found by its node, and its name is only a label. Its `Hello` never creates it:
@@ -60,12 +61,6 @@ pub struct Producer {
 /// `Hello`s, so that it can refuse a delayed copy of one of them. A copy of an older `Hello` is
 /// refused only if the producer that it wants to replace is not the member's current producer.
 const NONCES_MAX: usize = 256;
-
-/// Limit on the number of stopped members. A member counts as stopped if a `Hello` (not an
-/// operator) created it and its producer has ended. At the limit, the next `Hello` that creates a
-/// member also removes all stopped members. Without this limit, adapters whose names change at each
-/// start would fill the member list.
-const STOPPED_MAX: usize = 100;
 
 /// Limit on the founders that one `Hello` lists as members, far above the size of any cluster. It
 /// bounds the work of the command.
@@ -340,16 +335,6 @@ impl Registry {
         if current != Position::NONE {
             change.producers.push((current, None));
         }
-        let stopped = || {
-            self.members
-                .values()
-                .filter(|other| other.producer.is_none() && !other.added)
-        };
-        if !self.members.contains_key(&id) && stopped().count() >= STOPPED_MAX {
-            change
-                .members
-                .extend(stopped().map(|other| (other.id, None)));
-        }
         Ok((Answer::Hello { member: id }, change))
     }
 
@@ -376,6 +361,26 @@ impl Registry {
             },
             change,
         )
+    }
+
+    /// The plain adapters that have run, and have no producer now. Beside members with nodes, a
+    /// record that an operator or an import has made does not count, because a node may take it.
+    pub fn departed(&self) -> impl Iterator<Item = &Member> {
+        let has_nodes = self.members.values().any(|member| member.node.is_some());
+        self.members.values().filter(move |member| {
+            let is_plain = member.node.is_none() && !(member.added && has_nodes);
+            is_plain && member.producer.is_none() && !member.name.is_empty()
+        })
+    }
+
+    /// Decides a `MemberForget` command.
+    pub fn forget(&self, id: u64) -> (Answer, RegistryChange) {
+        let gone = self.departed().any(|member| member.id == id);
+        let change = RegistryChange {
+            members: gone.then_some((id, None)).into_iter().collect(),
+            ..RegistryChange::default()
+        };
+        (Answer::Gone { gone }, change)
     }
 
     /// Returns the change that ends all producers and keeps only the members that an operator

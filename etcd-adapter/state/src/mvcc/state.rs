@@ -124,6 +124,11 @@ impl State {
         Some(self.producer(member.producer?)?.level)
     }
 
+    /// The members that `MemberForget` would take off the list.
+    pub fn departed(&self) -> impl Iterator<Item = &Member> {
+        self.registry.departed()
+    }
+
     /// The highest feature level that all members support. `None` if a member is down.
     pub fn common_level(&self) -> Option<u32> {
         self.members()

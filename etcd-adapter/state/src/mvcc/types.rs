@@ -214,7 +214,8 @@ pub enum Answer {
     Hello {
         member: u64,
     },
-    /// `gone` is false if the producer wrote another entry, or ended, in the meantime.
+    /// `gone` is false if the producer wrote another entry, or ended, in the meantime. It is also
+    /// false if `MemberForget` has had no effect.
     Gone {
         gone: bool,
     },
@@ -422,8 +423,8 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     pub learner: bool,
-    /// Whether an operator added the member, or it is a founder. Such a member is never removed
-    /// automatically.
+    /// Whether an operator added the member, or it is a founder. Such a member outlasts a
+    /// restore.
     pub added: bool,
     /// Its current producer, if one is live.
     pub producer: Option<Position>,

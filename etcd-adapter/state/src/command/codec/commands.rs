@@ -27,7 +27,9 @@ mod tag {
     pub const RAISE_LEVEL: u8 = 17;
     pub const DOWNGRADE: u8 = 18;
     pub const RESTORED: u8 = 19;
-    // Tags 20..=32 belong to `auth`. Tags 33..=45 are reserved for future commands.
+    // Tags 20..=32 belong to `auth`.
+    pub const MEMBER_FORGET: u8 = 33;
+    // Tags 34..=45 are reserved for future commands.
     pub const MEMBER_REMOVE_WITH_NODE: u8 = 46;
     pub const HELLO_WITH_NODE: u8 = 47;
     pub const OP_RANGE: u8 = 48;
@@ -116,6 +118,10 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_uint(out, producer.0);
             put_uint(out, last_entry.0);
         }
+        Command::MemberForget { id } => {
+            out.push(tag::MEMBER_FORGET);
+            put_uint(out, *id);
+        }
         Command::RaiseLevel { level } => {
             out.push(tag::RAISE_LEVEL);
             put_uint(out, (*level).into());
@@ -197,6 +203,7 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, Malf
             producer: Position(reader.uint()?),
             last_entry: Position(reader.uint()?),
         },
+        tag::MEMBER_FORGET => Command::MemberForget { id: reader.uint()? },
         tag::RAISE_LEVEL => Command::RaiseLevel {
             level: reader.u32()?,
         },

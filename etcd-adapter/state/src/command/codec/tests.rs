@@ -157,6 +157,7 @@ fn a_command() -> impl Strategy<Value = Command> {
             .prop_map(|(id, node)| Command::MemberRemove { id, node }),
         (any::<u64>(), texts()).prop_map(|(id, peer_urls)| Command::MemberUpdate { id, peer_urls }),
         any::<(u64, u64)>().prop_map(|(target, term)| Command::MoveLeader { target, term }),
+        any::<u64>().prop_map(|id| Command::MemberForget { id }),
         (
             "[a-z]{0,4}",
             texts(),
