@@ -282,7 +282,9 @@ impl Archive {
             // failure damaged would stay damaged.
             "file" => {
                 rustix::process::umask(Mode::RWXG | Mode::RWXO);
-                Arc::new(LocalFileSystem::new().with_fsync(true))
+                let files = LocalFileSystem::new().with_fsync(true);
+                // Each checkpoint has a directory, which must go with its last file.
+                Arc::new(files.with_automatic_cleanup(true))
             }
             _ => store.into(),
         };
