@@ -52,10 +52,14 @@ struct Shared {
 struct State {
     /// Ordered by position, all within `[start, tail)`.
     entries: VecDeque<TailEntry>,
+    /// For each of `entries`, the payload bytes that were appended before it.
+    bytes_before: VecDeque<u64>,
+    appended_bytes: u64,
     start: Position,
     tail: Position,
     term: u64,
     generation: u64,
+    policy: TrimPolicy,
     fates: VecDeque<Fate>,
     clock: Box<dyn Fn() -> u64 + Send>,
     /// As in [`Description::checkpoints`], each with the journal that holds its pieces.
@@ -80,10 +84,13 @@ impl MemoryJournal {
                 entry_bytes_max,
                 state: Mutex::new(State {
                     entries: VecDeque::new(),
+                    bytes_before: VecDeque::new(),
+                    appended_bytes: 0,
                     start: first,
                     tail: first,
                     term: 1,
                     generation: 0,
+                    policy: TrimPolicy::Free,
                     fates: VecDeque::new(),
                     clock: Box::new(|| UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64),
                     checkpoints: Vec::new(),
@@ -115,6 +122,11 @@ impl MemoryJournal {
     /// since 1970.
     pub fn set_clock(&self, now_ms: impl Fn() -> u64 + Send + 'static) {
         self.shared.state.lock().clock = Box::new(now_ms);
+    }
+
+    /// Sets the policy that the journal describes. It does not restrict [`Journal::trim`].
+    pub fn set_policy(&self, policy: TrimPolicy) {
+        self.shared.state.lock().policy = policy;
     }
 
     /// Raises the generation, as if the journal had been restored.
@@ -288,17 +300,16 @@ impl State {
         }
     }
 
+    /// The payload bytes of the entries from this position on.
+    fn bytes_from(&self, position: Position) -> u64 {
+        let first = self.entries.partition_point(|it| it.position < position);
+        let before = self.bytes_before.get(first);
+        before.map_or(0, |before| self.appended_bytes - before)
+    }
+
     fn described(&self, checkpoint: &Checkpoint) -> Checkpoint {
-        let bytes_after = |position| {
-            let after = self
-                .entries
-                .iter()
-                .rev()
-                .take_while(|entry| entry.position > position);
-            after.map(|entry| entry.payload.len() as u64).sum()
-        };
         let registered = checkpoint.registered.map(|it| Registered {
-            tail_bytes: bytes_after(it.position),
+            tail_bytes: self.bytes_from(it.position.next()),
             ..it
         });
         Checkpoint {
@@ -313,6 +324,7 @@ impl State {
             .entries
             .partition_point(|entry| entry.position < self.start);
         self.entries.drain(..trimmed);
+        self.bytes_before.drain(..trimmed);
     }
 
     fn push(&mut self, entry: Entry) -> Position {
@@ -321,6 +333,8 @@ impl State {
             || ((self.clock)(), Arc::default()),
             |it| (it.time_ms, it.writer),
         );
+        self.bytes_before.push_back(self.appended_bytes);
+        self.appended_bytes += entry.payload.len() as u64;
         self.entries.push_back(TailEntry {
             position,
             payload: entry.payload,
@@ -372,7 +386,7 @@ impl ReadJournal for MemoryJournal {
         Ok(Description {
             id: JournalId(1),
             name: self.shared.name.clone(),
-            policy: TrimPolicy::Free,
+            policy: state.policy,
             // Derived from the name instead of random, so journals with different names have
             // different lineages.
             lineage: Lineage(crc32fast::hash(self.shared.name.as_bytes()).into()),
@@ -387,11 +401,7 @@ impl ReadJournal for MemoryJournal {
             cluster_id: "memory".into(),
             nodes: Vec::new(),
             entry_bytes_max: self.shared.entry_bytes_max as u64,
-            disk_bytes: state
-                .entries
-                .iter()
-                .map(|entry| entry.payload.len() as u64)
-                .sum(),
+            disk_bytes: state.bytes_from(state.start),
             checkpoints: state
                 .checkpoints
                 .iter()
