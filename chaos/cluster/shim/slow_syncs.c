@@ -1,8 +1,10 @@
 /* Usage: slow_syncs FILE PROGRAM [ARGUMENT...]
  *
  * Runs the program, and holds each sync of it and of its children until the sync is as many milliseconds old as FILE
- * says. It intercepts the system calls with seccomp, because a program in Go loads no preloaded library. */
+ * says. With a negative number, each sync fails. It intercepts the system calls with seccomp, because a program in Go
+ * loads no preloaded library. */
 #define _GNU_SOURCE
+#include <errno.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
 #include <poll.h>
@@ -73,10 +75,12 @@ static _Noreturn void hold_syncs(int listener, const char *path) {
             held[received % HELD_MAX].since = now();
             received++;
         }
-        long due = now() - delay(path);
+        long delayed_by = delay(path);
+        long due = now() - delayed_by;
         while (released != received && held[released % HELD_MAX].since <= due) {
             struct seccomp_notif_resp answer = {.id = held[released % HELD_MAX].id};
-            answer.flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE;
+            if (delayed_by < 0) answer.error = -EIO;
+            else answer.flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE;
             ioctl(listener, SECCOMP_IOCTL_NOTIF_SEND, &answer);
             released++;
         }

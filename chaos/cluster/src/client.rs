@@ -9,6 +9,7 @@ use journal_client::{
 };
 use proto::{JournalId, JournalName};
 
+use super::surroundings::with_server_names;
 use super::tls::{self, CertificateFiles, Renewal};
 use super::{Cluster, Node, eventually};
 
@@ -33,7 +34,7 @@ impl Cluster {
     pub fn client_with(&self, settings: Settings) -> anyhow::Result<journal_client::Cluster> {
         Ok(journal_client::Cluster::new(
             self.endpoints(),
-            Arc::new(self.connector()?),
+            with_server_names(self.connector()?),
             settings,
         )?)
     }

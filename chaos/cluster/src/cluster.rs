@@ -40,6 +40,8 @@ pub struct Options {
     pub links: bool,
     /// Puts each node into a zone of its own, with this round trip to everything outside.
     pub zones: Option<Duration>,
+    /// See [`Setup::host_names`](crate::Setup::host_names).
+    pub host_names: bool,
     /// Whether all nodes and clients use TLS, with an authority and certificates made for this
     /// cluster.
     pub tls: bool,
@@ -63,6 +65,7 @@ impl Default for Options {
             server: None,
             links: false,
             zones: None,
+            host_names: false,
             tls: false,
             extra_clients: Vec::new(),
             flags: Vec::new(),
@@ -171,7 +174,7 @@ impl Cluster {
                     let link = links.get(&(number, other))?;
                     Some(format!(
                         "{}={}",
-                        layout.nodes[other].address(),
+                        layout.nodes[other].advertised(),
                         link.address()
                     ))
                 })
@@ -408,8 +411,9 @@ fn load_or_plan(dir: &Path, options: &Options) -> anyhow::Result<(ClusterLayout,
         "at most {} nodes are supported",
         ports::NODES_MAX
     );
-    let layout = ClusterLayout::plan(initial, options.extra_nodes, &ports);
-    for node in &layout.nodes {
+    let mut layout = ClusterLayout::plan(initial, options.extra_nodes, &ports);
+    for node in &mut layout.nodes {
+        node.has_host_name = options.host_names;
         ensure!(
             is_free(node.port),
             "port {} is in use: choose another --base-port",

@@ -22,11 +22,11 @@ use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use journal_client::Admin;
 use proto::JournalId;
 use proto::etcd::StatusRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -40,11 +40,12 @@ use crate::eventually::eventually;
 use crate::members::{Engine, Program, Stock};
 use crate::node::Node;
 use crate::ports::{NODES_MAX, Ports, local};
-use crate::power::Disk;
+use crate::power::{Disk, Tmpfs};
 use crate::process::{remove_variables, sibling_program};
 use crate::procfs;
 use crate::recorder::{Recorder, Workload};
 use crate::server::{Client, Server};
+use crate::surroundings::{Surroundings, with_server_names};
 use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files, issue};
 use crate::tool::{Running, run};
@@ -107,6 +108,7 @@ pub struct Setup {
     variables: Vec<(String, String)>,
     tls: bool,
     zones: Option<Duration>,
+    host_names: bool,
     stock: Option<Stock>,
     parent: Option<PathBuf>,
     stores_in_memory: bool,
@@ -167,6 +169,15 @@ impl Setup {
     pub fn zones(self, round_trip: Duration) -> Setup {
         Setup {
             zones: Some(round_trip),
+            ..self
+        }
+    }
+
+    /// The servers call each other by their names, as those of the chart do. Only
+    /// [`Deployment::add_surroundings`] makes these names resolve.
+    pub fn host_names(self) -> Setup {
+        Setup {
+            host_names: true,
             ..self
         }
     }
@@ -236,6 +247,7 @@ impl Setup {
         let (cluster, tls) = if let Some(mut options) = self.nodes.clone() {
             options.dir.get_or_insert_with(|| dir.path().to_owned());
             options.zones = self.zones;
+            options.host_names = self.host_names;
             options.timers = self.timers;
             options.tls |= self.tls;
             options.extra_clients.extend(names);
@@ -262,6 +274,8 @@ impl Setup {
             servers: Vec::new(),
             cluster,
             disks: Vec::new(),
+            tmpfs: Vec::new(),
+            surroundings: Vec::new(),
             borders: Vec::new(),
             setup: self,
             tls,
@@ -305,8 +319,12 @@ pub struct Deployment {
     main_nodes: Vec<String>,
     servers: Vec<Server>,
     cluster: Option<Cluster>,
-    /// See [`Setup::prepare_on_disks`]. They are unmounted after the processes have been killed.
+    /// See [`Setup::prepare_on_disks`] and [`Deployment::add_disks`]. They are unmounted after the
+    /// processes have been killed.
     pub(crate) disks: Vec<Disk>,
+    pub(crate) tmpfs: Vec<Tmpfs>,
+    /// See [`Deployment::add_surroundings`].
+    pub(crate) surroundings: Vec<Surroundings>,
     /// The zones of members. The zones of nodes belong to `cluster`.
     borders: Vec<Border>,
     setup: Setup,
@@ -377,12 +395,7 @@ impl Deployment {
     /// processes still reach each other, and clients still reach every server. Separate adapters
     /// also reach each other. Panics without [`Setup::zones`].
     pub fn cut_off_zones(&self, zones: &[usize]) {
-        assert!(!self.borders().is_empty(), "the deployment has no zones");
-        let servers = zones.iter().filter_map(|zone| self.get(*zone)?.pid());
-        let nodes = zones
-            .iter()
-            .filter_map(|zone| self.nodes().get(*zone)?.pid());
-        let inside: Vec<u32> = servers.chain(nodes).collect();
+        let inside = self.processes_in(zones);
         for (zone, border) in self.borders().iter().enumerate() {
             border.set_barrier(Some(if zones.contains(&zone) {
                 Barrier::AllBut(inside.clone())
@@ -390,6 +403,31 @@ impl Deployment {
                 Barrier::Only(inside.clone())
             }));
         }
+    }
+
+    /// Like [`Deployment::cut_off_zones`], but the processes in these zones can still call out.
+    pub(crate) fn close_zones(&self, zones: &[usize]) {
+        let inside = self.processes_in(zones);
+        for zone in zones {
+            self.borders()[*zone].set_barrier(Some(Barrier::AllBut(inside.clone())));
+        }
+    }
+
+    fn processes_in(&self, zones: &[usize]) -> Vec<u32> {
+        assert!(self.has_zones(), "the deployment has no zones");
+        let servers = zones.iter().filter_map(|zone| self.get(*zone)?.pid());
+        let nodes = zones
+            .iter()
+            .filter_map(|zone| self.nodes().get(*zone)?.pid());
+        servers.chain(nodes).collect()
+    }
+
+    pub(crate) fn has_zones(&self) -> bool {
+        !self.borders().is_empty()
+    }
+
+    pub(crate) fn has_host_names(&self) -> bool {
+        self.setup.host_names
     }
 
     /// Ends the partition of [`Deployment::cut_off_zones`].
@@ -422,6 +460,14 @@ impl Deployment {
         self.servers.push(server.clone());
         if let Some(dir) = self.tls.as_ref().filter(|_| setup.tls) {
             server.use_tls(dir);
+        }
+        if setup.host_names {
+            server.use_host_name();
+        }
+        if setup.host_names && self.has_nodes() {
+            let nodes = self.nodes().iter().filter(|it| it.is_initial_member());
+            let names: Vec<String> = nodes.map(Node::advertised).collect();
+            server.set_flag("journal-endpoints", &names.join(","));
         }
         if let Some(memory) = &self.memory {
             server.set_flag("data-dir", &memory.path().join(&name).to_string_lossy());
@@ -511,6 +557,19 @@ impl Deployment {
             .chain(members)
             .chain(self.main_nodes.iter().cloned())
             .collect()
+    }
+
+    /// A client of the nodes, in either shape.
+    pub(crate) fn admin(&self) -> anyhow::Result<Admin> {
+        if let Some(cluster) = &self.cluster {
+            return Ok(cluster.client()?.admin());
+        }
+        // Only peers reach the node of a member.
+        let files = self.tls.as_ref();
+        let files = files.map(|dir| certificate_files(dir, self[0].name()));
+        let connector = with_server_names(connector(files)?);
+        let settings = self.setup.timers.client_settings();
+        Ok(journal_client::Cluster::new(self.journal_endpoints(), connector, settings)?.admin())
     }
 
     /// A client of server `number`.
@@ -694,6 +753,8 @@ impl Deployment {
             servers: Vec::new(),
             cluster: None,
             disks: Vec::new(),
+            tmpfs: Vec::new(),
+            surroundings: Vec::new(),
             borders: Vec::new(),
             setup: self.setup.clone(),
             tls: self.tls.clone(),
@@ -720,7 +781,7 @@ impl Deployment {
     pub fn initial_cluster(&self) -> String {
         let each = self
             .iter()
-            .map(|member| format!("{}={}", member.name(), member.peer_url()));
+            .map(|member| format!("{}={}", member.name(), member.advertised_peer_url()));
         each.collect::<Vec<_>>().join(",")
     }
 
@@ -784,14 +845,8 @@ impl Deployment {
             let status = client.status(StatusRequest {}).await?.into_inner();
             return Ok(vec![(JournalId::SYSTEM, status.raft_term)]);
         }
-        // Only peers reach the node of a member.
-        let files = self.tls.as_ref();
-        let files = files.map(|dir| certificate_files(dir, member.name()));
-        let connector = Arc::new(connector(files)?);
-        let settings = self.setup.timers.client_settings();
-        let nodes = journal_client::Cluster::new(self.journal_endpoints(), connector, settings)?;
         let address = member.peer_endpoint().to_string();
-        let admin = nodes.admin();
+        let admin = self.admin()?;
         let status = eventually("the node has a status", async || {
             admin.status(&address).await
         });

@@ -34,11 +34,23 @@ pub struct NodeLayout {
     pub metrics_port: u16,
     /// Whether the node is an initial member. All other nodes are started with `--join`.
     pub is_initial: bool,
+    /// Whether the others call the node by its name, instead of its address.
+    #[serde(default)]
+    pub has_host_name: bool,
 }
 
 impl NodeLayout {
     pub fn address(&self) -> SocketAddr {
         local(self.port)
+    }
+
+    /// The host and port at which the other nodes and the adapters call it.
+    pub fn advertised(&self) -> String {
+        if self.has_host_name {
+            format!("{}:{}", self.name, self.port)
+        } else {
+            self.address().to_string()
+        }
     }
 }
 
@@ -50,6 +62,7 @@ impl ClusterLayout {
                 port: ports.of(number, 0),
                 metrics_port: ports.of(number, 1),
                 is_initial: number < initial,
+                has_host_name: false,
             })
             .collect();
         let token = format!("{:08x}", rand::random::<u32>());
@@ -95,13 +108,13 @@ impl ClusterLayout {
         let mut flags = vec![
             format!("--name={}", node.name),
             format!("--listen={}", node.address()),
-            format!("--advertise={}", node.address()),
+            format!("--advertise={}", node.advertised()),
             format!("--metrics-listen={}", local(node.metrics_port)),
         ];
         if node.is_initial {
             let initial = self.nodes.iter().filter(|node| node.is_initial);
             let list: Vec<_> = initial
-                .map(|node| format!("{}={}", node.name, node.address()))
+                .map(|node| format!("{}={}", node.name, node.advertised()))
                 .collect();
             flags.push(format!("--initial-cluster={}", list.join(",")));
             flags.push(format!("--cluster-token={}", self.token));

@@ -12,7 +12,8 @@
 //! The servers are calm by default ([`Timers`]), and a test waits for a condition with
 //! [`eventually()`].
 //!
-//! [`proxy`] injects network faults, and [`SlowDiskLibrary`] the disk faults of one node.
+//! [`Fault`] lists what can happen to a machine, and [`Deployment::during`] injects it. For tests
+//! that need finer control, [`proxy`] injects network faults, and [`SlowDiskLibrary`] the disk faults of one node.
 //! [`SlowSyncs`], [`DiskLimit`] and [`CpuQuota`] slow down whole servers, also those of stock etcd.
 //! [`kubernetes`] starts a control plane beside a deployment. [`procfs`] measures
 //! processes. [`installed`] has machines, on which a test installs the product from the package's
@@ -33,6 +34,7 @@ mod cpu_quota;
 mod deployment;
 mod disk_limit;
 mod eventually;
+mod faults;
 mod freezer;
 mod http;
 pub mod installed;
@@ -51,6 +53,7 @@ mod server;
 mod skipped;
 mod slow_disk;
 mod slow_syncs;
+mod surroundings;
 mod timers;
 mod tls;
 mod tool;
@@ -61,6 +64,7 @@ pub use cpu_quota::CpuQuota;
 pub use deployment::{Deployment, Setup, tempdir_in_memory};
 pub use disk_limit::DiskLimit;
 pub use eventually::{Attempt, PATIENCE, eventually, let_pass};
+pub use faults::Fault;
 pub use http::{Page, get};
 pub use journal_client::transport::Channel;
 pub use node::Node;

@@ -85,6 +85,10 @@ impl Node {
         self.node.address()
     }
 
+    pub(crate) fn advertised(&self) -> String {
+        self.node.advertised()
+    }
+
     /// The address of its health and metrics pages, which are always plaintext.
     pub fn metrics_endpoint(&self) -> SocketAddr {
         local(self.node.metrics_port)
@@ -186,6 +190,10 @@ impl Node {
 
     pub fn resume(&self) {
         self.process.send(Signal::Continue);
+    }
+
+    pub(crate) fn send(&self, signal: Signal) {
+        self.process.send(signal);
     }
 
     /// Deletes its data directory, as if its disk was replaced. The node must be stopped.

@@ -47,6 +47,16 @@ pub(crate) fn has_own_mounts() -> bool {
     HAS_OWN_MOUNTS.get()
 }
 
+fn enter_own_mounts() -> anyhow::Result<()> {
+    if !has_own_mounts() {
+        sys::unshare_mounts().context("cannot make a mount namespace")?;
+        // Otherwise a mount below a shared one would appear on the host, too.
+        succeed(Command::new("mount").args(["--make-rprivate", "/"]))?;
+        HAS_OWN_MOUNTS.set(true);
+    }
+    Ok(())
+}
+
 /// What a power cut does to the data that no process has synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unsynced {
@@ -237,12 +247,7 @@ impl Disk {
 
     /// Like `create`, with a size in bytes.
     pub fn with_size(dir: PathBuf, file_system: FileSystem, bytes: u64) -> anyhow::Result<Disk> {
-        if !has_own_mounts() {
-            sys::unshare_mounts().context("cannot make a mount namespace")?;
-            // Otherwise a mount below a shared one would appear on the host, too.
-            succeed(Command::new("mount").args(["--make-rprivate", "/"]))?;
-            HAS_OWN_MOUNTS.set(true);
-        }
+        enter_own_mounts()?;
         let disk = Disk { dir, file_system };
         fs::create_dir_all(&disk.dir)?;
         File::create(disk.image())?.set_len(bytes)?;
@@ -310,6 +315,30 @@ impl Drop for Disk {
     /// still have a file open.
     fn drop(&mut self) {
         let _ = run(Command::new("umount").arg("--lazy").arg(&self.dir));
+    }
+}
+
+/// A tmpfs in this thread's own mount namespace.
+#[derive(Debug)]
+pub(crate) struct Tmpfs(PathBuf);
+
+impl Tmpfs {
+    pub fn mount(dir: PathBuf, bytes: u64) -> anyhow::Result<Tmpfs> {
+        enter_own_mounts()?;
+        fs::create_dir_all(&dir)?;
+        let flags = ["-t", "tmpfs", "-o", &format!("size={bytes}"), "none"];
+        succeed(Command::new("mount").args(flags).arg(&dir))?;
+        Ok(Tmpfs(dir))
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        let _ = run(Command::new("umount").arg("--lazy").arg(&self.0));
     }
 }
 

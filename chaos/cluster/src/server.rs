@@ -1,6 +1,7 @@
 //! One server of etcd's API: its settings, its files, its processes, and a client of it.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
@@ -64,6 +65,8 @@ pub(crate) struct Settings {
     pub timers: Option<Timers>,
     /// A client's certificate, if the server uses TLS.
     tls: Option<CertificateFiles>,
+    /// The peer URL with a host name, if the server has one.
+    advertised_peer_url: Option<String>,
     flags: BTreeMap<String, String>,
     variables: BTreeMap<String, String>,
 }
@@ -214,7 +217,20 @@ impl Server {
         self.url(self.peer_endpoint())
     }
 
-    fn url(&self, address: SocketAddr) -> String {
+    /// The peer URL that the other servers know.
+    pub(crate) fn advertised_peer_url(&self) -> String {
+        let advertised = self.settings().advertised_peer_url.clone();
+        advertised.unwrap_or_else(|| self.peer_url())
+    }
+
+    /// Lets the other servers call this one by its name.
+    pub(crate) fn use_host_name(&self) {
+        let url = self.url(format!("{}:{}", self.name(), self.peer_endpoint().port()));
+        self.set_flag("initial-advertise-peer-urls", &url);
+        self.settings().advertised_peer_url = Some(url);
+    }
+
+    fn url(&self, address: impl Display) -> String {
         format!(
             "{}://{address}",
             if self.settings().tls.is_some() {

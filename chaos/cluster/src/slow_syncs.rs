@@ -59,9 +59,18 @@ impl SlowSyncs {
     /// From now on, each sync takes this much longer. That includes the syncs that already wait, so
     /// a delay of zero ends a stall at once.
     pub fn delay(&self, by: Duration) -> anyhow::Result<()> {
+        self.set(&by.as_millis().to_string())
+    }
+
+    /// From now on, each sync fails, until [`SlowSyncs::delay`] is called.
+    pub(crate) fn fail(&self) -> anyhow::Result<()> {
+        self.set("-1")
+    }
+
+    fn set(&self, millis: &str) -> anyhow::Result<()> {
         // Replace the file atomically, so that no launcher reads a partly written number.
         let fresh = self.0.path().join("fresh");
-        std::fs::write(&fresh, by.as_millis().to_string())?;
+        std::fs::write(&fresh, millis)?;
         Ok(std::fs::rename(fresh, self.control_file())?)
     }
 

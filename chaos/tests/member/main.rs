@@ -23,5 +23,6 @@ mod recover;
 mod robustness;
 mod small_third;
 mod stock;
+mod surroundings;
 mod switch;
 mod takeover;

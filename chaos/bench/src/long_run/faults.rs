@@ -7,6 +7,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use local_cluster::Fault;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -22,55 +23,46 @@ const WIPE_ONE_IN: usize = 3;
 /// The seconds that a fault lasts: from a few elections to more than a controller's lease.
 const SECONDS: RangeInclusive<u64> = 2..=20;
 
-pub const DECK: [Kind; 6] = [
-    Kind::Kill,
-    Kind::Freeze,
-    Kind::CutLinks,
-    Kind::Wipe,
-    Kind::FillDisk,
-    Kind::RollingRestart,
+/// `Stop` hits the machines in turn, as a rolling restart does.
+pub const DECK: [Fault; 6] = [
+    Fault::Kill,
+    Fault::Freeze,
+    Fault::CutOff,
+    Fault::Wipe,
+    Fault::FillDisk,
+    Fault::Stop,
 ];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Kill,
-    Freeze,
-    CutLinks,
-    Wipe,
-    FillDisk,
-    RollingRestart,
-}
-
-impl Kind {
-    fn may_restart(self) -> bool {
-        !matches!(self, Kind::Freeze | Kind::CutLinks)
-    }
+fn may_restart(fault: Fault) -> bool {
+    !matches!(fault, Fault::Freeze | Fault::CutOff)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
-    pub kind: Kind,
+pub struct PlannedFault {
+    pub kind: Fault,
     /// The machines that it hits, one after the other.
     pub machines: Vec<usize>,
     pub length: Duration,
 }
 
-impl Fault {
-    fn draw(random: &mut StdRng, deck: usize, kind: Kind) -> Fault {
+impl PlannedFault {
+    fn draw(random: &mut StdRng, deck: usize, kind: Fault) -> PlannedFault {
         let kind = match kind {
-            Kind::Wipe if !deck.is_multiple_of(WIPE_ONE_IN) => Kind::Kill,
+            Fault::Wipe if !deck.is_multiple_of(WIPE_ONE_IN) => Fault::Kill,
             kind => kind,
         };
         let mut machines: Vec<usize> = (0..MACHINES).collect();
-        if deck >= UNSPARING_DECKS && kind.may_restart() {
+        if deck >= UNSPARING_DECKS && may_restart(kind) {
             machines.remove(SPARED);
         }
         machines.shuffle(random);
-        if kind != Kind::RollingRestart {
+        let mut length = Duration::from_secs(random.random_range(SECONDS));
+        if kind == Fault::Stop {
+            length = Duration::ZERO;
+        } else {
             machines.truncate(1);
         }
-        let length = Duration::from_secs(random.random_range(SECONDS));
-        Fault {
+        PlannedFault {
             kind,
             machines,
             length,
@@ -78,34 +70,20 @@ impl Fault {
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = match self.kind {
-            Kind::Kill => "is killed, and is down",
-            Kind::Freeze => "is frozen",
-            Kind::CutLinks => "is cut off",
-            Kind::Wipe => "is wiped, and is down",
-            Kind::FillDisk => "has a full disk",
-            Kind::RollingRestart => {
-                return write!(f, "machines {:?} restart in turn", self.machines);
-            }
-        };
-        write!(
-            f,
-            "machine {} {state} for {} s",
-            self.machines[0],
-            self.length.as_secs()
-        )
+        let seconds = self.length.as_secs();
+        write!(f, "{:?} on {:?} for {seconds} s", self.kind, self.machines)
     }
 }
 
 /// The faults of a seed, without end.
-pub fn of_seed(seed: u64) -> impl Iterator<Item = Fault> {
+pub fn of_seed(seed: u64) -> impl Iterator<Item = PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed);
     (0..).flat_map(move |deck| {
         let mut kinds = DECK;
         kinds.shuffle(&mut random);
-        kinds.map(|kind| Fault::draw(&mut random, deck, kind))
+        kinds.map(|kind| PlannedFault::draw(&mut random, deck, kind))
     })
 }
 
@@ -129,7 +107,7 @@ mod tests {
     #[test]
     fn no_late_fault_restarts_the_spared_machine() {
         for fault in of_seed(7).skip(UNSPARING_DECKS * DECK.len()).take(200) {
-            assert!(!fault.kind.may_restart() || !fault.machines.contains(&SPARED));
+            assert!(!may_restart(fault.kind) || !fault.machines.contains(&SPARED));
         }
     }
 }

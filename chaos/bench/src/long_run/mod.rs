@@ -28,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::figures::{Kubernetes, Shape, Size};
-use faults::{DECK, Fault, MACHINES, SPARED};
+use faults::{DECK, MACHINES, PlannedFault, SPARED};
 use machine::Machine;
 use report::Report;
 use requests::Audit;
@@ -149,7 +149,7 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
 async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
     let setup = match plan.shape {
         Shape::Members => Deployment::members(MACHINES),
-        Shape::Separate => Deployment::separate(MACHINES).stores_in_memory(),
+        Shape::Separate => Deployment::separate(MACHINES),
         Shape::Etcd => {
             let stock = Stock::build(&plan.repository, "3.7")?;
             Deployment::members(MACHINES).stock(stock.context("etcd could not be built here")?)
@@ -161,14 +161,16 @@ async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
         .timers(Timers::Production)
         .zones(Duration::ZERO)
         .below(&plan.dir);
-    plan.shape.prepare(setup).await
+    let mut servers = plan.shape.prepare(setup).await?;
+    servers.add_disks()?;
+    Ok(servers)
 }
 
 /// The logs are links, so that they outlast both a full disk and the deployment.
 fn prepare_machines<'a>(plan: &Plan, servers: &'a Deployment) -> anyhow::Result<Vec<Machine<'a>>> {
     let mut machines = Vec::new();
     for number in 0..MACHINES {
-        let machine = Machine::prepare(servers, number)?;
+        let machine = Machine::prepare(servers, number);
         symlink(plan.log(&format!("server-{number}")), machine.server.log())?;
         if let Some(node) = machine.node {
             symlink(plan.log(&format!("node-{number}")), node.log())?;
@@ -238,7 +240,7 @@ impl Run<'_> {
     }
 
     /// Returns when the cluster has healed.
-    async fn inject(&self, fault: &Fault, what: &str) -> anyhow::Result<()> {
+    async fn inject(&self, fault: &PlannedFault, what: &str) -> anyhow::Result<()> {
         self.progress(what)?;
         for &number in &fault.machines {
             self.report.borrow_mut().begin_outage(what.into(), number);
@@ -379,7 +381,7 @@ impl Run<'_> {
         if outcome.is_err() {
             for machine in self.machines {
                 let kept = self.plan.dir.join(format!("disk-{}.img", machine.number));
-                fs::rename(machine.disk.image(), kept)?;
+                fs::rename(self.servers.disk(machine.number).image(), kept)?;
             }
         }
         outcome

@@ -6,13 +6,12 @@
 //! a loss.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use journal_client::Change;
 use local_cluster::check::health;
 use local_cluster::{
-    Adapter, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
+    Cluster, Deployment, Fault, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
     eventually,
 };
 use rand::rngs::StdRng;
@@ -32,19 +31,27 @@ const WRITE_EVERY: Duration = Duration::from_millis(200);
 /// for the fifth time.
 const HEALS_WITHIN: Duration = Duration::from_secs(1800);
 
+/// Which machines a round's fault hits.
 #[derive(Debug, Clone, Copy)]
-enum Fault {
-    KillVoter,
-    LoseDisk,
-    LoseZone,
-    Isolate,
-    /// Two voters lose their disks, while the third is down. The archiver is killed during the
-    /// wait.
-    LoseMajority,
-    LoseAllDisks,
-    /// The volumes of two voters are missing, and return before or after the recovery.
-    MissVolumes,
+enum Reach {
+    Voter,
+    /// All machines in the zone of one voter.
+    Zone,
+    /// Two voters, while the third is down. The archiver is killed during its wait.
+    MajorityAndThird,
+    Majority,
+    All,
 }
+
+const DECK: [(Fault, Reach); 7] = [
+    (Fault::KillNode, Reach::Voter),
+    (Fault::WipeNode, Reach::Voter),
+    (Fault::CutOff, Reach::Voter),
+    (Fault::Kill, Reach::Zone),
+    (Fault::WipeNode, Reach::MajorityAndThird),
+    (Fault::MissVolume, Reach::Majority),
+    (Fault::WipeNode, Reach::All),
+];
 
 #[tokio::test]
 #[ignore = "it takes an hour: make soak runs it"]
@@ -56,13 +63,13 @@ async fn a_cluster_heals_without_a_command() {
     let flags = NODE_FLAGS.map(String::from).into();
     let options = Options {
         extra_nodes,
-        links: true,
         flags,
         timers: Timers::Production,
         ..Options::default()
     };
     let deployment = Deployment::separate(ADAPTERS)
         .nodes(options)
+        .zones(Duration::ZERO)
         .flags([ADAPTER_FLAG])
         .start()
         .await
@@ -86,27 +93,18 @@ async fn a_cluster_heals_without_a_command() {
     wait_healed(&deployment, &archiver).await;
     while began.elapsed() < duration {
         if faults.is_empty() {
-            use Fault::*;
-            faults = vec![
-                KillVoter,
-                LoseDisk,
-                LoseZone,
-                Isolate,
-                LoseMajority,
-                LoseAllDisks,
-                MissVolumes,
-            ];
+            faults = DECK.to_vec();
             faults.shuffle(&mut random);
         }
-        let fault = faults.pop().unwrap();
+        let (fault, reach) = faults.pop().unwrap();
         // A spare is fit after a minute. Some faults come earlier.
         pause(&mut random, 30, 90).await;
         rounds += 1;
         println!(
-            "    round {rounds}, after {:.0?}: {fault:?}",
+            "    round {rounds}, after {:.0?}: {fault:?}, {reach:?}",
             began.elapsed()
         );
-        inject(&deployment, &mut archiver, &mut random, fault).await;
+        inject(&deployment, &mut archiver, &mut random, fault, reach).await;
         let repaired = Instant::now();
         wait_healed(&deployment, &archiver).await;
         recorder.check_so_far(&deployment).await.unwrap();
@@ -222,82 +220,37 @@ async fn inject(
     archiver: &mut Running,
     random: &mut StdRng,
     fault: Fault,
+    reach: Reach,
 ) {
-    let cluster = deployment.cluster();
-    let voters = voters(cluster, random).await;
-    let [first, second, third] = [0, 1, 2].map(|number| cluster.node(voters[number]));
-    println!(
-        "      the voters are {}, {} and {}",
-        first.name(),
-        second.name(),
-        third.name()
-    );
-    match fault {
-        Fault::KillVoter => {
-            first.kill9();
-            pause(random, 40, 60).await;
-        }
-        Fault::LoseDisk => wipe([first]),
-        Fault::LoseZone => {
-            let zone = ZONES[voters[0]];
-            let nodes = cluster
-                .nodes()
-                .iter()
-                .zip(ZONES)
-                .filter(|(_, own)| *own == zone)
-                .map(|(node, _)| node);
-            nodes.for_each(Node::kill9);
-            let adapter = deployment.get(zone);
-            adapter.into_iter().for_each(Adapter::kill9);
-            pause(random, 20, 60).await;
-            if let Some(adapter) = adapter {
-                std::fs::remove_dir_all(adapter.data_dir()).unwrap();
-                adapter.start().unwrap();
-            }
-        }
-        Fault::Isolate => {
-            cluster.isolate(voters[0]);
-            pause(random, 20, 60).await;
-            cluster.heal();
-        }
-        Fault::LoseMajority => {
-            third.kill9();
-            pause(random, 1, 4).await;
-            wipe([first, second]);
-            restart_nodes(cluster);
-            pause(random, 1, 30).await;
-            archiver.kill9();
-            *archiver = start_archiver(deployment);
-        }
-        Fault::LoseAllDisks => wipe(cluster.nodes()),
-        Fault::MissVolumes => {
-            let unmounted = |node: &Node| node.home().join("unmounted");
-            let mount = |node: &Node, from: &Path, to: &Path| {
-                std::fs::rename(from, to).unwrap();
-                node.start().unwrap();
-            };
-            [first, second].into_iter().for_each(Node::kill9);
-            [first, second]
-                .into_iter()
-                .for_each(|node| mount(node, &node.dir(), &unmounted(node)));
-            sleep(Duration::from_secs(*[60, 150].choose(random).unwrap())).await;
-            wipe([first, second]);
-            [first, second]
-                .into_iter()
-                .for_each(|node| mount(node, &unmounted(node), &node.dir()));
-        }
+    let voters = voters(deployment.cluster(), random).await;
+    println!("      the voters are {voters:?}");
+    let in_zone = |machine: &usize| ZONES[*machine] == ZONES[voters[0]];
+    let machines = match reach {
+        Reach::Voter => voters[..1].to_vec(),
+        Reach::Zone => deployment.machines().filter(in_zone).collect(),
+        Reach::Majority | Reach::MajorityAndThird => voters[..2].to_vec(),
+        Reach::All => deployment.machines().collect(),
+    };
+    let seconds = match fault {
+        Fault::WipeNode => 0,
+        // The volumes return before or after the recovery.
+        Fault::MissVolume => *[60, 150].choose(random).unwrap(),
+        _ => random.random_range(20..60),
+    };
+    let length = async { sleep(Duration::from_secs(seconds)).await };
+    let injected = deployment.during(fault, &machines, length);
+    if !matches!(reach, Reach::MajorityAndThird) {
+        return injected.await.unwrap();
     }
-    restart_nodes(cluster);
-}
-
-/// Starts the nodes that the test has killed. A node that has exited by itself stays down, and
-/// fails the test.
-fn restart_nodes(cluster: &Cluster) {
-    cluster
-        .nodes()
-        .iter()
-        .filter(|node| node.pid().is_none())
-        .for_each(|node| node.start().unwrap());
+    let a_little_later = async {
+        pause(random, 1, 4).await;
+        injected.await.unwrap();
+    };
+    let third_is_down = deployment.during(Fault::KillNode, &voters[2..], a_little_later);
+    third_is_down.await.unwrap();
+    pause(random, 1, 30).await;
+    archiver.kill9();
+    *archiver = start_archiver(deployment);
 }
 
 /// Waits until the cluster is healthy, and every adapter is ready and answers a linearizable read.
@@ -327,10 +280,4 @@ async fn wait_healed(deployment: &Deployment, archiver: &Running) {
         }
         sleep(Duration::from_secs(2)).await;
     }
-}
-
-/// Kills the nodes at the same moment, and deletes their data.
-fn wipe<'a>(nodes: impl IntoIterator<Item = &'a Node> + Copy) {
-    nodes.into_iter().for_each(Node::kill9);
-    nodes.into_iter().for_each(|node| node.wipe().unwrap());
 }

@@ -6,7 +6,7 @@
 //! adapter.
 //!
 //! The test proceeds in rounds, while a recorder puts, reads and watches without a pause. Each
-//! round injects [`faults`] and repairs them, waits until every adapter serves again, and checks
+//! round injects two faults, which may overlap, waits until every adapter serves again, and checks
 //! the answers so far. `SOAK_SECONDS` sets the duration. `SOAK_SEED` repeats a sequence of faults,
 //! but not their timing.
 
@@ -15,21 +15,17 @@
     reason = "the plan of a soak says when each fault begins, and how long it lasts"
 )]
 
-mod faults;
 mod healing;
 
 use std::time::Duration;
 
-use local_cluster::{
-    Adapter, Deployment, Node, Options, Recorder, SlowDiskLibrary, Timers, Workload, eventually,
-};
+use local_cluster::{Deployment, Fault, Options, Recorder, Setup, Timers, Workload, eventually};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{CompactionRequest, HashKvRequest};
-use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tokio::time::Instant;
-
-use faults::Faults;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use tokio::time::{Instant, sleep};
 
 const ADAPTERS: usize = 3;
 /// Small segments, a small cache and frequent checkpoints, so that faults often meet trims, uploads
@@ -49,40 +45,88 @@ fn setting(name: &str) -> Option<u64> {
     })
 }
 
+/// A fault, with the random choices for its injection.
+#[derive(Debug)]
+struct Plan {
+    fault: Fault,
+    machines: Vec<usize>,
+    delay: Duration,
+    length: Duration,
+}
+
+impl Plan {
+    /// The fault hits one, two or all of `machines`. Half of the time, `leader` is among them.
+    fn draw(random: &mut StdRng, faults: &[Fault], machines: &[usize], leader: usize) -> Plan {
+        let mut machines = machines.to_vec();
+        machines.shuffle(random);
+        if random.random_bool(0.5) {
+            machines.sort_by_key(|machine| *machine != leader);
+        }
+        machines.truncate(*[1, 1, 1, 2, usize::MAX].choose(random).unwrap());
+        // A fault is shorter than an election, longer than an election, or longer than the timeout
+        // of a request.
+        let longest = *[500, 4_000, 4_000, 12_000].choose(random).unwrap();
+        Plan {
+            fault: *faults.choose(random).unwrap(),
+            machines,
+            delay: Duration::from_millis(random.random_range(0..3_000)),
+            length: Duration::from_millis(random.random_range(longest / 4..longest)),
+        }
+    }
+
+    async fn run(&self, deployment: &Deployment) {
+        sleep(self.delay).await;
+        println!("      {self:?}");
+        let meanwhile = async { sleep(self.length).await };
+        let injected = deployment.during(self.fault, &self.machines, meanwhile);
+        injected.await.unwrap();
+    }
+}
+
+/// Injects two faults, and ends them. The test of [`healing`] has those that lose data.
+async fn run_round(deployment: &Deployment, random: &mut StdRng) {
+    let mut faults = deployment.possible_faults();
+    faults.retain(|fault| !fault.loses_data());
+    let machines = Vec::from_iter(deployment.machines());
+    let leader = deployment.leader_among(&machines).await.unwrap();
+    let first = Plan::draw(random, &faults, &machines, leader);
+    let mut second = Plan::draw(random, &faults, &machines, leader);
+    if !first.fault.is_around() && !second.fault.is_around() {
+        second.machines.retain(|it| !first.machines.contains(it));
+    }
+    tokio::join!(first.run(deployment), second.run(deployment));
+}
+
 #[tokio::test]
-async fn random_faults_lose_no_write_and_skip_no_event() {
-    let duration = Duration::from_secs(setting("SOAK_SECONDS").unwrap_or(20));
-    let seed = setting("SOAK_SEED").unwrap_or_else(rand::random);
-    println!("    SOAK_SEED={seed}");
-    let mut options = Options {
-        links: true,
+async fn random_faults_lose_nothing_in_the_separate_shape() {
+    let options = Options {
         flags: NODE_FLAGS.map(String::from).into(),
-        timers: Timers::Production,
         ..Options::default()
     };
-    let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
-        return local_cluster::skipped("there is no C compiler for the slow disk");
-    };
-    let deployment = Deployment::separate(ADAPTERS)
-        .nodes(options)
-        .flags([ADAPTER_FLAG])
-        .start()
-        .await
-        .unwrap();
-    let cluster = deployment.cluster();
-    let journal = cluster
-        .client()
-        .unwrap()
-        .journal(&"kubernetes".parse().unwrap())
-        .await
-        .unwrap()
-        .id();
-    let faults = Faults {
-        cluster,
-        adapters: &deployment,
-        journal,
-        disks,
-    };
+    let setup = Deployment::separate(ADAPTERS).nodes(options);
+    soak(setup.flags([ADAPTER_FLAG])).await;
+}
+
+#[tokio::test]
+async fn random_faults_lose_nothing_among_members() {
+    soak(Deployment::members(ADAPTERS)).await;
+}
+
+async fn soak(setup: Setup) {
+    let seconds = setting("SOAK_SECONDS");
+    let duration = Duration::from_secs(seconds.unwrap_or(20));
+    // A short run only shows that the soak works, so it always has the same faults.
+    let seed = setting("SOAK_SEED").unwrap_or_else(|| seconds.map_or(1, |_| rand::random()));
+    println!("    SOAK_SEED={seed}");
+    let setup = setup.host_names().zones(Duration::ZERO);
+    let mut deployment = setup.timers(Timers::Production).prepare().await.unwrap();
+    if let Err(why) = deployment.add_surroundings() {
+        return local_cluster::skipped(&why.to_string());
+    }
+    if seconds.is_some() {
+        deployment.add_disks().unwrap();
+    }
+    deployment.start().await.unwrap();
     let workload = Workload {
         clients: 2,
         // The load is light, so that several soaks fit on one machine.
@@ -101,13 +145,12 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
     let mut random = StdRng::seed_from_u64(seed);
     let began = Instant::now();
     let mut rounds = 0;
-    let mut injected = 0;
     while began.elapsed() < duration {
         rounds += 1;
         println!("    round {rounds}, after {:.0?}", began.elapsed());
-        injected += faults.inject_and_repair(&mut random).await;
+        run_round(&deployment, &mut random).await;
         // These calls fail if a process has exited by itself.
-        for node in cluster.nodes() {
+        for node in deployment.nodes() {
             assert!(node.runs(), "{} exited: {:?}", node.name(), node.end());
         }
         deployment.wait_ready().await.unwrap();
@@ -119,10 +162,7 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
     }
 
     let written = recorder.check(&deployment).await.unwrap().to_string();
-    println!(
-        "    {:.0?}: {rounds} rounds, {injected} faults, {written}",
-        began.elapsed()
-    );
+    println!("    {:.0?}: {rounds} rounds, {written}", began.elapsed());
     assert_no_panic(&deployment);
     deployment.stop().await.unwrap();
 }
@@ -174,8 +214,7 @@ async fn compare_and_compact(deployment: &Deployment, revision: i64) {
 /// A supervisor restarts an adapter that panics, and a node survives a panic in a call. Only the
 /// logs show these.
 fn assert_no_panic(deployment: &Deployment) {
-    let nodes = deployment.cluster().nodes().iter().map(Node::log);
-    for log in nodes.chain(deployment.iter().map(Adapter::log)) {
+    for log in deployment.logs() {
         let text = std::fs::read_to_string(&log).unwrap();
         assert_eq!(
             text.lines().find(|line| line.contains("panicked")),

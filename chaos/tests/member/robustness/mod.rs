@@ -5,23 +5,24 @@
 
 mod faults;
 
-use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use local_cluster::members::Program;
 use local_cluster::{
-    Deployment, Options, Running, Server, Setup, SlowSyncs, Timers, eventually, peer, skipped,
+    Deployment, Fault, Options, Running, Server, Setup, Timers, eventually, peer, skipped,
 };
 use proto::etcd::RangeRequest;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-pub use faults::{Fault, Target};
+pub use faults::Target;
 
 /// The number of revisions that the traffic must write before the first step of a run, and after
 /// each step. So a slow machine makes a run longer, and not emptier.
 const REVISIONS: i64 = 50;
+/// The most faults in one run, because the validators' work grows with the square of its length.
+const FAULTS_PER_RUN: usize = 11;
 /// The round trip between two zones. It is long enough that adapters read from a near follower.
 const ACROSS_ZONES: Duration = Duration::from_millis(10);
 /// Only zones can be cut off, so machines in one place have zones without a distance.
@@ -40,7 +41,6 @@ pub enum Traffic {
 pub struct Run {
     peer: Running,
     pub deployment: Deployment,
-    syncs: SlowSyncs,
     traffic: Traffic,
     /// The number of faults so far.
     pub faults: usize,
@@ -55,16 +55,16 @@ impl Run {
         traffic: Traffic,
         flags: &[&str],
     ) -> Option<Run> {
-        let (peer, syncs) = tools()?;
-        // The detectors of faults are under test, too.
-        let deployment = setup.timers(Timers::Production).prepare().await.unwrap();
+        let deployment = prepare(setup).await?;
         for member in deployment.iter().filter(|_| deployment.has_members()) {
             member.install(program).unwrap();
-            syncs.attach(member);
         }
-        for node in deployment.nodes() {
-            syncs.attach_node(node);
-        }
+        Run::on(deployment, traffic, flags).await
+    }
+
+    /// Like `start`, for a prepared deployment.
+    async fn on(deployment: Deployment, traffic: Traffic, flags: &[&str]) -> Option<Run> {
+        let peer = peer("robustness")?;
         deployment.start().await.unwrap();
 
         let mut command = Command::new(peer);
@@ -75,7 +75,6 @@ impl Run {
         let run = Run {
             peer: deployment.spawn(command).unwrap(),
             deployment,
-            syncs,
             traffic,
             faults: 0,
         };
@@ -119,14 +118,18 @@ impl Run {
     }
 }
 
-fn tools() -> Option<(PathBuf, SlowSyncs)> {
-    let peer = peer("robustness")?;
-    let syncs = SlowSyncs::build().inspect_err(|why| skipped(&why.to_string()));
-    Some((peer, syncs.ok()?))
+async fn prepare(setup: Setup) -> Option<Deployment> {
+    // The detectors of faults are under test, too.
+    let mut deployment = setup.timers(Timers::Production).prepare().await.unwrap();
+    or_skipped(deployment.add_surroundings())?;
+    Some(deployment)
+}
+
+fn or_skipped(added: anyhow::Result<()>) -> Option<()> {
+    added.inspect_err(|why| skipped(&format!("{why:#}"))).ok()
 }
 
 /// Calls `run` once, and then with each kind of traffic in turn until `SOAK_SECONDS` have passed.
-/// One long run would not do, because the validators' work grows with the square of its length.
 pub async fn repeat(mut traffic: Traffic, run: impl AsyncFn(Traffic) -> Option<()>) {
     let seconds = std::env::var("SOAK_SECONDS").map_or(0, |text| text.parse().unwrap());
     let end = Instant::now() + Duration::from_secs(seconds);
@@ -138,18 +141,27 @@ pub async fn repeat(mut traffic: Traffic, run: impl AsyncFn(Traffic) -> Option<(
     }
 }
 
-/// Each run has every fault once, in a random order.
+/// Deals every fault to a few runs, in a random order.
 async fn under_all_faults(scenario: &str, setup: Setup, round_trip: Duration, first: Traffic) {
-    repeat(first, async |traffic| {
-        let setup = setup.clone().zones(round_trip);
-        let mut run = Run::start(setup, Program::Ours, traffic, &[]).await?;
-        if round_trip == ACROSS_ZONES && run.deployment.journal_endpoints().len() == 3 {
+    let start = async |traffic| {
+        let mut deployment = prepare(setup.clone().zones(round_trip)).await?;
+        or_skipped(deployment.add_disks())?;
+        let run = Run::on(deployment, traffic, &[]).await?;
+        if round_trip == ACROSS_ZONES && run.deployment.machines().len() == 3 {
             wait_for_near_reads(&run.deployment).await;
         }
-        let mut faults = Fault::ALL;
-        faults.shuffle(&mut rand::rng());
-        for fault in faults {
-            run.inject(fault).await;
+        Some(run)
+    };
+    repeat(first, async |traffic| {
+        let mut run = start(traffic).await?;
+        let mut deck = faults::each_with_targets(run.deployment.possible_faults());
+        deck.shuffle(&mut rand::rng());
+        for (fault, target) in deck {
+            if run.faults == FAULTS_PER_RUN {
+                run.judge(scenario).await;
+                run = start(traffic).await?;
+            }
+            run.inject(fault, target).await;
         }
         run.judge(scenario).await;
         Some(())
@@ -167,9 +179,9 @@ async fn wait_for_near_reads(deployment: &Deployment) {
     .unwrap();
 }
 
-/// This many nodes, and three adapters whose stores are in memory.
+/// This many nodes, and three adapters.
 fn separate(nodes: usize) -> Setup {
-    Deployment::separate(3).stores_in_memory().nodes(Options {
+    Deployment::separate(3).nodes(Options {
         nodes: Some(nodes),
         ..Options::default()
     })
@@ -181,14 +193,10 @@ async fn etcds_validators_accept_a_short_run_with_faults() {
     let Some(mut run) = Run::start(setup, Program::Ours, Traffic::Kubernetes, &[]).await else {
         return;
     };
-    for fault in [
-        Fault::CutOff(Target::Leader),
-        Fault::Kill(Target::Leader),
-        Fault::Freeze(Target::Leader),
-        Fault::SlowSyncs,
-    ] {
-        run.inject(fault).await;
+    for fault in [Fault::CutOff, Fault::Kill, Fault::Freeze] {
+        run.inject(fault, Target::Leader).await;
     }
+    run.inject(Fault::SlowSyncs, Target::All).await;
     run.judge("three members across zones").await;
 }
 
@@ -216,7 +224,7 @@ async fn etcds_validators_reject_a_planted_stale_read() {
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn three_members_in_one_place_are_linearizable() {
-    let setup = Deployment::members(3);
+    let setup = Deployment::members(3).host_names();
     under_all_faults("three members", setup, IN_ONE_PLACE, Traffic::Kubernetes).await;
 }
 
@@ -262,6 +270,6 @@ async fn three_nodes_across_zones_are_linearizable() {
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn five_nodes_in_one_place_are_linearizable() {
-    let setup = separate(5);
+    let setup = separate(5).host_names();
     under_all_faults("five nodes", setup, IN_ONE_PLACE, Traffic::Etcd).await;
 }

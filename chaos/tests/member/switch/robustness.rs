@@ -1,10 +1,11 @@
 //! etcd's robustness tests through a switch. One history begins on stock etcd, goes on on the
 //! journal, and ends on stock etcd.
 
+use local_cluster::Fault;
 use local_cluster::members::{Engine, Program};
 
 use super::{begin_switch, first_at, outcome, setup, switch};
-use crate::robustness::{Fault, IN_ONE_PLACE, Run, Target, Traffic, repeat};
+use crate::robustness::{IN_ONE_PLACE, Run, Target, Traffic, repeat};
 
 /// Members of the etcd whose model judges them. A compaction that overtakes the copy ends an
 /// attempt, so the peer compacts less often than etcd's five times a second.
@@ -18,8 +19,8 @@ async fn there_and_back(count: usize, traffic: Traffic) -> Option<()> {
     let mut run = on_stock_etcd(count, traffic).await?;
     switch(&run.deployment, Engine::Journal).await;
     run.wait_for_writes().await;
-    run.inject(Fault::Kill(Target::Leader)).await;
-    run.inject(Fault::CutOff(Target::Leader)).await;
+    run.inject(Fault::Kill, Target::Leader).await;
+    run.inject(Fault::CutOff, Target::Leader).await;
     switch(&run.deployment, Engine::Etcd).await;
     run.wait_for_writes().await;
     run.deployment.replace_all(Program::Stock).await.unwrap();

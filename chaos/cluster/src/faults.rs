@@ -1,0 +1,530 @@
+//! The faults of real processes. The soak, the healing test, etcd's robustness tests and the long
+//! run all draw from this list. So a new fault needs a variant, a place in [`Fault::ALL`], and its
+//! steps in [`Deployment::begin`] and [`Deployment::end`].
+//!
+//! A fault hits machines. A machine runs a member, or a node with the adapter of its number.
+
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use proto::JournalId;
+use proto::etcd::alarm_request::AlarmAction;
+use proto::etcd::cluster_client::ClusterClient;
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{AlarmRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use proto::journal::GroupStatus;
+use rustix::fs::{FallocateFlags, fallocate};
+use tokio::time::sleep;
+
+use crate::deployment::Deployment;
+use crate::eventually::eventually;
+use crate::node::Node;
+use crate::power::{Disk, FileSystem, Tmpfs};
+use crate::process::Signal;
+use crate::procfs;
+use crate::server::Server;
+use crate::surroundings::Dns;
+
+/// What the manual asks for in the tier `small`, and room for a history. The image is sparse.
+const DISK_BYTES: u64 = 16 << 30;
+/// A third of what the package mounts, because a full tmpfs takes that much memory.
+const TMPFS_BYTES: u64 = 1 << 30;
+/// The delay of each sync on a slow disk. A write that waits for two syncs nearly times out.
+const SLOW_SYNC: Duration = Duration::from_millis(450);
+/// The delay of each sync on a hanging disk. It is longer than any fault.
+const HANGING_SYNC: Duration = Duration::from_secs(3600);
+const CLOCK_STEP_SECONDS: i64 = 365 * 24 * 3600;
+/// A full file system is filled again at this interval, because a server frees space when it runs
+/// short. The servers measure their free space as often.
+const FILL_EVERY: Duration = Duration::from_secs(1);
+/// The time after which systemd and the kubelet kill a process that they have asked to stop.
+const STOP_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// All processes die. A separate adapter loses its store, because that is in memory.
+    Kill,
+    /// All processes stop as planned.
+    Stop,
+    Freeze,
+    KillNode,
+    FreezeNode,
+    /// The supervisor dies with its children, and the store stays.
+    KillServer,
+    /// These two hit only the supervisor's child, so its clients fail over to another adapter.
+    KillAdapter,
+    FreezeAdapter,
+    /// The journal's leadership moves, whichever machines are named.
+    TransferLeadership,
+    /// Clients still reach the machines that are cut off.
+    CutOff,
+    /// The machines can call the others, but cannot be called.
+    Unreachable,
+    SlowSyncs,
+    HangDisk,
+    /// Each sync fails, until the machine restarts.
+    FailSyncs,
+    /// Another program takes every free block, and later deletes its file.
+    FillDisk,
+    /// The same on the tmpfs of a separate adapter. An operator disarms the alarm afterwards.
+    FillTmpfs,
+    /// The machine dies, and returns with an empty disk. An operator replaces a member.
+    Wipe,
+    /// The same for a separate node alone.
+    WipeNode,
+    /// The node or member restarts without its volume, and later with it.
+    MissVolume,
+    SilentDns,
+    /// Each look-up takes as long as if the first of two name servers was down.
+    SlowDns,
+    /// Each name has an address at which nothing listens.
+    WrongDns,
+    /// The wall clock goes a year forward, and then back.
+    StepClock,
+}
+
+impl Fault {
+    pub const ALL: [Fault; 23] = [
+        Fault::Kill,
+        Fault::Stop,
+        Fault::Freeze,
+        Fault::KillNode,
+        Fault::FreezeNode,
+        Fault::KillServer,
+        Fault::KillAdapter,
+        Fault::FreezeAdapter,
+        Fault::TransferLeadership,
+        Fault::CutOff,
+        Fault::Unreachable,
+        Fault::SlowSyncs,
+        Fault::HangDisk,
+        Fault::FailSyncs,
+        Fault::FillDisk,
+        Fault::FillTmpfs,
+        Fault::Wipe,
+        Fault::WipeNode,
+        Fault::MissVolume,
+        Fault::SilentDns,
+        Fault::SlowDns,
+        Fault::WrongDns,
+        Fault::StepClock,
+    ];
+
+    /// Whether a node comes back without its data. Each such return is admitted later than the last.
+    pub fn loses_data(self) -> bool {
+        matches!(self, Fault::Wipe | Fault::WipeNode | Fault::MissVolume)
+    }
+
+    /// Whether the machine's node cannot lead during the fault.
+    pub fn ends_leadership(self) -> bool {
+        use Fault::*;
+        self.loses_data() || matches!(self, Kill | Stop | Freeze | CutOff | HangDisk | FailSyncs)
+    }
+
+    /// Whether the fault touches no process and no file, so that the same machine may have another.
+    pub fn is_around(self) -> bool {
+        use Fault::*;
+        self.is_of_dns() || matches!(self, TransferLeadership | CutOff | Unreachable | StepClock)
+    }
+
+    pub fn is_of_dns(self) -> bool {
+        matches!(self, Fault::SilentDns | Fault::SlowDns | Fault::WrongDns)
+    }
+}
+
+impl Deployment {
+    /// The numbers of all machines.
+    pub fn machines(&self) -> Range<usize> {
+        0..self.len().max(self.nodes().len())
+    }
+
+    /// The faults that this deployment has the shape and the equipment for: [zones](crate::Setup::zones),
+    /// [host names](crate::Setup::host_names), [surroundings](Deployment::add_surroundings) and
+    /// [disks](Deployment::add_disks).
+    pub fn possible_faults(&self) -> Vec<Fault> {
+        use Fault::*;
+        let has_surroundings = !self.surroundings.is_empty();
+        let is_possible = |fault: &Fault| match fault {
+            CutOff | Unreachable => self.has_zones(),
+            SlowSyncs | HangDisk | FailSyncs | StepClock => has_surroundings,
+            SilentDns | SlowDns | WrongDns => has_surroundings && self.has_host_names(),
+            FillDisk => !self.disks.is_empty(),
+            FillTmpfs => !self.tmpfs.is_empty(),
+            WipeNode => self.has_nodes(),
+            _ => true,
+        };
+        Fault::ALL.into_iter().filter(is_possible).collect()
+    }
+
+    /// Gives each machine a disk of its own, and each separate adapter a tmpfs, so that they can
+    /// fill. Call it before the start, and use the deployment only on this thread afterwards.
+    pub fn add_disks(&mut self) -> anyhow::Result<()> {
+        for machine in self.machines() {
+            let dir = match self.nodes().get(machine) {
+                Some(node) => node.home().to_owned(),
+                None => self[machine].home().join("disk"),
+            };
+            let disk = Disk::with_size(dir, FileSystem::Ext4, DISK_BYTES)
+                .context("full disks need root, loop devices and mkfs.ext4")?;
+            let on_disk = disk.dir().join("server");
+            fs::create_dir(&on_disk)?;
+            self.disks.push(disk);
+            let Some(server) = self.get(machine).cloned() else {
+                continue;
+            };
+            if self.has_members() {
+                server.set_flag("data-dir", &on_disk.to_string_lossy());
+                continue;
+            }
+            let tmpfs = Tmpfs::mount(server.home().join("run"), TMPFS_BYTES)?;
+            server.set_flag("record-dir", &on_disk.to_string_lossy());
+            server.set_flag("data-dir", &tmpfs.dir().join("data").to_string_lossy());
+            self.tmpfs.push(tmpfs);
+        }
+        Ok(())
+    }
+
+    /// The disk that [`Deployment::add_disks`] has given to a machine.
+    pub fn disk(&self, machine: usize) -> &Disk {
+        &self.disks[machine]
+    }
+
+    /// Injects a fault into these machines, runs `meanwhile`, and ends the fault. The machines may
+    /// not be ready yet when this returns.
+    pub async fn during<T>(
+        &self,
+        fault: Fault,
+        machines: &[usize],
+        meanwhile: impl Future<Output = T>,
+    ) -> anyhow::Result<T> {
+        let is_possible = self.possible_faults().contains(&fault);
+        ensure!(is_possible, "this deployment cannot have {fault:?}");
+        let which = || format!("{fault:?} on the machines {machines:?}");
+        self.begin(fault, machines).await.with_context(which)?;
+        let result = tokio::select! {
+            biased;
+            Err(error) = self.keep_full(fault, machines) => return Err(error.context(which())),
+            result = meanwhile => result,
+        };
+        self.end(fault, machines).await.with_context(which)?;
+        Ok(result)
+    }
+
+    /// Waits until one of these machines leads the adapters' journal.
+    pub async fn leader_among(&self, machines: &[usize]) -> anyhow::Result<usize> {
+        Ok(self.find_leader(machines).await?.0)
+    }
+
+    async fn find_leader(&self, machines: &[usize]) -> anyhow::Result<(usize, JournalId)> {
+        let leads = |group: &&GroupStatus| {
+            let journal = group.journal.as_ref();
+            group.leads() && journal.is_some_and(|it| it.name == "kubernetes")
+        };
+        let admin = self.admin()?;
+        let find = async || {
+            for &machine in machines {
+                let address = match self.nodes().get(machine) {
+                    Some(node) => node.endpoint(),
+                    None => self[machine].peer_endpoint(),
+                };
+                if let Ok(status) = admin.status(&address.to_string()).await
+                    && let Some(group) = status.groups.iter().find(leads)
+                {
+                    return Some((machine, group.id()));
+                }
+            }
+            None
+        };
+        eventually(&format!("one of the machines {machines:?} leads"), find).await
+    }
+
+    async fn begin(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<()> {
+        let around = || machines.iter().map(|it| &self.surroundings[*it]);
+        match fault {
+            Fault::Kill => self.kill_machines(machines)?,
+            Fault::Stop => self.stop_machines(machines).await?,
+            Fault::Freeze => self.signal_machines(machines, Signal::Stop),
+            Fault::KillNode if self.has_nodes() => self.nodes_of(machines).for_each(Node::kill9),
+            Fault::KillNode => self.signal_children(machines, "node", Signal::Kill),
+            Fault::FreezeNode if self.has_nodes() => self.nodes_of(machines).for_each(Node::pause),
+            Fault::FreezeNode => self.signal_children(machines, "node", Signal::Stop),
+            Fault::KillServer => self.servers_of(machines).for_each(Server::kill9),
+            Fault::KillAdapter => self.signal_children(machines, "child", Signal::Kill),
+            Fault::FreezeAdapter => self.signal_children(machines, "child", Signal::Stop),
+            Fault::TransferLeadership => self.transfer_leadership().await?,
+            Fault::CutOff => self.cut_off_zones(machines),
+            Fault::Unreachable => self.close_zones(machines),
+            Fault::SlowSyncs => around().try_for_each(|it| it.syncs.delay(SLOW_SYNC))?,
+            Fault::HangDisk => around().try_for_each(|it| it.syncs.delay(HANGING_SYNC))?,
+            Fault::FailSyncs => around().try_for_each(|it| it.syncs.fail())?,
+            Fault::FillDisk | Fault::FillTmpfs => self.fill(fault, machines)?,
+            Fault::Wipe => {
+                self.kill_machines(machines)?;
+                for &machine in machines {
+                    self.wipe_disk(machine)?;
+                }
+            }
+            Fault::WipeNode => {
+                self.kill_voters(machines);
+                self.nodes_of(machines).try_for_each(Node::wipe)?;
+            }
+            Fault::MissVolume => {
+                self.kill_voters(machines);
+                for volume in machines.iter().map(|it| self.volume(*it)) {
+                    fs::rename(&volume, volume.with_extension("unmounted"))?;
+                }
+                self.start_machines(machines)?;
+            }
+            Fault::SilentDns => around().try_for_each(|it| it.set_dns(Dns::Silent))?,
+            Fault::SlowDns => around().try_for_each(|it| it.set_dns(Dns::Slow))?,
+            Fault::WrongDns => around().try_for_each(|it| it.set_dns(Dns::Wrong))?,
+            Fault::StepClock => {
+                around().try_for_each(|it| it.set_clock_step(CLOCK_STEP_SECONDS))?
+            }
+        }
+        Ok(())
+    }
+
+    async fn end(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<()> {
+        let around = || machines.iter().map(|it| &self.surroundings[*it]);
+        match fault {
+            Fault::Kill | Fault::Stop | Fault::KillNode | Fault::KillServer | Fault::WipeNode => {
+                self.start_machines(machines)?;
+            }
+            Fault::Freeze | Fault::FreezeNode | Fault::FreezeAdapter => {
+                self.signal_machines(machines, Signal::Continue);
+                for word in ["node", "child"] {
+                    self.signal_children(machines, word, Signal::Continue);
+                }
+            }
+            Fault::KillAdapter | Fault::TransferLeadership => {}
+            Fault::CutOff | Fault::Unreachable => self.join_zones(),
+            Fault::SlowSyncs | Fault::HangDisk => {
+                around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?;
+            }
+            Fault::FailSyncs => {
+                self.kill_voters(machines);
+                around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?;
+                self.start_machines(machines)?;
+            }
+            Fault::FillDisk => self
+                .fillers(fault, machines)
+                .try_for_each(fs::remove_file)?,
+            Fault::FillTmpfs => {
+                self.fillers(fault, machines)
+                    .try_for_each(fs::remove_file)?;
+                self.disarm_alarms().await?;
+            }
+            Fault::Wipe => {
+                for &machine in machines.iter().filter(|_| self.has_members()) {
+                    self.replace_member(machine).await?;
+                }
+                self.start_machines(machines)?;
+            }
+            Fault::MissVolume => {
+                self.kill_voters(machines);
+                for volume in machines.iter().map(|it| self.volume(*it)) {
+                    remove_dir(&volume)?;
+                    fs::rename(volume.with_extension("unmounted"), &volume)?;
+                }
+                self.start_machines(machines)?;
+            }
+            Fault::SilentDns | Fault::SlowDns | Fault::WrongDns => {
+                around().try_for_each(|it| it.set_dns(Dns::Works))?;
+            }
+            Fault::StepClock => around().try_for_each(|it| it.set_clock_step(0))?,
+        }
+        Ok(())
+    }
+
+    fn servers_of(&self, machines: &[usize]) -> impl Iterator<Item = &Server> {
+        machines.iter().filter_map(|it| self.get(*it))
+    }
+
+    fn nodes_of(&self, machines: &[usize]) -> impl Iterator<Item = &Node> {
+        machines.iter().filter_map(|it| self.nodes().get(*it))
+    }
+
+    /// The directory with the machine's log.
+    fn volume(&self, machine: usize) -> PathBuf {
+        let node = self.nodes().get(machine);
+        node.map_or_else(|| self[machine].data_dir(), Node::dir)
+    }
+
+    /// Sends `Stop` or `Continue`.
+    fn signal_machines(&self, machines: &[usize], signal: Signal) {
+        self.servers_of(machines).for_each(|it| it.send(signal));
+        self.nodes_of(machines).for_each(|it| it.send(signal));
+    }
+
+    /// A child may be gone, because its supervisor replaces one that has died or stays frozen.
+    fn signal_children(&self, machines: &[usize], word: &str, signal: Signal) {
+        let children = self.servers_of(machines).filter_map(|it| it.child(word));
+        children.for_each(|child| signal.send_to(child));
+    }
+
+    fn kill_machines(&self, machines: &[usize]) -> io::Result<()> {
+        self.signal_machines(machines, Signal::Stop);
+        self.nodes_of(machines).for_each(Node::kill9);
+        self.servers_of(machines).for_each(Server::kill9);
+        let mut adapters = self.servers_of(machines).filter(|_| self.has_nodes());
+        adapters.try_for_each(|adapter| remove_dir(&adapter.data_dir()))
+    }
+
+    /// Kills the nodes, or the members. Separate adapters go on.
+    fn kill_voters(&self, machines: &[usize]) {
+        self.nodes_of(machines).for_each(Node::kill9);
+        let members = self.servers_of(machines).filter(|_| self.has_members());
+        members.for_each(Server::kill9);
+    }
+
+    async fn stop_machines(&self, machines: &[usize]) -> anyhow::Result<()> {
+        for server in self.servers_of(machines) {
+            server.stop_within(STOP_MAX).await?;
+        }
+        for node in self.nodes_of(machines) {
+            node.terminate();
+            let end = node.wait_end_within(STOP_MAX).await;
+            let is_clean = end.is_some_and(|status| status.success());
+            ensure!(is_clean, "{} ended with {end:?}", node.name());
+            node.kill9();
+        }
+        Ok(())
+    }
+
+    /// Starts the processes that a fault has ended. One that has exited by itself stays down, so
+    /// that the test notices.
+    fn start_machines(&self, machines: &[usize]) -> anyhow::Result<()> {
+        let mut ended = self.nodes_of(machines).filter(|it| it.pid().is_none());
+        ended.try_for_each(Node::start)?;
+        for &machine in machines {
+            if self.get(machine).is_some_and(|it| it.pid().is_none()) {
+                self.start_server(machine)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn wipe_disk(&self, machine: usize) -> anyhow::Result<()> {
+        remove_dir(&self.volume(machine))?;
+        // A separate adapter keeps its record there.
+        if let Some(disk) = self.disks.get(machine) {
+            let on_disk = disk.dir().join("server");
+            remove_dir(&on_disk)?;
+            fs::create_dir(on_disk)?;
+        }
+        Ok(())
+    }
+
+    async fn transfer_leadership(&self) -> anyhow::Result<()> {
+        let (_, journal) = self.find_leader(&Vec::from_iter(self.machines())).await?;
+        // The call may fail, for example while the successor is still catching up.
+        let _ = self.admin()?.transfer_leader(journal, None).await;
+        Ok(())
+    }
+
+    /// The files with which this fault fills file systems.
+    fn fillers(&self, fault: Fault, machines: &[usize]) -> impl Iterator<Item = PathBuf> {
+        let dir = move |machine: &usize| match fault {
+            Fault::FillDisk => self.disks.get(*machine).map(Disk::dir),
+            Fault::FillTmpfs => self.tmpfs.get(*machine).map(Tmpfs::dir),
+            _ => None,
+        };
+        let dirs = machines.iter().filter_map(dir);
+        dirs.map(|dir| dir.join("neighbour"))
+    }
+
+    fn fill(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<()> {
+        self.fillers(fault, machines).try_for_each(|it| fill(&it))
+    }
+
+    async fn keep_full(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<Infallible> {
+        loop {
+            sleep(FILL_EVERY).await;
+            self.fill(fault, machines)?;
+        }
+    }
+
+    /// Returns once no adapter raises an alarm again.
+    async fn disarm_alarms(&self) -> anyhow::Result<()> {
+        let mut maintenance = MaintenanceClient::new(self[0].channel());
+        let is_disarmed = async || {
+            sleep(2 * FILL_EVERY).await;
+            let listed = maintenance.alarm(AlarmRequest::default()).await?;
+            let alarms = listed.into_inner().alarms;
+            for alarm in &alarms {
+                let disarm = AlarmRequest {
+                    action: AlarmAction::Deactivate.into(),
+                    member_id: alarm.member_id,
+                    alarm: alarm.alarm,
+                };
+                maintenance.alarm(disarm).await?;
+            }
+            ensure!(alarms.is_empty(), "{alarms:?}");
+            Ok(())
+        };
+        eventually("no alarm is raised", is_disarmed).await
+    }
+
+    /// Removes the member and adds it again, as etcd requires after the loss of a disk.
+    async fn replace_member(&self, machine: usize) -> anyhow::Result<()> {
+        let other = &self[(machine + 1) % self.len()];
+        let cluster = ClusterClient::new(other.channel());
+        let urls = vec![self[machine].advertised_peer_url()];
+        let listed_id = async || {
+            let request = MemberListRequest { linearizable: true };
+            let list = cluster.clone().member_list(request).await?.into_inner();
+            let member = list.members.iter().find(|it| it.peer_ur_ls == urls);
+            anyhow::Ok(member.map(|member| member.id))
+        };
+        let remove = async || {
+            if let Some(id) = listed_id().await? {
+                let request = MemberRemoveRequest { id };
+                cluster.clone().member_remove(request).await?;
+            }
+            anyhow::Ok(())
+        };
+        let add = async || {
+            if listed_id().await?.is_none() {
+                let request = MemberAddRequest {
+                    peer_ur_ls: urls.clone(),
+                    is_learner: false,
+                };
+                cluster.clone().member_add(request).await?;
+            }
+            anyhow::Ok(())
+        };
+        eventually("the wiped member is removed", remove).await?;
+        eventually("the wiped member is added", add).await?;
+        self[machine].set_flag("initial-cluster-state", "existing");
+        Ok(())
+    }
+}
+
+/// Lets the file grow until its file system has no free block, also none that is kept for root.
+fn fill(path: &Path) -> anyhow::Result<()> {
+    let file = File::options().create(true).append(true).open(path)?;
+    let mut step = 1 << 30;
+    while step >= 4096 {
+        let length = file.metadata()?.len();
+        if fallocate(&file, FallocateFlags::empty(), length, step).is_err() {
+            step /= 4;
+        }
+    }
+    // A server may have freed a little since.
+    let free = procfs::free_bytes(path)?;
+    ensure!(free < TMPFS_BYTES / 4, "{free} bytes are still free");
+    Ok(())
+}
+
+fn remove_dir(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

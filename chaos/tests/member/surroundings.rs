@@ -1,0 +1,108 @@
+//! Servers that call each other by host name, as those of the chart do, while their surroundings
+//! fail.
+
+use std::time::Duration;
+
+use local_cluster::{Deployment, Fault, Setup, Timers, eventually, let_pass, skipped};
+
+const ALL: [usize; 3] = [0, 1, 2];
+
+fn both_shapes() -> [Setup; 2] {
+    [Deployment::separate(3), Deployment::members(3)]
+}
+
+async fn start_with_names(setup: Setup) -> Option<Deployment> {
+    let setup = setup.host_names().tls().timers(Timers::Production);
+    let mut deployment = setup.prepare().await.unwrap();
+    let added = deployment.add_surroundings();
+    added.inspect_err(|why| skipped(&why.to_string())).ok()?;
+    deployment.start().await.unwrap();
+    Some(deployment)
+}
+
+async fn wait_for_puts(deployment: &Deployment, machines: &[usize]) {
+    for &machine in machines {
+        let mut client = deployment.client(machine);
+        let put = async || client.put("key", "value").await;
+        let what = format!("machine {machine} takes a put");
+        eventually(&what, put).await.unwrap();
+    }
+}
+
+fn has_logged(deployment: &Deployment, text: &str) -> bool {
+    let logs = deployment.logs().into_iter();
+    logs.flat_map(std::fs::read_to_string)
+        .any(|log| log.contains(text))
+}
+
+/// A new leader opens connections that no process has used before.
+async fn fails_over_during(fault: Fault, logged: &str) {
+    for setup in both_shapes() {
+        let Some(deployment) = start_with_names(setup).await else {
+            return;
+        };
+        let recorder = deployment.record();
+        let leader = deployment.leader_among(&ALL).await.unwrap();
+        let others = ALL.into_iter().filter(|it| *it != leader);
+        let others: Vec<usize> = others.collect();
+        let failover = async {
+            wait_for_puts(&deployment, &others).await;
+            let names_dns = async || has_logged(&deployment, logged);
+            eventually("a log names DNS", names_dns).await.unwrap();
+        };
+        let victims = [leader];
+        let killed = deployment.during(Fault::Kill, &victims, failover);
+        let outcome = deployment.during(fault, &ALL, killed).await;
+        outcome.unwrap().unwrap();
+        deployment.wait_ready().await.unwrap();
+        recorder.check(&deployment).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_leader_may_die_while_dns_is_silent() {
+    fails_over_during(Fault::SilentDns, "DNS fails, using its last answer").await;
+}
+
+#[tokio::test]
+async fn the_leader_may_die_while_dns_is_wrong() {
+    fails_over_during(Fault::WrongDns, "the answer of DNS does not work").await;
+}
+
+#[tokio::test]
+async fn all_machines_restart_while_dns_is_slow() {
+    for setup in both_shapes() {
+        let Some(deployment) = start_with_names(setup).await else {
+            return;
+        };
+        let restart = async {
+            let stopped = deployment.during(Fault::Stop, &ALL, async {});
+            stopped.await.unwrap();
+            deployment.wait_ready().await.unwrap();
+            wait_for_puts(&deployment, &ALL).await;
+        };
+        let outcome = deployment.during(Fault::SlowDns, &ALL, restart).await;
+        outcome.unwrap();
+        assert!(has_logged(&deployment, "DNS is slow"));
+    }
+}
+
+#[tokio::test]
+async fn the_leader_may_die_while_no_thread_can_be_started() {
+    for setup in both_shapes() {
+        let Some(deployment) = start_with_names(setup).await else {
+            return;
+        };
+        deployment.refuse_threads().unwrap();
+        let_pass(Duration::from_secs(12), "tokio ends a thread that is idle").await;
+        let leader = deployment.leader_among(&ALL).await.unwrap();
+        let others = Vec::from_iter(ALL.into_iter().filter(|it| *it != leader));
+        let victims = [leader];
+        let failover = wait_for_puts(&deployment, &others);
+        let killed = deployment.during(Fault::Kill, &victims, failover);
+        killed.await.unwrap();
+        for other in others {
+            assert!(!deployment[other].log_text().contains("panicked"));
+        }
+    }
+}
