@@ -184,13 +184,9 @@ impl Connector for TcpConnector {
             .server_name_of(host_of(address))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let handshake = |stream| {
-            let config = config.clone();
             let name = name.clone();
             async move {
-                // Use a blocking thread, because `current` reads certificate files and disks may be
-                // slow.
-                let config = tokio::task::spawn_blocking(move || config.current()).await?;
-                tokio_rustls::TlsConnector::from(config)
+                tokio_rustls::TlsConnector::from(config.for_connection().await)
                     .connect(name, ReadAhead::new(stream))
                     .await
             }

@@ -466,8 +466,8 @@ fn a_nodes_certificate_of_version_1_is_refused_with_advice() {
 }
 
 /// A named pipe stands for a file whose read hangs.
-#[test]
-fn a_certificate_file_that_hangs_blocks_only_one_caller() {
+#[tokio::test]
+async fn a_certificate_file_that_hangs_blocks_no_connection() {
     let dir = tempfile::tempdir().unwrap();
     let authority = authority();
     let tls = identity(dir.path(), "node", &["localhost"], &authority, &authority);
@@ -477,9 +477,14 @@ fn a_certificate_file_that_hangs_blocks_only_one_caller() {
     std::fs::remove_file(&cert).unwrap();
     let made = std::process::Command::new("mkfifo").arg(&cert).status();
     assert!(made.unwrap().success());
-    let hanging = reloading.clone();
-    std::thread::spawn(move || hanging.current());
-    // This returns once the thread has opened the pipe.
-    let _silent_writer = std::fs::File::create(&cert).unwrap();
-    assert!(Arc::ptr_eq(&reloading.current(), &before));
+    let _silent_writer = std::fs::File::options()
+        .read(true)
+        .write(true)
+        .open(&cert)
+        .unwrap();
+    for _ in 0..2 {
+        assert!(Arc::ptr_eq(&reloading.for_connection().await, &before));
+    }
+    // The runtime waits for the read, which ends with the writer. Further reads must not begin.
+    std::fs::remove_file(&cert).unwrap();
 }

@@ -254,9 +254,7 @@ impl Peers {
         let host = url
             .host()
             .ok_or_else(|| io::Error::other("its URL has no valid host name"))?;
-        // Use a blocking thread, because `current` reads certificate files.
-        let mut config =
-            ClientConfig::clone(&*tokio::task::spawn_blocking(move || tls.current()).await?);
+        let mut config = ClientConfig::clone(&*tls.for_connection().await);
         config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
         Ok(Box::new(
             tokio_rustls::TlsConnector::from(Arc::new(config))

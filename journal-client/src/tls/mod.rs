@@ -260,7 +260,7 @@ pub trait CertificateSource: Send + Sync {
 /// read all the files, including a revocation list that may be long.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long callers wait for another caller that is reading the files. After that they use the
+/// How long a connection waits for the files, whichever thread reads them. After that it uses the
 /// last value, so that a file system that hangs stops no new connection.
 const READ_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -364,6 +364,19 @@ impl<T, P: CertificateSource> Reloading<T, P> {
             self.in_use.lock().checked = Instant::now();
             self.reload_if_changed(&mut current);
         }
+        self.in_use.lock().value.clone()
+    }
+
+    /// [`Reloading::current`] for a task. It reads the files on a blocking thread, and does not
+    /// wait for a read that hangs.
+    pub async fn for_connection(self: &Arc<Self>) -> Arc<T>
+    where
+        T: Send + Sync + 'static,
+        Self: Send + Sync + 'static,
+    {
+        let reloading = self.clone();
+        let reading = tokio::task::spawn_blocking(move || reloading.current());
+        let _ = tokio::time::timeout(READ_WAIT_MAX, reading).await;
         self.in_use.lock().value.clone()
     }
 

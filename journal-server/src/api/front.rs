@@ -312,7 +312,7 @@ async fn handshake(
     tls: Arc<Reloading<rustls::ServerConfig>>,
     io: BoxedIo,
 ) -> Result<(BoxedIo, Caller), BoxError> {
-    let config = tokio::task::spawn_blocking(move || tls.current()).await?;
+    let config = tls.for_connection().await;
     let accept = tokio_rustls::TlsAcceptor::from(config).accept(ReadAhead::new(io));
     let stream = tokio::time::timeout(LONG_DEADLINE, accept).await??;
     let caller = {

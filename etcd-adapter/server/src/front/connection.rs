@@ -305,9 +305,7 @@ pub async fn admitted(
         }
     }
     let secured = async {
-        let config = tokio::task::spawn_blocking(move || tls.current())
-            .await
-            .map_err(io::Error::other)?;
+        let config = tls.for_connection().await;
         tokio_rustls::TlsAcceptor::from(config)
             .accept(ReadAhead::new(stream))
             .await

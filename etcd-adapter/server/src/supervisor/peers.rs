@@ -278,10 +278,7 @@ impl StandbyAdapters {
         let host = url
             .host()
             .ok_or_else(|| io::Error::other("its URL has no valid host name"))?;
-        // Use a blocking thread, because `current` reads certificate files.
-        let config = tokio::task::spawn_blocking(move || tls.current())
-            .await
-            .map_err(io::Error::other)?;
+        let config = tls.for_connection().await;
         Ok(Box::new(
             tokio_rustls::TlsConnector::from(config)
                 .connect(host, stream)
