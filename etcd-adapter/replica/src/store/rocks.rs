@@ -299,19 +299,10 @@ fn db_options(options: &RocksOptions) -> Result<Options, StoreError> {
     Ok(db)
 }
 
-/// The store takes half of the quarter of the descriptors that clients cannot have.
+/// The store takes at most an eighth of the descriptors, because clients may take three quarters.
 fn open_files_max() -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     (limit / 8).min(OPEN_FILES_MAX) as i32
-}
-
-/// Options for a column family that no clock affects. By default, RocksDB rewrites each file after
-/// 30 days. That gains nothing here, and a step of the clock would rewrite all files at once.
-fn timeless() -> Options {
-    let mut family = Options::default();
-    family.set_ttl(0);
-    family.set_periodic_compaction_seconds(0);
-    family
 }
 
 fn table() -> BlockBasedOptions {
@@ -345,7 +336,7 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
 /// How the files of `log` are written. All levels use the same compression, because RocksDB then
 /// moves a file down without rewriting it.
 fn log_files() -> Options {
-    let mut log = timeless();
+    let mut log = Options::default();
     let mut table = table();
     table.set_block_size(BLOCK_BYTES);
     log.set_block_based_table_factory(&table);
@@ -357,7 +348,7 @@ fn log_files() -> Options {
 }
 
 fn meta_options() -> Options {
-    let mut meta = timeless();
+    let mut meta = Options::default();
     meta.set_write_buffer_size(16 << 20);
     meta.set_block_based_table_factory(&table());
     meta.set_compression_type(DBCompressionType::None);
@@ -543,10 +534,15 @@ impl Engine for Rocks {
     }
 
     fn attached(&self) {
-        // If this fails, the store still works, but it is compacted only by sweeps.
-        let _ = self
-            .db
-            .set_options_cf(self.log(), &[("disable_auto_compactions", "false")]);
+        // By default, RocksDB also rewrites each file after 30 days. That gains nothing here, and a
+        // step of the clock would rewrite all files at once.
+        let options = [
+            ("disable_auto_compactions", "false"),
+            ("ttl", "0"),
+            ("periodic_compaction_seconds", "0"),
+        ];
+        // If this fails, the store still works, but it is compacted only by sweeps and merges.
+        let _ = self.db.set_options_cf(self.log(), &options);
     }
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {
