@@ -16,7 +16,7 @@ use etcd_server::front::listen::{ClientListener, connections_max};
 use http::Response;
 use journal_client::transport::Io;
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, openat};
+use rustix::fs::{AtFlags, Mode, OFlags, openat, statat};
 use rustix::net::{RecvFlags, recv};
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
@@ -93,8 +93,14 @@ impl Handle {
         UnixStream::connect(self.path(socket)?).await
     }
 
-    pub(super) fn has_socket(&self, socket: &str) -> bool {
+    /// Whether etcd has ever opened the socket.
+    fn has_opened(&self, socket: &str) -> bool {
         self.path(socket).is_ok()
+    }
+
+    /// Whether the socket's file is in the directory now.
+    pub(super) fn has_file_of(&self, socket: &str) -> bool {
+        statat(&self.0.dir, socket, AtFlags::empty()).is_ok()
     }
 
     /// Whether etcd has finished its start. Until then, SIGTERM kills it instead of stopping it.
@@ -111,7 +117,7 @@ impl Handle {
     /// Whether a pause still lasts, because etcd answers neither peers nor health checks yet. It
     /// opens its pages right after it has begun to answer peers.
     pub(super) fn is_ending_pause(&self) -> bool {
-        self.0.start == Start::AfterPause && !self.has_socket(PAGES)
+        self.0.start == Start::AfterPause && !self.has_opened(PAGES)
     }
 
     pub(super) fn close(&self) {
@@ -126,7 +132,7 @@ impl Handle {
     /// certificates. Until etcd listens, and at the connection limit, clients wait in the accept
     /// queue.
     pub(super) async fn accept_clients(self, listener: Arc<ClientListener>, socket: String) {
-        while !self.has_socket(&socket) {
+        while !self.has_opened(&socket) {
             sleep(OPEN_CHECK_EVERY).await;
         }
         while let Ok(permit) = self.0.clients.clone().acquire_owned().await {

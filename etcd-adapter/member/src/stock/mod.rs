@@ -244,13 +244,18 @@ impl Stock {
         if let Some(status) = self.process.try_wait()? {
             bail!("stock etcd had ended before ({status})");
         }
+        let had_socket = self.handle.has_file_of(command::PEERS);
         let status = self.terminate().await?;
+        ensure!(
+            had_socket,
+            "another program has deleted the sockets of stock etcd, so its stop cannot be checked"
+        );
         // After a clean stop etcd ends itself with the signal. The signal also ends an etcd that
         // has not installed its handler yet, but only a clean stop deletes the peer socket, which
         // it does after closing the database.
         let is_clean = status.success() || status.signal() == Some(Signal::TERM.as_raw());
         ensure!(
-            is_clean && !self.handle.has_socket(command::PEERS),
+            is_clean && !self.handle.has_file_of(command::PEERS),
             "stock etcd did not stop cleanly ({status})"
         );
         Ok(())
