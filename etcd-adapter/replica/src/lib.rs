@@ -177,13 +177,16 @@ impl Replica {
             .forwarded
             .as_ref()
             .map_or(Position::NONE, ForwardedPosition::get);
-        let (known, departed, time_ms) = self.view.with_state(|state| {
+        let (known, mut departed, time_ms) = self.view.with_state(|state| {
             (
                 known_adapters(state),
                 departed_adapters(state),
                 reported_ms(state),
             )
         });
+        if self.is_offline {
+            departed.clear();
+        }
         let Record {
             name: journal_name,
             cluster_id,

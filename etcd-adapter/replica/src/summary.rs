@@ -48,7 +48,8 @@ pub struct Summary {
     pub marks: Vec<SummaryMark>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
-    /// See [`departed_adapters`].
+    /// See [`departed_adapters`]. Only an adapter that has followed the journal since its start
+    /// lists any, because a store alone may be days old.
     #[serde(default)]
     pub departed: BTreeSet<String>,
     /// See [`member_names`].

@@ -9,9 +9,7 @@ use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::record::Record;
 use etcd_replica::store::Store;
-use etcd_replica::summary::{
-    Summary, departed_adapters, known_adapters, member_names, reported_ms,
-};
+use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use journal_client::{JournalIdentity, RetiredJournal};
@@ -170,7 +168,6 @@ impl Given {
             generation: journal.generation,
             applied: position.0,
             known: known_adapters(content.state()),
-            departed: departed_adapters(content.state()),
             members: member_names(content.state()),
             time_ms: reported_ms(content.state()),
             ..summary

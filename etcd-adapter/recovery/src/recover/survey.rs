@@ -408,18 +408,19 @@ impl Survey {
             .collect()
     }
 
-    /// Whether a silent adapter is stopped in every copy that lists it, and its machine says that it
-    /// is stopped now, too.
+    /// Whether a silent adapter is stopped by all evidence: a running adapter has seen it stop, no
+    /// copy has it running, and its machine says that nothing listens.
     ///
     /// A recovery does not wait for it. It could hold an acknowledged write that the copies lack
-    /// only if it had both started and stopped since their end. So could an adapter that no copy
-    /// knows. The report still names it as unheard.
+    /// only if it had both started and stopped while that running adapter was cut off. So could an
+    /// adapter that no copy knows. The report still names it as unheard.
     pub fn has_left(&self, name: &str, address: &str) -> bool {
         // An address that several adapters advertise, as on loopback, says nothing about one.
         let owners = self.expected.values().filter(|it| *it == address).count();
         let is_closed = matches!(self.adapters.get(address), Some(Err(Unheard::Closed(_))));
         let is_named = self.named.iter().any(|it| it == address);
-        self.expected.contains_key(name)
+        let mut running = self.adapters.values().flatten();
+        running.any(|witness| witness.departed.contains(name))
             && !self.running.contains(name)
             && is_closed
             && owners == 1

@@ -702,9 +702,17 @@ fn a_journal_that_outlives_its_catalogue_is_closed_first() {
 #[test]
 fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
     let closed = || Err(Unheard::Closed("connection refused".into()));
+    let witness = Summary {
+        departed: ["left".into()].into(),
+        ..Summary::default()
+    };
     let left = || Survey {
         expected: [("left".into(), "a:1".into())].into(),
-        adapters: [("a:1".into(), closed())].into(),
+        adapters: [
+            ("a:1".into(), closed()),
+            ("b:1".into(), Ok(witness.clone())),
+        ]
+        .into(),
         ..Survey::default()
     };
     assert_eq!(left().missing(), []);
@@ -720,7 +728,15 @@ fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
     shares_its_address.expected.extend([other]);
     let mut named = left();
     named.named.push("a:1".into());
-    for survey in [runs_in_a_copy, unreachable, shares_its_address, named] {
+    let mut unwitnessed = left();
+    unwitnessed.adapters.remove("b:1");
+    for survey in [
+        runs_in_a_copy,
+        unwitnessed,
+        unreachable,
+        shares_its_address,
+        named,
+    ] {
         assert!(survey.missing().contains(&("left".into(), "a:1".into())));
     }
 }
