@@ -450,6 +450,25 @@ fn cl_1_a_producer_ends_itself_and_its_member_stays_in_the_list() {
 }
 
 #[test]
+fn at_most_a_hundred_past_members_are_remembered() {
+    let mut state = State::new(1);
+    for number in 0..250 {
+        let producer = run(
+            &mut state,
+            &hello(&format!("pod-{number}"), number, Position::NONE),
+        )
+        .position;
+        let gone = Command::Gone {
+            producer,
+            last_entry: Position::NONE,
+        };
+        run(&mut state, &entry(producer, 1, vec![gone]));
+        assert!(state.members().count() <= 101);
+    }
+    assert!(state.member_named("pod-249").is_some());
+}
+
+#[test]
 fn only_a_stopped_adapter_is_forgotten_and_it_may_return() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));

@@ -62,6 +62,12 @@ pub struct Producer {
 /// refused only if the producer that it wants to replace is not the member's current producer.
 const NONCES_MAX: usize = 256;
 
+/// Limit on the number of stopped members. A member counts as stopped if a `Hello` (not an
+/// operator) created it and its producer has ended. At the limit, the next `Hello` that creates a
+/// member also removes all stopped members. Without this limit, a crash loop with a new name at each
+/// start would fill the member list long before a day is over.
+const STOPPED_MAX: usize = 100;
+
 /// Limit on the founders that one `Hello` lists as members, far above the size of any cluster. It
 /// bounds the work of the command.
 const FOUNDERS_MAX: usize = 64;
@@ -335,6 +341,16 @@ impl Registry {
         if current != Position::NONE {
             change.producers.push((current, None));
         }
+        let stopped = || {
+            self.members
+                .values()
+                .filter(|other| other.producer.is_none() && !other.added)
+        };
+        if !self.members.contains_key(&id) && stopped().count() >= STOPPED_MAX {
+            change
+                .members
+                .extend(stopped().map(|other| (other.id, None)));
+        }
         Ok((Answer::Hello { member: id }, change))
     }
 
@@ -365,11 +381,12 @@ impl Registry {
 
     /// The plain adapters that have run, and have no producer now. Beside members with nodes, a
     /// record that an operator or an import has made does not count, because a node may take it.
+    /// Nor does a learner, because it would return as a full member.
     pub fn departed(&self) -> impl Iterator<Item = &Member> {
         let has_nodes = self.members.values().any(|member| member.node.is_some());
         self.members.values().filter(move |member| {
             let is_plain = member.node.is_none() && !(member.added && has_nodes);
-            is_plain && member.producer.is_none() && !member.name.is_empty()
+            is_plain && !member.learner && member.producer.is_none() && !member.name.is_empty()
         })
     }
 
