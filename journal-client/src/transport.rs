@@ -476,6 +476,25 @@ mod tests {
         assert_eq!(alone.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
+    #[tokio::test]
+    async fn a_wrong_machine_that_listens_is_passed_over() {
+        // No other test uses this spelling, so it has an entry of its own in the resolver.
+        const HOST: &str = "LocalHost";
+        let listener = listen("0.0.0.0:0").await.unwrap();
+        let address = format!("{HOST}:{}", listener.local_addr().unwrap().port());
+        let earlier = IpAddr::from([127, 0, 0, 2]);
+        HOSTS.resolve(HOST).await.unwrap();
+        HOSTS.confirm(HOST, earlier);
+        let handshake = |stream: TcpStream| async move {
+            let is_right = stream.peer_addr()?.ip() == earlier;
+            is_right
+                .then_some(())
+                .ok_or(io::ErrorKind::InvalidData.into())
+        };
+        let connector = TcpConnector::new(None, false).unwrap();
+        connector.connect_with(&address, handshake).await.unwrap();
+    }
+
     /// The listener's process accepts nothing and reads nothing, so only its kernel answers. A
     /// closed receive window stands in for a dead path, because the same timeout ends both.
     #[tokio::test]
