@@ -41,6 +41,15 @@ pub fn processor_time(pid: u32) -> Option<Duration> {
     is_read.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
+/// The bytes that this process has allocated from glibc, and not freed. Unlike its resident memory,
+/// this leaves out what the allocator keeps for later.
+#[allow(unsafe_code)]
+pub fn allocated_bytes() -> u64 {
+    // SAFETY: the call has no arguments, and returns plain numbers.
+    let heap = unsafe { libc::mallinfo2() };
+    (heap.uordblks + heap.hblkhd) as u64
+}
+
 /// The number of file descriptors that a process has open.
 pub fn descriptors(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count)

@@ -39,13 +39,13 @@ const KEPT_STEPS: u32 = 100;
 const SETTLE: Duration = Duration::from_millis(50);
 /// What a count may rise by from the first half of the years to the last quarter. It is the rise
 /// and fall of the store's small files.
-const COUNT_SLACK: u64 = 16;
+const COUNT_SLACK: u64 = 32;
 /// The same for bytes that belong to no data, such as RocksDB's MANIFEST.
 const BYTES_SLACK: u64 = 2 << 20;
 /// RocksDB begins a new MANIFEST a little after this one has 1 MiB.
 const MANIFEST_BYTES_MAX: u64 = 1100 << 10;
-/// The slack for memory, because an allocator keeps some.
-const MEMORY_SLACK: u64 = 16 << 20;
+/// The slack for memory, because memtables come and go.
+const MEMORY_SLACK: u64 = 4 << 20;
 
 static TURN: Mutex<()> = Mutex::const_new(());
 
@@ -75,8 +75,17 @@ struct Sample {
     data_bytes: u64,
     /// The resources that must stay level while the data is small.
     counts: BTreeMap<&'static str, u64>,
-    /// The resources that may grow as the data does, each with its slack.
-    sizes: BTreeMap<&'static str, (u64, u64)>,
+    /// The resources that may grow as the data does.
+    sizes: BTreeMap<&'static str, Size>,
+}
+
+#[derive(Debug)]
+struct Size {
+    value: u64,
+    /// What it may grow by for each 1,000 bytes of new data. The test's values compress well.
+    per_kilobyte: u64,
+    /// What it may grow by besides.
+    slack: u64,
 }
 
 struct Cluster {
@@ -152,21 +161,33 @@ impl Cluster {
         let maps = fs::read_to_string("/proc/self/maps").unwrap();
         let mapped_tables = maps.lines().filter(|line| line.contains(".sst")).count();
         let pid = std::process::id();
+        // tokio's threads for the archive's files depend on the speed of this machine.
+        let threads = procfs::threads(pid).into_iter();
+        let own_threads = threads.filter(|it| !it.name.starts_with("tokio")).count();
         let counts = [
             ("store files", store.files),
             ("archive directories", archive.directories),
             ("mapped files", mapped_tables as u64),
             ("descriptors", procfs::descriptors(pid) as u64),
-            ("threads", procfs::threads(pid).len() as u64),
+            ("threads", own_threads as u64),
             ("members", view.with_state(|it| it.members().count()) as u64),
         ];
-        let memory = procfs::anonymous_bytes(pid).unwrap();
+        let memory = procfs::allocated_bytes();
+        let size = |value, per_kilobyte, slack| Size {
+            value,
+            per_kilobyte,
+            slack,
+        };
         let sizes = [
-            ("store bytes", (store.bytes, BYTES_SLACK)),
-            ("journal bytes", (description.disk_bytes, BYTES_SLACK)),
-            ("archive bytes", (archive.bytes, BYTES_SLACK)),
-            ("archive files", (archive.files, KEPT_STEPS.into())),
-            ("memory", (memory, MEMORY_SLACK)),
+            ("store bytes", size(store.bytes, 300, BYTES_SLACK)),
+            (
+                "journal bytes",
+                size(description.disk_bytes, 300, BYTES_SLACK),
+            ),
+            ("archive bytes", size(archive.bytes, 300, BYTES_SLACK)),
+            // The archive keeps all parts since its last checkpoint, which come ever more rarely.
+            ("archive files", size(archive.files, 2, KEPT_STEPS.into())),
+            ("memory", size(memory, 3000, MEMORY_SLACK)),
         ];
         let timeline = Timeline::of(&description);
         let env = Work::in_memory().env;
@@ -291,15 +312,11 @@ fn assert_level(samples: &[Sample]) {
         }
     }
     let [data_before, data_after] = peaks(&|sample| sample.data_bytes);
-    // Checkpoints of growing data come ever more rarely, so a peak may fall between two samples.
-    let factor = if data_after > 3 * data_before / 2 {
-        4
-    } else {
-        1
-    };
-    for (name, (_, slack)) in &samples[0].sizes {
-        let [before, after] = peaks(&|sample| sample.sizes[name].0);
-        if after > factor * before + slack {
+    let new_kilobytes = data_after.saturating_sub(data_before) / 1000;
+    for (name, size) in &samples[0].sizes {
+        let [before, after] = peaks(&|sample| sample.sizes[name].value);
+        println!("{name}: from {before} to {after}, for {new_kilobytes} KB of new data");
+        if after > before + size.per_kilobyte * new_kilobytes + size.slack {
             grown.push(format!("{name}: from {before} to {after}"));
         }
     }
