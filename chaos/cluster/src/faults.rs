@@ -42,6 +42,8 @@ const CLOCK_STEP_SECONDS: i64 = 365 * 24 * 3600;
 /// A full file system is filled again at this interval, because a server frees space when it runs
 /// short. The servers measure their free space as often.
 const FILL_EVERY: Duration = Duration::from_secs(1);
+/// The exit code of a node whose disk has refused a write or a sync. Its unit starts it again.
+const FAILED_DISK: i32 = 4;
 /// The time after which systemd and the kubelet kill a process that they have asked to stop.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
@@ -69,7 +71,8 @@ pub enum Fault {
     HangDisk,
     /// Each sync fails, until the machine restarts.
     FailSyncs,
-    /// Another program takes every free block, and later deletes its file.
+    /// Another program takes every free block, and later deletes its file. A node that was writing
+    /// at that moment may exit, and is then started again.
     FillDisk,
     /// The same on the tmpfs of a separate adapter. An operator disarms the alarm afterwards.
     FillTmpfs,
@@ -129,7 +132,18 @@ impl Fault {
     /// Whether the fault touches no process and no file, so that the same machine may have another.
     pub fn is_around(self) -> bool {
         use Fault::*;
-        self.is_of_dns() || matches!(self, TransferLeadership | CutOff | Unreachable | StepClock)
+        self.is_of_dns() || self.is_partition() || matches!(self, TransferLeadership | StepClock)
+    }
+
+    /// Whether the fault misses a machine that has only a node.
+    pub fn needs_adapter(self) -> bool {
+        use Fault::*;
+        matches!(self, KillServer | KillAdapter | FreezeAdapter | FillTmpfs)
+    }
+
+    /// A deployment can have only one such fault at a time.
+    pub fn is_partition(self) -> bool {
+        matches!(self, Fault::CutOff | Fault::Unreachable)
     }
 
     pub fn is_of_dns(self) -> bool {
@@ -250,12 +264,12 @@ impl Deployment {
             Fault::Stop => self.stop_machines(machines).await?,
             Fault::Freeze => self.signal_machines(machines, Signal::Stop),
             Fault::KillNode if self.has_nodes() => self.nodes_of(machines).for_each(Node::kill9),
-            Fault::KillNode => self.signal_children(machines, "node", Signal::Kill),
+            Fault::KillNode => self.hit_children(machines, "node", Signal::Kill).await?,
             Fault::FreezeNode if self.has_nodes() => self.nodes_of(machines).for_each(Node::pause),
-            Fault::FreezeNode => self.signal_children(machines, "node", Signal::Stop),
+            Fault::FreezeNode => self.hit_children(machines, "node", Signal::Stop).await?,
             Fault::KillServer => self.servers_of(machines).for_each(Server::kill9),
-            Fault::KillAdapter => self.signal_children(machines, "child", Signal::Kill),
-            Fault::FreezeAdapter => self.signal_children(machines, "child", Signal::Stop),
+            Fault::KillAdapter => self.hit_children(machines, "child", Signal::Kill).await?,
+            Fault::FreezeAdapter => self.hit_children(machines, "child", Signal::Stop).await?,
             Fault::TransferLeadership => self.transfer_leadership().await?,
             Fault::CutOff => self.cut_off_zones(machines),
             Fault::Unreachable => self.close_zones(machines),
@@ -308,13 +322,22 @@ impl Deployment {
                 around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?;
             }
             Fault::FailSyncs => {
+                for node in self.nodes_of(machines) {
+                    let exits = async || has_failed_disk(node);
+                    eventually("a node exits after a failed sync", exits).await?;
+                }
                 self.kill_voters(machines);
                 around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?;
                 self.start_machines(machines)?;
             }
-            Fault::FillDisk => self
-                .fillers(fault, machines)
-                .try_for_each(fs::remove_file)?,
+            Fault::FillDisk => {
+                self.fillers(fault, machines)
+                    .try_for_each(fs::remove_file)?;
+                sleep(FILL_EVERY).await;
+                self.nodes_of(machines)
+                    .filter(|it| has_failed_disk(it))
+                    .try_for_each(Node::start)?;
+            }
             Fault::FillTmpfs => {
                 self.fillers(fault, machines)
                     .try_for_each(fs::remove_file)?;
@@ -360,6 +383,20 @@ impl Deployment {
     fn signal_machines(&self, machines: &[usize], signal: Signal) {
         self.servers_of(machines).for_each(|it| it.send(signal));
         self.nodes_of(machines).for_each(|it| it.send(signal));
+    }
+
+    /// Waits for a child that its supervisor is just replacing.
+    async fn hit_children(
+        &self,
+        machines: &[usize],
+        word: &str,
+        signal: Signal,
+    ) -> anyhow::Result<()> {
+        for server in self.servers_of(machines) {
+            let child = server.wait_until("running its child", async || server.child(word));
+            signal.send_to(child.await?);
+        }
+        Ok(())
     }
 
     /// A child may be gone, because its supervisor replaces one that has died or stays frozen.
@@ -504,6 +541,10 @@ impl Deployment {
         self[machine].set_flag("initial-cluster-state", "existing");
         Ok(())
     }
+}
+
+fn has_failed_disk(node: &Node) -> bool {
+    node.end().and_then(|status| status.code()) == Some(FAILED_DISK)
 }
 
 /// Lets the file grow until its file system has no free block, also none that is kept for root.

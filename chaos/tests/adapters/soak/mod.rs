@@ -62,12 +62,15 @@ impl Plan {
         if random.random_bool(0.5) {
             machines.sort_by_key(|machine| *machine != leader);
         }
-        machines.truncate(*[1, 1, 1, 2, usize::MAX].choose(random).unwrap());
+        let fault = *faults.choose(random).unwrap();
+        // A partition needs a machine on its other side.
+        let most = if fault.is_partition() { 2 } else { usize::MAX };
+        machines.truncate(*[1, 1, 1, 2, most].choose(random).unwrap());
         // A fault is shorter than an election, longer than an election, or longer than the timeout
         // of a request.
         let longest = *[500, 4_000, 4_000, 12_000].choose(random).unwrap();
         Plan {
-            fault: *faults.choose(random).unwrap(),
+            fault,
             machines,
             delay: Duration::from_millis(random.random_range(0..3_000)),
             length: Duration::from_millis(random.random_range(longest / 4..longest)),
@@ -90,10 +93,14 @@ async fn run_round(deployment: &Deployment, random: &mut StdRng) {
     let machines = Vec::from_iter(deployment.machines());
     let leader = deployment.leader_among(&machines).await.unwrap();
     let first = Plan::draw(random, &faults, &machines, leader);
-    let mut second = Plan::draw(random, &faults, &machines, leader);
-    if !first.fault.is_around() && !second.fault.is_around() {
-        second.machines.retain(|it| !first.machines.contains(it));
+    faults.retain(|fault| !(fault.is_partition() && first.fault.is_partition()));
+    let is_free = |machine: &usize| first.fault.is_around() || !first.machines.contains(machine);
+    let mut free = Vec::from_iter(machines.iter().copied().filter(is_free));
+    if free.is_empty() {
+        faults.retain(|fault| fault.is_around());
+        free = machines;
     }
+    let second = Plan::draw(random, &faults, &free, leader);
     tokio::join!(first.run(deployment), second.run(deployment));
 }
 
@@ -115,7 +122,7 @@ async fn random_faults_lose_nothing_among_members() {
 async fn soak(setup: Setup) {
     let seconds = setting("SOAK_SECONDS");
     let duration = Duration::from_secs(seconds.unwrap_or(20));
-    // A short run only shows that the soak works, so it always has the same faults.
+    // A short run only shows that the soak works, so it always draws the same faults.
     let seed = setting("SOAK_SEED").unwrap_or_else(|| seconds.map_or(1, |_| rand::random()));
     println!("    SOAK_SEED={seed}");
     let setup = setup.host_names().zones(Duration::ZERO);

@@ -13,7 +13,7 @@ const FAULT_MIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// The largest minority of the machines, with the journal's leader. A fault that loses data
-    /// hits only the leader.
+    /// hits only the leader, and one of adapters hits any one adapter.
     Leader,
     /// The largest minority, without the leader.
     Followers,
@@ -80,6 +80,9 @@ impl Run {
         let all = self.machines_but(&[]);
         if target == Target::All {
             return all;
+        }
+        if fault.needs_adapter() {
+            return (0..self.deployment.len()).choose_multiple(&mut rand::rng(), 1);
         }
         let leader = self.deployment.leader_among(&all).await.unwrap();
         let count = if fault.loses_data() { 1 } else { all.len() / 2 };

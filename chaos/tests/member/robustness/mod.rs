@@ -145,7 +145,8 @@ pub async fn repeat(mut traffic: Traffic, run: impl AsyncFn(Traffic) -> Option<(
 async fn under_all_faults(scenario: &str, setup: Setup, round_trip: Duration, first: Traffic) {
     let start = async |traffic| {
         let mut deployment = prepare(setup.clone().zones(round_trip)).await?;
-        or_skipped(deployment.add_disks())?;
+        // Without disks, only the faults that fill them are skipped.
+        or_skipped(deployment.add_disks());
         let run = Run::on(deployment, traffic, &[]).await?;
         if round_trip == ACROSS_ZONES && run.deployment.machines().len() == 3 {
             wait_for_near_reads(&run.deployment).await;
