@@ -24,6 +24,9 @@ pub const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 /// An unfinished checkpoint that has not grown for this long is replaced by a new checkpoint. The
 /// simulation uses a shorter time.
 pub const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
+/// A checkpoint is due at this age of the last one, however little was written. It is well below a
+/// day, which is the shortest time after which a bucket's rule can expire an archived object.
+pub const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 /// A journal entry may be this many bytes larger than the request that it contains.
 const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 
@@ -56,6 +59,8 @@ pub struct ReplicaConfig {
     /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is
     /// no flag for it.
     pub checkpoint_idle: Duration,
+    /// See [`CHECKPOINT_AGE_MAX`]. There is no flag for it.
+    pub checkpoint_age_max: Duration,
     /// A replay of the journal is disputed, and stops, if its state hash differs from the hashes
     /// that other adapters wrote into the journal. To let the replay continue, the operator sets
     /// this to the position of that difference.
@@ -106,6 +111,7 @@ impl ReplicaConfig {
             checkpoint_tail_bytes: None,
             checkpoint_every: CHECKPOINT_EVERY,
             checkpoint_idle: CHECKPOINT_IDLE,
+            checkpoint_age_max: CHECKPOINT_AGE_MAX,
             accept_replay: None,
             silence: SILENT_MAX,
             absence: ABSENCE_MAX,

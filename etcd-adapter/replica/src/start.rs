@@ -471,7 +471,8 @@ impl Background {
         // The schedule needs the replay speed, to estimate how long a restart would take. So far
         // only the replay has applied entries, so the measured rate of apply is the replay speed.
         let entries_per_second = metrics.entries_per_second().unwrap_or(ENTRIES_PER_SECOND);
-        let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle);
+        let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle)
+            .with_age_max(config.checkpoint_age_max);
         let writer = Writer {
             journal: self.journal.clone(),
             view: replica.view.clone(),

@@ -7,6 +7,10 @@
 //! entries at a start would take long, because many small entries take little space but much time
 //! to apply.
 //!
+//! An idle cluster takes weeks to meet either rule, so a checkpoint is also due at a certain age of
+//! the last one. Otherwise an archive would depend on objects that are weeks old, and could not
+//! delete old values.
+//!
 //! While the journal refuses writes for lack of space, the entries after the last checkpoint hardly
 //! grow, so those rules may never apply. A checkpoint is then also due if it would free space, as
 //! it does after data has been deleted and compacted.
@@ -30,6 +34,8 @@ use std::time::Duration;
 use journal_client::{Backoff, Checkpoint, Description};
 use proto::{JournalId, Position};
 use tokio::time::Instant;
+
+use crate::config::CHECKPOINT_AGE_MAX;
 
 /// A checkpoint is due once the entries after the last one take this many times its bytes. A higher
 /// factor writes less, but lengthens a start, and needs more disk space (`partitions/tier.rs`).
@@ -147,6 +153,11 @@ pub struct Schedule {
     entries_per_second: f64,
     /// Time without a new piece after which an unfinished checkpoint is replaced.
     idle_max: Duration,
+    /// The age of the newest checkpoint at which the next one is due.
+    age_max: Duration,
+    /// When the newest checkpoint reaches that age. Without a checkpoint, the age counts from the
+    /// first check.
+    aged: Option<Instant>,
     /// When this adapter last checked the journal.
     last_check: Option<Instant>,
     /// The last unfinished checkpoint that this adapter has seen, and the time of the last check
@@ -175,6 +186,8 @@ impl Schedule {
             bytes_min,
             entries_per_second,
             idle_max,
+            age_max: CHECKPOINT_AGE_MAX,
+            aged: None,
             last_check: None,
             begun: None,
             newest: None,
@@ -185,6 +198,10 @@ impl Schedule {
             pause_until: None,
             attempt_bytes: 0,
         }
+    }
+
+    pub fn with_age_max(self, age_max: Duration) -> Schedule {
+        Schedule { age_max, ..self }
     }
 
     /// Whether a checkpoint is due. Call this at each check of the journal, because it measures how
@@ -208,6 +225,7 @@ impl Schedule {
                 Duration::ZERO
             };
             self.newest = Some((newest, now + (PAUSE_FACTOR * upload).saturating_sub(passed)));
+            self.aged = Some(now + self.age_max.saturating_sub(passed));
         }
         if self.last_check.is_none() && since.unfinished_age >= self.idle_max {
             self.old = since.unfinished;
@@ -219,7 +237,10 @@ impl Schedule {
         }
         self.last_check = Some(now);
         let may_begin = is_full || self.newest.is_none_or(|(_, until)| until <= now);
-        may_begin && (since.is_long(self.bytes_min, self.entries_per_second) || since.frees_space())
+        // A checkpoint that frees no space would not fit on full disks.
+        let is_old = *self.aged.get_or_insert(now + self.age_max) <= now && !is_full;
+        let is_long = since.is_long(self.bytes_min, self.entries_per_second);
+        may_begin && (is_long || is_old || since.frees_space())
     }
 
     /// Whether the pause after this adapter's last failed attempt is over.
@@ -345,6 +366,23 @@ mod tests {
                 "{since:?}"
             );
         }
+    }
+
+    #[test]
+    fn an_idle_journal_gets_a_checkpoint_every_six_hours() {
+        const HOUR: Duration = Duration::from_secs(3600);
+        let began = Instant::now();
+        let new = || Schedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let due_hours = |mut schedule: Schedule, since: SinceCheckpoint| {
+            (0..).find(|hour| *hour == 24 || schedule.is_due(&since, false, began + HOUR * *hour))
+        };
+        assert_eq!(due_hours(new(), SinceCheckpoint::default()), Some(6));
+        let before_the_start = SinceCheckpoint {
+            newest: Some(JournalId(1)),
+            newest_age: HOUR * 4,
+            ..SinceCheckpoint::default()
+        };
+        assert_eq!(due_hours(new(), before_the_start), Some(2));
     }
 
     /// The pause after an upload gives a starting adapter time to load that checkpoint before the

@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use etcd_http2::connection::Transport;
 use etcd_replica::config::{
-    ABSENCE_MAX, CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER, QUOTA_DEFAULT, ReplicaConfig,
-    SILENT_MAX,
+    ABSENCE_MAX, CHECKPOINT_AGE_MAX, CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER,
+    QUOTA_DEFAULT, ReplicaConfig, SILENT_MAX,
 };
 use etcd_replica::process::store_space::{self, FileSystem};
 use etcd_state::kind::Kind;
@@ -76,6 +76,7 @@ pub struct Config {
     pub checkpoint_tail_bytes: Option<u64>,
     pub checkpoint_every: Duration,
     pub checkpoint_idle: Duration,
+    pub checkpoint_age_max: Duration,
     pub accept_replay: Option<Position>,
     pub silence: Duration,
     pub absence: Duration,
@@ -157,6 +158,7 @@ impl Config {
             checkpoint_tail_bytes: self.checkpoint_tail_bytes,
             checkpoint_every: self.checkpoint_every,
             checkpoint_idle: self.checkpoint_idle,
+            checkpoint_age_max: self.checkpoint_age_max,
             accept_replay: self.accept_replay,
             silence: self.silence,
             absence: self.absence,
@@ -305,6 +307,7 @@ fn build(
             .filter(|bytes| *bytes > 0),
         checkpoint_every: CHECKPOINT_EVERY,
         checkpoint_idle: CHECKPOINT_IDLE,
+        checkpoint_age_max: CHECKPOINT_AGE_MAX,
         joins_existing: g
             .get("initial-cluster-state", |text| match text {
                 "new" | "existing" => Ok(text == "existing"),
