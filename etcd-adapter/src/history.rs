@@ -325,6 +325,13 @@ pub fn describe(deletions: &Deletions) -> String {
                  before, choose the group with --at {earlier}."
             ));
         }
+        if group.is_inferred {
+            lines.push(
+                "    Encryption hides when a deletion begins. This group begins with the change that has probably \
+                 begun one."
+                    .into(),
+            );
+        }
         if group.may_be_cut {
             lines.push(
                 "    The replay begins just before that, so earlier deletions may be missing: pass an earlier \

@@ -366,9 +366,9 @@ impl Args {
             source.description.name
         );
         let at = end.until;
-        let work = self.scope.work.begin()?;
-        let env = env(work.path());
         if self.exact {
+            let work = self.scope.work.begin()?;
+            let env = env(work.path());
             let undelete = Undelete::at(&source, end, selection, Mode::Exact, &env).await?;
             return Ok(Some(Chosen::of(undelete, &source, at, None)));
         }
@@ -380,8 +380,21 @@ impl Args {
             until.is_none_or(|until| until > at),
             usage("--until must be later than --at")
         );
+        self.read_group(&source, selection, at, until).await
+    }
+
+    /// Reads the deletions from `at` to `until`, or else the first group after `at`.
+    async fn read_group(
+        &self,
+        source: &Source,
+        selection: Selection,
+        at: Position,
+        until: Option<Position>,
+    ) -> anyhow::Result<Option<Chosen>> {
+        let work = self.scope.work.begin()?;
+        let env = env(work.path());
         let (content, deletions) =
-            history::replay_after(&source, at, until, &selection, &env).await?;
+            history::replay_after(source, at, until, &selection, &env).await?;
         ensure!(
             !deletions.is_empty(),
             "no key that the selection had at that moment was deleted {}: check the names, or list the groups of \
@@ -395,7 +408,7 @@ impl Args {
         print_deletions(&deletions);
         let until = Some(deletions.until);
         let undelete = Undelete::before(&content, Some(deletions), selection, self.mode())?;
-        Ok(Some(Chosen::of(undelete, &source, at, until)))
+        Ok(Some(Chosen::of(undelete, source, at, until)))
     }
 
     /// Never guesses among several groups, because the newest one may be the operator's own
@@ -418,13 +431,21 @@ impl Args {
             window.start,
             source.reach()
         );
-        let Some(at) = deletions.only_group().map(|group| group.began.until) else {
+        let Some(group) = deletions.only_group() else {
             println!("{}", describe(&deletions));
             println!("{CHOOSE_GROUP} {}", undelete_command(source.timeline()));
             return Ok(None);
         };
+        let at = group.began.until;
+        println!("The selection has only one group since {}.", window.start);
+        if group.is_inferred {
+            // The replay has passed that moment before it could know of it.
+            let until = Some(group.until);
+            drop(content);
+            drop(work);
+            return self.read_group(source, selection, at, until).await;
+        }
         print_deletions(&deletions);
-        println!("The selection has no other group since {}.", window.start);
         let until = Some(deletions.until);
         let undelete = Undelete::before(&content, Some(deletions), selection, self.mode())?;
         Ok(Some(Chosen::of(undelete, source, at, until)))
@@ -508,9 +529,17 @@ fn print_plan(plan: &Plan, is_exact: bool) {
             printable(key)
         );
     }
+    for key in &plan.unsure {
+        println!(
+            "unsure     {}: it is encrypted, so nothing shows whether it is being deleted",
+            printable(key)
+        );
+    }
     if plan.opaque > 0 {
         println!(
-            "{} values are encrypted or unreadable, so their owners and deletion times are not checked.",
+            "{} values are encrypted or unreadable, so their owners and deletion times are not checked. Kubernetes \
+             deletes an object again that comes back with a deletion time. If that happens, wait until it is gone, \
+             and pass the position of its previous change as --at, which `{TOOL} history` shows.",
             plan.opaque
         );
     }

@@ -10,6 +10,9 @@
 //!    `LONGEST_MS`.
 //! 3. It begins a new group.
 //!
+//! Encryption hides deletion times. So once an encrypted namespace or the like is gone, all groups
+//! since the beginning of its deletion become one (`hidden.rs`).
+//!
 //! Keys that an undelete always skips do not count. Two positions name a group, so a later run
 //! finds the same deletions without these rules.
 
@@ -24,6 +27,7 @@ use etcd_state::mvcc::Key;
 use parking_lot::Mutex;
 use proto::Position;
 
+use super::hidden::Hidden;
 use super::keys::{Item, Items, Selection};
 use super::source::{Source, Window};
 use crate::archive::moment::End;
@@ -32,10 +36,10 @@ use crate::transfer::Content;
 /// The longest pause between deletions that belong together, in milliseconds. A tool that prunes
 /// pauses for seconds, and routine deletions, such as those of a CronJob's Jobs, are at least a
 /// minute apart.
-const QUIET_MS: u64 = 30_000;
+pub(super) const QUIET_MS: u64 = 30_000;
 /// The longest time that a group lasts, in milliseconds. A large selection in a busy cluster never
 /// pauses, and all its deletions would otherwise be one group.
-const LONGEST_MS: u64 = 5 * 60_000;
+pub(super) const LONGEST_MS: u64 = 5 * 60_000;
 /// How far after a given moment a replay looks for a group, in milliseconds. A replay to the
 /// source's end could take hours.
 const AHEAD_MS: u64 = 2 * LONGEST_MS;
@@ -83,6 +87,9 @@ pub struct Group {
     pub may_be_cut: bool,
     /// Whether the group ends without a pause, so that later deletions may belong to it.
     pub goes_on: bool,
+    /// Whether it begins with a change of an encrypted object, which has probably set its deletion
+    /// time.
+    pub is_inferred: bool,
     /// The times of the first one, and of the last one that is no consequence.
     first_ms: u64,
     last_ms: u64,
@@ -143,6 +150,9 @@ struct Seen {
     uids: Recent<String>,
     /// The latest deletion of each key.
     keys: Recent<Key>,
+    hidden: Hidden,
+    /// The earliest beginning of a hidden deletion that has ended in each group.
+    inferred: BTreeMap<usize, End>,
 }
 
 /// The groups of the latest deletions. Forgetting an older one changes only the list of groups: a
@@ -179,7 +189,8 @@ impl<K: Ord> Recent<K> {
 }
 
 /// Replays a window, and passes each change of the selection to `on_event`. Returns the state at
-/// the source's end, and the deletions in the window.
+/// the source's end, and the deletions in the window. If the first group is
+/// [inferred](Group::is_inferred), only [`replay_after`] can give its old keys.
 pub async fn replay(
     source: &Source,
     window: Window,
@@ -230,6 +241,31 @@ pub async fn replay_after(
         first.goes_on |= end_ms.abs_diff(first.last_ms) <= QUIET_MS;
     }
     Ok((content, deletions))
+}
+
+/// Lets each group begin with the hidden deletions that end in it. It then includes the groups that
+/// lie in between, because the plan for it undoes these too.
+fn with_inferred(groups: Vec<Group>, inferred: &BTreeMap<usize, End>) -> Vec<Group> {
+    let mut all: Vec<Group> = Vec::new();
+    for (number, mut group) in groups.into_iter().enumerate() {
+        if let Some(&began) = inferred.get(&number) {
+            while let Some(earlier) = all.pop_if(|it| it.until > began.until) {
+                group = Group {
+                    until: group.until,
+                    keys: earlier.keys + group.keys,
+                    goes_on: group.goes_on,
+                    last_ms: group.last_ms,
+                    ..earlier
+                };
+            }
+            if began.until < group.began.until {
+                group.began = began;
+                group.is_inferred = true;
+            }
+        }
+        all.push(group);
+    }
+    all
 }
 
 fn observed(env: &Env, observer: Arc<dyn Observer>) -> Env {
@@ -331,7 +367,7 @@ impl<F: Fn(Event<'_>)> History<F> {
     pub fn deletions(&self) -> Deletions {
         let seen = std::mem::take(&mut *self.seen.lock());
         let since = self.start.position();
-        let mut groups = seen.groups;
+        let mut groups = with_inferred(seen.groups, &seen.inferred);
         groups.retain(|group| group.until > since);
         Deletions {
             until: groups.first().map_or(since, |first| first.until),
@@ -351,6 +387,7 @@ impl<F: Fn(Event<'_>)> History<F> {
         let is_first = counts && seen.groups.is_empty();
         let begins = kind.is_deletion() && (is_first || !previous.is_some_and(Item::is_deleting));
         seen.trace(change, previous, begins);
+        let hidden = seen.hidden.on_change(&self.selection, change, kind, item);
         if begins && counts {
             let group = match seen.cause(&self.selection, key, item) {
                 Some(group) => group,
@@ -361,6 +398,9 @@ impl<F: Fn(Event<'_>)> History<F> {
                 }
             };
             seen.count(group, &change.row.key, item);
+            if let Some(began) = hidden {
+                seen.note_inferred(group, began);
+            }
             if self.selection.is_container(key) {
                 seen.open.insert(Bytes::copy_from_slice(key), group);
             }
@@ -442,6 +482,7 @@ impl Seen {
             earlier: None,
             may_be_cut: false,
             goes_on: false,
+            is_inferred: false,
             first_ms: time_ms,
             last_ms: time_ms,
         });
@@ -460,6 +501,13 @@ impl Seen {
         let then = trace.and_then(|trace| trace.then.as_ref());
         if then.map(|it| it.modified) != previous.map(|it| it.modified) {
             self.younger.push(change.position);
+        }
+    }
+
+    fn note_inferred(&mut self, group: usize, began: End) {
+        let earliest = self.inferred.entry(group).or_insert(began);
+        if began.until < earliest.until {
+            *earliest = began;
         }
     }
 

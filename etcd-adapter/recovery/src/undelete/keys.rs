@@ -15,6 +15,11 @@ pub(super) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 pub(super) const SERVICES: &str = "services/specs";
 pub(super) const CLAIMS: &str = "persistentvolumeclaims";
 pub(super) const VOLUMES: &str = "persistentvolumes";
+/// Controllers create these objects as soon as they see a namespace.
+const WITH_NAMESPACE: [(&str, &str); 2] = [
+    ("serviceaccounts", "default"),
+    ("configmaps", "kube-root-ca.crt"),
+];
 /// The prefix of the keys that configure the adapters.
 const OWN_PREFIX: &str = "/etcd-adapter/";
 
@@ -258,6 +263,19 @@ impl Selection {
     /// Whether this is a namespace or a CRD, whose deletion takes other objects with it.
     pub(super) fn is_container(&self, key: &[u8]) -> bool {
         [NAMESPACES, CRDS].contains(&self.place(key).kind)
+    }
+
+    /// Whether controllers create this object in each namespace.
+    pub(super) fn is_in_every_namespace(&self, key: &[u8]) -> bool {
+        let place = self.place(key);
+        WITH_NAMESPACE.contains(&(place.kind, place.name))
+    }
+
+    /// Whether this version is encrypted, and of a kind that always gets a deletion time before it
+    /// is removed.
+    pub(super) fn may_hide_deletion(&self, key: &[u8], item: &Item) -> bool {
+        matches!(item.value, Value::Encrypted(_))
+            && [NAMESPACES, CRDS, CLAIMS, VOLUMES].contains(&self.place(key).kind)
     }
 
     /// If an undelete never brings this key back, the name under which it counts such keys.

@@ -19,6 +19,7 @@
 //!    chosen deletions have removed. Any other deletion may have been meant.
 
 mod deleted;
+mod hidden;
 pub mod history;
 mod keys;
 mod plan;

@@ -25,11 +25,6 @@ const TXN_WRITES_MAX: usize = 128;
 /// The most bytes of keys and values in a Txn of several writes. The default of
 /// `--max-request-bytes` is 1.5 MiB.
 const TXN_BYTES_MAX: usize = 1 << 20;
-/// Controllers create these objects as soon as they see a namespace, so they belong to its family.
-const WITH_NAMESPACE: [(&str, &str); 2] = [
-    ("serviceaccounts", "default"),
-    ("configmaps", "kube-root-ca.crt"),
-];
 /// The kinds that give permissions to users.
 const BINDINGS: [&str; 2] = ["rolebindings", "clusterrolebindings"];
 /// How an operator ends deletions whose controllers were deleted too.
@@ -111,6 +106,9 @@ pub struct Plan {
     /// The number of Kubernetes' values to be created whose owners and deletion times cannot be
     /// read.
     pub opaque: usize,
+    /// The encrypted namespaces, CRDs, claims and volumes that are to be created, or that get new
+    /// contents. Any of them may have a deletion time.
+    pub unsure: BTreeSet<Bytes>,
     /// Whether an object to be created has or had dependents, or is one. The garbage collector may
     /// then remember an owner as absent, and only its restart ends that.
     pub has_dependents: bool,
@@ -306,8 +304,7 @@ impl<'a> Planner<'a> {
             // A new namespace or CRD serves as well as the old one, and so does what
             // controllers put into it.
             let place = selection.place(key);
-            let is_routine =
-                selection.is_container(key) || WITH_NAMESPACE.contains(&(place.kind, place.name));
+            let is_routine = selection.is_container(key) || selection.is_in_every_namespace(key);
             if item.is_deleting() && selection.is_container(key) {
                 self.plan.refusals.insert(format!(
                     "{} was being deleted at that moment already, and would be deleted again: find the position of \
@@ -486,6 +483,12 @@ impl<'a> Planner<'a> {
                 continue;
             }
             self.plan.opaque += usize::from(item.object().is_none());
+            for key in selection.containers_of(key).chain([(*key).clone()]) {
+                let future = self.future(&key);
+                if future.is_some_and(|item| selection.may_hide_deletion(&key, item)) {
+                    self.plan.unsure.insert(key);
+                }
+            }
             if selection
                 .volume_of(item)
                 .is_some_and(|volume| live.get(&volume).is_none_or(Item::is_deleting))
@@ -590,7 +593,7 @@ impl<'a> Planner<'a> {
             let place = selection.place(key);
             let namespace = selection
                 .namespace_of(key)
-                .filter(|_| WITH_NAMESPACE.contains(&(place.kind, place.name)));
+                .filter(|_| selection.is_in_every_namespace(key));
             let namespace = namespace.and_then(|namespace| index(&namespace));
             let owners = parents[key].iter().filter_map(|owner| index(owner));
             edges.extend(owners.chain(namespace).map(|owner| (owner, number)));

@@ -633,6 +633,57 @@ fn undone(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> Plan {
     plan::missing(&everything(), &old, &deleted, &live, true)
 }
 
+fn encrypted(path: &str, version: &str) -> Pair {
+    raw(path, format!("k8s:enc:aescbc:v1:one:{version}"))
+}
+
+#[test]
+fn the_deletion_of_an_encrypted_namespace_begins_with_its_change() {
+    use Did::{Delete, Put};
+    let [account, a, b] = ["serviceaccounts/shop/default", "a/shop/a", "a/shop/b"];
+    let initial = [SHOP, account, a, b].map(|path| encrypted(path, "first"));
+    let change = |version| Put(encrypted(SHOP, version));
+    // A label changes, and later the namespace is deleted. Two finalizers hold it for long.
+    let changes = [
+        (10, change("labelled")),
+        (1000, change("terminating")),
+        (1005, Delete(account)),
+        (1006, change("two left")),
+        (2000, change("still two left")),
+        (2001, Delete(a)),
+        (3000, Delete(b)),
+        (3001, Delete(SHOP)),
+    ];
+    assert_eq!(groups(&initial, &changes), [(1000, 3002, 4)]);
+    let plan = undone(&initial, Start::Moment(Position(1000)), &changes);
+    let namespace = plan.writes().next().unwrap();
+    assert_eq!(namespace.value, Some(encrypted(SHOP, "labelled").1.bytes));
+    assert_eq!(written(&plan).len(), 4);
+    assert_eq!(Vec::from_iter(plan.unsure.iter().map(name)), ["shop"]);
+
+    // The operator has deleted an object first, and a client has removed the namespace's key.
+    let changes = [
+        (10, change("labelled")),
+        (1000, Delete(a)),
+        (2000, Delete(SHOP)),
+    ];
+    assert_eq!(
+        groups(&initial, &changes),
+        [(1000, 1001, 1), (2000, 2001, 1)]
+    );
+}
+
+#[test]
+fn the_deletion_of_an_encrypted_claim_begins_with_its_last_change() {
+    let claim = "persistentvolumeclaims/shop/data";
+    let changes = [
+        (10, Did::Put(encrypted(claim, "bound"))),
+        (20, Did::Put(encrypted(claim, "terminating"))),
+        (21, Did::Delete(claim)),
+    ];
+    assert_eq!(groups(&[encrypted(claim, "new")], &changes), [(20, 22, 1)]);
+}
+
 #[test]
 fn a_pause_or_five_minutes_end_a_group_of_deletions() {
     use Did::{Delete, Put};

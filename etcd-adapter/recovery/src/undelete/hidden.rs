@@ -1,0 +1,124 @@
+//! Infers where the deletion of an encrypted object began.
+//!
+//! Kubernetes deletes a namespace, a CRD, a claim or a volume in steps. The first step gives the
+//! object a deletion time, and an object that comes back with one is deleted again. Encryption hides
+//! that time, so the first step looks like any other change. What follows gives it away:
+//!
+//! - A claim or a volume is gone soon after its last change.
+//! - A namespace or a CRD may change several times, and its contents are deleted soon after the first
+//!   of these changes. So the deletion began with the last series of changes that was followed by
+//!   deletions of its contents, or by its own.
+//! - Only its own deletion takes the objects that every namespace has. Later changes do not count
+//!   then, however long the namespace hangs.
+//!
+//! This can be wrong, so a plan still names these objects as unsure.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use etcd_replica::env::Change;
+
+use super::history::{Kind, LONGEST_MS, QUIET_MS};
+use super::keys::{Item, Selection};
+use crate::archive::moment::End;
+
+/// Has entries only for selected keys that exist.
+#[derive(Default)]
+pub(super) struct Hidden {
+    suspects: BTreeMap<Bytes, Suspect>,
+}
+
+/// An encrypted object that has changed.
+struct Suspect {
+    /// The first change of its last series.
+    series: End,
+    /// The time of its last change.
+    changed_ms: u64,
+    /// Whether a further change may belong to that series.
+    is_series_open: bool,
+    /// The last series that was followed by deletions of its contents.
+    followed: Option<End>,
+    /// Whether these deletions prove that it is being deleted.
+    is_certain: bool,
+}
+
+impl Hidden {
+    /// Takes each change of the selection. If it ends a hidden deletion, returns where that began.
+    pub fn on_change(
+        &mut self,
+        selection: &Selection,
+        change: &Change<'_>,
+        kind: Kind,
+        item: &Item,
+    ) -> Option<End> {
+        let key = &change.row.key[..];
+        for container in selection.containers_of(key) {
+            match (self.suspects.get_mut(&container), kind) {
+                (Some(suspect), Kind::Created) => suspect.on_content_created(),
+                (Some(suspect), Kind::Deleted) => {
+                    suspect
+                        .on_content_deleted(change.time_ms, selection.is_in_every_namespace(key));
+                }
+                _ => {}
+            }
+        }
+        match kind {
+            Kind::Changed if selection.may_hide_deletion(key, item) => {
+                self.on_own_change(change, selection.is_container(key));
+                None
+            }
+            Kind::Deleted => {
+                let suspect = self.suspects.remove(key)?;
+                suspect.followed.or(suspect.recent_series(change.time_ms))
+            }
+            Kind::Created | Kind::Changed | Kind::Deleting => None,
+        }
+    }
+
+    fn on_own_change(&mut self, change: &Change<'_>, is_container: bool) {
+        let time_ms = change.time_ms;
+        let here = End {
+            until: change.position,
+            time_ms: Some(time_ms),
+        };
+        let key = Bytes::copy_from_slice(&change.row.key);
+        let suspect = self.suspects.entry(key).or_insert(Suspect {
+            series: here,
+            changed_ms: time_ms,
+            is_series_open: false,
+            followed: None,
+            is_certain: false,
+        });
+        if !suspect.is_series_open || suspect.changed_ms.abs_diff(time_ms) > QUIET_MS {
+            suspect.series = here;
+            if !suspect.is_certain {
+                suspect.followed = None;
+            }
+        }
+        suspect.changed_ms = time_ms;
+        suspect.is_series_open = is_container;
+    }
+}
+
+impl Suspect {
+    /// The last series of changes, unless it is too old to have caused a deletion at this time.
+    fn recent_series(&self, time_ms: u64) -> Option<End> {
+        let is_recent = self.changed_ms.abs_diff(time_ms) <= LONGEST_MS;
+        is_recent.then_some(self.series)
+    }
+
+    /// Kubernetes creates nothing in a container that is being deleted, except in the moment that
+    /// its API servers need to learn of that. So the last series stays a suspect, but ends.
+    fn on_content_created(&mut self) {
+        self.is_series_open = false;
+        self.followed = None;
+        self.is_certain = false;
+    }
+
+    fn on_content_deleted(&mut self, time_ms: u64, is_proof: bool) {
+        if !self.is_certain {
+            self.followed = self.recent_series(time_ms).or(self.followed);
+            self.is_certain = is_proof && self.followed.is_some();
+        }
+    }
+}
