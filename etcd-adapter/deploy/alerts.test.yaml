@@ -294,7 +294,7 @@ tests:
       - {eval_time: 24m, alertname: ArchiveBehind, exp_alerts: []}
       - {eval_time: 26m, alertname: ArchiveBehind, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
-           exp_annotations: {summary: "backup:2384: the last archived moment is 16m 0s old",
+           exp_annotations: {summary: "backup:2384: the last restorable moment is 16m 0s old",
              runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivebehind"}}]}
       - {eval_time: 11m, alertname: ArchiveFails, exp_alerts: []}
       - {eval_time: 20m, alertname: ArchiveFails, exp_alerts: [
@@ -386,7 +386,7 @@ tests:
       - {eval_time: 2m, alertname: ArchiveGap, exp_alerts: []}
       - {eval_time: 4m, alertname: ArchiveGap, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
-           exp_annotations: {summary: "backup:2384: entries were trimmed before they were archived",
+           exp_annotations: {summary: "backup:2384: the archive has lost objects, or never got some entries",
              runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivegap"}}]}
 
   - name: an adapter is reloaded at 5m
@@ -405,7 +405,7 @@ tests:
       - {eval_time: 4m, alertname: ArchiveBehind, exp_alerts: []}
       - {eval_time: 6m, alertname: ArchiveBehind, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
-           exp_annotations: {summary: "backup:2384: nothing was archived since the archiver started",
+           exp_annotations: {summary: "backup:2384: no moment is known to be restorable",
              runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivebehind"}}]}
 
   - name: neither a healthy cluster nor healthy adapters for events hide an outage

@@ -235,14 +235,14 @@ groups:
           #> member is the member's log, and start it. Each kind that was split off needs an
           #> archiver of its own.
       - alert: ArchiveBehind
-        # The time is 0 until this process has archived an entry.
+        # The time is 0 while nothing can be restored, and until this process has listed the archive.
         expr: time() - (archive_last_entry_timestamp_seconds > 0) > 600 or archive_last_entry_timestamp_seconds == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $labels.instance }}: {{ with $value }}the last archived moment is {{ . | humanizeDuration }} old
-            {{- else }}nothing was archived since the archiver started{{ end }}
+            {{ $labels.instance }}: {{ with $value }}the last restorable moment is {{ . | humanizeDuration }} old
+            {{- else }}no moment is known to be restorable{{ end }}
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivebehind
           #> The writes of the last ten minutes cannot be restored from the archive. The archiver's
           #> log names the reason.
@@ -260,9 +260,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a fork: wipe nothing"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiveforked
-          #> The journal has another branch than the archive, so nothing is archived. The archive
-          #> may hold the only copy of acknowledged writes. **Delete nothing,** and follow
-          #> [Quorum loss](../troubleshooting/quorum-loss.md).
+          #> The archive holds another branch than the journal. `archive list` says so if another
+          #> cluster writes to the same place, as in
+          #> [a drill](../guides/backup-restore.md#if-a-drill-has-written-to-the-archive). Otherwise
+          #> nothing is archived, and the archive may hold the only copy of acknowledged writes.
+          #> **Delete nothing** then, and follow [Quorum loss](../troubleshooting/quorum-loss.md).
       - alert: ArchiveRefusesJournal
         expr: archive_refuses_journal > 0
         for: 1m
@@ -305,7 +307,9 @@ groups:
         expr: increase(archive_gaps_total[1d]) > 0 or (archive_gaps_total > 0 unless archive_gaps_total offset 1d)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: entries were trimmed before they were archived"
+          summary: "{{ $labels.instance }}: the archive has lost objects, or never got some entries"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archivegap
-          #> Entries were trimmed before they were archived, so some points in time cannot be
-          #> restored. `archive list` shows which. Find out why the archiver was stopped or stalled.
+          #> The storage has lost objects, or entries were trimmed before they were archived. The
+          #> archiver makes the newest moment restorable again, but earlier ones may not be
+          #> restored. `archive list` shows which. Check [the bucket's rules](../guides/backup-restore.md#a-buckets-rules),
+          #> and whether the archiver was stopped or stalled.

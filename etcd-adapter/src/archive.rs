@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use etcd_recovery::archive::as_of::AsOf;
+use etcd_recovery::archive::branches::{self, branches};
 use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
@@ -137,7 +138,7 @@ pub struct When {
     #[arg(long, value_name = "MOMENT")]
     pub at: Option<Moment>,
     /// The timeline, if the archive has several: see `archive list` [default: the latest one at
-    /// that moment]
+    /// that moment, unless the archive has two branches]
     #[arg(long)]
     pub timeline: Option<String>,
 }
@@ -213,9 +214,8 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     };
     let nodes = cluster.fresh().admin();
     let copier = Copier {
-        every,
         keep,
-        ..Copier::new(cluster, journal.name.clone(), archive.clone())
+        ..Copier::new(cluster, journal.name.clone(), archive.clone()).with_interval(every)
     };
     let verifying = verify_repeatedly(&copier, verify_every, || work.begin());
     let metrics = &copier.metrics;
@@ -285,6 +285,10 @@ async fn list(archive: &Archive) -> anyhow::Result<()> {
                 &size,
             ]);
         }
+    }
+    let branches = branches(archive, None, Moment::Newest).await?;
+    if branches.len() > 1 {
+        println!("Take care: {}", branches::describe(&branches));
     }
     if !timelines.is_empty() {
         println!(

@@ -7,7 +7,7 @@ use anyhow::Context;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::rehearsal;
-use etcd_recovery::restore::{choose, env};
+use etcd_recovery::restore::{env, named_or_chosen};
 use etcd_recovery::transfer::unless_stopped;
 use etcd_replica::boot::replay::Findings;
 use journal_service::metrics::Process;
@@ -36,6 +36,9 @@ pub struct Args {
     /// position [default: the second-newest checkpoint]
     #[arg(long, value_name = "MOMENT", value_parser = Moment::since)]
     since: Option<Moment>,
+    /// The timeline, if the archive has several: see `archive list` [default: the latest one]
+    #[arg(long)]
+    timeline: Option<String>,
     #[command(flatten)]
     work: Work,
     #[command(flatten)]
@@ -76,6 +79,7 @@ async fn replay(
     Args {
         from,
         since,
+        timeline,
         work,
         journal,
     }: Args,
@@ -91,8 +95,9 @@ async fn replay(
     }
     let archive = Archive::open(&from)?;
     let name = journal.journal().ok().map(|journal| journal.name);
-    let (timeline, _) = choose(
+    let (timeline, _) = named_or_chosen(
         &archive,
+        timeline.as_deref(),
         name.as_ref().map(|name| name.as_str()),
         Moment::Newest,
     )

@@ -43,9 +43,9 @@ pub use journal::{
 pub use memory::{Fate, MemoryJournal};
 pub use proto::journal::{NamedNode, Retention, RetiredDirectory, Superseded};
 pub use remote::{
-    Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus,
-    OwnNode, Published, RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader,
-    Settings, Stage, Survey, TailFrom, WithHistory,
+    Admin, ArchiveReport, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling,
+    NewJournal, NodeStatus, OwnNode, Published, RecordedChange, RemoteJournal, RetiredJournal,
+    RetiredLogs, RunReader, Settings, Stage, Survey, TailFrom, WithHistory,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};

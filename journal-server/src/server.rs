@@ -619,7 +619,7 @@ impl Parts {
                     groups: groups.clone(),
                     rules: self.rules.clone(),
                     readers: Readers::default(),
-                    archived_ms: Arc::default(),
+                    archives: Arc::default(),
                 }));
                 publish_groups.send_replace(Some(groups.clone()));
                 self.tasks.spawn(node::checkpoints::trim(

@@ -186,7 +186,7 @@ async fn show_three_states(setup: Setup, shape: &str) {
     };
 
     let (_, printed) = printed_once(status(&[]), |it| {
-        it.starts_with(WELL) && it.contains("last archived entry")
+        it.starts_with(WELL) && it.contains("the archive can restore")
     })
     .await;
     assert!(
@@ -200,7 +200,7 @@ async fn show_three_states(setup: Setup, shape: &str) {
         &[
             last.name(),
             "events",
-            "The last archived entry is",
+            "The last moment that the archive can restore is",
             "kube-journal",
             "revision ",
         ],

@@ -25,7 +25,7 @@ use etcd_server::config::Source;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
 use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
-use journal_client::{Backoff, Cluster};
+use journal_client::{ArchiveReport, Backoff, Cluster};
 use tokio::process::Command;
 use tokio::signal::unix::Signal;
 use tokio::sync::mpsc;
@@ -169,7 +169,8 @@ pub async fn work(
         Ok(archive) => archive,
         Err(error) => {
             // Otherwise the status could not tell this member from one that has no archive.
-            admin.report_archived(&journal.name, 0).await;
+            let unknown = ArchiveReport::default();
+            admin.report_archived(&journal.name, unknown).await;
             return Err(error);
         }
     };
@@ -180,9 +181,8 @@ pub async fn work(
         archive,
     );
     let copier = Copier {
-        every: settings.archive_every,
         keep: settings.archive_keep,
-        ..copier
+        ..copier.with_interval(settings.archive_every)
     };
     tokio::spawn(serve_metrics(
         passed::Receiver::new(scrapes)?,

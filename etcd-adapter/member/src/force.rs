@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
+use etcd_recovery::archive::branches::{Branch, branches};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::recover::{Event, Fenced, Given, Mode, Recoverer, Site, Work};
-use etcd_recovery::restore::{choose, env};
+use etcd_recovery::restore::env;
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::work::WorkDir;
 use futures::future::join_all;
@@ -250,22 +251,24 @@ pub fn recoverer(member: &Member, cluster: Cluster, log: fn(&str)) -> anyhow::Re
     ))
 }
 
-/// The member's archive, if it has one. Fails unless it ends in the member's own journal, because a
-/// later one may come from a member that was once forced by mistake, and then lacks all writes
-/// since.
+/// The member's archive, if it has one. Fails unless one of its branches is the member's own
+/// journal, because a later one may come from a member that was once forced by mistake, and then
+/// lacks all writes since.
 async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<Archive>> {
     if member.settings.archive.is_none() {
         return Ok(None);
     }
     let archive = open_archive(&member.settings)?;
     let name = member.journal_name()?;
-    let latest = timeout(
-        ARCHIVE_MAX,
-        choose(&archive, Some(name.as_str()), Moment::Newest),
-    );
-    let latest = latest.await.context("no answer")??.0.identity();
+    let listing = branches(&archive, Some(name.as_str()), Moment::Newest);
+    let branches = timeout(ARCHIVE_MAX, listing).await.context("no answer")??;
+    let is_own = |it: &Branch| {
+        given
+            .iter()
+            .any(|copy| copy.journal() == it.timeline.identity())
+    };
     ensure!(
-        given.iter().any(|copy| copy.journal() == latest),
+        branches.iter().any(is_own),
         "its latest journal is not this member's"
     );
     Ok(Some(archive))

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use http_body_util::Full;
@@ -15,21 +15,22 @@ use journal_service::metrics::{Page, Process};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
+use crate::archive::restorable::Restorable;
 use crate::blocked::Cause;
 
 proto::declare_metrics! {
     /// The archiver's metrics, apart from those of the process.
     ARCHIVER:
-    Gauge archive_last_entry_timestamp_seconds "When the last archived entry was written to the journal";
+    Gauge archive_last_entry_timestamp_seconds "The last moment that the archive can restore";
     Gauge archive_last_checkpoint_timestamp_seconds "When the last archived checkpoint was registered";
     Gauge archive_last_verified_timestamp_seconds "When a trial restore last gave the right state";
     Gauge archive_refuses_journal "1 while the journal does not continue the archived cluster, and is not archived";
-    Gauge archive_forked "1 while the journal has another branch than the archive, and is not archived";
+    Gauge archive_forked "1 while the archive holds another branch than the journal";
     Gauge archive_recovery_blocked "1 while a recovery needs a person; the log has the reason";
     Gauge archive_recovery_loss_timestamp_seconds "When a recovery last lost writes, or may have";
     Counter archive_failures_total "Attempts to archive that failed; the log has the reasons";
     Counter archive_verify_failures_total "Trial restores that failed; the log has the reasons";
-    Counter archive_gaps_total "Times that entries were trimmed before they were archived";
+    Counter archive_gaps_total "Times that the archive lost an object, or entries were trimmed before they were archived";
     Counter archive_written_bytes_total "Bytes written to the archive";
 }
 
@@ -37,14 +38,15 @@ proto::declare_metrics! {
 /// process. The other fields are counters.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// When the journal's leader admitted the last archived entry.
-    pub last_entry: AtomicU64,
+    pub restorable: Mutex<Restorable>,
     pub last_checkpoint: AtomicU64,
     pub last_verified: AtomicU64,
     /// 1 or 0.
     pub refuses: AtomicU64,
-    /// 1 or 0.
+    /// 1 while the journal contradicts its own timeline, and is not archived. Otherwise 0.
     pub forked: AtomicU64,
+    /// Whether another timeline goes on beside the journal's own.
+    pub has_branches: AtomicBool,
     /// Why the journal, which does not work, is not being recovered.
     pub recovery_blocked: Mutex<Option<Cause>>,
     /// Like the `last_` fields.
@@ -60,10 +62,16 @@ pub fn now_ms() -> u64 {
 }
 
 impl Metrics {
+    /// Whether the archive holds another branch than the journal.
+    pub fn is_forked(&self) -> bool {
+        self.forked.load(Ordering::Relaxed) > 0 || self.has_branches.load(Ordering::Relaxed)
+    }
+
     pub fn page(&self) -> String {
         let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let mut page = Page::default();
-        page.one(archive_last_entry_timestamp_seconds, get(&self.last_entry));
+        let restorable_ms = self.restorable.lock().time_ms().unwrap_or(0);
+        page.one(archive_last_entry_timestamp_seconds, restorable_ms / 1000);
         page.one(
             archive_last_checkpoint_timestamp_seconds,
             get(&self.last_checkpoint),
@@ -73,7 +81,7 @@ impl Metrics {
             get(&self.last_verified),
         );
         page.one(archive_refuses_journal, get(&self.refuses));
-        page.one(archive_forked, get(&self.forked));
+        page.one(archive_forked, u8::from(self.is_forked()));
         page.one(
             archive_recovery_blocked,
             u8::from(self.recovery_blocked.lock().is_some_and(Cause::pages)),

@@ -60,7 +60,7 @@ pub async fn verify(
     Ok((Position(findings.from.0.saturating_sub(1)), findings.to))
 }
 
-/// The archiver's trial restores of the archive that `copier` writes. Returns only if
+/// The archiver's trial restores of the timeline that `copier` writes. Returns only if
 /// `verify_every` is zero.
 pub async fn verify_repeatedly(
     copier: &Copier,
@@ -68,12 +68,8 @@ pub async fn verify_repeatedly(
     work: impl Fn() -> anyhow::Result<WorkDir>,
 ) {
     let Copier {
-        archive,
-        every,
-        metrics,
-        ..
+        archive, metrics, ..
     } = copier;
-    let name = copier.name.as_str();
     if verify_every.is_zero() {
         return;
     }
@@ -82,9 +78,9 @@ pub async fn verify_repeatedly(
         // restarted often may never run for a whole `verify_every`. Later trials wait too, because
         // a new timeline may have just begun. If the wait times out, run the trial anyway: it
         // fails, and logs why nothing can be restored.
-        let _ = timeout(verify_every, until_restorable(archive, name, *every)).await;
+        let _ = timeout(verify_every, until_restorable(copier)).await;
         let verified = async {
-            let (timeline, _) = choose(archive, Some(name), Moment::Newest).await?;
+            let timeline = timeline_of(copier).await?;
             let work = work()?;
             verify(archive, timeline, &env(work.path())).await
         };
@@ -104,15 +100,26 @@ pub async fn verify_repeatedly(
     }
 }
 
-/// Waits until the archive can be replayed up to its end. `every` is the interval at which the
-/// copier writes to the archive, so checking more often would find nothing new.
-async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
+/// The timeline that a copier writes, because another one may be a drill's. A copier that has not
+/// found its journal writes none.
+async fn timeline_of(copier: &Copier) -> anyhow::Result<Timeline> {
+    let own = copier.metrics.restorable.lock().timeline();
+    if let Some(own) = own {
+        return Ok(own);
+    }
+    let name = Some(copier.name.as_str());
+    Ok(choose(&copier.archive, name, Moment::Newest).await?.0)
+}
+
+/// Waits until the copier's timeline can be replayed up to its end. Checking more often than the
+/// copier writes would find nothing new.
+async fn until_restorable(copier: &Copier) {
     loop {
-        sleep(every.max(LIST_EVERY_MIN)).await;
-        if let Ok((_, contents)) = choose(archive, Some(name), Moment::Newest).await
-            && contents
-                .end()
-                .is_some_and(|end| contents.bases_before(end).next().is_some())
+        sleep(copier.every.max(LIST_EVERY_MIN)).await;
+        if let Ok(timeline) = timeline_of(copier).await
+            && let Ok(contents) = copier.archive.contents(timeline).await
+            && let Some(end) = contents.end()
+            && contents.bases_before(end).next().is_some()
         {
             return;
         }

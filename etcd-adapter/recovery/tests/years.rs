@@ -44,10 +44,16 @@ const COUNT_SLACK: u64 = 32;
 const BYTES_SLACK: u64 = 2 << 20;
 /// RocksDB begins a new MANIFEST a little after this one has 1 MiB.
 const MANIFEST_BYTES_MAX: u64 = 1100 << 10;
+/// The archive keeps all parts since a checkpoint, which comes at least every 360 steps.
+const FILES_SLACK: u64 = 400;
 /// The slack for memory, because memtables come and go.
 const MEMORY_SLACK: u64 = 4 << 20;
 
 static TURN: Mutex<()> = Mutex::const_new(());
+
+fn steps() -> u32 {
+    std::env::var("YEARS_STEPS").map_or(5000, |text| text.parse().unwrap())
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Use {
@@ -126,6 +132,12 @@ impl Cluster {
             "--checkpoint-tail-bytes=10000",
         ];
         let config = Config::load(flags, BTreeMap::new()).unwrap();
+        // Each step stands for a minute.
+        let minutes = config.checkpoint_age_max.as_secs() / 60;
+        let config = Config {
+            checkpoint_age_max: YEARS / steps() * minutes as u32,
+            ..config
+        };
         let env = Env {
             drive: Drive::Tasks,
             wall_clock: self.clock.clone(),
@@ -144,6 +156,7 @@ impl Cluster {
             archive: self.archive.clone(),
             every: Duration::from_secs(30),
             checkpoint_every: step * KEPT_STEPS / 4,
+            check_every: step * 10,
             keep: Some(step * KEPT_STEPS),
             metrics: Arc::default(),
         };
@@ -185,8 +198,7 @@ impl Cluster {
                 size(description.disk_bytes, 300, BYTES_SLACK),
             ),
             ("archive bytes", size(archive.bytes, 300, BYTES_SLACK)),
-            // The archive keeps all parts since its last checkpoint, which come ever more rarely.
-            ("archive files", size(archive.files, 2, KEPT_STEPS.into())),
+            ("archive files", size(archive.files, 0, FILES_SLACK)),
             ("memory", size(memory, 3000, MEMORY_SLACK)),
         ];
         let timeline = Timeline::of(&description);
@@ -268,7 +280,7 @@ async fn write(adapter: &Adapter, usage: Use, step: u32) {
 
 async fn live_through_the_years(usage: Use) {
     let _turn = TURN.lock().await;
-    let steps = std::env::var("YEARS_STEPS").map_or(5000, |text| text.parse().unwrap());
+    let steps = steps();
     let step_length = YEARS / steps;
     let cluster = Cluster::new();
     let adapter = cluster.start_adapter("aged").await;

@@ -28,6 +28,16 @@ use crate::identity::FilledFrom;
 use crate::journal::TrimPolicy;
 use crate::refusal::{error_of_status, never_sent};
 
+/// What an archiver knows of its archive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ArchiveReport {
+    /// The last moment that can be restored, in milliseconds since 1970, or 0 if there is none.
+    /// `None` until the archiver has listed the archive.
+    pub restorable_ms: Option<u64>,
+    /// Whether the archive holds another branch than the journal.
+    pub is_forked: bool,
+}
+
 /// The status that a node reports about itself. This is the wire type, because programs only
 /// display the status.
 pub use proto::journal::StatusReply as NodeStatus;
@@ -336,12 +346,13 @@ impl Admin {
         self.ask_all(&wire::StatusRequest::default()).await
     }
 
-    /// Tells all nodes that answer when the last archived entry of a journal was admitted, for
-    /// their status.
-    pub async fn report_archived(&self, journal: &JournalName, archived_ms: u64) {
+    /// Tells all nodes that answer what the archive of a journal can restore, for their status.
+    pub async fn report_archived(&self, journal: &JournalName, report: ArchiveReport) {
         self.ask_all(&wire::StatusRequest {
             archived_journal: journal.to_string(),
-            archived_ms,
+            archived_ms: report.restorable_ms.unwrap_or(0),
+            is_archive_checked: report.restorable_ms.is_some(),
+            is_archive_forked: report.is_forked,
         })
         .await;
     }

@@ -34,7 +34,9 @@ use proto::journal::describe_request::Which;
 use proto::{JournalId, JournalName, Mark, Position};
 
 use admin::journal_info;
-pub use admin::{Admin, Change, JournalInfo, NewJournal, NodeStatus, RecordedChange, Stage};
+pub use admin::{
+    Admin, ArchiveReport, Change, JournalInfo, NewJournal, NodeStatus, RecordedChange, Stage,
+};
 use appender::{Bounds, OwnAppender, SharedAppender};
 use check_tail::CheckTail;
 use describe::first_to_describe;

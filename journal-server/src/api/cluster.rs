@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use journal_client::ArchiveReport;
 use proto::journal::{self as wire, change_members_request, cluster_server};
 use proto::peer::control_request;
 use proto::tool::JOURNAL_TOOL;
@@ -13,8 +14,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    RetirementService, ServiceContext, ServiceGate, caller, checkpoints, denied, journal_info,
-    show_only, status_of,
+    Archived, RetirementService, ServiceContext, ServiceGate, caller, checkpoints, denied,
+    journal_info, show_only, status_of,
 };
 use crate::api::rules::{Action, Rules};
 use crate::journal::{Admission, Group, Leadership};
@@ -84,28 +85,27 @@ impl cluster_server::Cluster for ClusterService {
         let wire::StatusRequest {
             archived_journal: name,
             archived_ms,
+            is_archive_checked,
+            is_archive_forked,
         } = request.get_ref();
-        let mut archived = context.archived_ms.lock();
+        let mut archived = context.archives.lock();
         if catalogue.listed_as(name).is_some()
             && context.rules.decide(asking, Action::Read, name).is_ok()
         {
             archived.retain(|name, _| catalogue.listed_as(name).is_some());
-            // Keep the latest time, because an archiver that has just restarted reports 0. A time
-            // in the future would hide a dead archiver.
-            let latest = archived.entry(name.clone()).or_default();
-            *latest = groups
-                .shared()
-                .env
-                .wall_clock
-                .now_ms()
-                .min(*archived_ms)
-                .max(*latest);
+            // A time in the future would hide a dead archiver.
+            let restorable_ms = groups.shared().env.wall_clock.now_ms().min(*archived_ms);
+            let report = ArchiveReport {
+                restorable_ms: (*is_archive_checked || restorable_ms > 0).then_some(restorable_ms),
+                is_forked: *is_archive_forked,
+            };
+            let known = archived.get(name).copied();
+            archived.insert(name.clone(), Archived::after(known, report, Instant::now()));
         }
         for group in &mut status.groups {
-            group.archived_ms = group
-                .journal
-                .as_ref()
-                .and_then(|it| archived.get(&it.name).copied());
+            let known = group.journal.as_ref().and_then(|it| archived.get(&it.name));
+            group.archived_ms = known.map(|it| it.restorable_ms);
+            group.is_archive_forked = known.is_some_and(|it| it.is_forked);
         }
         drop(archived);
         show_only(&mut status, context.rules.shows_all(asking), |id| {

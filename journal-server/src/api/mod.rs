@@ -2,6 +2,7 @@
 //! node and its groups.
 
 mod append;
+mod archives;
 pub mod caller;
 mod catalogue;
 pub mod clients;
@@ -19,6 +20,7 @@ pub mod rules;
 mod stalls;
 mod standard;
 
+pub use archives::Archived;
 pub use catalogue::CatalogueService;
 pub use cluster::ClusterService;
 pub use directory::stopped_journal;
@@ -130,9 +132,8 @@ pub struct ServiceContext {
     pub groups: Arc<Groups>,
     pub rules: Rules,
     pub readers: Readers,
-    /// What archivers have reported, by the name of the journal. It is only shown, so it is kept in
-    /// memory.
-    pub archived_ms: Arc<Mutex<BTreeMap<String, u64>>>,
+    /// By the name of the journal.
+    pub archives: Arc<Mutex<BTreeMap<String, Archived>>>,
 }
 
 /// The caller that sent the request.

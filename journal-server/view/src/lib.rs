@@ -127,9 +127,12 @@ pub struct Journal {
     /// What the next trim is waiting for, such as "a second checkpoint"; empty if it is not
     /// waiting.
     pub trim_waits_for: String,
-    /// The time of the last archived entry, or 0 if there is none. `None` if no archiver has
-    /// reported to these nodes.
+    /// The last moment that the archive can restore, or 0 if there is none. `None` if no archiver
+    /// has reported to these nodes.
     pub archived_ms: Option<u64>,
+    /// Whether the archive holds another branch than the journal.
+    #[serde(default)]
+    pub is_archive_forked: bool,
     /// The oldest moment that the nodes that answer can replay, in milliseconds since 1970. Only
     /// the journals of adapters have one.
     pub history_from_ms: Option<u64>,
@@ -572,6 +575,10 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                     .iter()
                     .filter_map(|it| it.group(JournalId(id))?.archived_ms)
                     .max(),
+                is_archive_forked: statuses
+                    .iter()
+                    .filter_map(|it| it.group(JournalId(id)))
+                    .any(|it| it.is_archive_forked),
                 history_from_ms: Reach::of(&held, Position::NONE).map(|reach| reach.from_ms),
                 history_bytes: held.iter().map(|it| it.disk_bytes).max().unwrap_or(0),
             }

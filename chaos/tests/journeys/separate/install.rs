@@ -186,7 +186,7 @@ impl Journey {
     pub async fn look_at_the_status(&self) {
         let status = self.operate.block("Monitoring", "etcd-adapter status\n");
         let status = format!(
-            "printed=$({status}); echo \"$printed\"; [[ $printed = *'last archived entry'* ]]"
+            "printed=$({status}); echo \"$printed\"; [[ $printed = *'the archive can restore'* ]]"
         );
         let printed = self
             .operator_on(0)

@@ -51,7 +51,7 @@ impl Journey {
             .unwrap();
         for expected in [
             "- the node c (",
-            "- the archive ends",
+            "- the archive (",
             "- the adapter cp3 (",
             NOTHING_LOST,
             "exit code 3",

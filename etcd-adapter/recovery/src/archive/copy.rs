@@ -6,15 +6,23 @@
 //! The copier reads the journal with its history. So a gap arises only if the copier is down for
 //! longer than the history reaches back.
 //!
-//! The copier follows the rule of the adapters: it goes on only with the journal that the archive
-//! holds, or with a later replacement of it, which becomes a new timeline. A journal that was
-//! merely created under the same name is refused, because its empty cluster would become the newest
-//! moment, and hide the last copy of the real one.
+//! The copier goes on only with a journal of the cluster that the archive holds. Each replacement
+//! becomes a new timeline. A journal that was merely created under the same name is refused, because
+//! its empty cluster would become the newest moment, and hide the last copy of the real one. An
+//! original is still archived after a drill has restored it elsewhere, and both are
+//! [branches](super::branches) then.
 //!
 //! The journal must also hold the branch of the archive's last run (ADR 40). Otherwise nothing
 //! more is written to that timeline, and nothing is deleted from it.
+//!
+//! Storage loses objects, and a bucket's rules expire them. So the copier lists the archive now and
+//! then. The journal always has a checkpoint and all later entries, and the copier writes again what
+//! the archive lacks of these.
 
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::mem::take;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,21 +33,30 @@ use etcd_replica::record::Forked;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use journal_client::{
-    Admin, Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError,
+    Admin, ArchiveReport, Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail,
+    TailError,
 };
 use object_store::path::Path;
 use proto::tool::TOOL;
 use proto::{JournalId, JournalName, Position, Trouble};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::archive::branches::{self, are_related, branches};
 use crate::archive::journal::bounds;
-use crate::archive::moment::{Moment, last_part};
-use crate::archive::store::{Archive, Part, ReadError, Timeline};
+use crate::archive::moment::Moment;
+use crate::archive::prune;
+use crate::archive::store::{Archive, Contents, JournalRecord, Part, ReadError, Timeline, holes};
 use crate::foreign;
-use crate::metrics::{Metrics, now_ms};
+use crate::metrics::Metrics;
 
-/// A part (one object in the archive) is written as soon as its payloads reach this many bytes.
-const PART_BYTES: usize = 48 << 20;
+/// A part (one object in the archive) is written as soon as its payloads reach this many bytes. A
+/// failed write begins anew, so a larger part would waste more of a slow link.
+const PART_BYTES: usize = 8 << 20;
+/// The archive is listed after this many times [`Copier::every`], because object stores charge for
+/// each request. By default that is ten minutes, which is also the most.
+const CHECK_FACTOR: u32 = 20;
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(600);
 /// Longest interval between two checks for a new checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits on the pause after a failure, and between two checks for a replacement of the journal.
@@ -93,6 +110,8 @@ pub struct Copier {
     /// Time between two archived checkpoints. A restore replays the entries after the last
     /// checkpoint.
     pub checkpoint_every: Duration,
+    /// Time between two listings of the archive, which find lost objects and other branches.
+    pub check_every: Duration,
     /// The retention period: how far back in time a restore can go. With `None`, nothing is
     /// deleted.
     pub keep: Option<Duration>,
@@ -103,9 +122,28 @@ pub struct Copier {
 /// them, because the journal may be gone when that stream fails.
 #[derive(Default)]
 struct Received {
-    directory: Path,
+    timeline: Option<Timeline>,
     runs: Vec<Run>,
     bytes: usize,
+}
+
+/// A timeline, as a listing has found it.
+struct Listing {
+    timeline: Timeline,
+    contents: Contents,
+    /// The position that its entries should reach.
+    end: Position,
+    /// Whether it has its object `journal`.
+    has_record: bool,
+    /// Whether all other timelines of its cluster have ended.
+    is_only_branch: bool,
+}
+
+/// What the last listing has found, so that each loss is reported once.
+struct Noticed {
+    /// The first positions of the holes.
+    holes: BTreeSet<Position>,
+    checkpoint: Option<Position>,
 }
 
 /// Why copying has failed.
@@ -115,7 +153,7 @@ struct Received {
 pub enum CopyError {
     /// The journal has another branch than its timeline in the archive.
     Forked(Forked),
-    /// The journal is no replacement of this archived timeline.
+    /// The journal is of another cluster than this archived timeline.
     Foreign(Timeline),
     /// The archive has another key, or the journal belongs to another program. No retry helps.
     Unsuitable(anyhow::Error),
@@ -196,8 +234,19 @@ impl Copier {
             archive,
             every,
             checkpoint_every,
+            check_every: CHECK_EVERY_MAX,
             keep: None,
             metrics: Arc::default(),
+        }
+    }
+
+    /// Sets [`Copier::every`], and the time between two listings with it.
+    pub fn with_interval(self, every: Duration) -> Copier {
+        let check_every = every.saturating_mul(CHECK_FACTOR);
+        Copier {
+            every,
+            check_every: check_every.clamp(RETRY_MIN, CHECK_EVERY_MAX),
+            ..self
         }
     }
 
@@ -232,12 +281,11 @@ impl Copier {
         loop {
             // Wait first, because a copier that has just started has not listed the archive yet.
             sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
-            nodes
-                .report_archived(
-                    &self.name,
-                    self.metrics.last_entry.load(Ordering::Relaxed) * 1000,
-                )
-                .await;
+            let report = ArchiveReport {
+                restorable_ms: self.metrics.restorable.lock().time_ms(),
+                is_forked: self.metrics.is_forked(),
+            };
+            nodes.report_archived(&self.name, report).await;
         }
     }
 
@@ -270,8 +318,8 @@ impl Copier {
         sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
     }
 
-    /// The latest timeline of this name in the archive, with the id of its journal.
-    async fn archived(&self) -> Result<Option<(Timeline, JournalId)>, CopyError> {
+    /// The timelines of this name in the archive, oldest generation first.
+    async fn archived(&self) -> Result<Vec<(Timeline, JournalRecord)>, CopyError> {
         let timelines = self
             .archive
             .timelines()
@@ -282,12 +330,28 @@ impl Copier {
                 | ReadError::Unavailable(error)
                 | ReadError::Damaged(error) => CopyError::Failed(error),
             })?;
-        let named = timelines.into_iter().filter_map(|(timeline, record)| {
-            record
-                .filter(|record| record.name == self.name.as_str())
-                .map(|record| (timeline, JournalId(record.id)))
-        });
-        Ok(named.max_by_key(|(timeline, _)| timeline.generation))
+        let recorded = timelines.into_iter();
+        let mut named = Vec::from_iter(recorded.filter_map(|(it, record)| Some((it, record?))));
+        named.retain(|(_, record)| record.name == self.name.as_str());
+        named.sort_by_key(|(timeline, _)| timeline.generation);
+        Ok(named)
+    }
+
+    /// Finds the journal that has the name now. `known` is a timeline of the archive.
+    async fn find(&self, known: Option<&(Timeline, JournalRecord)>) -> Result<Found, CopyError> {
+        let known = known.map(|(timeline, record)| (*timeline, JournalId(record.id)));
+        (self.open)(known).await.map_err(|error| match error {
+            CopyError::Failed(error) => error.context("cannot open the journal").into(),
+            error => error,
+        })
+    }
+
+    /// The archive records the name in use, because a journal is renamed when it is replaced.
+    fn with_own_name(&self, description: Description) -> Description {
+        Description {
+            name: self.name.to_string(),
+            ..description
+        }
     }
 
     /// Finds the journal to go on with, and copies it until another journal has its name.
@@ -297,36 +361,34 @@ impl Copier {
         let Found {
             journal,
             description,
-            earlier,
-        } = match (self.open)(archived).await {
-            Err(CopyError::Failed(error)) => {
-                return Err(CopyError::Failed(error.context("cannot open the journal")));
-            }
-            opened => opened?,
-        };
-        if let Some((old, _)) = archived.filter(|(old, _)| *old != Timeline::of(&description)) {
-            if !description.is_replacement_of(&old.identity()) {
-                return Err(CopyError::Foreign(old));
-            }
-            // Drain before the new timeline begins, so that a restarted copier resumes the drain.
-            if let Some(earlier) = earlier {
-                self.drain(old, &*earlier, received).await;
-                self.write_received(received).await?;
-            }
-        }
-        // Record the name in use, because a journal is renamed when it is replaced.
+            ..
+        } = self.find(archived.last()).await?;
+        let timeline = Timeline::of(&description);
         let id = description.id;
-        let timeline = self
-            .archive
-            .begin(&Description {
-                name: self.name.to_string(),
-                ..description
-            })
-            .await?;
+        let description = self.with_own_name(description);
+        let own = (timeline, Some(JournalRecord::of(&description)));
+        if let Some((latest, record)) = archived.last()
+            && !are_related(&own, &(*latest, Some(record.clone())))
+        {
+            return Err(CopyError::Foreign(*latest));
+        }
+        // Drain before the new timeline begins, so that a restarted copier resumes the drain.
+        let nodes = &description.cluster_id;
+        let before = archived.iter().rfind(|it| it.1.cluster_id == *nodes);
+        if let Some((old, _)) = before
+            && old.generation < timeline.generation
+            && let Some(earlier) = self.find(before).await?.earlier
+        {
+            self.drain(*old, &*earlier, received).await;
+            self.write_received(received).await?;
+        }
+        self.archive.begin(&description).await?;
+        self.metrics.restorable.lock().follow(timeline);
+        let has_gap = Notify::new();
         let entries = async {
             loop {
-                let copied = self.copy_entries(timeline, &*journal, received).await;
-                let copied = copied.and(
+                let copied = self.copy_entries(timeline, &*journal, received, &has_gap);
+                let copied = copied.await.and(
                     self.write_received(received)
                         .await
                         .map_err(CopyError::Failed),
@@ -338,13 +400,12 @@ impl Copier {
                 self.pause_after("entries", copied).await;
             }
         };
-        let checkpoints = async {
+        let upkeep = async {
+            let mut noticed = None;
             loop {
-                self.pause_after(
-                    "checkpoints",
-                    self.copy_checkpoints(timeline, &*journal, true).await,
-                )
-                .await;
+                let kept = self.keep_whole(timeline, &*journal, &mut noticed, &has_gap);
+                let Err(error) = kept.await;
+                self.pause_after("checkpoints", Err(error)).await;
             }
         };
         // Keep asking, because the streams of lost nodes never say that new nodes have a
@@ -362,7 +423,7 @@ impl Copier {
             biased;
             replaced = replaced => replaced,
             never = entries => never,
-            never = checkpoints => never,
+            never = upkeep => never,
         }
     }
 
@@ -376,8 +437,19 @@ impl Copier {
                     Ok(_) | Err(Error::Refused(_)) => return Ok(()),
                     Err(error) => return Err(error.into()),
                 }
-                self.copy_entries(timeline, earlier, received).await?;
-                self.copy_checkpoints(timeline, earlier, false).await
+                self.copy_entries(timeline, earlier, received, &Notify::new())
+                    .await?;
+                let mut contents = self.archive.contents(timeline).await?;
+                contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
+                let listing = Listing {
+                    timeline,
+                    end: contents.end().unwrap_or_default(),
+                    contents,
+                    // The object `journal` must not expire before the last entries.
+                    has_record: false,
+                    is_only_branch: false,
+                };
+                self.complete(&listing, earlier).await.map(drop)
             });
             match drained
                 .await
@@ -463,24 +535,22 @@ impl Copier {
         timeline: Timeline,
         journal: &dyn ReadJournal,
         received: &mut Received,
+        has_gap: &Notify,
     ) -> Result<(), CopyError> {
         self.write_received(received).await?;
-        received.directory = self.archive.entries(timeline);
+        received.timeline = Some(timeline);
         // List the archive first, so that another copier cannot have taken it beyond this tail.
-        let parts = self.archive.parts(&received.directory).await?;
+        let parts = self.archive.parts(&self.archive.entries(timeline)).await?;
         let parts = self.archive.without_unreadable_end(parts).await?;
         let bounds = bounds(journal).await?;
         self.compare(&parts, journal, bounds).await?;
         self.metrics.refuses.store(0, Ordering::Relaxed);
         self.metrics.forked.store(0, Ordering::Relaxed);
-        if let Some(last) = parts.iter().rfind(|part| part.time_ms > 0) {
-            let seconds = last.time_ms / 1000;
-            self.metrics.last_entry.store(seconds, Ordering::Relaxed);
-        }
         let archived = parts.iter().map(|part| part.to).max();
         let start = bounds.start;
         if let Some(end) = archived.filter(|end| *end < start) {
             self.metrics.gaps.fetch_add(1, Ordering::Relaxed);
+            has_gap.notify_one();
             tracing::error!(
                 "the archive has a gap: the entries from {end} to {start} were trimmed before they were archived"
             );
@@ -524,94 +594,234 @@ impl Copier {
 
     /// Writes the received runs as one part. Keeps them if the write fails or is cancelled.
     async fn write_received(&self, received: &mut Received) -> anyhow::Result<()> {
-        if received.runs.is_empty() {
+        let Some(timeline) = received.timeline.filter(|_| !received.runs.is_empty()) else {
             return Ok(());
-        }
-        let time_ms = self
-            .write(&received.directory, received.runs.clone())
-            .await?;
+        };
+        let entries = self.archive.entries(timeline);
+        let part = self.write(&entries, received.runs.clone()).await?;
         received.runs = Vec::new();
         received.bytes = 0;
-        if time_ms > 0 {
-            // An entry's time comes from the clock of the journal's leader. Store it even if it is
-            // below the metric's present value, because that value may come from an earlier leader
-            // with a fast clock.
-            self.metrics
-                .last_entry
-                .store(time_ms / 1000, Ordering::Relaxed);
-        }
+        self.metrics.restorable.lock().on_written(timeline, part);
         Ok(())
     }
 
-    async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<u64> {
+    async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
         let part = self.archive.write(directory, runs).await?;
         self.metrics.bytes.fetch_add(part.bytes, Ordering::Relaxed);
-        Ok(part.time_ms)
+        Ok(part)
     }
 
-    /// Copies the newest checkpoint when one is due. If the archived entries have no checkpoint
-    /// before them, first copies the oldest one. Looks only once, unless `repeat` is set.
-    async fn copy_checkpoints(
+    /// Lists the archive, completes the timeline, and deletes old objects. Does so again whenever a
+    /// listing or a checkpoint is due.
+    async fn keep_whole(
         &self,
         timeline: Timeline,
         journal: &dyn ReadJournal,
-        repeat: bool,
-    ) -> Result<(), CopyError> {
-        let mut contents = self.archive.contents(timeline).await?;
-        contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
-        let start = bounds(journal).await?.start;
-        // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that
-        // checkpoint, because a replay cannot cross a gap to reach newer entries. With `None`, a
-        // checkpoint is due at once. A gap that appears later raises `metrics.gaps`, which also
-        // makes a checkpoint due.
-        let reaches_end = |it: &Registered| {
-            contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start)
-        };
-        let mut last = contents.checkpoints.last().copied().filter(reaches_end);
-        let mut gaps = self.metrics.gaps.load(Ordering::Relaxed);
+        noticed: &mut Option<Noticed>,
+        has_gap: &Notify,
+    ) -> Result<Infallible, CopyError> {
         loop {
-            let described = journal.describe().await?;
-            let mut older: Vec<(JournalId, Registered)> = described
-                .checkpoints
-                .iter()
-                .filter_map(|it| Some((it.id, it.registered?)))
-                .collect();
-            let newest = older.pop();
-            let every = self.checkpoint_every.as_millis() as u64;
-            let new_gaps = self.metrics.gaps.load(Ordering::Relaxed);
-            let is_due = |newest: &Registered| {
-                last.is_none_or(|last| {
-                    newest.position > last.position
-                        // Use the absolute difference, because different nodes may have stamped the
-                        // two checkpoints, so the newer checkpoint may have the earlier time.
-                        && (new_gaps > gaps || newest.registered_ms.abs_diff(last.registered_ms) >= every)
-                })
+            let began = Instant::now();
+            let mut listing = self.list(timeline, noticed).await?;
+            // An archive without `--keep` grows for ever, and so does the time of a listing.
+            let pause = self.check_every.max(began.elapsed() * 4);
+            // A checkpoint may take hours on a slow link.
+            let listing_meanwhile = async {
+                loop {
+                    sleep(pause).await;
+                    let _ = self.list(timeline, noticed).await;
+                }
             };
-            if let Some((id, newest)) = newest.filter(|(_, newest)| is_due(newest)) {
-                // Do not put another branch's checkpoint into this timeline, nor delete anything
-                // because of it.
-                self.compare(&contents.parts, journal, bounds(journal).await?)
-                    .await?;
-                if described.start > Position(1) && (last.is_none() || new_gaps > gaps) {
-                    older.retain(|(_, it)| is_due(it));
-                    self.copy_oldest(timeline, journal, &older).await?;
-                }
-                self.copy_checkpoint(timeline, &*journal.read_checkpoint(id), newest)
-                    .await?;
-                last = Some(newest);
-                gaps = new_gaps;
-                self.metrics
-                    .last_checkpoint
-                    .store(newest.registered_ms / 1000, Ordering::Relaxed);
-                if let Some(keep) = self.keep {
-                    delete_old(&self.archive, timeline, keep).await?;
-                }
+            let has_written = tokio::select! {
+                biased;
+                completed = self.complete(&listing, journal) => completed?,
+                never = listing_meanwhile => never,
+            };
+            if has_written {
+                listing = self.list(timeline, noticed).await?;
             }
-            if !repeat {
+            // A bucket may refuse every deletion for years, so this is not tried again at once.
+            if let Err(error) = self.delete_old(&listing).await {
+                self.metrics.failures.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!("old objects stay in the archive: {error:#}");
+            }
+            let last = listing.contents.checkpoints.last().copied();
+            drop(listing);
+            tokio::select! {
+                biased;
+                () = has_gap.notified() => {}
+                () = sleep(pause) => {}
+                due = self.until_checkpoint_is_due(journal, last) => due?,
+            }
+        }
+    }
+
+    /// Lists the archive, and reports what it can restore, and what it has lost.
+    async fn list(
+        &self,
+        timeline: Timeline,
+        noticed: &mut Option<Noticed>,
+    ) -> Result<Listing, CopyError> {
+        self.metrics.restorable.lock().begin_listing();
+        let branches = branches(&self.archive, Some(self.name.as_str()), Moment::Newest).await?;
+        let has_branches = branches.len() > 1;
+        let had_branches = self
+            .metrics
+            .has_branches
+            .swap(has_branches, Ordering::Relaxed);
+        if has_branches && !had_branches {
+            tracing::error!(
+                trouble = %Trouble::FORKED,
+                "{} This cluster writes {timeline}. No restore or recovery chooses between them, until you move \
+                 the other's folder out of the archive",
+                branches::describe(&branches)
+            );
+        }
+        let own = branches.into_iter().find(|it| it.timeline == timeline);
+        let is_only_branch = own.is_some() && !has_branches;
+        let mut contents = match own {
+            Some(own) => own.contents,
+            None => self.archive.contents(timeline).await?,
+        };
+        contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
+        let has_record = match self.archive.record(timeline).await {
+            Ok(_) => true,
+            Err(ReadError::Unavailable(error)) => return Err(error.into()),
+            Err(_) => false,
+        };
+        let restorable = &self.metrics.restorable;
+        let end = restorable.lock().on_listed(&mut contents, has_record);
+        let listing = Listing {
+            timeline,
+            contents,
+            end,
+            has_record,
+            is_only_branch,
+        };
+        self.report_losses(&listing, noticed);
+        Ok(listing)
+    }
+
+    /// Reports the objects that have vanished since the last listing. The oldest ones do not count,
+    /// because `--keep` and the bucket's rules delete those.
+    fn report_losses(&self, listing: &Listing, noticed: &mut Option<Noticed>) {
+        let Listing { contents, end, .. } = listing;
+        let first = contents.bases().next().map_or(*end, Position::next);
+        let first = first.max(contents.parts.first().map_or(first, |part| part.from));
+        let holes = holes(&contents.parts, first..*end);
+        let checkpoint = contents.checkpoints.last();
+        let registered = checkpoint.map_or(0, |it| it.registered_ms / 1000);
+        self.metrics
+            .last_checkpoint
+            .store(registered, Ordering::Relaxed);
+        let now = Noticed {
+            holes: holes.iter().map(|hole| hole.start).collect(),
+            checkpoint: checkpoint.map(|it| it.position),
+        };
+        let is_checkpoint_lost = |it: &Position| Some(*it) > checkpoint.map(|it| it.position);
+        let Some(before) = noticed.replace(now) else {
+            return;
+        };
+        let new_holes = holes.iter().filter(|it| !before.holes.contains(&it.start));
+        let lost_checkpoint = before.checkpoint.filter(is_checkpoint_lost);
+        let lost = new_holes
+            .map(|hole| format!("the entries from {} to {}", hole.start, hole.end))
+            .chain(lost_checkpoint.map(|position| format!("the checkpoint at {position}")))
+            .chain((!listing.has_record).then(|| "the object `journal`".to_owned()));
+        for what in lost {
+            self.metrics.gaps.fetch_add(1, Ordering::Relaxed);
+            tracing::error!("the archive has a gap: it lacks {what}");
+        }
+    }
+
+    /// Whether to copy this checkpoint, if the archive has the `last` one.
+    fn is_due(&self, checkpoint: &Registered, last: Option<Registered>) -> bool {
+        last.is_none_or(|last| {
+            // Use the absolute difference, because different nodes may have stamped the two
+            // checkpoints, so the newer checkpoint may have the earlier time.
+            let apart_ms = checkpoint.registered_ms.abs_diff(last.registered_ms);
+            checkpoint.position > last.position
+                && Duration::from_millis(apart_ms) >= self.checkpoint_every
+        })
+    }
+
+    async fn until_checkpoint_is_due(
+        &self,
+        journal: &dyn ReadJournal,
+        last: Option<Registered>,
+    ) -> Result<(), CopyError> {
+        loop {
+            sleep(POLL_INTERVAL.min(self.checkpoint_every)).await;
+            let newest = registered(&journal.describe().await?).pop();
+            if newest.is_some_and(|(_, it)| self.is_due(&it, last)) {
                 return Ok(());
             }
-            sleep(POLL_INTERVAL.min(self.checkpoint_every)).await;
         }
+    }
+
+    /// Copies the newest checkpoint if one is due, and whatever else a restore of the newest moment
+    /// lacks. Returns whether it has written anything.
+    async fn complete(
+        &self,
+        listing: &Listing,
+        journal: &dyn ReadJournal,
+    ) -> Result<bool, CopyError> {
+        let Listing {
+            timeline, contents, ..
+        } = listing;
+        let bounds = bounds(journal).await?;
+        let described = journal.describe().await?;
+        let end = listing.end.max(bounds.start);
+        let archived = contents.checkpoints.last().copied();
+        // A replay cannot cross a hole, so a hole after the last checkpoint makes the next one due.
+        let usable = archived.filter(|it| contents.end_from(it.position.next()) >= end);
+        let mut older = registered(&described);
+        let newest = older.pop();
+        let base = archived.or(newest.map(|(_, it)| it));
+        let from = base.map_or(bounds.start, |it| it.position.next());
+        let holes = holes(&contents.parts, from.max(bounds.start)..end);
+        let due = newest.filter(|(_, it)| self.is_due(it, usable));
+        if due.is_none() && holes.is_empty() && listing.has_record {
+            return Ok(false);
+        }
+        // Put nothing of another branch into this timeline.
+        self.compare(&contents.parts, journal, bounds).await?;
+        if let Some((id, newest)) = due {
+            if described.start > Position(1) && usable.is_none() {
+                // The entries before the newest checkpoint need one, too.
+                let first = contents.parts.first().map_or(Position::NONE, |it| it.from);
+                older.retain(|(_, it)| {
+                    it.position.next() >= first
+                        && Some(it.position) > archived.map(|it| it.position)
+                });
+                self.copy_oldest(*timeline, journal, &older).await?;
+            }
+            self.copy_checkpoint(*timeline, &*journal.read_checkpoint(id), newest)
+                .await?;
+        }
+        self.archive.begin(&self.with_own_name(described)).await?;
+        let entries = self.archive.entries(*timeline);
+        for hole in holes {
+            self.copy_range(journal, hole, &entries).await?;
+        }
+        Ok(true)
+    }
+
+    async fn delete_old(&self, listing: &Listing) -> anyhow::Result<()> {
+        let Listing {
+            timeline, contents, ..
+        } = listing;
+        let is_forked = self.metrics.forked.load(Ordering::Relaxed) > 0;
+        // Older moments may be the last ones that can be restored.
+        let is_whole = contents.bases_before(listing.end).next_back().is_some();
+        let Some(keep) = self.keep.filter(|_| is_whole && !is_forked) else {
+            return Ok(());
+        };
+        let oldest_ms = prune::oldest_kept_ms(contents, keep);
+        if listing.is_only_branch {
+            prune::delete_replaced(&self.archive, *timeline, oldest_ms).await?;
+        }
+        prune::delete_old(&self.archive, *timeline, contents, oldest_ms).await
     }
 
     /// Copies the first of these checkpoints that the nodes do not delete meanwhile.
@@ -641,58 +851,46 @@ impl Copier {
         it: Registered,
     ) -> Result<(), CopyError> {
         let directory = self.archive.checkpoint(timeline, it.position);
-        let mut runs = pieces.tail(Position::NONE.next()).await?;
-        let mut part = Vec::new();
-        let mut part_bytes = 0;
-        let mut next = Position::NONE;
-        while next < it.end {
-            let run = runs
-                .next()
-                .await
-                .context("the stream of the checkpoint's pieces ended early")??;
-            next = run.to;
-            part_bytes += bytes_of(&run);
-            part.push(run);
-            if part_bytes >= PART_BYTES || next >= it.end {
-                self.write(&directory, take(&mut part)).await?;
-                part_bytes = 0;
-            }
+        // An earlier attempt or another copier may have written some pieces.
+        let written = self.archive.parts(&directory).await?;
+        for hole in holes(&written, Position(1)..it.end) {
+            self.copy_range(pieces, hole, &directory).await?;
         }
         self.archive.register(timeline, it).await?;
         tracing::info!(position = %it.position, bytes = it.bytes, "a checkpoint is archived");
         Ok(())
     }
+
+    /// Copies at least these positions of a journal, which must have them already.
+    async fn copy_range(
+        &self,
+        journal: &dyn ReadJournal,
+        range: Range<Position>,
+        directory: &Path,
+    ) -> Result<(), CopyError> {
+        let mut runs = journal.tail(range.start).await?;
+        let mut part = Vec::new();
+        let mut part_bytes = 0;
+        let mut next = range.start;
+        while next < range.end {
+            let run = runs.next().await;
+            let run = run.context("the stream of the journal's entries ended early")??;
+            next = run.to;
+            part_bytes += bytes_of(&run);
+            part.push(run);
+            if part_bytes >= PART_BYTES || next >= range.end {
+                self.write(directory, take(&mut part)).await?;
+                part_bytes = 0;
+            }
+        }
+        Ok(())
+    }
 }
 
-/// Deletes old objects, but keeps enough to restore every moment of the retention period `keep`.
-async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> anyhow::Result<()> {
-    let contents = archive.contents(timeline).await?;
-    // The period counts back from now. As "now", use the time of the newest archived entry or the
-    // local time, whichever is earlier, so that one fast clock cannot cause early deletion.
-    let newest_ms = contents
-        .timed_parts()
-        .next_back()
-        .map_or(0, |part| part.time_ms);
-    let oldest = Moment::Time(
-        newest_ms
-            .min(now_ms())
-            .saturating_sub(keep.as_millis() as u64),
-    );
-    // Find the last part before the period, and keep everything from the last checkpoint before
-    // that part. `last_part` weighs the timestamps of all parts, so a few wrong timestamps cannot
-    // mislead it. The checkpoint is chosen by its position, because its timestamp comes from a
-    // single clock, which may be wrong.
-    let Some(needed) = last_part(&contents, oldest)? else {
-        return Ok(());
-    };
-    let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else {
-        return Ok(());
-    };
-    let deleted = archive.delete_before(timeline, base.position).await?;
-    if deleted > 0 {
-        tracing::info!(deleted, before = %base.position, "old objects are deleted from the archive");
-    }
-    Ok(())
+/// The complete checkpoints of a journal with their ids, oldest first.
+fn registered(journal: &Description) -> Vec<(JournalId, Registered)> {
+    let checkpoints = journal.checkpoints.iter();
+    Vec::from_iter(checkpoints.filter_map(|it| Some((it.id, it.registered?))))
 }
 
 fn bytes_of(run: &Run) -> usize {
@@ -704,7 +902,7 @@ mod tests {
     use journal_client::{ContentHash, Entry, Journal, MemoryJournal};
 
     use super::*;
-    use crate::archive::moment::end_in_archive;
+    use crate::archive::branches::tests::archive_life;
     use crate::archive::moment::tests::written;
 
     /// A journal with two entries, and a copier that archives later ones only after an hour.
@@ -736,6 +934,7 @@ mod tests {
             archive,
             every,
             checkpoint_every: every,
+            check_every: CHECK_EVERY_MAX,
             keep: None,
             metrics,
         };
@@ -749,6 +948,23 @@ mod tests {
         sleep(Duration::from_secs(1)).await;
         let contents = copier.archive.contents(timeline).await.unwrap();
         assert_eq!(contents.end(), Some(Position(3)));
+    }
+
+    /// Appends an entry, and returns the position of a checkpoint after it.
+    async fn write_checkpoint(journal: &MemoryJournal, state: &'static str) -> Position {
+        let position = journal.append(Entry::new(state)).await.unwrap();
+        let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
+        let piece = journal.checkpoint(id).append(Entry::new(state)).await;
+        let checkpoint = Registered {
+            position,
+            end: piece.unwrap().next(),
+            bytes: 6,
+            hash: ContentHash(0),
+            registered_ms: 0,
+            tail_bytes: 0,
+        };
+        journal.finish_checkpoint(id, checkpoint).await.unwrap();
+        position
     }
 
     #[tokio::test(start_paused = true)]
@@ -812,19 +1028,7 @@ mod tests {
         let (journal, copier, timeline) = slow_copier().await;
         let mut positions = Vec::new();
         for state in ["oldest", "older", "newest"] {
-            let position = journal.append(Entry::new(state)).await.unwrap();
-            let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
-            let piece = journal.checkpoint(id).append(Entry::new(state)).await;
-            let checkpoint = Registered {
-                position,
-                end: piece.unwrap().next(),
-                bytes: 6,
-                hash: ContentHash(0),
-                registered_ms: 0,
-                tail_bytes: 0,
-            };
-            journal.finish_checkpoint(id, checkpoint).await.unwrap();
-            positions.push(position);
+            positions.push(write_checkpoint(&journal, state).await);
         }
         copier.run(sleep(Duration::from_secs(1))).await.unwrap();
         let contents = copier.archive.contents(timeline).await.unwrap();
@@ -888,54 +1092,99 @@ mod tests {
             ..copier
         };
         copier.run(sleep(Duration::from_secs(1))).await.unwrap();
-        assert_eq!(copier.metrics.last_entry.load(Ordering::Relaxed), 7);
+        assert_eq!(copier.metrics.restorable.lock().time_ms(), Some(7000));
     }
 
-    /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the
-    /// local clock. So all entries would be too old to keep if retention used only the local clock.
-    #[tokio::test]
-    async fn retention_keeps_every_moment_of_its_period() {
-        const HOUR_MS: u64 = 3_600_000;
-        const HOURS: u64 = 40 * 24;
-        const KEPT: u64 = 14 * 24;
-        let (journal, archive, _) = written((1..=HOURS).map(|hour| hour * HOUR_MS)).await;
-        let timeline = Timeline::of(&journal.describe().await.unwrap());
-        for hour in (6..HOURS).step_by(6) {
-            let position = Position(hour);
-            let registered_ms = hour * HOUR_MS;
-            let hash = ContentHash(0);
-            let checkpoint = Registered {
-                position,
-                end: Position(1),
-                bytes: 0,
-                hash,
-                registered_ms,
-                tail_bytes: 0,
-            };
-            archive.register(timeline, checkpoint).await.unwrap();
-        }
-        delete_old(&archive, timeline, Duration::from_millis(KEPT * HOUR_MS))
-            .await
-            .unwrap();
+    /// A copier with the default times, for a journal that can always be opened.
+    async fn usual_copier(journal: &MemoryJournal) -> Copier {
+        let journal = journal.clone();
+        let (_, copier, _) = slow_copier().await;
+        let copier = Copier {
+            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+            name: "prod".parse().unwrap(),
+            ..copier
+        };
+        copier.with_interval(Duration::from_secs(30))
+    }
 
-        let contents = archive.contents(timeline).await.unwrap();
-        for hour in HOURS - KEPT..=HOURS {
-            let end = end_in_archive(&archive, &contents, Moment::Time(hour * HOUR_MS))
-                .await
-                .unwrap();
-            assert_eq!(end.until, Position(hour + 1));
-            assert!(
-                contents.bases_before(end.until).next().is_some(),
-                "hour {hour} cannot be restored"
-            );
+    /// Appends an entry in each of these minutes, and waits until the last one is archived.
+    async fn write_minutes(journal: &MemoryJournal, minutes: Range<u64>) {
+        for minute in minutes {
+            journal.set_clock(move || minute * 60_000);
+            journal.append(Entry::new("x")).await.unwrap();
+            sleep(Duration::from_secs(60)).await;
         }
-        // The entry of hour N is at position N, and each part holds ten entries. Hour 624 is the
-        // oldest hour to keep. The last part that lies entirely before that hour begins at
-        // position 611. The last checkpoint before that part is at position 606. The entries after
-        // that checkpoint start in the part that begins at 601.
+    }
+
+    /// The journal has its checkpoint at position 4, and no entry before that.
+    async fn trimmed_journal() -> MemoryJournal {
+        let journal = MemoryJournal::new("prod");
+        write_minutes(&journal, 1..4).await;
+        let position = write_checkpoint(&journal, "state").await;
+        journal.trim(position.next()).await.unwrap();
+        journal
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lost_object_is_noticed_and_written_again() {
+        let part = |from: u64| format!("entries/{from:020}");
+        let piece = format!("checkpoints/{:020}/0", 4);
+        for lost in [&part(6), &part(8), &piece, "/registered", "/journal", "/"] {
+            let journal = trimmed_journal().await;
+            let copier = usual_copier(&journal).await;
+            let archive = &copier.archive;
+            let losing = async {
+                write_minutes(&journal, 5..9).await;
+                archive.lose(|name| name.contains(lost)).await;
+                sleep(CHECK_EVERY_MAX).await;
+            };
+            copier.run(losing).await.unwrap();
+            let chosen = branches::choose(archive, None, Moment::Newest).await;
+            let (timeline, contents) = chosen.unwrap();
+            let bases = Vec::from_iter(contents.bases_before(Position(9)));
+            assert_eq!(bases, [Position(4)], "{lost}");
+            archive.record(timeline).await.unwrap();
+            let metrics = &copier.metrics;
+            assert_ne!(metrics.gaps.load(Ordering::Relaxed), 0, "{lost}");
+            assert_eq!(metrics.restorable.lock().time_ms(), Some(8 * 60_000));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_restorable_moment_ends_at_a_hole_that_cannot_be_filled() {
+        let journal = MemoryJournal::new("prod");
+        let copier = usual_copier(&journal).await;
+        let losing = async {
+            write_minutes(&journal, 1..6).await;
+            journal.trim(Position(6)).await.unwrap();
+            let third = format!("entries/{:020}", 3);
+            copier.archive.lose(|name| name.contains(&third)).await;
+            write_minutes(&journal, 6..20).await;
+        };
+        copier.run(losing).await.unwrap();
+        assert_eq!(copier.metrics.restorable.lock().time_ms(), Some(2 * 60_000));
+    }
+
+    /// The drill has the higher generation, and both keep only a minute.
+    #[tokio::test(start_paused = true)]
+    async fn an_original_is_archived_and_reported_beside_a_drill() {
+        let journal = MemoryJournal::new("prod");
+        let copier = Copier {
+            keep: Some(Duration::from_secs(60)),
+            ..usual_copier(&journal).await
+        };
+        let archive = &copier.archive;
+        let drill = archive_life(archive, "drill", 3..=5).await;
+        copier.run(write_minutes(&journal, 1..15)).await.unwrap();
+        assert!(copier.metrics.is_forked());
         assert_eq!(
-            (contents.checkpoints[0].position, contents.parts[0].from),
-            (Position(606), Position(601))
+            copier.metrics.restorable.lock().time_ms(),
+            Some(14 * 60_000)
         );
+        assert_eq!(archive.contents(drill).await.unwrap().parts.len(), 3);
+
+        archive.delete_timeline(drill).await.unwrap();
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        assert!(!copier.metrics.is_forked());
     }
 }

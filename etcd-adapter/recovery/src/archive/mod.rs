@@ -6,13 +6,18 @@
 //! presents these objects as a journal again, so a restore, an adapter or a verification can start
 //! from an archive just as from a running journal. [`as_of`] cuts a journal off at an earlier
 //! position and keeps new entries in memory. It works on archives and on running journals alike.
-//! [`key`] encrypts the objects.
+//! [`key`] encrypts the objects. [`branches`] says which timelines have replaced which, and
+//! [`restorable`] how far a restore can go.
 
 pub mod as_of;
+pub mod branches;
+mod connect;
 pub mod copy;
 pub mod journal;
 pub mod key;
 pub mod moment;
+mod prune;
+pub mod restorable;
 pub mod store;
 
 use etcd_state::kind::Kind;

@@ -15,19 +15,22 @@
 //! so a listing is sorted by position. Because the names include TIME, a listing is enough to find
 //! the parts around a point in time.
 //!
-//! Objects are written once and never changed. Two programs that archive the same journal write the
+//! An object's content never changes, but `journal` is written again with each checkpoint. So a
+//! restore needs no object that is older than its checkpoint, and a bucket's rule may expire those.
+//!
+//! Two programs that archive the same journal write the
 //! same entries, but may split them into different parts, so readers accept parts that overlap.
 //!
 //! With a key, every object is encrypted ([`key`]). Names and sizes are not.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::path::absolute;
+use std::ops::Range;
 use std::sync::Arc;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use bytes::{Buf, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -35,24 +38,21 @@ use journal_client::{
     ContentHash, Description, Error, JournalIdentity, Registered, Run, RunReader, TailError,
     TailStream,
 };
-use object_store::aws::AmazonS3ConfigKey;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use prost::Message;
 use proto::journal::TailRun;
 use proto::{Lineage, Position};
-use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
-use tonic::transport::Uri;
-use url::Url;
 
+use crate::archive::connect::{Stores, store_error, transfer};
 use crate::archive::key::{self, DecryptError, Key, WrongKey};
 
 const FORMAT: u32 = 1;
+/// The name of the object with a checkpoint's metadata.
+const REGISTERED: &str = "registered";
 const COMPRESSION_LEVEL: i32 = 3;
-/// A reader decompresses at most this many bytes of a part. The copier's parts are about a fifth of
-/// this size.
+/// A reader decompresses at most this many bytes of a part. The copier's parts are far smaller.
 const PART_BYTES_MAX: u64 = 256 << 20;
 /// The most unreadable parts that are passed over at the end of an archive. More are no stray
 /// objects, but a sign of another key or of damaged storage.
@@ -135,6 +135,22 @@ pub struct JournalRecord {
     pub replaces: Vec<u64>,
 }
 
+impl JournalRecord {
+    pub(super) fn of(journal: &Description) -> JournalRecord {
+        JournalRecord {
+            format: FORMAT,
+            name: journal.name.clone(),
+            entry_bytes_max: journal.entry_bytes_max,
+            cluster_id: journal.cluster_id.clone(),
+            id: journal.id.0,
+            replaces: journal.replaces.iter().map(|lineage| lineage.0).collect(),
+        }
+    }
+}
+
+/// A timeline, with the metadata of its journal if that can be read.
+pub type Listed = (Timeline, Option<JournalRecord>);
+
 /// The metadata of an archived checkpoint.
 #[derive(Serialize, Deserialize)]
 struct CheckpointRecord {
@@ -200,35 +216,10 @@ pub struct ReportRecord {
     pub lines: Vec<String>,
 }
 
-/// Whether the variables name an S3 server without TLS. Fails if an endpoint is no URL, because
-/// `object_store` would panic at its first request.
-fn has_plain_endpoint(variables: &[(String, String)]) -> anyhow::Result<bool> {
-    let mut is_plain = false;
-    for (name, value) in variables {
-        let key = name.to_ascii_lowercase().parse();
-        if !matches!(
-            key,
-            Ok(AmazonS3ConfigKey::Endpoint | AmazonS3ConfigKey::S3Endpoint)
-        ) {
-            continue;
-        }
-        // A request passes through both parsers.
-        let uri = Url::parse(value).ok().and(value.parse::<Uri>().ok());
-        match uri.as_ref().and_then(Uri::scheme_str) {
-            Some("https") => {}
-            Some("http") => is_plain = true,
-            _ => {
-                bail!("{name} is `{value}`, but must be a URL such as https://s3.example.com:9000")
-            }
-        }
-    }
-    Ok(is_plain)
-}
-
 /// A location in an object store or a directory that holds archived journals.
 #[derive(Clone)]
 pub struct Archive {
-    store: Arc<dyn ObjectStore>,
+    stores: Stores,
     root: Path,
     key: Option<Arc<Key>>,
 }
@@ -253,42 +244,23 @@ impl Archive {
         place: &str,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> anyhow::Result<Archive> {
-        // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an
-        // earlier `open` has installed it already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let url = match Url::parse(place) {
-            Ok(url) => url,
-            Err(_) => {
-                let dir = absolute(place)
-                    .with_context(|| format!("`{place}` is neither a URL nor a directory"))?;
-                Url::from_directory_path(dir)
-                    .map_err(|()| anyhow!("`{place}` is neither a URL nor a directory"))?
-            }
-        };
-        let mut variables = Vec::from_iter(variables);
-        if matches!(url.scheme(), "s3" | "s3a") && has_plain_endpoint(&variables)? {
-            // As in Amazon's tools, the scheme decides. The operator's own variable comes later, and wins.
-            variables.insert(0, ("AWS_ALLOW_HTTP".into(), "true".into()));
-        }
+        let variables = Vec::from_iter(variables);
         let key_file = variables.iter().find(|(name, _)| name == key::VARIABLE);
         let key = key_file
             .map(|(_, file)| Key::read(file))
             .transpose()?
             .map(Arc::new);
-        let opened = object_store::parse_url_opts(&url, variables);
-        let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
-        let store: Arc<dyn ObjectStore> = match url.scheme() {
-            // Enable fsync, because the copier writes each part only once, so a part that a power
-            // failure damaged would stay damaged.
-            "file" => {
-                rustix::process::umask(Mode::RWXG | Mode::RWXO);
-                let files = LocalFileSystem::new().with_fsync(true);
-                // Each checkpoint has a directory, which must go with its last file.
-                Arc::new(files.with_automatic_cleanup(true))
-            }
-            _ => store.into(),
-        };
-        Ok(Archive { store, root, key })
+        let (stores, root) = Stores::open(place, &variables)?;
+        Ok(Archive { stores, root, key })
+    }
+
+    /// An archive without encryption that fills a whole store. The simulation brings its own.
+    pub fn in_store(store: Arc<dyn ObjectStore>) -> Archive {
+        Archive {
+            stores: Stores::of(store),
+            root: Path::default(),
+            key: None,
+        }
     }
 
     pub fn has_key(&self) -> bool {
@@ -320,16 +292,24 @@ impl Archive {
             .trim_start_matches('/')
     }
 
-    /// Every object is read here, and written by [`Archive::put`], so that none escapes the
-    /// encryption.
     async fn get(&self, path: &Path) -> Result<Bytes, ReadError> {
+        let stored = async { self.stores.quick.get(path).await?.bytes().await };
+        self.decrypt(path, stored.await)
+    }
+
+    /// Every object is read through this function, and written by [`Archive::put`], so that none
+    /// escapes the encryption.
+    fn decrypt(
+        &self,
+        path: &Path,
+        stored: object_store::Result<Bytes>,
+    ) -> Result<Bytes, ReadError> {
         let what = || format!("cannot read {path} from the archive");
-        let stored = async { self.store.get(path).await?.bytes().await };
-        let stored = stored.await.map_err(|error| match error {
+        let stored = stored.map_err(|error| match error {
             object_store::Error::NotFound { .. } => {
-                ReadError::Missing(anyhow!(error).context(what()))
+                ReadError::Missing(store_error(error).context(what()))
             }
-            _ => ReadError::Unavailable(anyhow!(error).context(what())),
+            _ => ReadError::Unavailable(store_error(error).context(what())),
         })?;
         key::decrypt(self.key.as_deref(), self.name(path), stored).map_err(|error| match error {
             DecryptError::WrongKey(why) => ReadError::WrongKey {
@@ -343,7 +323,9 @@ impl Archive {
     async fn put(&self, path: &Path, payload: Vec<u8>) -> anyhow::Result<()> {
         let written = async {
             let stored = key::encrypt(self.key.as_deref(), self.name(path), payload)?;
-            anyhow::Ok(self.store.put(path, PutPayload::from(stored)).await?)
+            let bytes = stored.len() as u64;
+            let sent = self.stores.bulk.put(path, PutPayload::from(stored));
+            transfer(bytes, sent).await.map_err(store_error)
         };
         written
             .await
@@ -358,11 +340,10 @@ impl Archive {
     /// Fails with [`ReadError::WrongKey`] if the key suits no record. Readers and the copier begin
     /// here, so the copier never takes the archive of another key for an empty one, and never mixes
     /// two keys in it.
-    pub async fn timelines(&self) -> Result<Vec<(Timeline, Option<JournalRecord>)>, ReadError> {
-        let listed = self.store.list_with_delimiter(Some(&self.root)).await;
-        let listed = listed
-            .context("cannot list the archive")
-            .map_err(ReadError::Unavailable)?;
+    pub async fn timelines(&self) -> Result<Vec<Listed>, ReadError> {
+        let listed = self.stores.quick.list_with_delimiter(Some(&self.root));
+        let listed = listed.await.map_err(cannot_list);
+        let listed = listed.map_err(ReadError::Unavailable)?;
         let mut timelines = Vec::new();
         let mut wrong_key = None;
         for directory in listed.common_prefixes {
@@ -398,14 +379,7 @@ impl Archive {
     /// Creates the timeline of a journal. Idempotent.
     pub async fn begin(&self, journal: &Description) -> anyhow::Result<Timeline> {
         let timeline = Timeline::of(journal);
-        let record = serde_json::to_vec(&JournalRecord {
-            format: FORMAT,
-            name: journal.name.clone(),
-            entry_bytes_max: journal.entry_bytes_max,
-            cluster_id: journal.cluster_id.clone(),
-            id: journal.id.0,
-            replaces: journal.replaces.iter().map(|lineage| lineage.0).collect(),
-        })?;
+        let record = serde_json::to_vec(&JournalRecord::of(journal))?;
         self.put(&self.directory(timeline).join("journal"), record)
             .await?;
         Ok(timeline)
@@ -455,38 +429,73 @@ impl Archive {
         ))
     }
 
-    /// Lists the archived entries and checkpoints of a timeline.
+    /// Lists the archived entries of a timeline, and those of its checkpoints that have all their
+    /// objects.
     pub async fn contents(&self, timeline: Timeline) -> anyhow::Result<Contents> {
         let parts = self.parts(&self.entries(timeline)).await?;
-        let directories = self
-            .store
-            .list_with_delimiter(Some(&self.checkpoints(timeline)))
-            .await?
-            .common_prefixes;
-        let records = stream::iter(directories).map(|directory| async move {
-            let position = directory.filename().and_then(|name| name.parse().ok()).map(Position);
-            let position = position.with_context(|| format!("{directory} is not a checkpoint directory"))?;
-            let read = self.get(&directory.clone().join("registered")).await;
-            match read.and_then(|record| read_record(position, &record).map_err(ReadError::Damaged)) {
-                Ok(checkpoint) => Ok(Some(checkpoint)),
-                // `registered` is written last, so the checkpoint is still being copied, or its
-                // copy was abandoned.
-                Err(ReadError::Missing(_)) => Ok(None),
-                Err(ReadError::Unavailable(error)) => Err(error),
-                // Skip a damaged record, because a restore can use the other checkpoints.
-                Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
-                    tracing::error!(%directory, "the record of an archived checkpoint is damaged: {error:#}");
-                    Ok(None)
-                }
+        // `registered` is written last. Without it, a checkpoint is still being copied, or its copy
+        // was abandoned.
+        let mut registered = Vec::new();
+        let mut pieces: BTreeMap<Position, Vec<Part>> = BTreeMap::new();
+        for (position, object) in self.checkpoint_objects(timeline).await? {
+            match Part::parse(&object) {
+                Some(part) => pieces.entry(position).or_default().push(part),
+                None if object.location.filename() == Some(REGISTERED) => registered.push(position),
+                None => {}
             }
-        });
-        let records: Vec<Option<Registered>> = records
-            .buffer_unordered(RECORDS_AT_ONCE)
-            .try_collect()
-            .await?;
-        let mut checkpoints: Vec<Registered> = records.into_iter().flatten().collect();
+        }
+        pieces.values_mut().for_each(|it| sort(it));
+        let records = stream::iter(registered)
+            .map(|position| self.registered(timeline, position))
+            .buffer_unordered(RECORDS_AT_ONCE);
+        let records: Vec<Option<Registered>> = records.try_collect().await?;
+        let is_complete = |it: &Registered| {
+            let pieces = pieces.get(&it.position).map_or(&[][..], Vec::as_slice);
+            holes(pieces, Position(1)..it.end).is_empty()
+        };
+        let mut checkpoints = Vec::from_iter(records.into_iter().flatten().filter(is_complete));
         checkpoints.sort_by_key(|checkpoint| checkpoint.position);
         Ok(Contents { checkpoints, parts })
+    }
+
+    /// The objects of all checkpoints of a timeline, each with the position of its checkpoint.
+    async fn checkpoint_objects(
+        &self,
+        timeline: Timeline,
+    ) -> anyhow::Result<Vec<(Position, ObjectMeta)>> {
+        let position_of = |object: &ObjectMeta| {
+            let directory = object.location.parts().nth_back(1)?;
+            directory.as_ref().parse().ok().map(Position)
+        };
+        let objects = self.list(&self.checkpoints(timeline)).await?.into_iter();
+        Ok(Vec::from_iter(
+            objects.filter_map(|it| Some((position_of(&it)?, it))),
+        ))
+    }
+
+    /// The metadata of a checkpoint. `None` if it is gone or damaged, because a restore can use the
+    /// other checkpoints.
+    async fn registered(
+        &self,
+        timeline: Timeline,
+        position: Position,
+    ) -> anyhow::Result<Option<Registered>> {
+        let path = self.checkpoint(timeline, position).join(REGISTERED);
+        let read = self.get(&path).await;
+        match read.and_then(|record| read_record(position, &record).map_err(ReadError::Damaged)) {
+            Ok(checkpoint) => Ok(Some(checkpoint)),
+            Err(ReadError::Missing(_)) => Ok(None),
+            Err(ReadError::Unavailable(error)) => Err(error),
+            Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
+                tracing::error!(%path, "the record of an archived checkpoint is damaged: {error:#}");
+                Ok(None)
+            }
+        }
+    }
+
+    async fn list(&self, directory: &Path) -> anyhow::Result<Vec<ObjectMeta>> {
+        let objects = self.stores.quick.list(Some(directory));
+        objects.try_collect().await.map_err(cannot_list)
     }
 
     /// Records a checkpoint whose pieces are all archived.
@@ -505,21 +514,16 @@ impl Archive {
             hash: hash.to_string(),
             registered_ms,
         };
-        let path = self.checkpoint(timeline, position).join("registered");
+        let path = self.checkpoint(timeline, position).join(REGISTERED);
         self.put(&path, serde_json::to_vec(&record)?).await
     }
 
     /// The parts in a directory, in order.
     pub async fn parts(&self, directory: &Path) -> anyhow::Result<Vec<Part>> {
-        let objects = self
-            .store
-            .list(Some(directory))
-            .try_filter_map(|object| async move { Ok(Part::parse(&object)) });
-        let mut parts: Vec<Part> = objects
-            .try_collect()
-            .await
-            .context("cannot list the archive")?;
-        parts.sort_by_key(|part| (part.from, part.to));
+        let objects = self.stores.quick.list(Some(directory));
+        let parts = objects.try_filter_map(|object| async move { Ok(Part::parse(&object)) });
+        let mut parts: Vec<Part> = parts.try_collect().await.map_err(cannot_list)?;
+        sort(&mut parts);
         Ok(parts)
     }
 
@@ -548,7 +552,7 @@ impl Archive {
                 }
             }
         }
-        parts.sort_by_key(|part| (part.from, part.to));
+        sort(&mut parts);
         Ok(parts)
     }
 
@@ -557,7 +561,18 @@ impl Archive {
     pub async fn forge_part(&self, timeline: Timeline, from: u64, to: u64) {
         let name = [from, to, 1].map(number).join("-");
         let path = self.entries(timeline).join(name);
-        self.store.put(&path, PutPayload::default()).await.unwrap();
+        let put = self.stores.quick.put(&path, PutPayload::default());
+        put.await.unwrap();
+    }
+
+    /// Deletes the objects whose names `is_lost` accepts, as the storage or one of its rules could.
+    #[cfg(test)]
+    pub async fn lose(&self, is_lost: impl Fn(&str) -> bool) {
+        let objects = self.list(&self.root).await.unwrap().into_iter();
+        let paths = objects.map(|it| it.location);
+        let lost = Vec::from_iter(paths.filter(|path| is_lost(self.name(path))));
+        assert!(!lost.is_empty());
+        self.delete(lost).await.unwrap();
     }
 
     /// Writes a part. The runs must be consecutive.
@@ -590,7 +605,8 @@ impl Archive {
 
     /// Reads a part, and checks that it is complete and undamaged.
     pub async fn read(&self, part: &Part) -> Result<Vec<Run>, ReadError> {
-        let compressed = self.get(&part.path).await?;
+        let stored = async { self.stores.bulk.get(&part.path).await?.bytes().await };
+        let compressed = self.decrypt(&part.path, transfer(part.bytes, stored).await)?;
         read_part(part, &compressed).map_err(ReadError::Damaged)
     }
 
@@ -629,33 +645,62 @@ impl Archive {
         timeline: Timeline,
         position: Position,
     ) -> anyhow::Result<usize> {
-        let parts = self.parts(&self.entries(timeline)).await?;
-        let old = parts
-            .into_iter()
-            .filter(|part| part.to <= position)
-            .map(|part| part.path);
-        let mut paths: BTreeSet<Path> = old.collect();
-        let mut objects = self.store.list(Some(&self.checkpoints(timeline)));
-        while let Some(object) = objects.try_next().await? {
-            let names: Vec<_> = object.location.parts().rev().take(2).collect();
-            let checkpoint = names
-                .get(1)
-                .and_then(|name| name.as_ref().parse().ok())
-                .map(Position);
-            if checkpoint.is_some_and(|checkpoint| checkpoint < position) {
-                paths.insert(object.location);
+        let checkpoints = self.checkpoint_objects(timeline).await?.into_iter();
+        let checkpoints = checkpoints.filter(|(of, _)| *of < position);
+        let parts = self.parts(&self.entries(timeline)).await?.into_iter();
+        let parts = parts.filter(|part| part.to <= position);
+        // The checkpoints go first, so that no other copier takes the missing entries for a loss.
+        let deleted = self.delete(checkpoints.map(|(_, it)| it.location).collect());
+        Ok(deleted.await? + self.delete(parts.map(|it| it.path).collect()).await?)
+    }
+
+    /// Deletes a timeline with its report. The object `journal` goes last, because it says whose
+    /// the others are.
+    pub async fn delete_timeline(&self, timeline: Timeline) -> anyhow::Result<()> {
+        self.delete_before(timeline, Position(u64::MAX)).await?;
+        self.delete(vec![self.report_path(timeline)]).await?;
+        let rest = self.list(&self.directory(timeline)).await?.into_iter();
+        self.delete(rest.map(|it| it.location).collect()).await?;
+        Ok(())
+    }
+
+    /// Deletes these objects, and returns their number. Another copier may have been faster.
+    async fn delete(&self, paths: Vec<Path>) -> anyhow::Result<usize> {
+        let count = paths.len();
+        let paths = stream::iter(paths).map(Ok).boxed();
+        let mut results = self.stores.quick.delete_stream(paths);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                Err(error) => {
+                    return Err(store_error(error).context("cannot delete from the archive"));
+                }
             }
         }
-        let deleted = paths.len();
-        let deleting = self
-            .store
-            .delete_stream(stream::iter(paths).map(Ok).boxed());
-        deleting
-            .try_for_each(|_| async { Ok(()) })
-            .await
-            .context("cannot delete from the archive")?;
-        Ok(deleted)
+        Ok(count)
     }
+}
+
+fn cannot_list(error: object_store::Error) -> anyhow::Error {
+    store_error(error).context("cannot list the archive")
+}
+
+pub(super) fn sort(parts: &mut [Part]) {
+    parts.sort_by_key(|part| (part.from, part.to));
+}
+
+/// The positions in `wanted` that none of these sorted parts covers.
+pub(super) fn holes(parts: &[Part], wanted: Range<Position>) -> Vec<Range<Position>> {
+    let mut holes = Vec::new();
+    let mut next = wanted.start;
+    for part in parts.iter().take_while(|part| part.from < wanted.end) {
+        if part.from > next {
+            holes.push(next..part.from);
+        }
+        next = next.max(part.to);
+    }
+    holes.extend((next < wanted.end).then_some(next..wanted.end));
+    holes
 }
 
 /// Compresses a part. Enables zstd's checksum, because an entry's own checksum leaves out some
@@ -828,7 +873,7 @@ impl Contents {
     /// The *bases*, which are the positions after which a replay can begin: the positions of the
     /// checkpoints. If the archive has the journal's first entry, a replay can also begin with an
     /// empty state; the base for that is [`Position::NONE`].
-    fn bases(&self) -> impl DoubleEndedIterator<Item = Position> {
+    pub fn bases(&self) -> impl DoubleEndedIterator<Item = Position> {
         let is_whole = self
             .parts
             .first()
@@ -900,6 +945,7 @@ impl Contents {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::os::unix::fs::MetadataExt;
 
     use journal_client::{Entry, MemoryJournal, ReadJournal, TailEntry};
@@ -911,25 +957,6 @@ mod tests {
         generation: 1,
         key: 9,
     };
-
-    #[test]
-    fn an_endpoint_that_is_no_url_is_refused() {
-        for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
-            let open =
-                |value: &str| Archive::open_with("s3://backup", [(name.into(), value.into())]);
-            for value in [
-                "127.0.0.1:9000",
-                "minio:9000",
-                "",
-                " http://a",
-                "http://a:99999",
-            ] {
-                let error = open(value).err().expect(value).to_string();
-                assert!(error.starts_with(name), "{error}");
-            }
-            assert!(open("http://minio:9000").is_ok());
-        }
-    }
 
     fn run(from: u64, to: u64) -> Run {
         let entry = |position: u64| {
@@ -959,7 +986,7 @@ mod tests {
         let hash = ContentHash(u128::from(position));
         Registered {
             position: Position(position),
-            end: Position(9),
+            end: Position(1),
             bytes: 1,
             hash,
             registered_ms,
@@ -1079,6 +1106,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_checkpoint_that_lacks_a_piece_is_no_base() {
+        let archive = archive(&[(10, 30)], &[]).await;
+        let directory = archive.checkpoint(TIMELINE, Position(12));
+        let registered = Registered {
+            end: Position(9),
+            ..checkpoint(12)
+        };
+        archive.register(TIMELINE, registered).await.unwrap();
+        let listed = async || archive.contents(TIMELINE).await.unwrap().checkpoints;
+        archive.write(&directory, vec![run(5, 9)]).await.unwrap();
+        assert_eq!(listed().await, []);
+        archive.write(&directory, vec![run(1, 5)]).await.unwrap();
+        assert_eq!(listed().await, [registered]);
+    }
+
+    #[tokio::test]
     async fn a_damaged_record_hides_no_other_checkpoint() {
         let archive = archive(&[(10, 30)], &[12, 25]).await;
         let record = archive
@@ -1193,7 +1236,8 @@ mod tests {
             archive.read(&part).await.unwrap(),
             archive.read(&other).await.unwrap()
         );
-        archive.store.copy(&other.path, &part.path).await.unwrap();
+        let store = &archive.stores.quick;
+        store.copy(&other.path, &part.path).await.unwrap();
         assert!(
             format!("{:#}", archive.read(&part).await.unwrap_err())
                 .contains("exchanged for another object")

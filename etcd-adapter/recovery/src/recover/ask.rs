@@ -8,8 +8,8 @@ use journal_client::{
     Description, Error, JournalIdentity, NodeStatus, ReadJournal, Reason, RemoteJournal,
     RetiredJournal,
 };
-use proto::Lineage;
 use proto::journal::{Fork, Stage};
+use proto::{Lineage, Position};
 use tokio::time::{Instant, timeout};
 
 use super::given::Held;
@@ -17,11 +17,11 @@ use super::plan::works;
 use super::read::Compared;
 use super::survey::{Archived, Known, Log, Place, Survey, directory_of, group_on};
 use super::{LONG, Mode, Recoverer};
-use crate::archive::moment::Moment;
-use crate::archive::store::Archive;
+use crate::archive::branches::{Branch, branches};
+use crate::archive::moment::{Moment, end_in_journal};
+use crate::archive::store::{Archive, JournalRecord, ReadError};
 use crate::blocked::{Blocked, Cause};
 use crate::foreign::other_journal;
-use crate::restore::choose;
 
 /// Limit on the adapters that are learned from copies, because a member list may name any number.
 const EXPECTED_MAX: usize = 256;
@@ -39,6 +39,8 @@ pub struct Seen {
     retired: BTreeMap<Place, Result<RetiredJournal, Error>>,
     /// The logs of the last survey.
     pub logs: BTreeMap<Place, RetiredJournal>,
+    /// See [`Survey::log_times`]. Each time has the committed position at which it was read.
+    log_times: BTreeMap<Place, (Position, u64)>,
     /// See [`Survey::forked`].
     pub forked: BTreeMap<Place, String>,
     /// See [`Survey::differing`].
@@ -46,7 +48,7 @@ pub struct Seen {
     /// The last journal that was seen to work.
     serving: Option<JournalIdentity>,
     /// The last listing of the archive, and until when it may be used.
-    archive: Option<(Instant, Result<Option<Archived>, String>)>,
+    archive: Option<(Instant, Result<Vec<Archived>, String>)>,
 }
 
 impl Seen {
@@ -129,11 +131,37 @@ impl Recoverer {
             seen.forget_forks();
         }
         self.open_logs(&mut survey, seen).await?;
+        self.read_log_times(&mut survey, seen).await;
         self.find_forks(serving, &survey, seen).await;
         survey.forked.clone_from(&seen.forked);
         survey.differing.clone_from(&seen.differing);
         self.site.on_survey(&mut survey);
         Ok(survey)
+    }
+
+    /// Finds out how long each log went on, if another copy has a later journal. A log that cannot
+    /// be read proves nothing.
+    async fn read_log_times(&self, survey: &mut Survey, seen: &mut Seen) {
+        let copies = survey.copies(self.name.as_str());
+        let latest = copies.iter().map(|(_, it)| it.identity.generation).max();
+        let is_earlier = |log: &&Log| Some(log.description.generation) < latest;
+        for Log {
+            place, committed, ..
+        } in survey.logs.iter().filter(is_earlier)
+        {
+            let known = seen.log_times.get(place);
+            if known.is_none_or(|(read_at, _)| read_at != committed)
+                && let Some(log) = seen.logs.get(place)
+                && let reading = end_in_journal(log, Moment::Position(*committed))
+                && let Ok(Ok(end)) = timeout(self.timeout, reading).await
+            {
+                let read = (*committed, end.time_ms.unwrap_or(0));
+                seen.log_times.insert(place.clone(), read);
+            }
+            if let Some((_, time_ms)) = seen.log_times.get(place) {
+                survey.log_times.insert(place.clone(), *time_ms);
+            }
+        }
     }
 
     /// Compares the copies with the working journal, or with a closed one, or else the logs with
@@ -388,9 +416,9 @@ impl Recoverer {
 
     /// Lists the archive only now and then, because object stores charge for each request, and one
     /// that cannot be reached would delay every survey.
-    async fn archived(&self, seen: &mut Seen) -> Result<Option<Archived>, String> {
+    async fn archived(&self, seen: &mut Seen) -> Result<Vec<Archived>, String> {
         let Some(archive) = &self.archive else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
         if let Some((_, listed)) = seen
             .archive
@@ -413,34 +441,57 @@ impl Recoverer {
     }
 }
 
-async fn list(archive: &Archive, name: &str) -> anyhow::Result<Option<Archived>> {
-    if archive.timelines().await?.is_empty() {
-        return Ok(None);
+async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
+    let timelines = archive.timelines().await?;
+    let branches = branches(archive, Some(name), Moment::Newest).await?;
+    let has_several = branches.len() > 1;
+    let mut all = Vec::new();
+    for Branch {
+        timeline,
+        mut contents,
+    } in branches
+    {
+        contents.parts = archive.without_unreadable_end(contents.parts).await?;
+        let record = match archive.record(timeline).await {
+            Ok(record) => Some(record),
+            // A drill that is partly expired is still a branch, and must not hide the original.
+            Err(ReadError::Missing(_)) if has_several => None,
+            Err(error) => return Err(error.into()),
+        };
+        if record.as_ref().is_some_and(|it| it.name != name) {
+            continue;
+        }
+        let end = contents.end().unwrap_or_default();
+        let is_restorable = record.is_some() && contents.bases_before(end).next().is_some();
+        let (cluster_id, replaces) = record
+            .map(|it| (it.cluster_id, it.replaces))
+            .unwrap_or_default();
+        let has_nodes = |it: &JournalRecord| it.cluster_id == cluster_id && it.name == name;
+        let beside = timelines
+            .iter()
+            .filter(|it| it.1.as_ref().is_some_and(has_nodes));
+        let generations = beside.map(|(it, _)| it.generation).collect();
+        let last = contents.timed_parts().next_back().cloned();
+        // A damaged part proves nothing.
+        let runs = if let Some(part) = &last {
+            archive.read(part).await.unwrap_or_default()
+        } else {
+            Vec::new()
+        };
+        all.push(Archived {
+            journal: Known {
+                identity: timeline.identity(),
+                cluster_id,
+                replaces: replaces.into_iter().map(Lineage).collect(),
+            },
+            end,
+            is_restorable,
+            last,
+            mark: runs.last().and_then(|run| run.mark),
+            generations,
+        });
     }
-    let (timeline, mut contents) = choose(archive, Some(name), Moment::Newest).await?;
-    contents.parts = archive.without_unreadable_end(contents.parts).await?;
-    let record = archive.record(timeline).await?;
-    let replaces = record.replaces.into_iter().map(Lineage).collect();
-    let end = contents.end().unwrap_or_default();
-    let last = contents.timed_parts().next_back().cloned();
-    // A damaged part proves nothing.
-    let runs = if let Some(part) = &last {
-        archive.read(part).await.unwrap_or_default()
-    } else {
-        Vec::new()
-    };
-    let archived = Archived {
-        journal: Known {
-            identity: timeline.identity(),
-            cluster_id: record.cluster_id,
-            replaces,
-        },
-        end,
-        is_restorable: contents.bases_before(end).next().is_some(),
-        last,
-        mark: runs.last().and_then(|run| run.mark),
-    };
-    Ok((record.name == name).then_some(archived))
+    Ok(all)
 }
 
 #[cfg(test)]
@@ -454,7 +505,7 @@ mod tests {
         let (journal, archive, contents) = written(1..=20).await;
         let timeline = Timeline::of(&journal.describe().await.unwrap());
         archive.forge_part(timeline, 21, 1_000_000_000).await;
-        let archived = list(&archive, "clocks").await.unwrap().unwrap();
+        let archived = list(&archive, "clocks").await.unwrap().remove(0);
         assert_eq!(Some(archived.end), contents.end());
         assert_eq!(archived.last.as_ref(), contents.parts.last());
         assert!(archived.is_restorable);

@@ -25,6 +25,11 @@
 //!
 //! The first rule fails if a leader's machine returns to a snapshot of its memory. So a difference
 //! in entries or state hashes overrules equal marks, and so does the verdict of a working journal.
+//!
+//! # When two journals are branches
+//!
+//! A later generation continues an earlier one, unless that one went on beside it, as production
+//! does beside a drill ([`crate::archive::branches`]).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,6 +40,8 @@ use proto::{Mark, Position};
 
 use super::plan::Orders;
 use super::survey::{Known, Place, Survey};
+use crate::archive::branches::went_on;
+use crate::archive::moment::time;
 use crate::blocked::{Blocked, Cause};
 
 /// What one copy shows of its branch.
@@ -56,7 +63,7 @@ impl Marked {
         let state = survey.summaries().find(|(other, _)| other == place);
         let state = state.map(|(_, summary)| summary);
         let log = survey.logs.iter().find(|log| log.place == *place);
-        let archived = survey.archived().filter(|_| *place == Place::Archive);
+        let archived = survey.archived().find(|it| it.place() == *place);
         let mut marks = Vec::new();
         let of_state = state.iter().flat_map(|it| &it.marks);
         let of_log = log.iter().flat_map(|it| &it.marks);
@@ -218,7 +225,7 @@ pub fn mark_forks(survey: &mut Survey, name: &str) {
             .logs_of(id)
             .filter(|log| !log.is_running)
             .map(|log| (log.place.clone(), log.committed));
-        let archived = survey.archive_of(id).map(|it| (Place::Archive, it.end));
+        let archived = survey.archive_of(id).map(|it| (it.place(), it.end));
         // The entry that closes a journal lies at its tail.
         let limit = if journal.closed {
             journal.tail.next()
@@ -337,6 +344,52 @@ fn apart_from(
     apart
 }
 
+/// Whether this copy shows that its journal went on after the `latest` one had begun to replace it.
+/// That does not count while the latest one works, because a recovery then has nothing to choose.
+fn has_gone_on(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known) -> bool {
+    let (place, journal) = copy;
+    let serving = survey.serving.as_ref().map(|it| it.identity());
+    if serving == Some(latest.identity) {
+        return false;
+    }
+    // The archive has compared its own timelines.
+    let is_archived = survey
+        .archived()
+        .any(|it| it.journal.identity == latest.identity);
+    if matches!(place, Place::Archive(_)) && is_archived {
+        return true;
+    }
+    // Nodes close their own journal when they replace it. A snapshot does not name its nodes.
+    if journal.cluster_id.is_empty() || journal.cluster_id == latest.cluster_id {
+        return false;
+    }
+    let has_nodes = |it: &Known| it.cluster_id == latest.cluster_id;
+    let copies = survey.copies(name).into_iter().map(|(_, it)| it);
+    let of_copies = copies.filter(has_nodes).map(|it| it.identity.generation);
+    let archived = survey.archived().filter(|it| has_nodes(&it.journal));
+    let of_archive = archived.flat_map(|it| it.generations.iter().copied());
+    went_on(
+        journal.identity.generation,
+        survey.written_ms(place),
+        of_copies.chain(of_archive),
+    )
+}
+
+/// Says which journal is the original, if the `latest` one is a restored copy of another.
+fn which_is_which(survey: &Survey, latest: &Known, others: &[&(Place, Known)]) -> Option<String> {
+    let originals = others
+        .iter()
+        .filter(|(_, it)| it.identity != latest.identity && latest.continues(it));
+    let (original, _) = originals.max_by_key(|(place, _)| survey.written_ms(place))?;
+    let until = Some(survey.written_ms(original)).filter(|it| *it > 0)?;
+    Some(format!(
+        " The first is a copy that a restore made at {} UTC, as a drill does. The original is in {original}, and \
+         went on until {} UTC.",
+        time(latest.identity.generation),
+        time(until)
+    ))
+}
+
 /// The journal that continues. After a fork, fails unless the operator has chosen, and sets
 /// [`Survey::chosen`] and [`Survey::apart`].
 pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Blocked> {
@@ -370,7 +423,7 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
                         .any(|log| log.description.identity() == it.identity)
             }
         };
-        !latest.continues(it) || has_worked
+        !latest.continues(it) || has_worked || has_gone_on(survey, name, (place, it), latest)
     };
     let others: Vec<_> = copies.iter().filter(contradicts).collect();
     if others.is_empty() {
@@ -385,7 +438,9 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
         }));
     }
     let is_adapter = |(place, _): &&(Place, Known)| matches!(place, Place::Adapter { .. });
-    let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter);
+    let is_archive = |(place, _): &&&(Place, Known)| matches!(place, Place::Archive(_));
+    let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter)
+        || meant.iter().filter(is_archive).count() > 1;
     // A node's name also fits its retired logs. The log that it runs on comes first, and wins a
     // tie.
     let chosen = meant
@@ -393,7 +448,7 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
         .rev()
         .max_by_key(|(_, it)| it.identity.generation);
     let Some((chosen, known)) = chosen.filter(|_| !is_ambiguous) else {
-        return Err(ask_for_choice(survey, orders, latest.identity, &others));
+        return Err(ask_for_choice(survey, orders, latest, &others));
     };
     let old = journals()
         .filter(|it| it.identity == known.identity)
@@ -415,10 +470,12 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
 fn ask_for_choice(
     survey: &Survey,
     orders: &Orders<'_>,
-    latest: JournalIdentity,
+    latest: &Known,
     others: &[&(Place, Known)],
 ) -> Blocked {
     let name = orders.name;
+    let which = which_is_which(survey, latest, others).unwrap_or_default();
+    let latest = latest.identity;
     let mut journals = vec![latest];
     for (_, it) in others {
         if !journals.contains(&it.identity) {
@@ -440,11 +497,11 @@ fn ask_for_choice(
     if listed.len() == 1 {
         listed.insert(0, "no copy that answers".to_owned());
     }
-    let unclear = orders
-        .continues
-        .map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
+    let unclear = orders.continues.map(|text| {
+        format!(" `{text}` does not name exactly one copy: use its address or its timeline.")
+    });
     Cause::Forked.because(format!(
-        "`{name}` has two branches. One is in {}. Wipe none of them. Name any copy of the branch that continues \
+        "`{name}` has two branches. One is in {}.{which} Wipe none of them. Name any copy of the branch that continues \
          with `{TOOL} recover --continue NAME`; the other is kept.{}",
         listed.join(". Another is in "),
         unclear.unwrap_or_default(),

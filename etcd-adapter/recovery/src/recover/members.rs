@@ -92,7 +92,7 @@ pub fn steps(survey: &Survey, report: &Report) -> String {
             member(survey.member_at(address).unwrap_or(address)) + &force(survey, report)
         }
         Place::Adapter { name, .. } => member(name) + &force(survey, report),
-        Place::Archive => format!(
+        Place::Archive(_) => format!(
             "The archive is further than all members. On one remaining member, which must have it as ETCD_ARCHIVE:{}",
             force(survey, report)
         ),

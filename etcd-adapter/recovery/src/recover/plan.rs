@@ -395,7 +395,7 @@ pub fn furthest(
     let archived = survey
         .archive_of(journal)
         .filter(|it| it.is_restorable)
-        .map(|it| (Place::Archive, it.end));
+        .map(|it| (it.place(), it.end));
     let states = survey
         .witnesses(journal)
         .filter(|(_, it)| it.applied > 0)

@@ -69,7 +69,7 @@ impl Recoverer {
             (Place::Adapter { address, .. }, _) => {
                 Ok(self.read_adapter(old, source, address, env, file).await?)
             }
-            (Place::Archive, _) => Ok(self.read_archive(old, source, survey, env).await?),
+            (Place::Archive(_), _) => Ok(self.read_archive(old, source, survey, env).await?),
             (_, Some(Held::State(state))) => {
                 let (summary, content) = (**state).clone();
                 Ok((
@@ -145,10 +145,7 @@ impl Recoverer {
         let (journal, history) =
             ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
         let content = replay(Arc::new(journal), &history, env, self.timeout * LONG).await?;
-        let written_ms = survey
-            .archived()
-            .and_then(|it| it.last.as_ref())
-            .map_or(0, |part| part.time_ms);
+        let written_ms = survey.written_ms(&source.place);
         let time_ms = reported_ms(content.state()).max(written_ms);
         let known = known_adapters(content.state());
         let departed = departed_adapters(content.state());
@@ -251,7 +248,7 @@ impl Recoverer {
                 .into_iter()
                 .flat_map(|run| run.entries)
                 .rfind(|it| range.contains(&it.position));
-            entries.extend(last.map(|last| (Place::Archive, last)));
+            entries.extend(last.map(|last| (Place::Archive(Timeline::of(history)), last)));
         }
         for log in survey.logs_of(history.identity()) {
             let last = Position(log.committed.min(history.tail).0.saturating_sub(1));

@@ -290,13 +290,9 @@ pub fn listing(
         }
         lines.push(line(&log.place, log.description.identity(), end));
     }
-    if let Some(it) = survey.archived() {
-        let time_ms = it.last.as_ref().map_or(0, |part| part.time_ms);
-        lines.push(line(
-            &Place::Archive,
-            it.journal.identity,
-            format!("{} ({})", it.end, when(time_ms)),
-        ));
+    for it in survey.archived() {
+        let end = format!("{} ({})", it.end, when(it.time_ms()));
+        lines.push(line(&it.place(), it.journal.identity, end));
     }
     let state = |name: &str, address: &str| {
         if survey.nodes.is_gone(name, address) {

@@ -417,7 +417,8 @@ impl Recoverer {
                     Fenced::Node => format!("the fence does not hold for {name} ({address}): {why}"),
                     Fenced::Adapter => format!(
                         "the adapter {name} ({address}) is silent, and may hold the newest writes ({why}). Make it \
-                         answer, or give it up with `{TOOL} recover --gone {all}`"
+                         answer, or give it up with `{TOOL} recover --gone {all}`. An adapter that has started without \
+                         a store is silent too, and loses nothing if it is given up"
                     ),
                 }));
             }

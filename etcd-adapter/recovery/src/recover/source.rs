@@ -4,11 +4,11 @@ use etcd_state::mvcc::Member;
 use journal_client::JournalIdentity;
 use proto::Position;
 
-use super::Recoverer;
 use super::outage::{Outage, Read};
-use super::plan::{self, Source};
+use super::plan::{self, Orders, Source};
 use super::read::SourceError;
-use super::survey::{Place, Survey};
+use super::survey::{Known, Place, Survey};
+use super::{Recoverer, branch};
 use crate::blocked::{Blocked, Cause};
 use crate::work::Work;
 
@@ -25,12 +25,25 @@ impl Recoverer {
         if !survey.expected.is_empty() {
             return;
         }
-        let mut journals: Vec<_> = survey
-            .copies(self.name.as_str())
-            .into_iter()
-            .map(|(_, it)| it.identity)
-            .collect();
-        journals.sort_by_key(|it| it.generation);
+        let name = self.name.as_str();
+        let orders = Orders {
+            name,
+            mode: outage.mode,
+            continues: self.continues.as_deref(),
+            skipped: &outage.sources.skipped,
+        };
+        // A drill's adapters have the same names as production's, at other addresses. So take those
+        // of the chosen branch, or else of one that is not only in the archive.
+        let chosen = branch::choose(&mut survey.clone(), &orders);
+        let is_preferred = |place: &Place, it: &Known| match &chosen {
+            Ok(chosen) => chosen
+                .as_ref()
+                .is_some_and(|old| old.identity == it.identity),
+            Err(_) => !matches!(place, Place::Archive(_)),
+        };
+        let mut copies = survey.copies(name);
+        copies.sort_by_key(|(place, it)| (is_preferred(place, it), it.identity.generation));
+        let journals = Vec::from_iter(copies.into_iter().map(|(_, it)| it.identity));
         let furthest = |old: JournalIdentity| {
             Some((old, plan::furthest(&survey, old, &outage.sources.skipped)?))
         };

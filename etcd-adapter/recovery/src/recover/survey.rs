@@ -10,7 +10,7 @@ use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
 use proto::{JournalId, Lineage, ListedName, Mark, NodeId, NodeKind, Position};
 
-use crate::archive::store::Part;
+use crate::archive::store::{Part, Timeline};
 use crate::transfer::remote::Unheard;
 
 #[derive(Debug, Clone)]
@@ -38,8 +38,10 @@ pub struct Survey {
     pub logs: Vec<Log>,
     /// The logs that cannot be opened, each with the reason.
     pub damaged: Vec<(Place, String)>,
-    /// `None` if there is no archive, or if it holds no journal of the name.
-    pub archive: Result<Option<Archived>, String>,
+    /// The branches of the name in the archive. Usually there is one, if there is an archive.
+    pub archive: Result<Vec<Archived>, String>,
+    /// The times of the last committed entries of the logs that a later journal may have replaced.
+    pub log_times: BTreeMap<Place, u64>,
     /// The copies that contradict other copies of their journal, each with the reason.
     pub forked: BTreeMap<Place, String>,
     /// The pairs of copies in which a replay or a comparison of entries has found a difference.
@@ -66,7 +68,8 @@ impl Default for Survey {
             stores: Vec::new(),
             logs: Vec::new(),
             damaged: Vec::new(),
-            archive: Ok(None),
+            archive: Ok(Vec::new()),
+            log_times: BTreeMap::new(),
             forked: BTreeMap::new(),
             differing: BTreeSet::new(),
             chosen: None,
@@ -93,7 +96,7 @@ pub struct Log {
     pub others: Vec<String>,
 }
 
-/// The latest timeline of the name in the archive.
+/// A timeline of the name in the archive that no other has ended.
 #[derive(Debug, Clone)]
 pub struct Archived {
     pub journal: Known,
@@ -104,6 +107,19 @@ pub struct Archived {
     pub last: Option<Part>,
     /// The mark at the end of that part.
     pub mark: Option<Mark>,
+    /// The generations of all timelines of its nodes.
+    pub generations: Vec<u64>,
+}
+
+impl Archived {
+    pub fn place(&self) -> Place {
+        Place::Archive(self.journal.identity.into())
+    }
+
+    /// The time of its last entry, or 0.
+    pub fn time_ms(&self) -> u64 {
+        self.last.as_ref().map_or(0, |part| part.time_ms)
+    }
 }
 
 /// A journal of the name, of which something has a copy.
@@ -128,7 +144,7 @@ pub enum Place {
         name: String,
         address: String,
     },
-    Archive,
+    Archive(Timeline),
     /// A file or a directory on this machine.
     Given(String),
 }
@@ -152,7 +168,7 @@ impl Place {
                 directory,
             } => [name, address, directory].iter().any(|it| *it == text),
             Place::Adapter { name, address } => name == text || address == text,
-            Place::Archive => text == "archive",
+            Place::Archive(timeline) => text == "archive" || text == timeline.to_string(),
             Place::Given(path) => path == text,
         }
     }
@@ -163,7 +179,7 @@ impl fmt::Display for Place {
         match self {
             Place::Log { name, address, .. } => write!(f, "the node {name} ({address})"),
             Place::Adapter { name, address } => write!(f, "the adapter {name} ({address})"),
-            Place::Archive => f.write_str("the archive"),
+            Place::Archive(timeline) => write!(f, "the archive ({timeline})"),
             Place::Given(path) => f.write_str(path),
         }
     }
@@ -308,7 +324,7 @@ impl Survey {
         states
             .chain(
                 self.archive_of(journal)
-                    .and_then(|it| Some((Place::Archive, it.mark?))),
+                    .and_then(|it| Some((it.place(), it.mark?))),
             )
             .collect()
     }
@@ -319,14 +335,22 @@ impl Survey {
         })
     }
 
-    pub fn archived(&self) -> Option<&Archived> {
-        self.archive.as_ref().ok()?.as_ref()
+    pub fn archived(&self) -> impl Iterator<Item = &Archived> {
+        self.archive.iter().flatten()
     }
 
     pub fn archive_of(&self, journal: JournalIdentity) -> Option<&Archived> {
-        self.archived().filter(|it| {
-            it.journal.identity == journal && !self.apart.contains_key(&Place::Archive)
-        })
+        self.archived()
+            .find(|it| it.journal.identity == journal && !self.apart.contains_key(&it.place()))
+    }
+
+    /// The time of a copy's last entry, or 0 if it is not known.
+    pub fn written_ms(&self, place: &Place) -> u64 {
+        let states = self.summaries().map(|(place, it)| (place, it.time_ms));
+        let archived = self.archived().map(|it| (it.place(), it.time_ms()));
+        let logs = self.log_times.clone();
+        let found = states.chain(archived).chain(logs).find(|it| it.0 == *place);
+        found.map_or(0, |(_, time_ms)| time_ms)
     }
 
     /// The logs of running nodes whose journal is closed, but still has the name.
@@ -355,7 +379,7 @@ impl Survey {
             ends.push((log.place.clone(), log.description.tail));
         }
         let archived = self.archived().filter(|it| it.journal.identity == journal);
-        ends.extend(archived.map(|it| (Place::Archive, it.end)));
+        ends.extend(archived.map(|it| (it.place(), it.end)));
         ends
     }
 
@@ -375,10 +399,7 @@ impl Survey {
             self.summaries()
                 .map(|(place, it)| (place, Known::in_summary(it))),
         );
-        all.extend(
-            self.archived()
-                .map(|it| (Place::Archive, it.journal.clone())),
-        );
+        all.extend(self.archived().map(|it| (it.place(), it.journal.clone())));
         // Retired directories are never deleted, so they may hold a cluster that the operator has
         // given up.
         let counts = |(place, log): &(Place, Known)| {

@@ -86,6 +86,14 @@ fn old() -> JournalIdentity {
     }
 }
 
+fn drill() -> JournalIdentity {
+    JournalIdentity {
+        key: 77,
+        generation: 100,
+        ..old()
+    }
+}
+
 fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
     let nodes = nodes
         .into_iter()
@@ -236,11 +244,30 @@ impl Survey {
             is_restorable: true,
             last: None,
             mark: None,
+            generations: Vec::new(),
         };
         Survey {
-            archive: Ok(Some(archived)),
+            archive: Ok(vec![archived]),
             ..self
         }
+    }
+
+    /// Adds the timeline of a drill that began at the time 100.
+    fn with_drill(mut self) -> Survey {
+        let drill = Archived {
+            journal: Known {
+                identity: drill(),
+                cluster_id: "drill".into(),
+                replaces: Vec::new(),
+            },
+            end: Position(1005),
+            is_restorable: true,
+            last: None,
+            mark: None,
+            generations: vec![100],
+        };
+        self.archive.as_mut().unwrap().push(drill);
+        self
     }
 
     /// The plan of the archiver.
@@ -437,7 +464,7 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
                 .with_log(2, 1, 50)
                 .with(summary("a", 60))
                 .with_archive(61),
-            Place::Archive,
+            Place::Archive(old().into()),
         ),
         (
             formed().with(summary("a", 60)).with(Summary {
@@ -519,6 +546,35 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
             "{other:?}"
         );
     }
+}
+
+#[test]
+fn a_drill_does_not_outrank_a_copy_that_went_on() {
+    let lost = || survey_of([empty(11), empty(12), survivor()]);
+    let until = |time_ms| Summary {
+        time_ms,
+        ..summary("a1", 50)
+    };
+    let source = |survey: &Survey, continues| Ok(survey.by_hand(continues)?.unwrap().1);
+    let of_drill = Place::Archive(drill().into());
+    let replaced = lost().with(until(100)).with_drill();
+    assert_eq!(source(&replaced, None), Ok(of_drill.clone()));
+
+    let by_adapter = lost().with(until(101)).with_drill();
+    let by_archive = lost().with_archive(50).with_drill();
+    let mut by_log = lost().with_log(2, 1, 50).with_drill();
+    by_log.log_times.insert(log_place(2), 101);
+    for survey in [&by_adapter, &by_archive, &by_log] {
+        assert_eq!(survey.step(), Err(Cause::Forked));
+        assert_eq!(source(survey, None), Err(Cause::Forked));
+    }
+    assert_eq!(source(&by_adapter, Some("a1")), Ok(adapter("a1")));
+    assert_eq!(source(&by_adapter, Some("archive")), Ok(of_drill.clone()));
+    assert_eq!(source(&by_archive, Some("archive")), Err(Cause::Forked));
+    let timeline = crate::archive::store::Timeline::from(drill()).to_string();
+    assert_eq!(source(&by_archive, Some(&timeline)), Ok(of_drill));
+    let why = by_adapter.plan(&[]).unwrap_err().why;
+    assert!(why.contains("The original is in the adapter a1"), "{why}");
 }
 
 #[test]

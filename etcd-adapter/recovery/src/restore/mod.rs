@@ -25,8 +25,9 @@ pub use self::adapters::{read_adapter, read_store};
 pub use self::api_servers::{SUMMARY_MAX, check_api_servers_stopped};
 pub use self::members::members_to_keep;
 pub use self::past::Past;
+pub use crate::archive::branches::choose;
 use crate::archive::moment::{Moment, time};
-use crate::archive::store::{Archive, Contents, JournalRecord, Timeline};
+use crate::archive::store::{Archive, Contents, Timeline};
 use crate::transfer::{Content, Destination};
 
 /// Shows a line to the operator.
@@ -68,56 +69,8 @@ pub async fn run<Guard>(
     Ok((content, published))
 }
 
-/// Chooses the timeline that was the latest at a moment, and returns it with its contents. If the
-/// archive holds several clusters, prefers the journal `name`, and then the one that was written
-/// last.
-///
-/// A timeline that was replaced is never chosen, even if its replacement cannot be restored yet,
-/// because it may end with the state that the operator has just undone.
-pub async fn choose(
-    archive: &Archive,
-    name: Option<&str>,
-    moment: Moment,
-) -> anyhow::Result<(Timeline, Contents)> {
-    let mut timelines = archive.timelines().await?;
-    if let Moment::Time(time_ms) = moment {
-        // A generation is the time of its restore.
-        timelines.retain(|(timeline, _)| timeline.generation <= time_ms);
-    }
-    let mut candidates = Vec::new();
-    for (timeline, record) in &timelines {
-        let replaces = |(later, its): &(Timeline, Option<JournalRecord>)| {
-            let stands_in = its
-                .as_ref()
-                .is_some_and(|its| its.replaces.contains(&timeline.lineage.0));
-            // A journal that was filled from this one under another name has its lineage, but runs
-            // beside it.
-            let has_name = its
-                .as_ref()
-                .zip(record.as_ref())
-                .is_none_or(|(its, record)| its.name == record.name);
-            has_name
-                && later.generation > timeline.generation
-                && (later.lineage == timeline.lineage || stands_in)
-        };
-        if !timelines.iter().any(replaces) {
-            let contents = archive.contents(*timeline).await?;
-            let has_name = record
-                .as_ref()
-                .zip(name)
-                .is_none_or(|(record, name)| record.name == name);
-            let written_ms = contents.timed_parts().next_back().map(|part| part.time_ms);
-            candidates.push(((has_name, written_ms), *timeline, contents));
-        }
-    }
-    let chosen = candidates.into_iter().max_by_key(|(rank, ..)| *rank);
-    let chosen = chosen.map(|(_, timeline, contents)| (timeline, contents));
-    chosen
-        .with_context(|| format!("the archive has nothing for {moment}: see `{TOOL} archive list`"))
-}
-
 /// The timeline that the operator has named, or else the one that [`choose`] finds.
-pub(crate) async fn named_or_chosen(
+pub async fn named_or_chosen(
     archive: &Archive,
     timeline: Option<&str>,
     name: Option<&str>,
@@ -153,32 +106,5 @@ pub fn env(work: &Path) -> Env {
     Env {
         data_directory: Some(Arc::new(Directory::below(work))),
         ..Env::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use journal_client::MemoryJournal;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_journal_of_another_name_does_not_replace_a_timeline() {
-        let archive = Archive::open("memory:///shared").unwrap();
-        let prod = MemoryJournal::new("prod").describe().await.unwrap();
-        let staging = Description {
-            name: "staging".into(),
-            generation: prod.generation + 1,
-            ..prod.clone()
-        };
-        let timeline = archive.begin(&prod).await.unwrap();
-        archive.begin(&staging).await.unwrap();
-        assert_eq!(
-            choose(&archive, Some("prod"), Moment::Newest)
-                .await
-                .unwrap()
-                .0,
-            timeline
-        );
     }
 }

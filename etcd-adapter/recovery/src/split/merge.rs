@@ -14,9 +14,10 @@ use proto::JournalName;
 
 use super::{Held, Journals, NewWork, is_split_of};
 use crate::archive::archive_of;
+use crate::archive::branches::branches;
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
-use crate::restore::{Past, Print, choose};
+use crate::restore::{Past, Print};
 use crate::transfer::Content;
 
 /// Where the kinds are that the operator has named no source for.
@@ -227,15 +228,7 @@ pub async fn check_archive_is_older(
 
 /// The time of the last entry of the journal that had this name at a moment, or 0 if there was none.
 async fn last_written_ms(archive: &Archive, name: &str, moment: Moment) -> anyhow::Result<u64> {
-    let is_later = |generation| matches!(moment, Moment::Time(time_ms) if generation > time_ms);
-    let timelines = archive.timelines().await?;
-    if timelines.iter().all(|(it, _)| is_later(it.generation)) {
-        return Ok(0);
-    }
-    let (_, contents) = choose(archive, Some(name), moment).await?;
-    Ok(contents
-        .timed_parts()
-        .map(|it| it.time_ms)
-        .max()
-        .unwrap_or(0))
+    let branches = branches(archive, Some(name), moment).await?;
+    let parts = branches.iter().flat_map(|it| it.contents.timed_parts());
+    Ok(parts.map(|it| it.time_ms).max().unwrap_or(0))
 }

@@ -146,6 +146,7 @@ impl World {
             archive: archive.clone(),
             every,
             checkpoint_every,
+            check_every: Duration::from_millis(400),
             keep,
             metrics,
         };

@@ -415,9 +415,9 @@ impl System {
         self.archive = match archived_ms {
             None => "The archive's age is unknown, because no node shows the journal.".into(),
             Some(None) => "No archiver has reported to the nodes since they started.".into(),
-            Some(Some(0)) => "The archiver has archived nothing yet.".into(),
+            Some(Some(0)) => "The archive has no moment to restore.".into(),
             Some(Some(ms)) => format!(
-                "The last archived entry is {} old.",
+                "The last moment that the archive can restore is {} old.",
                 age(now_ms.saturating_sub(ms))
             ),
         };
@@ -426,11 +426,15 @@ impl System {
             .filter(|ms| now_ms.saturating_sub(*ms) > ARCHIVE_AGE_MAX_MS)
         {
             let what = if ms == 0 {
-                "nothing is archived yet"
+                "the archive has no moment to restore"
             } else {
-                "the writes of the last ten minutes are not archived"
+                "the archive cannot restore the last ten minutes"
             };
             self.view.problems.push(format!("ArchiveBehind: {what}"));
+        }
+        if self.own_journal().is_some_and(|it| it.is_archive_forked) {
+            let problem = "ArchiveForked: the archive holds another branch, as after a drill";
+            self.view.problems.push(problem.into());
         }
     }
 
