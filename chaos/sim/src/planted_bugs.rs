@@ -47,6 +47,10 @@ pub enum PlantedBug {
     SilenceAsEvidence,
     /// A recovery takes the log of a surviving node, even if an adapter has more.
     SurvivorWins,
+    /// A recovery does not see that production's machines have gone on beside a drill.
+    DrillWins,
+    /// The archiver lists the archive only when it copies a checkpoint.
+    ArchiveUnlisted,
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,
     /// A follower delivers too early, a tail check ignores that followers deliver early, a node
@@ -56,7 +60,7 @@ pub enum PlantedBug {
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 28] = [
+    pub const ALL: [(&'static str, PlantedBug); 30] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -73,6 +77,8 @@ impl PlantedBug {
         ("archive-spliced", PlantedBug::ArchiveSpliced),
         ("silence-as-evidence", PlantedBug::SilenceAsEvidence),
         ("survivor-wins", PlantedBug::SurvivorWins),
+        ("drill-wins", PlantedBug::DrillWins),
+        ("archive-unlisted", PlantedBug::ArchiveUnlisted),
         ("quorum-read", PlantedBug::QuorumRead),
         (
             "announced-ignored",

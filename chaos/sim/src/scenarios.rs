@@ -122,7 +122,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 78] = [
+    pub const ALL: [(&'static str, Scenario); 79] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -156,6 +156,7 @@ impl Scenario {
         ("images", Scenario::Recovery(Story::Images)),
         ("copies", Scenario::Recovery(Story::Copies)),
         ("resizing", Scenario::Recovery(Story::Resizing)),
+        ("drills", Scenario::Recovery(Story::Drills)),
         ("voter-killed", Scenario::Recovery(Story::VoterKilled)),
         ("rolling-reboot", Scenario::Recovery(Story::RollingReboot)),
         ("partitions", Scenario::Recovery(Story::Partitions)),

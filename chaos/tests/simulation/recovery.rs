@@ -3,7 +3,7 @@
 //! number of those without, `SIM_STORY_SEEDS` the number of worlds for each story,
 //! `SIM_IMAGE_SEEDS` that of worlds with old disk images and of those with copies,
 //! `SIM_SPLIT_SEEDS` that of worlds with a split, `SIM_RESIZING_SEEDS` that of worlds whose members
-//! change, and `SIM_FIRST` the first seed.
+//! change, `SIM_DRILL_SEEDS` that of worlds with a drill, and `SIM_FIRST` the first seed.
 
 use super::{assert_found, number, share_of, sim, text, trace_of};
 
@@ -119,6 +119,15 @@ fn a_machine_may_be_lost_at_any_step_of_a_change_of_members() {
 }
 
 #[test]
+fn the_backup_survives_drills_and_its_bucket() {
+    let count = number("SIM_DRILL_SEEDS", share_of(20));
+    let output_text = run("drills", count);
+    if count >= 20 {
+        assert_happened(&output_text, &["expiry", "unrestorable", "page"]);
+    }
+}
+
+#[test]
 fn every_world_heals_or_pages() {
     let count = number("SIM_HEALING_SEEDS", share_of(50));
     let output_text = run("healing", count);
@@ -186,6 +195,8 @@ fn planted_bugs_of_recovery_are_found() {
             "which is not a later one",
         ),
         ("kept-deleted", "disasters", 100, "destroyed its copy"),
+        ("drill-wins", "drills", 100, "never happened"),
+        ("archive-unlisted", "drills", 100, "is called restorable"),
         ("catalogue-unsynced", "resizing", 100, "a second time"),
         ("uncommitted-done", "resizing", 100, "has not committed"),
         (

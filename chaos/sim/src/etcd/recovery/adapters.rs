@@ -89,7 +89,7 @@ pub fn all(
         Story::Disasters => (10..150, 2000),
         Story::Images | Story::Copies => (50..400, value_bytes),
         Story::Resizing => (200..1200, 4000),
-        Story::Mixed => (50..600, value_bytes),
+        Story::Mixed | Story::Drills => (50..600, value_bytes),
         _ => (100..1900, value_bytes),
     };
     let adapter = |number| {

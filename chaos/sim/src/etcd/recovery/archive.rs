@@ -1,11 +1,10 @@
 //! The checks of the archive, at the end of a world with an operator.
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::recover::Work;
 use etcd_recovery::rehearsal::verify;
-use etcd_recovery::restore::choose;
 use etcd_state::command::{self, Command, Put};
 use journal_client::{Run, TailEntry};
 use proto::Position;
@@ -13,7 +12,7 @@ use tokio::time::timeout;
 
 use super::site::connect;
 use super::sources::Source;
-use super::{OPERATOR, RECOVERS, Recovery, name};
+use super::{OPERATOR, RECOVERS, Recovery};
 use crate::cluster::RECOVERY;
 use crate::planted_bugs::PlantedBug;
 
@@ -72,12 +71,7 @@ impl Recovery {
                 self.log("leaves the archive with its own cluster");
                 return Ok(());
             }
-            let (timeline, contents) =
-                choose(archive, Some(name().as_str()), Moment::Newest).await?;
-            ensure!(
-                timeline == Timeline::of(&journal),
-                "the latest timeline is {timeline}"
-            );
+            let contents = archive.contents(Timeline::of(&journal)).await?;
             let end = contents
                 .end()
                 .filter(|end| *end >= journal.tail)

@@ -21,9 +21,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::bucket::Bucket;
 use super::ledger::Ledger;
 use super::site::{Twins, connect};
-use super::{HOLD, Recovery, name};
+use super::{HOLD, Recovery, Story, drills, name};
 use crate::etcd::machine::Machine;
 use crate::planted_bugs::PlantedBug;
 use crate::wire::{EndOf, Host};
@@ -38,6 +39,8 @@ pub struct Surroundings {
     pub world: Arc<World>,
     pub endpoints: RefCell<Vec<String>>,
     pub adapters: Vec<Arc<Machine>>,
+    pub story: Story,
+    pub bucket: Bucket,
     pub archive: Archive,
     /// The time between copies of entries, and of checkpoints. The archive lags by up to this time.
     pub copy_every: Duration,
@@ -114,6 +117,10 @@ impl Archiver {
         self.steps_left.set(Some(steps));
     }
 
+    pub fn metrics(&self) -> Arc<Metrics> {
+        self.metrics.lock().clone()
+    }
+
     pub fn is_forked(&self) -> bool {
         self.metrics.lock().forked.load(Ordering::Relaxed) > 0
     }
@@ -159,17 +166,20 @@ impl Archiver {
         // One archiver fills the archive. The other only recovers.
         let copying = async {
             if host == HOSTS[0] {
-                let copier = Copier {
+                let mut copier = Copier {
+                    every: *copy_every,
+                    checkpoint_every: *copy_every,
                     metrics: metrics.clone(),
                     ..Copier::new(cluster.clone(), name(), archive.clone())
                 };
-                let _ = Copier {
-                    every: *copy_every,
-                    checkpoint_every: *copy_every,
-                    ..copier
+                if surroundings.story == Story::Drills {
+                    copier.check_every = drills::CHECK_EVERY;
+                    copier.keep = Some(drills::KEEP);
                 }
-                .run(pending::<()>())
-                .await;
+                if world.bug == Some(PlantedBug::ArchiveUnlisted) {
+                    copier.check_every = Duration::from_secs(3600);
+                }
+                let _ = copier.run(pending::<()>()).await;
             }
             pending().await
         };
@@ -234,7 +244,7 @@ impl Site for Surroundings {
                 let source = match report.source {
                     Place::Log { .. } | Place::Given(_) => "source-log",
                     Place::Adapter { .. } => "source-adapter",
-                    Place::Archive => "source-archive",
+                    Place::Archive(_) => "source-archive",
                 };
                 let verdict = match report.verdict {
                     recover::Verdict::NothingLost => "verdict-nothing-lost",
@@ -259,7 +269,12 @@ impl Site for Surroundings {
             for summary in survey.adapters.values_mut().flatten() {
                 (summary.applied, summary.hash, summary.served) = (0, 0, Some(0));
             }
-            survey.archive = Ok(None);
+            survey.archive = Ok(Vec::new());
+        }
+        if self.world.bug == Some(PlantedBug::DrillWins) {
+            let answers = survey.adapters.values_mut().flatten();
+            answers.for_each(|summary| summary.time_ms = 0);
+            survey.log_times.clear();
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep
 //! calling every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A
-//! [`Story`] says what happens. Six stories are random, and differ in who repairs the cluster:
+//! [`Story`] says what happens. Seven stories are random, and differ in who repairs the cluster:
 //!
 //! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation
 //!   ([`procedure`]).
@@ -16,6 +16,7 @@
 //!   directories.
 //! - **`resizing`**: an operator who grows a cluster from one node, shrinks it and replaces nodes,
 //!   and then loses a machine ([`resizing`]).
+//! - **`drills`**: an operator who holds [`drills`] on production's archive, in a bad [`bucket`].
 //!
 //! [`split`] has worlds of its own, which lose no disk.
 //!
@@ -25,8 +26,10 @@
 mod adapters;
 mod archive;
 mod archiver;
+mod bucket;
 mod copies;
 mod disks;
+mod drills;
 mod faults;
 mod images;
 mod ledger;
@@ -49,7 +52,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::moment::Moment;
-use etcd_recovery::archive::store::Archive;
+use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::restore::choose;
 use journal_client::{Change, Description, ReadJournal, TrimPolicy};
@@ -66,6 +69,7 @@ use crate::wire::Host;
 use crate::world::{World, fork};
 use adapters::Adapter;
 use archiver::{Archiver, Surroundings};
+use bucket::{Bucket, Side};
 use ledger::{Excuse, Ledger};
 use members::Members;
 use site::{Slot, Twins};
@@ -110,6 +114,8 @@ struct Recovery {
     surroundings: Rc<Surroundings>,
     /// The snapshot files that the operator has saved.
     snapshots: Vec<Vec<u8>>,
+    /// Production's timeline, once the operator has to tell it from a drill's.
+    original: Option<Timeline>,
     members: Members,
     ledger: Ledger,
 }
@@ -117,7 +123,7 @@ struct Recovery {
 pub async fn simulate(world: &Arc<World>, rng: StdRng, story: Story) -> anyhow::Result<Verdict> {
     // The futures of a recovery are not `Send`.
     let run = async {
-        let mut recovery = Recovery::new(world.clone(), rng, story)?;
+        let mut recovery = Recovery::new(world.clone(), rng, story);
         recovery.install(story).await?;
         let ended = recovery.run(story).await;
         recovery.members.look();
@@ -182,7 +188,7 @@ fn replace_after(world: &World, story: Story) -> Duration {
 
 impl Recovery {
     /// Configures all machines, and starts none.
-    fn new(world: Arc<World>, mut rng: StdRng, story: Story) -> anyhow::Result<Recovery> {
+    fn new(world: Arc<World>, mut rng: StdRng, story: Story) -> Recovery {
         let names_zones = !matches!(story, Story::Disasters | Story::Resizing)
             && (story.zones().is_some() || rng.random_bool(0.7));
         let zones = story
@@ -201,6 +207,7 @@ impl Recovery {
             .collect();
         let adapters = adapters::all(&world, story, &endpoints, &ledger, &mut rng);
         let twins = Twins::default();
+        let bucket = Bucket::default();
         let surroundings = Rc::new(Surroundings {
             world: world.clone(),
             endpoints: endpoints.into(),
@@ -208,10 +215,15 @@ impl Recovery {
                 .iter()
                 .map(|adapter| adapter.machine.clone())
                 .collect(),
-            archive: Archive::open_with("memory:///archive", [])?,
+            archive: bucket.archive_for(Side::Production),
+            bucket,
+            story,
             // Under the load of `disasters`, the journal is trimmed every few seconds.
             copy_every: Duration::from_millis(
-                if matches!(story, Story::Disasters | Story::Images | Story::Copies) {
+                if matches!(
+                    story,
+                    Story::Disasters | Story::Images | Story::Copies | Story::Drills
+                ) {
                     300
                 } else {
                     2000
@@ -231,12 +243,13 @@ impl Recovery {
         let mut archiver_tasks = JoinSet::new();
         let archivers = archiver::HOSTS
             .map(|host| Archiver::new(host, surroundings.clone(), &mut archiver_tasks));
-        Ok(Recovery {
+        Recovery {
             members: Members::watch(world.clone(), story, zones, ledger.clone()),
             joins_existing: story.has_operator() && rng.random_bool(0.3),
             archivers: archivers.into(),
             shelf: Vec::new(),
             snapshots: Vec::new(),
+            original: None,
             world,
             rng,
             slots,
@@ -245,7 +258,7 @@ impl Recovery {
             archiver_tasks,
             surroundings,
             ledger,
-        })
+        }
     }
 
     /// Starts nodes, spares, adapters and one archiver.
@@ -296,7 +309,7 @@ impl Recovery {
         };
         HEALS.until("the archive has a copy", end).await?;
         // Other worlds may meet their first fault before any node is fit.
-        if story.zones().is_some() && story != Story::Resizing {
+        if story.zones().is_some() && !matches!(story, Story::Resizing | Story::Drills) {
             tokio::time::sleep_until(fit_at).await;
         }
         Ok(())
@@ -407,6 +420,9 @@ impl Recovery {
             // Otherwise, a recovery loses nothing unless an adapter has failed.
             Cause::MaxLoss => is_unloaded() || self.ledger.has_adapter_failed(),
             Cause::NoSource => is_unloaded(),
+            // An old majority may have gone on beside a recovered journal, and a person must then
+            // choose between them in the next outage.
+            Cause::Forked => self.ledger.fence_lies() || self.count("returned-volume") > 0,
             _ => false,
         };
         let mut since = Instant::now();

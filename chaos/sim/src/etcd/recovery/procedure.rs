@@ -73,7 +73,7 @@ impl Recovery {
 
     /// Runs `recover` until it succeeds. Returns the keys that the adapters of the recovered
     /// journal held.
-    async fn recover_by_the_page(&mut self) -> anyhow::Result<BTreeSet<Bytes>> {
+    pub(super) async fn recover_by_the_page(&mut self) -> anyhow::Result<BTreeSet<Bytes>> {
         let mut flags = Flags {
             places: 1.0,
             ..Flags::default()
@@ -90,16 +90,22 @@ impl Recovery {
             let blocked = match self.recover(&flags, Kill::Never).await {
                 Ok(Outcome::Recovered(report)) => {
                     // After a fork, an adapter of the same journal may hold the other branch.
+                    let is_whole = !report.is_forked || self.original.is_some();
                     let continued = stores
                         .into_iter()
-                        .filter(|(it, _)| *it == Some(report.old) && !report.is_forked);
+                        .filter(|(it, _)| *it == Some(report.old) && is_whole);
                     return Ok(continued.flat_map(|(_, keys)| keys).collect());
                 }
                 Ok(_) => return Ok(BTreeSet::new()),
                 Err(blocked) => blocked,
             };
             match blocked.cause {
-                Cause::Forked => flags.continues = self.draw_copy(attempt < ATTEMPTS / 2),
+                Cause::Forked => {
+                    flags.continues = match self.copies_of_original() {
+                        Some(names) => names.into_iter().cycle().nth(attempt as usize),
+                        None => self.draw_copy(attempt < ATTEMPTS / 2),
+                    }
+                }
                 // The first failure may come from nodes that are still starting.
                 Cause::MayReturn | Cause::HasLeader if attempt == 0 => {}
                 Cause::MayReturn | Cause::HasLeader if !self.has_majority().await => {

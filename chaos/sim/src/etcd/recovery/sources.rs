@@ -294,7 +294,7 @@ impl Recovery {
 }
 
 /// The keys of a content, each with the revision of its write, as `restore --file` writes them.
-fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
+pub fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
     let mut file = Vec::new();
     content.write_file(&mut file, &mut |_, _| ())?;
     let mut reader = Reader::new(Cursor::new(file))?;

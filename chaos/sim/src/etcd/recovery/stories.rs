@@ -32,6 +32,9 @@ pub enum Story {
     /// An operator grows a cluster from one node, shrinks it and replaces nodes, until a machine is
     /// lost for good.
     Resizing,
+    /// An operator restores production's archive on a second site, while the bucket has faults.
+    /// Then production is lost.
+    Drills,
     /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This
     /// story alone runs with the default of `replace-after`.
     VoterKilled,
@@ -81,7 +84,12 @@ impl Story {
     pub(super) fn has_operator(self) -> bool {
         matches!(
             self,
-            Story::Disasters | Story::Mixed | Story::Images | Story::Copies | Story::Resizing
+            Story::Disasters
+                | Story::Mixed
+                | Story::Images
+                | Story::Copies
+                | Story::Resizing
+                | Story::Drills
         )
     }
 
@@ -98,6 +106,9 @@ impl Story {
         if self == Story::Resizing {
             (profile.nodes, profile.extra_nodes) = (1, 3);
         }
+        if self == Story::Drills {
+            (profile.extra_nodes, profile.two_sites) = (profile.nodes, true);
+        }
         // The smallest sizes that adapters accept, because filling new segments with zeros costs
         // CPU time.
         (profile.sizes.entry_bytes_max, profile.sizes.segment_bytes) = (192 << 10, 384 << 10);
@@ -112,7 +123,7 @@ impl Story {
             | Story::AlwaysEmpty
             | Story::Resizing => Some(vec![0, 1, 2, 3]),
             Story::ZoneFails => Some(vec![0, 1, 2, 1]),
-            Story::Disasters | Story::Images | Story::Copies => Some(vec![0, 1, 2]),
+            Story::Disasters | Story::Images | Story::Copies | Story::Drills => Some(vec![0, 1, 2]),
             _ => None,
         }
     }
@@ -156,6 +167,10 @@ impl Recovery {
             Story::Resizing => {
                 self.resize().await?;
                 &["lost-write"]
+            }
+            Story::Drills => {
+                self.drills().await?;
+                &[]
             }
             Story::Healing => {
                 self.random_faults().await;
