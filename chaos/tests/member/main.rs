@@ -8,6 +8,7 @@
 #![warn(clippy::disallowed_methods)]
 
 mod alerts;
+mod backup;
 mod changes;
 mod clients;
 mod directory;

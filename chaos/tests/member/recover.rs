@@ -21,7 +21,7 @@ fn recover(members: &Deployment, args: &[&str]) -> Running {
 
 /// Repeats the command until it prints this text, because members answer only some time after their
 /// start. It must fail.
-async fn fails_with(members: &Deployment, args: &[&str], text: &str) -> String {
+pub async fn fails_with(members: &Deployment, args: &[&str], text: &str) -> String {
     let mut printed = String::new();
     let prints = async || {
         printed = recover(members, args).finish().await.unwrap_err();
@@ -40,18 +40,18 @@ async fn write(through: &[Member]) -> Written {
 }
 
 /// Returns the revision.
-async fn put(member: &Member, key: &str) -> i64 {
+pub async fn put(member: &Member, key: &str) -> i64 {
     let puts = async || member.client().put(key, "x").await;
     member.wait_until("taking a write", puts).await.unwrap()
 }
 
-async fn has(member: &Member, key: &str) -> bool {
+pub async fn has(member: &Member, key: &str) -> bool {
     let reads = async || member.client().get(key).await;
     let found = member.wait_until("answering a read", reads).await.unwrap();
     found.is_some()
 }
 
-async fn force(member: &Member) {
+pub async fn force(member: &Member) {
     member.set_flag("force-new-cluster", "true");
     member.restart().await.unwrap();
 }
