@@ -83,7 +83,7 @@ troubles! {
     /// quorum needs it. A restart does not help. See
     /// [A full disk](../troubleshooting/disks.md#a-full-disk).
     DISK_LOW = "disk-low",
-    /// Syncs take over a second on this machine, or a write hangs. See
+    /// Syncs take over 100 ms on this machine, or a write hangs. See
     /// [A slow disk](../troubleshooting/disks.md#a-slow-disk). If all machines report it, see
     /// [High latency](../troubleshooting/index.md#high-latency).
     DISK_SLOW = "disk-slow",
