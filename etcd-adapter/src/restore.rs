@@ -518,6 +518,12 @@ impl Args {
                 }
             } else {
                 add("from", from);
+                if self.when.timeline.is_some() {
+                    add(
+                        "timeline",
+                        &format!("TIMELINE_OF_{}", kind.name().to_uppercase()),
+                    );
+                }
             }
             if let Moment::Time(time_ms) = self.moment_of(content) {
                 add("at", &format!("'{}'", time(time_ms)));

@@ -22,6 +22,8 @@ const SKEW_MS: u64 = 60_000;
 pub struct Branch {
     pub timeline: Timeline,
     pub contents: Contents,
+    /// When its nodes got their data from other nodes that then went on, as in a drill.
+    pub copied_ms: Option<u64>,
 }
 
 /// Whether a journal has an entry from after other nodes began to replace it. `replacements` are
@@ -76,6 +78,24 @@ impl Timed {
         }
     }
 
+    fn is_source_of(&self, other: &Timed) -> bool {
+        other.listed.1.as_ref().and_then(|it| it.source) == Some(self.listed.0.key)
+    }
+
+    /// See [`Branch::copied_ms`]. A later restore within the same nodes changes nothing about it.
+    fn copied_ms(&self, all: &[Timed]) -> Option<u64> {
+        let beside = |one: &Timed, other: &Timed| have_same_nodes(&one.listed, &other.listed);
+        let own = all.iter().filter(|it| beside(it, self));
+        let arrivals = own.filter_map(|it| {
+            let source = all.iter().find(|source| source.is_source_of(it))?;
+            (!beside(source, it)).then_some((it.listed.0.generation, source))
+        });
+        let (began_ms, source) = arrivals.max_by_key(|(began_ms, _)| *began_ms)?;
+        let mut of_source = all.iter().filter(|it| beside(it, source));
+        let has_gone_on = of_source.any(|it| it.last_ms > Some(began_ms));
+        has_gone_on.then_some(began_ms)
+    }
+
     fn has_ended(&self, all: &[Timed]) -> bool {
         let own = &self.listed;
         let last_ms = self.last_ms.unwrap_or(0);
@@ -87,7 +107,11 @@ impl Timed {
                 let is_before = |first_ms: u64| last_ms <= first_ms.saturating_add(SKEW_MS);
                 return later.first_ms.is_none_or(is_before);
             }
-            let beside = replacements().filter(|it| have_same_nodes(&it.listed, &later.listed));
+            // An earlier drill on those nodes does not count against a restore from this very
+            // timeline, because the operator had to name it.
+            let beside = replacements().filter(|it| {
+                have_same_nodes(&it.listed, &later.listed) && !self.is_source_of(later)
+            });
             let generations = beside.chain([later]).map(|it| it.listed.0.generation);
             !went_on(own.0.generation, last_ms, generations)
         })
@@ -139,6 +163,7 @@ pub async fn branches(
     let branch = |(it, contents): (&Timed, Contents)| Branch {
         timeline: it.listed.0,
         contents,
+        copied_ms: it.copied_ms(&all),
     };
     Ok(open.into_iter().map(branch).collect())
 }
@@ -155,28 +180,49 @@ pub async fn choose(
         "{} Name one with --timeline, or move the other's folder out of the archive",
         describe(&branches)
     );
-    let Some(Branch { timeline, contents }) = branches.pop() else {
+    let Some(branch) = branches.pop() else {
         anyhow::bail!("the archive has nothing for {moment}: see `{TOOL} archive list`");
     };
-    Ok((timeline, contents))
+    Ok((branch.timeline, branch.contents))
+}
+
+/// The branch of a kind's archive that belongs with the timeline `main` of the main archive, because
+/// it has the same nodes. `None` if there is nothing to choose, or no such branch.
+pub async fn beside(
+    (main_archive, main): (&Archive, Timeline),
+    archive: &Archive,
+    name: &str,
+    moment: Moment,
+) -> anyhow::Result<Option<Timeline>> {
+    let branches = branches(archive, Some(name), moment).await?;
+    if branches.len() < 2 {
+        return Ok(None);
+    }
+    let nodes = main_archive.record(main).await?.cluster_id;
+    for Branch { timeline, .. } in branches {
+        let record = archive.record(timeline).await;
+        if record.is_ok_and(|it| it.cluster_id == nodes) {
+            return Ok(Some(timeline));
+        }
+    }
+    Ok(None)
 }
 
 /// Says which branch is which.
 pub fn describe(branches: &[Branch]) -> String {
     let mut text = "the archive has two branches.".to_owned();
-    for (number, Branch { timeline, contents }) in branches.iter().enumerate() {
-        let last = contents.timed_parts().next_back();
+    let has_copy = branches.iter().any(|it| it.copied_ms.is_some());
+    for branch in branches {
+        let last = branch.contents.timed_parts().next_back();
         let until = last.map_or("has no writes yet".to_owned(), |part| {
             format!("went on until {} UTC", time(part.time_ms))
         });
-        text += &if number == 0 {
-            format!(" The timeline {timeline} is the original, and {until}.")
-        } else {
-            let began = time(timeline.generation);
-            format!(
-                " The timeline {timeline} is a copy from {began} UTC, as a drill makes, and {until}."
-            )
+        let role = match branch.copied_ms {
+            Some(ms) => format!("is a copy from {} UTC, as a drill makes, and ", time(ms)),
+            None if has_copy => "is the original, and ".to_owned(),
+            None => String::new(),
         };
+        text += &format!(" The timeline {} {role}{until}.", branch.timeline);
     }
     text
 }
@@ -184,7 +230,7 @@ pub fn describe(branches: &[Branch]) -> String {
 #[cfg(test)]
 pub mod tests {
     use futures::StreamExt;
-    use journal_client::{Description, Entry, Journal, MemoryJournal, ReadJournal};
+    use journal_client::{Description, Entry, FilledFrom, Journal, MemoryJournal, ReadJournal};
     use proto::{JournalId, Position};
 
     use super::*;
@@ -192,14 +238,31 @@ pub mod tests {
     pub const MINUTE_MS: u64 = 60_000;
 
     /// Archives a journal on these nodes, which was restored in the first of these minutes, and has
-    /// a part for each minute.
+    /// a part for each minute. Its source is the latest timeline of these nodes, or else the first
+    /// one of the archive.
     pub async fn archive_life(
         archive: &Archive,
         nodes: &str,
         minutes: std::ops::RangeInclusive<u64>,
     ) -> Timeline {
+        let timelines = archive.timelines().await.unwrap();
+        let has_nodes = |it: &&Listed| it.1.iter().any(|it| it.cluster_id == nodes);
+        let source = timelines.iter().rfind(has_nodes).or(timelines.first());
+        archive_restored(archive, nodes, minutes, source.map(|it| it.0)).await
+    }
+
+    async fn archive_restored(
+        archive: &Archive,
+        nodes: &str,
+        minutes: std::ops::RangeInclusive<u64>,
+        source: Option<Timeline>,
+    ) -> Timeline {
         let journal = MemoryJournal::new("prod");
         let description = Description {
+            filled_from: source.map(|it| FilledFrom {
+                key: it.key,
+                position: Position(1),
+            }),
             id: JournalId(*minutes.start()),
             cluster_id: nodes.into(),
             generation: minutes.start() * MINUTE_MS,
@@ -266,6 +329,32 @@ pub mod tests {
             );
             assert!(error.contains(&format!("{drill} is a copy")), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn production_stays_the_original_through_a_restore_of_its_own() {
+        let archive = Archive::open("memory:///shared").unwrap();
+        archive_life(&archive, "prod", 0..=19).await;
+        let drill = archive_life(&archive, "drill", 10..=30).await;
+        let restored = archive_life(&archive, "prod", 20..=30).await;
+        let text = describe(&branches(&archive, None, Moment::Newest).await.unwrap());
+        assert!(
+            text.contains(&format!("{restored} is the original")),
+            "{text}"
+        );
+        assert!(text.contains(&format!("{drill} is a copy")), "{text}");
+    }
+
+    #[tokio::test]
+    async fn a_lost_original_may_continue_on_the_nodes_of_an_earlier_drill() {
+        let archive = Archive::open("memory:///shared").unwrap();
+        let prod = archive_life(&archive, "prod", 0..=30).await;
+        archive_life(&archive, "standby", 10..=15).await;
+        let moved = archive_restored(&archive, "standby", 40..=45, Some(prod)).await;
+        assert_eq!(
+            choose(&archive, None, Moment::Newest).await.unwrap().0,
+            moved
+        );
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::branches::{have_same_nodes, replaces};
 use super::moment::{Moment, last_part};
-use super::store::{Archive, Contents, Timeline};
+use super::store::{Archive, Contents, Listed, Timeline};
 use crate::metrics::now_ms;
 
 /// The first moment that must stay restorable, in milliseconds since 1970.
@@ -44,8 +44,9 @@ pub async fn delete_old(
 /// Deletes the old moments of the timelines that `own` has replaced. It must be the archive's only
 /// branch, so that all of these have ended.
 ///
-/// A timeline of other nodes stays whole until its replacement has run for the whole period. Until
-/// then it may be production, whose archiver is only late, and `own` a drill with a shorter period.
+/// A timeline that only seems to have ended may be production, whose archiver is down, and `own` a
+/// drill. So it stays whole until its replacement has run for the whole period, and its last moment
+/// stays for good.
 pub async fn delete_replaced(
     archive: &Archive,
     own: Timeline,
@@ -59,19 +60,40 @@ pub async fn delete_replaced(
         let contents = archive.contents(old.0).await?;
         let last = contents.timed_parts().next_back();
         let is_old = |time_ms: u64| time_ms < oldest_ms;
-        let mut replacements = timelines.iter().filter(|it| replaces(it, old));
-        if last.is_none_or(|part| is_old(part.time_ms))
-            && replacements.any(|(timeline, _)| is_old(timeline.generation))
-        {
+        let replacements = Vec::from_iter(timelines.iter().filter(|it| replaces(it, old)));
+        let is_outlasted = replacements.iter().any(|it| is_old(it.0.generation));
+        let is_proven = has_surely_ended(archive, old, &replacements).await?;
+        if is_proven && is_outlasted && last.is_none_or(|part| is_old(part.time_ms)) {
             archive.delete_timeline(old.0).await?;
-            if contents.end().is_some() {
-                tracing::info!(timeline = %old.0, "a replaced timeline is deleted from the archive");
-            }
-        } else if have_same_nodes(own, old) {
+            tracing::info!(timeline = %old.0, "a replaced timeline is deleted from the archive");
+        } else if is_proven || is_outlasted {
             delete_old(archive, old.0, &contents, oldest_ms).await?;
         }
     }
     Ok(())
+}
+
+/// Whether the timeline's own nodes have closed it, or a recovery has heard from all its adapters.
+async fn has_surely_ended(
+    archive: &Archive,
+    old: &Listed,
+    replacements: &[&Listed],
+) -> anyhow::Result<bool> {
+    for later in replacements {
+        if have_same_nodes(old, later) {
+            return Ok(true);
+        }
+        let is_source = later.1.as_ref().and_then(|it| it.source) == Some(old.0.key);
+        if is_source
+            && archive
+                .report(later.0)
+                .await?
+                .is_some_and(|it| !it.is_lossy)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 #[cfg(test)]
@@ -83,17 +105,37 @@ mod tests {
     use crate::archive::branches::tests::{MINUTE_MS, archive_life};
     use crate::archive::moment::end_in_archive;
     use crate::archive::moment::tests::written;
+    use crate::archive::store::ReportRecord;
 
     #[tokio::test]
     async fn a_replaced_timeline_goes_once_its_replacement_has_outlasted_the_period() {
         let archive = Archive::open("memory:///kept").unwrap();
-        let old = archive_life(&archive, "old", 0..=5).await;
-        let new = archive_life(&archive, "new", 10..=30).await;
+        let old = archive_life(&archive, "prod", 0..=5).await;
+        let new = archive_life(&archive, "prod", 10..=30).await;
         for (oldest_minute, expected) in [(8, vec![old, new]), (11, vec![new])] {
             let deleted = delete_replaced(&archive, new, oldest_minute * MINUTE_MS);
             deleted.await.unwrap();
             let timelines = archive.timelines().await.unwrap();
             assert_eq!(Vec::from_iter(timelines.iter().map(|it| it.0)), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_timeline_of_other_nodes_goes_only_after_a_complete_recovery() {
+        let archive = Archive::open("memory:///kept").unwrap();
+        let old = archive_life(&archive, "old", 0..=5).await;
+        let new = archive_life(&archive, "new", 10..=30).await;
+        let is_kept = async || {
+            let deleted = delete_replaced(&archive, new, 20 * MINUTE_MS);
+            deleted.await.unwrap();
+            archive.contents(old).await.unwrap().end().is_some()
+        };
+        assert!(is_kept().await);
+        for is_lossy in [true, false] {
+            let lines = Vec::new();
+            let report = ReportRecord { is_lossy, lines };
+            archive.keep_report(new, &report).await.unwrap();
+            assert_eq!(is_kept().await, is_lossy);
         }
     }
 

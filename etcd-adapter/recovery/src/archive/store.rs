@@ -133,6 +133,9 @@ pub struct JournalRecord {
     pub id: u64,
     /// The other lineages that this journal stands in for.
     pub replaces: Vec<u64>,
+    /// The key of the timeline that it was restored from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<u64>,
 }
 
 impl JournalRecord {
@@ -144,6 +147,7 @@ impl JournalRecord {
             cluster_id: journal.cluster_id.clone(),
             id: journal.id.0,
             replaces: journal.replaces.iter().map(|lineage| lineage.0).collect(),
+            source: journal.filled_from.map(|it| it.key),
         }
     }
 }

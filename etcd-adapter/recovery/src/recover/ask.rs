@@ -449,6 +449,7 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
     for Branch {
         timeline,
         mut contents,
+        copied_ms,
     } in branches
     {
         contents.parts = archive.without_unreadable_end(contents.parts).await?;
@@ -489,6 +490,7 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
             last,
             mark: runs.last().and_then(|run| run.mark),
             generations,
+            copied_ms,
         });
     }
     Ok(all)

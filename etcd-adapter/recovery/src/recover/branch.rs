@@ -39,7 +39,7 @@ use proto::tool::TOOL;
 use proto::{Mark, Position};
 
 use super::plan::Orders;
-use super::survey::{Known, Place, Survey};
+use super::survey::{Archived, Known, Place, Survey};
 use crate::archive::branches::went_on;
 use crate::archive::moment::time;
 use crate::blocked::{Blocked, Cause};
@@ -344,9 +344,16 @@ fn apart_from(
     apart
 }
 
-/// Whether this copy shows that its journal went on after the `latest` one had begun to replace it.
-/// That does not count while the latest one works, because a recovery then has nothing to choose.
-fn has_gone_on(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known) -> bool {
+/// Whether nothing but the archive has a journal of these nodes.
+fn is_only_archived(survey: &Survey, name: &str, journal: &Known) -> bool {
+    let copies = survey.copies(name).into_iter();
+    let mut of_nodes = copies.filter(|(_, it)| it.cluster_id == journal.cluster_id);
+    of_nodes.all(|(place, _)| matches!(place, Place::Archive(_)))
+}
+
+/// Whether this copy of an earlier journal is a branch beside the `latest` one. That does not count
+/// while the latest one works, because a recovery then has nothing to choose.
+fn is_beside(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known) -> bool {
     let (place, journal) = copy;
     let serving = survey.serving.as_ref().map(|it| it.identity());
     if serving == Some(latest.identity) {
@@ -363,6 +370,11 @@ fn has_gone_on(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Kno
     if journal.cluster_id.is_empty() || journal.cluster_id == latest.cluster_id {
         return false;
     }
+    // This cluster has never moved to the latest journal, so that one may come from a drill during
+    // the outage, and lack the writes that were not archived yet.
+    if !matches!(place, Place::Archive(_)) && is_only_archived(survey, name, latest) {
+        return true;
+    }
     let has_nodes = |it: &Known| it.cluster_id == latest.cluster_id;
     let copies = survey.copies(name).into_iter().map(|(_, it)| it);
     let of_copies = copies.filter(has_nodes).map(|it| it.identity.generation);
@@ -375,18 +387,24 @@ fn has_gone_on(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Kno
     )
 }
 
-/// Says which journal is the original, if the `latest` one is a restored copy of another.
-fn which_is_which(survey: &Survey, latest: &Known, others: &[&(Place, Known)]) -> Option<String> {
-    let originals = others
-        .iter()
-        .filter(|(_, it)| it.identity != latest.identity && latest.continues(it));
+/// Says which branch is the original, if another one is known to be a restored copy.
+fn which_is_which(survey: &Survey, name: &str, latest: &Known) -> Option<String> {
+    let is_foreign = |it: &&Archived| {
+        it.journal.identity == latest.identity && is_only_archived(survey, name, latest)
+    };
+    let copy = survey.archived().find(|it| it.copied_ms.is_some());
+    let copy = copy.or_else(|| survey.archived().find(is_foreign))?;
+    let restored = &copy.journal;
+    let is_original = |it: &Known| {
+        it.cluster_id != restored.cluster_id && (restored.continues(it) || it.continues(restored))
+    };
+    let originals = survey.copies(name).into_iter();
+    let originals = originals.filter(|(_, it)| is_original(it));
     let (original, _) = originals.max_by_key(|(place, _)| survey.written_ms(place))?;
-    let until = Some(survey.written_ms(original)).filter(|it| *it > 0)?;
     Some(format!(
-        " The first is a copy that a restore made at {} UTC, as a drill does. The original is in {original}, and \
-         went on until {} UTC.",
-        time(latest.identity.generation),
-        time(until)
+        " The one in {} is a copy from {} UTC, as a drill makes. The original is in {original}.",
+        copy.place(),
+        time(copy.copied_ms.unwrap_or(restored.identity.generation)),
     ))
 }
 
@@ -423,7 +441,7 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
                         .any(|log| log.description.identity() == it.identity)
             }
         };
-        !latest.continues(it) || has_worked || has_gone_on(survey, name, (place, it), latest)
+        !latest.continues(it) || has_worked || is_beside(survey, name, (place, it), latest)
     };
     let others: Vec<_> = copies.iter().filter(contradicts).collect();
     if others.is_empty() {
@@ -474,7 +492,7 @@ fn ask_for_choice(
     others: &[&(Place, Known)],
 ) -> Blocked {
     let name = orders.name;
-    let which = which_is_which(survey, latest, others).unwrap_or_default();
+    let which = which_is_which(survey, name, latest).unwrap_or_default();
     let latest = latest.identity;
     let mut journals = vec![latest];
     for (_, it) in others {

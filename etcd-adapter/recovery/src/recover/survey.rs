@@ -109,6 +109,8 @@ pub struct Archived {
     pub mark: Option<Mark>,
     /// The generations of all timelines of its nodes.
     pub generations: Vec<u64>,
+    /// See [`Branch::copied_ms`](crate::archive::branches::Branch::copied_ms).
+    pub copied_ms: Option<u64>,
 }
 
 impl Archived {

@@ -245,6 +245,7 @@ impl Survey {
             last: None,
             mark: None,
             generations: Vec::new(),
+            copied_ms: None,
         };
         Survey {
             archive: Ok(vec![archived]),
@@ -265,6 +266,7 @@ impl Survey {
             last: None,
             mark: None,
             generations: vec![100],
+            copied_ms: None,
         };
         self.archive.as_mut().unwrap().push(drill);
         self
@@ -557,12 +559,25 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
     };
     let source = |survey: &Survey, continues| Ok(survey.by_hand(continues)?.unwrap().1);
     let of_drill = Place::Archive(drill().into());
-    let replaced = lost().with(until(100)).with_drill();
-    assert_eq!(source(&replaced, None), Ok(of_drill.clone()));
+    let in_the_outage = lost().with(until(99)).with_drill();
+    assert_eq!(source(&in_the_outage, None), Err(Cause::Forked));
+
+    // An adapter has followed the later journal, so only the times can tell.
+    let moved = Summary {
+        cluster_id: "drill".into(),
+        key: drill().key,
+        generation: drill().generation,
+        ..summary("a2", 1000)
+    };
+    let replaced = || lost().with(moved.clone()).with_drill();
+    let has_stopped = replaced().with(until(100));
+    assert_eq!(source(&has_stopped, None), Ok(of_drill.clone()));
+    let went_on = replaced().with(until(101));
+    assert_eq!(source(&went_on, None), Err(Cause::Forked));
 
     let by_adapter = lost().with(until(101)).with_drill();
     let by_archive = lost().with_archive(50).with_drill();
-    let mut by_log = lost().with_log(2, 1, 50).with_drill();
+    let mut by_log = replaced().with_log(2, 1, 50);
     by_log.log_times.insert(log_place(2), 101);
     for survey in [&by_adapter, &by_archive, &by_log] {
         assert_eq!(survey.step(), Err(Cause::Forked));

@@ -14,7 +14,7 @@ use proto::JournalName;
 
 use super::{Held, Journals, NewWork, is_split_of};
 use crate::archive::archive_of;
-use crate::archive::branches::branches;
+use crate::archive::branches::{self, branches};
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
 use crate::restore::{Past, Print};
@@ -170,7 +170,12 @@ impl Merge<'_> {
                 }
                 let name = format!("{main_name}-{kind}");
                 let archive = Archive::open(&archive_of(place, kind))?;
-                let past = Past::of_archive(&archive, None, Some(&name), moment).await?;
+                let main_journal = main_journal.context("the main state names no journal")?;
+                let of_main = (&Archive::open(place)?, main_journal.into());
+                let timeline = branches::beside(of_main, &archive, &name, moment).await?;
+                let timeline = timeline.map(|it| it.to_string());
+                let past =
+                    Past::of_archive(&archive, timeline.as_deref(), Some(&name), moment).await?;
                 let held = self.hold(past).await?;
                 ensure!(
                     held.content.split_at(kind) >= main.split_at(kind),

@@ -272,9 +272,17 @@ impl Site for Surroundings {
             survey.archive = Ok(Vec::new());
         }
         if self.world.bug == Some(PlantedBug::DrillWins) {
-            let answers = survey.adapters.values_mut().flatten();
-            answers.for_each(|summary| summary.time_ms = 0);
-            survey.log_times.clear();
+            // A recovery takes two journals of the same nodes for one branch.
+            let own = survey
+                .logs
+                .first()
+                .map(|it| it.description.cluster_id.clone());
+            if let (Ok(branches), Some(own)) = (&mut survey.archive, own) {
+                branches.drain(..branches.len().saturating_sub(1));
+                for latest in branches {
+                    latest.journal.cluster_id.clone_from(&own);
+                }
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The story `drills`: a careful operator restores production's archive on a second site, whose
 //! archiver has the same prefix. The [bucket](super::bucket) has its faults meanwhile, and at the
-//! end production loses its quorum.
+//! end production loses its quorum. In some worlds, the drill is held during that outage.
 //!
 //! 1. After its next listing, the moment that the archiver calls restorable is restored exactly.
 //!    The archive then heals.
@@ -66,12 +66,22 @@ impl Recovery {
         self.pause(Duration::ZERO, KEEP).await;
         self.upset_bucket().await?;
         let production = self.restorable().context("nothing is restorable")?.0;
-        // Then only production's own machines know that it has gone on.
-        let is_archiver_cut_off = self.rng.random_bool(0.3);
+        // Then only production's own machines have its last writes.
+        let is_archiver_cut_off = self.rng.random_bool(0.4);
+        let mut held = None;
         if is_archiver_cut_off {
             self.partition(&[HOSTS[0]], true);
+            self.write_through(0, RECOVERS).await?;
+            if self.rng.random() {
+                self.world.trace.counted("drill-in-outage", production);
+                held = Some(self.lose_production(true).await?);
+            }
         }
         let drill = self.hold_drill(is_archiver_cut_off).await?;
+        if held.is_none() {
+            self.write_through(0, RECOVERS).await?;
+        }
+        sleep(CHECK_EVERY).await;
         if !is_archiver_cut_off {
             self.both_report_branches(&drill).await?;
             for _ in 0..self.rng.random_range(0..3) {
@@ -83,8 +93,11 @@ impl Recovery {
         }
         let taken = self.surroundings.bucket.taken();
         ensure!(taken.is_empty(), "the other side has deleted {taken:?}");
-        self.lose_production(production, is_archiver_cut_off)
-            .await?;
+        let held = match held {
+            Some(held) => held,
+            None => self.lose_production(is_archiver_cut_off).await?,
+        };
+        self.recover_production(production, held).await?;
         self.end_drill(&drill).await;
         self.log("deletes the drill's folder");
         for (_, path) in self.surroundings.bucket.objects_of(Side::Drill) {
@@ -219,9 +232,6 @@ impl Recovery {
             Ok(timeout(CALL_TIMEOUT, kv.put(request)).await??)
         };
         RECOVERS.until("the drill takes a write", put).await?;
-        self.write_through(0, RECOVERS).await?;
-        // An adapter's state shows the time of its last status report.
-        sleep(CHECK_EVERY).await;
         Ok(Drill {
             adapter,
             archiver,
@@ -248,14 +258,9 @@ impl Recovery {
         }
     }
 
-    /// Loses most or all of production's machines. The archiver has time to recover, and then the
-    /// operator does.
-    async fn lose_production(
-        &mut self,
-        production: Timeline,
-        leaves_survivor: bool,
-    ) -> anyhow::Result<()> {
-        let mut held = self.restore_reported().await?;
+    /// Loses most or all of production's machines. Returns the keys that its archive holds.
+    async fn lose_production(&mut self, leaves_survivor: bool) -> anyhow::Result<BTreeSet<Bytes>> {
+        let held = self.restore_reported().await?;
         let nodes = self.slots.len();
         let is_total = !leaves_survivor && self.rng.random();
         let count = if is_total { nodes } else { nodes / 2 + 1 };
@@ -265,6 +270,15 @@ impl Recovery {
             sleep(Duration::from_millis(50)).await;
         }
         self.lose_disks(&lost, false).await;
+        Ok(held)
+    }
+
+    /// The archiver has time to recover, and then the operator does.
+    async fn recover_production(
+        &mut self,
+        production: Timeline,
+        mut held: BTreeSet<Bytes>,
+    ) -> anyhow::Result<()> {
         self.reconnect();
         self.restart_all();
         self.pause(Duration::ZERO, HOLD * 3).await;

@@ -420,9 +420,15 @@ impl Recovery {
             // Otherwise, a recovery loses nothing unless an adapter has failed.
             Cause::MaxLoss => is_unloaded() || self.ledger.has_adapter_failed(),
             Cause::NoSource => is_unloaded(),
-            // An old majority may have gone on beside a recovered journal, and a person must then
-            // choose between them in the next outage.
-            Cause::Forked => self.ledger.fence_lies() || self.count("returned-volume") > 0,
+            // An old majority may have gone on beside a recovered journal, or only the archive may
+            // be left of that journal. A person must choose then.
+            Cause::Forked => {
+                let is_doubtful = self.ledger.fence_lies()
+                    || self.count("returned-volume") > 0
+                    || self.ledger.has_adapter_failed()
+                    || is_unloaded();
+                self.count("recovery") > 0 && is_doubtful
+            }
             _ => false,
         };
         let mut since = Instant::now();
