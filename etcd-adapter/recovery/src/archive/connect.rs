@@ -56,6 +56,7 @@ impl Stores {
             ObjectStoreScheme::Memory => Stores::of(client(&url, &scheme, &[])?),
             _ => {
                 // The operator's own variables come later, and win.
+                let variables = &variables_for(&scheme, variables);
                 let mut settings = Vec::new();
                 if has_plain_endpoint(&scheme, variables)? {
                     // As in Amazon's tools, the scheme decides.
@@ -104,6 +105,20 @@ pub fn store_error(error: object_store::Error) -> anyhow::Error {
     anyhow!(text)
 }
 
+/// The variables that the provider's own tools would read. The library also takes names such as
+/// `REGION`, which belong to other programs. An empty value is what a template leaves of no value.
+fn variables_for(scheme: &ObjectStoreScheme, variables: &Variables) -> Vec<(String, String)> {
+    let prefixes: &[&str] = match scheme {
+        ObjectStoreScheme::AmazonS3 => &["AWS_"],
+        ObjectStoreScheme::MicrosoftAzure => &["AZURE_", "IDENTITY_ENDPOINT"],
+        _ => &["GOOGLE_", "SERVICE_ACCOUNT"],
+    };
+    let counts = |(name, value): &&(String, String)| {
+        !value.is_empty() && prefixes.iter().any(|prefix| name.starts_with(prefix))
+    };
+    variables.iter().filter(counts).cloned().collect()
+}
+
 fn url_of(place: &str) -> anyhow::Result<Url> {
     let directory = || Url::from_directory_path(absolute(place).ok()?).ok();
     let url = Url::parse(place).ok().or_else(directory);
@@ -125,7 +140,10 @@ fn client(
     variables: &Variables,
 ) -> anyhow::Result<Arc<dyn ObjectStore>> {
     let bucket = url.host_str().unwrap_or_default();
-    ensure!(is_name(bucket), "`{bucket}` is no name of a bucket");
+    ensure!(
+        bucket.is_empty() || is_name(bucket),
+        "`{bucket}` is no name of a bucket"
+    );
     if *scheme != ObjectStoreScheme::AmazonS3 {
         let opened = object_store::parse_url_opts(url, variables.iter().cloned());
         return Ok(opened.map_err(store_error)?.0.into());
@@ -163,6 +181,8 @@ enum Use {
     Url,
     /// A part of a host's name.
     Name,
+    /// The path of a URL.
+    Path,
     /// A part of a request's header.
     Header,
     Other,
@@ -179,6 +199,7 @@ fn use_of(scheme: &ObjectStoreScheme, variable: &str) -> Use {
                 Use::Url
             }
             Ok(S3::Region | S3::DefaultRegion) => Use::Name,
+            Ok(S3::ContainerCredentialsRelativeUri) => Use::Path,
             Ok(S3::AccessKeyId | S3::Token) => Use::Header,
             _ => Use::Other,
         },
@@ -205,6 +226,7 @@ fn has_plain_endpoint(scheme: &ObjectStoreScheme, variables: &Variables) -> anyh
             Use::Endpoint => is_plain |= is_plain_url(name, value)?,
             Use::Url => drop(is_plain_url(name, value)?),
             Use::Name => ensure!(is_name(value), "{name} is `{value}`, which is no name"),
+            Use::Path => drop(is_plain_url(name, &format!("http://localhost{value}"))?),
             Use::Header => ensure!(
                 !value.contains(char::is_control),
                 "{name} has a line break or another control character"
@@ -229,7 +251,7 @@ fn is_plain_url(variable: &str, value: &str) -> anyhow::Result<bool> {
 
 fn is_name(text: &str) -> bool {
     let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
-    text.chars().all(is_allowed)
+    text.chars().all(is_allowed) && Url::parse(&format!("https://a.{text}.example")).is_ok()
 }
 
 #[cfg(test)]
@@ -255,7 +277,6 @@ mod tests {
             for value in [
                 "127.0.0.1:9000",
                 "minio:9000",
-                "",
                 " http://a",
                 "http://a:99999",
             ] {
@@ -273,11 +294,20 @@ mod tests {
     fn other_values_that_no_request_can_carry_are_refused() {
         for (name, value) in [
             ("AWS_REGION", "eu west"),
+            ("AWS_REGION", "xn--a"),
+            ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/a b"),
             ("AWS_ACCESS_KEY_ID", "backup\n"),
             (CA_BUNDLE, "/dev/null"),
         ] {
             let error = refusal("s3://backup", name, value).expect(name);
             assert!(error.contains(name), "{error}");
+        }
+    }
+
+    #[test]
+    fn empty_values_and_other_programs_variables_do_not_count() {
+        for (name, value) in [(CA_BUNDLE, ""), ("AWS_ENDPOINT", ""), ("ENDPOINT", "foo")] {
+            assert_eq!(refusal("s3://backup", name, value), None);
         }
     }
 
