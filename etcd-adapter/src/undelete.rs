@@ -158,6 +158,7 @@ impl Args {
                 "this was a dry run, and nothing was changed",
             ));
         }
+        let unsure = plan.unsure.clone();
         let mut done = Done::default();
         // A dry run gets here only with a plan that has no writes.
         let written = undelete.write(&target, plan, &mut done).await;
@@ -182,6 +183,14 @@ impl Args {
         done.lost
             .iter()
             .for_each(|(key, why)| println!("not back   {}: {why}", printable(key)));
+        if let Some(key) = unsure.iter().find(|key| done.lost.contains_key(*key)) {
+            let key = printable(key);
+            bail!(
+                "{} keys are not back. {key} was probably being deleted at that moment already. Wait until it is \
+                 gone, find its previous change with `{TOOL} history {key}`, and plan again with that position as --at",
+                done.lost.len()
+            );
+        }
         ensure!(
             done.lost.is_empty(),
             "{} keys are not back. If keys were deleted again or meanwhile, stop what deletes them, and restart the \

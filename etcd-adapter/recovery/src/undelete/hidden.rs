@@ -11,12 +11,15 @@
 //! - Only its own deletion takes the objects that every namespace has. Later changes do not count
 //!   then, however long the namespace hangs.
 //!
-//! This can be wrong, so a plan still names these objects as unsure.
+//! This can be wrong, so a plan still names these objects as unsure. Any other object is deleted in
+//! steps only if it has a finalizer, and its last change may as well be a wanted one. That version
+//! comes back, and the plan names it as unsure if it was written shortly before the deletion.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use etcd_replica::env::Change;
+use etcd_state::mvcc::Key;
 
 use super::history::{Kind, LONGEST_MS, QUIET_MS};
 use super::keys::{Item, Selection};
@@ -26,6 +29,8 @@ use crate::archive::moment::End;
 #[derive(Default)]
 pub(super) struct Hidden {
     suspects: BTreeMap<Bytes, Suspect>,
+    /// When each encrypted key was last changed.
+    changed_ms: BTreeMap<Key, u64>,
 }
 
 /// An encrypted object that has changed.
@@ -43,6 +48,18 @@ struct Suspect {
 }
 
 impl Hidden {
+    /// Takes each change of an encrypted key, also those before the moment. Returns whether it is a
+    /// deletion that closely follows a change.
+    pub fn follows_change(&mut self, change: &Change<'_>) -> bool {
+        let key = &change.row.key;
+        if !change.row.is_tombstone() {
+            self.changed_ms.insert(key.clone(), change.time_ms);
+            return false;
+        }
+        let changed_ms = self.changed_ms.remove(key);
+        changed_ms.is_some_and(|it| it.abs_diff(change.time_ms) <= LONGEST_MS)
+    }
+
     /// Takes each change of the selection. If it ends a hidden deletion, returns where that began.
     pub fn on_change(
         &mut self,

@@ -393,7 +393,10 @@ impl<F: Fn(Event<'_>)> History<F> {
                 Some(group) => group,
                 None => {
                     let group = seen.join_or_begin(change, self.start);
-                    seen.note_younger(change, previous, self.start);
+                    // The last version of such an object has a deletion time, so it is of no use.
+                    if !self.selection.may_hide_deletion(key, item) {
+                        seen.note_younger(change, previous, self.start);
+                    }
                     group
                 }
             };
@@ -533,10 +536,13 @@ impl<F: Fn(Event<'_>) + Send + Sync> Observer for History<F> {
     }
 
     fn on_change(&self, change: Change<'_>) {
+        let mut previous = change.previous.as_ref().map(Item::of_row);
+        if let Some(item) = previous.as_mut().filter(|it| it.is_encrypted()) {
+            item.is_suspect = self.seen.lock().hidden.follows_change(&change);
+        }
         if matches!(self.start, Start::Moment(at) if change.position < at) {
             return;
         }
-        let previous = change.previous.as_ref().map(Item::of_row);
         let new = (!change.row.is_tombstone()).then(|| Item::of_row(change.row));
         let (kind, item) = match (&previous, &new) {
             (Some(old), Some(new)) if new.is_deleting() && !old.is_deleting() => {

@@ -55,6 +55,9 @@ pub(super) struct Item {
     pub created: Revision,
     pub modified: Revision,
     pub has_lease: bool,
+    /// Whether this version is encrypted, and was written shortly before its key was deleted. It may
+    /// have a deletion time then.
+    pub is_suspect: bool,
 }
 
 pub(super) type Items = BTreeMap<Bytes, Item>;
@@ -274,8 +277,7 @@ impl Selection {
     /// Whether this version is encrypted, and of a kind that always gets a deletion time before it
     /// is removed.
     pub(super) fn may_hide_deletion(&self, key: &[u8], item: &Item) -> bool {
-        matches!(item.value, Value::Encrypted(_))
-            && [NAMESPACES, CRDS, CLAIMS, VOLUMES].contains(&self.place(key).kind)
+        item.is_encrypted() && [NAMESPACES, CRDS, CLAIMS, VOLUMES].contains(&self.place(key).kind)
     }
 
     /// If an undelete never brings this key back, the name under which it counts such keys.
@@ -303,6 +305,7 @@ impl Item {
             created,
             modified,
             has_lease: lease != 0,
+            is_suspect: false,
         }
     }
 
@@ -318,6 +321,10 @@ impl Item {
 
     pub fn object(&self) -> Option<&Object> {
         self.value.object()
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.value, Value::Encrypted(_))
     }
 
     pub fn is_deleting(&self) -> bool {

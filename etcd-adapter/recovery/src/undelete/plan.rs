@@ -106,8 +106,8 @@ pub struct Plan {
     /// The number of Kubernetes' values to be created whose owners and deletion times cannot be
     /// read.
     pub opaque: usize,
-    /// The encrypted namespaces, CRDs, claims and volumes that are to be created, or that get new
-    /// contents. Any of them may have a deletion time.
+    /// The encrypted objects that may well have a deletion time, and are to be created or get new
+    /// contents.
     pub unsure: BTreeSet<Bytes>,
     /// Whether an object to be created has or had dependents, or is one. The garbage collector may
     /// then remember an owner as absent, and only its restart ends that.
@@ -485,7 +485,7 @@ impl<'a> Planner<'a> {
             self.plan.opaque += usize::from(item.object().is_none());
             for key in selection.containers_of(key).chain([(*key).clone()]) {
                 let future = self.future(&key);
-                if future.is_some_and(|item| selection.may_hide_deletion(&key, item)) {
+                if future.is_some_and(|it| it.is_suspect || selection.may_hide_deletion(&key, it)) {
                     self.plan.unsure.insert(key);
                 }
             }

@@ -656,6 +656,8 @@ fn the_deletion_of_an_encrypted_namespace_begins_with_its_change() {
     ];
     assert_eq!(groups(&initial, &changes), [(1000, 3002, 4)]);
     let plan = undone(&initial, Start::Moment(Position(1000)), &changes);
+    let (deletions, _) = replayed(&initial, Start::Moment(Position(1000)), &changes);
+    assert_eq!(deletions.younger(), 0, "a later moment would be too late");
     let namespace = plan.writes().next().unwrap();
     assert_eq!(namespace.value, Some(encrypted(SHOP, "labelled").1.bytes));
     assert_eq!(written(&plan).len(), 4);
@@ -671,6 +673,19 @@ fn the_deletion_of_an_encrypted_namespace_begins_with_its_change() {
         groups(&initial, &changes),
         [(1000, 1001, 1), (2000, 2001, 1)]
     );
+}
+
+#[test]
+fn an_encrypted_object_that_changed_just_before_its_deletion_is_unsure() {
+    let [held, quiet] = ["a/shop/held", "a/shop/quiet"];
+    let initial = [plain(SHOP), encrypted(held, "1"), encrypted(quiet, "1")];
+    let changes = [
+        (10, Did::Put(encrypted(held, "2"))),
+        (20, Did::Delete(held)),
+        (21, Did::Delete(quiet)),
+    ];
+    let plan = undone(&initial, Start::Moment(Position(20)), &changes);
+    assert_eq!(Vec::from_iter(plan.unsure.iter().map(name)), ["held"]);
 }
 
 #[test]
