@@ -130,6 +130,8 @@ impl Cluster {
             "--advertise-client-urls=http://127.0.0.1:0",
             "--serving-threads=0",
             "--checkpoint-tail-bytes=10000",
+            // The ring of recent events grows to a sixteenth of this, and would look like a leak.
+            "--max-client-memory-bytes=16MiB",
         ];
         let config = Config::load(flags, BTreeMap::new()).unwrap();
         // Each step stands for a minute.
