@@ -13,10 +13,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use proto::JournalId;
-use proto::etcd::alarm_request::AlarmAction;
 use proto::etcd::cluster_client::ClusterClient;
-use proto::etcd::maintenance_client::MaintenanceClient;
-use proto::etcd::{AlarmRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use proto::etcd::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 use proto::journal::GroupStatus;
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::sleep;
@@ -74,7 +72,7 @@ pub enum Fault {
     /// Another program takes every free block, and later deletes its file. A node that was writing
     /// at that moment may exit, and is then started again.
     FillDisk,
-    /// The same on the tmpfs of a separate adapter. An operator disarms the alarm afterwards.
+    /// The same on the tmpfs of a separate adapter.
     FillTmpfs,
     /// The machine dies, and returns with an empty disk. An operator replaces a member.
     Wipe,
@@ -341,7 +339,6 @@ impl Deployment {
             Fault::FillTmpfs => {
                 self.fillers(fault, machines)
                     .try_for_each(fs::remove_file)?;
-                self.disarm_alarms().await?;
             }
             Fault::Wipe => {
                 for &machine in machines.iter().filter(|_| self.has_members()) {
@@ -485,27 +482,6 @@ impl Deployment {
             sleep(FILL_EVERY).await;
             self.fill(fault, machines)?;
         }
-    }
-
-    /// Returns once no adapter raises an alarm again.
-    async fn disarm_alarms(&self) -> anyhow::Result<()> {
-        let mut maintenance = MaintenanceClient::new(self[0].channel());
-        let is_disarmed = async || {
-            sleep(2 * FILL_EVERY).await;
-            let listed = maintenance.alarm(AlarmRequest::default()).await?;
-            let alarms = listed.into_inner().alarms;
-            for alarm in &alarms {
-                let disarm = AlarmRequest {
-                    action: AlarmAction::Deactivate.into(),
-                    member_id: alarm.member_id,
-                    alarm: alarm.alarm,
-                };
-                maintenance.alarm(disarm).await?;
-            }
-            ensure!(alarms.is_empty(), "{alarms:?}");
-            Ok(())
-        };
-        eventually("no alarm is raised", is_disarmed).await
     }
 
     /// Removes the member and adds it again, as etcd requires after the loss of a disk.

@@ -57,7 +57,7 @@ use proto::{Mark, Position};
 use crate::config::ReplicaConfig;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
-use crate::process::store_space::{FileSystem, Space, StoreSpace};
+use crate::process::store_space::{Space, StoreSpace};
 use crate::summary::{Summary, departed_adapters, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::{DataDirectory, Drive};
@@ -259,10 +259,6 @@ impl Replica {
             .is_some_and(StoreSpace::is_below_reserve)
     }
 
-    fn is_shared_disk_full(&self) -> bool {
-        self.config.file_system == FileSystem::Shared && self.is_below_reserve()
-    }
-
     /// Whether the store lacks the disk space for a write. An essential write may use half of the
     /// reserve.
     pub fn lacks_space(&self, is_essential: bool) -> bool {
@@ -285,11 +281,11 @@ impl Replica {
             .map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
     }
 
-    /// Returns a NOSPACE alarm for this member while the journal or a shared disk lacks the space
+    /// Returns a NOSPACE alarm for this member while the journal or the store lacks the space
     /// for this adapter's writes. Unlike other alarms, this one is not in the replicated state, and
     /// needs no disarming: it disappears once there is space again.
     pub fn own_alarm(&self) -> Option<Alarm> {
-        let lacks_space = self.proposer.is_out_of_space() || self.is_shared_disk_full();
+        let lacks_space = self.proposer.is_out_of_space() || self.is_below_reserve();
         let raised = lacks_space && !self.view.has_alarm(AlarmKind::NoSpace);
         let member = self.member_id.get().copied().unwrap_or_default();
         raised.then_some(Alarm {
@@ -330,7 +326,7 @@ impl Replica {
     }
 
     /// Proposes the NOSPACE alarm for all adapters, unless the alarm is already active.
-    pub fn raise_no_space(&self) {
+    fn raise_no_space(&self) {
         let member = self.member_id.get().copied().unwrap_or_default();
         if !self.view.has_alarm(AlarmKind::NoSpace) {
             self.proposer.submit(Command::Alarm {

@@ -15,7 +15,6 @@ use super::Replica;
 use crate::auto_compaction::Schedule;
 use crate::config::AutoCompaction;
 use crate::env::Drive;
-use crate::process::store_space::FileSystem;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
 /// Time between two rounds of a periodic task, and between two attempts to take over the leadership
@@ -174,15 +173,14 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
     let quota = replica.config.limits.quota_bytes.unwrap_or(u64::MAX);
     loop {
         tokio::time::sleep(TICK).await;
-        // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of
-        // free space, so that the next write does not raise the alarm again. With partitions no
-        // quota raises the alarm.
+        // Disarm only if the data takes at most 90% of the quota, so that the next write does not
+        // raise the alarm again. With partitions no quota raises the alarm.
         let is_near_quota = replica.partitions.in_force().is_none()
             && replica.view.logical_bytes() > quota / 10 * 9;
-        if is_near_quota || replica.is_below_reserve() {
+        if is_near_quota {
             continue;
         }
-        // Only the adapter that raised an alarm knows whether its own disk has space again. So
+        // Only the adapter that raised an alarm knows whether its own quota has room again. So
         // leave the alarms of other live adapters to them, and disarm only this member's alarms and
         // those of members without a live adapter.
         let raised: Vec<_> = replica.view.with_state(|state| {
@@ -244,7 +242,8 @@ pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
 }
 
 /// Watches the store's free disk space, so that writes stop early enough that deletes and
-/// compactions still have space to run.
+/// compactions still have space to run. A shortage raises no alarm, because the other adapters may
+/// have space.
 pub async fn watch_store_space(replica: Arc<Replica>) {
     let Some(store_space) = &replica.store_space else {
         return;
@@ -270,14 +269,6 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
                     tracing::warn!(
                         "closed the oldest snapshot, because it kept the store from dropping old rows"
                     );
-                }
-                // Raise the alarm now if the store has no compacted rows left to delete. Otherwise
-                // the deletion will soon free space, so raise the alarm only once half of the
-                // reserve is used.
-                let is_lasting =
-                    replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
-                if is_lasting && replica.config.file_system == FileSystem::Own {
-                    replica.raise_no_space();
                 }
             }
             Ok(false) if was_below_reserve => {

@@ -37,10 +37,10 @@ impl Replica {
     }
 
     /// Whether a lack of disk space sends this adapter's clients to a standby adapter. Another
-    /// program may have filled a shared disk, so the other adapters may have space. Without a
+    /// program may have filled the disk, so the other adapters may have space. Without a
     /// standby adapter, this one stays ready, because it still serves reads and deletes.
-    fn fails_over_for_space(&self) -> bool {
-        self.is_shared_disk_full() && supervisor_stats::has_standby()
+    pub fn fails_over_for_space(&self) -> bool {
+        self.is_below_reserve() && supervisor_stats::has_standby()
     }
 
     /// Whether apply lags behind the journal. Time spent applying the current entry does not count,

@@ -1,8 +1,9 @@
 //! Disk space of the store: when writes must stop, and how much space is kept in reserve.
 //!
 //! When the free space falls below a reserve, the adapter refuses writes, long before a full disk
-//! would stop it. [`FileSystem`] says whether that concerns the other adapters. Deletes and
-//! compactions are still accepted then, and use the reserve.
+//! would stop it, and sends its clients to a standby adapter if there is one. Deletes and
+//! compactions are still accepted then, and use the reserve. The shortage concerns only this
+//! adapter, and ends by itself.
 //!
 //! A preallocated file, the ballast, holds back further space. The ballast is deleted whenever the
 //! store is opened. So even after the disk has filled up, the adapter has room to replay the
@@ -43,11 +44,9 @@ const FILE_BYTES: u64 = 64 << 20;
 /// Which programs write to the store's file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
-    /// Only the adapter does. All adapters hold the same data, so a shortage means that the cluster
-    /// has too much of it, and raises the NOSPACE alarm for all.
+    /// Only the adapter does.
     Own,
-    /// Other programs may fill it and free it again. So a shortage concerns only this adapter, and
-    /// ends by itself.
+    /// Other programs may fill it and free it again, so its reserve is smaller.
     Shared,
 }
 

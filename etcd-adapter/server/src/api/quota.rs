@@ -2,12 +2,19 @@
 //! guards the partition table. Without partitions there is one quota, which raises the NOSPACE
 //! alarm. A partition's quota raises none.
 
+use std::time::Duration;
+
 use etcd_replica::partitions::{self, DELETED_KEYS_MAX, InForce, Partition, Source, TableWrites};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::{Shared, status};
 use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command};
+
+/// Longest wait of a write for a failover, which usually takes half a second.
+const FAILOVER_MAX: Duration = Duration::from_secs(3);
+const FAILOVER_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 impl Shared {
     /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the
@@ -48,9 +55,23 @@ impl Shared {
         }
         let heals = || is_essential && partitions::only_frees_space(command);
         if self.replica.lacks_space(is_essential) && command::quota_cost(command) > 0 && !heals() {
-            return Err(status::NO_SPACE.into());
+            return Err(self.refusal_for_space().await);
         }
         Ok(caller)
+    }
+
+    /// The answer to a write for which the store lacks space. If a standby adapter can take it, the
+    /// write waits for the failover. A client that is refused before its connection drains would
+    /// repeat the write here, and then give up.
+    async fn refusal_for_space(&self) -> Status {
+        let deadline = Instant::now() + FAILOVER_MAX;
+        while !self.replica.proposer.is_failed_over() {
+            if !self.replica.fails_over_for_space() || Instant::now() >= deadline {
+                return status::NO_SPACE.into();
+            }
+            sleep(FAILOVER_CHECK_EVERY).await;
+        }
+        status::elsewhere()
     }
 
     /// Only root may change the table, whatever the permissions on its key, because it holds all

@@ -59,7 +59,7 @@ pub struct Report {
     pub accepts: bool,
     /// The adapter process can serve all requests.
     pub ready: bool,
-    /// The store lacks space on a shared disk. The adapter process fails over once it learns of a
+    /// The store lacks space. The adapter process fails over once it learns of a
     /// standby adapter.
     pub lacks_space: bool,
     /// The name of the thread that is stuck, or a note that apply is stuck.

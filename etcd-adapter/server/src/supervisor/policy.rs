@@ -257,6 +257,9 @@ impl SupervisionPolicy {
             _ => None,
         };
         let others_are_better = is_ready_since(self.others_since.unwrap_or(now) + READY_TWICE);
+        // A lack of space is no change of the leader, and writes wait for this failover.
+        let must_leave = self.report.lacks_space && is_ready_since(self.since)
+            || now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better;
         let is_trusted = self.is_trusted(now);
         let step = match &mut self.renewal {
             Some(Renewal {
@@ -275,9 +278,7 @@ impl SupervisionPolicy {
             Some(_) => Step::End,
             None => match (accepts, ready) {
                 (false, true) if is_trusted || !others_serve => Step::Accept,
-                (true, false)
-                    if now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better =>
-                {
+                (true, false) if must_leave => {
                     self.sent_away = true;
                     Step::SendAway
                 }
@@ -426,6 +427,16 @@ mod tests {
             assert_eq!(self.at(returned, true), Step::Nothing);
             returned
         }
+    }
+
+    #[test]
+    fn an_adapter_without_space_fails_over_at_the_first_answer() {
+        let mut scene = Scene::serving();
+        scene.other = Some(150);
+        scene.report.lacks_space = true;
+        assert_eq!(scene.at(200, false), Step::Nothing);
+        scene.other = Some(210);
+        assert_eq!(scene.at(400, false), Step::SendAway);
     }
 
     #[test]

@@ -290,6 +290,7 @@ async fn essential_writes_pass_the_alarm_until_half_of_the_reserve() {
     .await
     .unwrap();
     one.set_free_bytes(140_000);
+    one.raise_alarm().await;
     eventually("the alarm is raised", async || two.alarms().await == 1)
         .await
         .unwrap();

@@ -27,7 +27,7 @@ use crate::world::{bytes, calm, noise};
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Measures a fake disk of 1,000,000 bytes. The file `free` beside the store holds the number of
-/// free bytes. An adapter raises NOSPACE if less than its reserve is free, which is at least
+/// free bytes. An adapter refuses writes if less than its reserve is free, which is at least
 /// 150,000 bytes on this disk.
 fn fake_space(dir: &Path) -> io::Result<Space> {
     let free = std::fs::read_to_string(dir.join("free"))?
@@ -155,6 +155,17 @@ impl Replica {
             .len()
     }
 
+    /// Raises the NOSPACE alarm, as `etcdctl` cannot, but the API can.
+    pub async fn raise_alarm(&self) {
+        let request = AlarmRequest {
+            action: 1,
+            member_id: 1,
+            alarm: 1,
+        };
+        let mut maintenance = MaintenanceClient::new(self.channel());
+        maintenance.alarm(request).await.unwrap();
+    }
+
     async fn disarm(&self) {
         let list = MaintenanceClient::new(self.channel())
             .alarm(AlarmRequest::default())
@@ -183,52 +194,27 @@ impl Replica {
 }
 
 #[tokio::test]
-async fn an_adapter_short_of_disk_space_raises_nospace() {
+async fn a_shortage_of_disk_space_stops_only_its_adapter_and_ends_by_itself() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &[]).await;
     let two = Replica::start(&journal, "two", &[]).await;
     one.put("a", "v").await.unwrap();
     one.set_free_bytes(140_000);
-    two.until_puts_are(true).await;
-    for replica in [&one, &two] {
-        assert_eq!(replica.put("b", "").await.unwrap_err().message(), NO_SPACE);
-    }
-    assert_eq!(two.alarms().await, 1);
-    two.free_space("a").await;
-
-    // There is space again, but as in etcd only an operator disarms the alarm.
-    one.set_free_bytes(900_000);
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "shows that the next check of the space changes no alarm"
-    )]
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(one.put("b", "").await.unwrap_err().message(), NO_SPACE);
-    one.disarm().await;
-    one.until_puts_are(false).await;
-    two.put("b", "").await.unwrap();
-}
-
-#[tokio::test]
-async fn an_alarm_disarmed_too_early_is_raised_again() {
-    let journal = MemoryJournal::new("space");
-    let one = Replica::start(&journal, "one", &[]).await;
-    one.set_free_bytes(140_000);
     one.until_puts_are(true).await;
-    one.disarm().await;
     assert_eq!(one.put("b", "").await.unwrap_err().message(), NO_SPACE);
-    eventually("the alarm is raised again", async || {
-        one.alarms().await == 1
-    })
-    .await
-    .unwrap();
+    one.free_space("a").await;
+    two.put("b", "").await.unwrap();
+    assert_eq!([one.alarms().await, two.alarms().await], [1, 0]);
+
+    one.set_free_bytes(900_000);
+    one.until_puts_are(false).await;
+    assert_eq!(one.alarms().await, 0);
 }
 
-/// An adapter that is short of disk space must sweep (delete) the compacted versions from its store
-/// before it raises the alarm. Otherwise, data that can no longer be read would raise the alarm and
-/// stop writes on all adapters.
+/// An adapter that is short of disk space must sweep (delete) the compacted versions from its store.
+/// Otherwise, data that can no longer be read would stop its writes.
 #[tokio::test]
-async fn garbage_is_swept_before_nospace_is_raised() {
+async fn garbage_is_swept_when_disk_space_is_short() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &[]).await;
     // These versions end up in one large file of the store. The adapter wants four times its
@@ -243,11 +229,10 @@ async fn garbage_is_swept_before_nospace_is_raised() {
     let one = one.restart(&journal).await;
     #[expect(
         clippy::disallowed_methods,
-        reason = "shows that the next check of the space changes no alarm"
+        reason = "lets the adapter check its space at least once"
     )]
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(one.alarms().await, 0);
-    one.put("k", "").await.unwrap();
+    one.until_puts_are(false).await;
 }
 
 #[tokio::test]
@@ -287,9 +272,11 @@ async fn compacted_data_does_not_count_after_a_restart() {
 #[tokio::test]
 async fn an_adapter_clears_only_its_own_nospace_alarm() {
     let journal = MemoryJournal::new("space");
-    let one = Replica::start(&journal, "one", &["--auto-disarm"]).await;
+    let small = ["--auto-disarm", "--quota-backend-bytes=20000"];
+    let one = Replica::start(&journal, "one", &small).await;
     let two = Replica::start(&journal, "two", &["--auto-disarm"]).await;
-    one.set_free_bytes(140_000);
+    two.put("large", &"v".repeat(30_000)).await.unwrap();
+    one.until_puts_are(true).await;
     two.until_puts_are(true).await;
     // Each adapter checks its space once a second. Keep trying for longer than that, to see that
     // `two`, which has enough space, does not disarm the alarm of `one`.
@@ -301,7 +288,7 @@ async fn an_adapter_clears_only_its_own_nospace_alarm() {
         )]
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    one.set_free_bytes(900_000);
+    one.free_space("large").await;
     two.until_puts_are(false).await;
 }
 
