@@ -20,13 +20,14 @@
 //! way, and that adapter may be ahead of this one. So the adapter process looks at the supervisor's
 //! record before each serializable read.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
 use proto::{Mark, Position};
+use rustix::fs::OFlags;
 
 pub(crate) const FILE: &str = "served-position";
 /// The size in bytes of a record: the journal's key, the position, and the three words of a mark.
@@ -66,12 +67,7 @@ impl ServedPosition {
     /// Opens the record of `writer`. Keeps the position that an earlier process recorded there,
     /// unless that position belongs to a different journal.
     pub fn open(dir: &Path, journal: u64, writer: Writer) -> io::Result<ServedPosition> {
-        let file = File::options()
-            .create(true)
-            .truncate(false)
-            .read(true)
-            .write(true)
-            .open(dir.join(FILE))?;
+        let file = open(dir, File::options().create(true).write(true))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
         let position = left.map_or(Position::NONE, |(_, position)| position);
         let marks = match writer {
@@ -131,6 +127,15 @@ impl ServedPosition {
         let record = encode(self.journal, position, last);
         self.file.write_all_at(&record, self.writer.place())
     }
+}
+
+/// Opens the file, also for reading. A read must not update the file's access time, because that
+/// waits for a disk that hangs. Only the file's owner may ask for that.
+fn open(dir: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    let path = dir.join(FILE);
+    let untouched = OFlags::NOATIME.bits() as i32;
+    let opened = options.read(true).custom_flags(untouched).open(&path);
+    opened.or_else(|_| options.custom_flags(0).open(&path))
 }
 
 fn encode(journal: u64, position: Position, mark: Mark) -> [u8; RECORD_BYTES] {
@@ -201,14 +206,14 @@ fn marks_in(file: &File, journal: u64) -> Vec<Mark> {
 
 /// Reads the mark up to which the adapter with this data directory has applied that journal.
 pub fn mark(dir: &Path, journal: u64) -> Option<Mark> {
-    let file = File::open(dir.join(FILE)).ok()?;
+    let file = open(dir, &mut File::options()).ok()?;
     mark_in(&file, Writer::Adapter.place(), journal)
 }
 
 /// Reads the last mark of each of the latest terms of that journal that the adapter with this data
 /// directory has read, in ascending order.
 pub fn marks(dir: &Path, journal: u64) -> Vec<Mark> {
-    let file = File::open(dir.join(FILE));
+    let file = open(dir, &mut File::options());
     file.map(|file| marks_in(&file, journal))
         .unwrap_or_default()
 }
@@ -216,7 +221,7 @@ pub fn marks(dir: &Path, journal: u64) -> Vec<Mark> {
 /// Reads the journal's key and the served position from an adapter's data directory. `None` if the
 /// adapter has never found a journal.
 pub fn read(dir: &Path) -> Option<(u64, Position)> {
-    let file = File::open(dir.join(FILE)).ok()?;
+    let file = open(dir, &mut File::options()).ok()?;
     let (journal, here) = record(&file, Writer::Adapter)?;
     let elsewhere = record(&file, Writer::Supervisor).filter(|(whose, _)| *whose == journal);
     Some((

@@ -2,19 +2,16 @@
 //! of them through a tunnel to a standby adapter on another machine.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use etcd_replica::failover::served::{self, ServedPosition, Writer};
-use parking_lot::Mutex;
-use proto::Position;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::forwarded::ForwardedPosition;
 use super::peers::StandbyAdapters;
 use crate::auth::CommonName;
 use crate::config::{Config, Url};
@@ -35,9 +32,7 @@ pub struct Failover {
     tls: Option<Arc<Certificates>>,
     /// The configured URLs of `listeners`.
     urls: Vec<Url>,
-    data_dir: PathBuf,
-    /// The position up to which standby adapters have served the forwarded clients.
-    served_position: Mutex<Option<ServedPosition>>,
+    pub(super) served: ForwardedPosition,
     /// Number of clients that are currently forwarded.
     forwarded: AtomicU64,
     /// Number of clients that were forwarded since the supervisor started.
@@ -74,8 +69,7 @@ impl Failover {
             standby_adapters,
             tls: certificates(config.tls.as_ref())?,
             urls: config.listen_client.clone(),
-            data_dir: config.data_dir.clone(),
-            served_position: Mutex::default(),
+            served: ForwardedPosition::new(config.data_dir.clone()),
             forwarded: AtomicU64::new(0),
             forwarded_total: AtomicU64::new(0),
             // Half the connection limit, because each forwarded client uses two connections: its
@@ -155,10 +149,11 @@ impl Failover {
             name: CommonName::of(security.certificate.as_ref()).0,
             has_tls: security.has_tls,
         };
-        let (journal, at_first) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
+        let (journal, at_first) = self.served.read().ok_or(io::ErrorKind::NotFound)?;
         // A position of another journal means nothing to this standby adapter.
         let served_position = || {
-            served::read(&self.data_dir)
+            self.served
+                .read()
                 .filter(|(now, _)| *now == journal)
                 .map_or(at_first, |(_, served)| served)
         };
@@ -166,26 +161,10 @@ impl Failover {
             .forward(
                 client,
                 served_position,
-                |position| self.record_served(journal, position),
+                |position| self.served.advance(journal, position),
                 recall,
             )
             .await
-    }
-
-    /// Records that clients are about to see the journal up to `position`, so that neither the next
-    /// standby adapter nor this adapter serves them an older state.
-    fn record_served(&self, journal: u64, position: Position) -> io::Result<()> {
-        let mut served_position = self.served_position.lock();
-        match &mut *served_position {
-            Some(last) if last.journal == journal => last.advance(position),
-            _ => served_position
-                .insert(ServedPosition::open(
-                    &self.data_dir,
-                    journal,
-                    Writer::Supervisor,
-                )?)
-                .advance(position),
-        }
     }
 }
 
@@ -194,7 +173,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use crate::tunnel::Answer;
+    use etcd_replica::failover::served::{ServedPosition, Writer};
     use local_cluster::PATIENCE;
+    use proto::Position;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpStream, UnixListener};
     use tokio::sync::mpsc;

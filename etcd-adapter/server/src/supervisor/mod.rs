@@ -15,6 +15,7 @@
 //! entry that takes long ([`liveness`](etcd_replica::process::liveness)).
 
 pub(crate) mod failover;
+mod forwarded;
 mod link;
 pub(crate) mod peers;
 mod policy;
@@ -370,7 +371,7 @@ impl Supervisor {
                     Ok(report) => {
                         if report.accepts {
                             self.accepted(child, policy);
-                        } else if report.lacks_space && self.member.is_some() {
+                        } else if report.lacks_space {
                             // Its clients may stay at a standby adapter for as long as the disk is
                             // full.
                             self.started();
@@ -418,9 +419,12 @@ impl Supervisor {
                 Step::Forward => self.forward(),
                 // The supervisor keeps accepting clients until the adapter process reports that it
                 // accepts them.
-                Step::Accept => child.send(Order::Accept {
-                    served_elsewhere: self.failover.clients().0 > 0,
-                }),
+                Step::Accept => {
+                    self.failover.served.set_shared(true);
+                    child.send(Order::Accept {
+                        served_elsewhere: self.failover.clients().0 > 0,
+                    });
+                }
                 Step::SendAway => {
                     tracing::warn!(trouble = %Trouble::FAILED_OVER, "clients are sent to another adapter");
                     child.send(Order::SendAway);
@@ -507,6 +511,13 @@ impl Supervisor {
         tracing::info!("stop requested, shutting down");
         self.manager.stopping();
         self.forwarding = None;
+        // A refused client goes on to its next address at once. In the accept queue, it would wait
+        // for this process to end, and then back off. A member closes its ports itself, because it
+        // may go on with another engine.
+        if self.member.is_none() {
+            let for_clients = self.listeners.iter().filter(|it| it.role == Role::Clients);
+            for_clients.for_each(|listener| listener.refuse());
+        }
         let here = async {
             if let Some(child) = &mut child {
                 child.send(Order::Stop);
@@ -624,6 +635,7 @@ impl Supervisor {
 
     /// From now on the supervisor accepts clients.
     fn forward(&mut self) {
+        self.failover.served.set_shared(false);
         let is_forked = etcd_replica::boot::is_forked(&self.config.data_dir);
         self.failover
             .is_forked
