@@ -184,6 +184,7 @@ impl Adapter {
             transport: config.transport,
             http: Arc::new(config.http.clone()),
             memory: memory.clone(),
+            guests_stay: config.guests_stay,
             standby_service: None,
         };
         let metrics_addresses = metrics_listeners

@@ -47,8 +47,9 @@ const ETCD_CLIENTS: [(&str, &str); 3] = [
     ("admin", "etcd-admin"),
     ("archiver", "etcd-archiver"),
 ];
-/// The hosts by which an API server calls the adapter beside it.
-const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The hosts by which an API server calls the adapter beside it. The last one also leads to the
+/// other adapters (ADR 53).
+const LOOPBACK: [&str; 4] = ["localhost", "127.0.0.1", "::1", "storage.internal"];
 /// The folder in which files are written before they are renamed into place.
 const STAGING: &str = ".part";
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
@@ -67,7 +68,8 @@ gets a folder, too. Copy a folder's ca.crt, tls.crt and tls.key to its machine, 
 also need rules.toml, and the setting tls-peer-names = [\"journal:node:*\"].
 
 DIR/etcd has a second authority, for the adapters' client port. It has a folder with which each adapter serves there,
-and the folders apiserver, admin and archiver for the clients.
+and the folders apiserver, admin and archiver for the clients. Each adapter's certificate there is also valid for
+loopback, and for the name storage.internal.
 
 --program makes the folder DIR/program-NAME for a program of your own, and adds its rule to rules.toml. It changes no
 other certificate.

@@ -46,6 +46,9 @@ use proto::{JournalName, Position};
 pub use tls::SelfSigned;
 pub use values::{Place, Reach, Url, url};
 
+/// How long a guest keeps its connection (`front/guests.rs`). A static pod needs about as long for
+/// an upgrade. If the guest's own adapter is still down then, the guest only connects here again.
+const GUESTS_STAY: Duration = Duration::from_secs(60);
 /// The etcd version that this adapter reports to clients.
 pub const VERSION: &str = "3.7.3";
 /// The etcd storage version that this adapter reports to clients.
@@ -77,6 +80,8 @@ pub struct Config {
     pub checkpoint_every: Duration,
     pub checkpoint_idle: Duration,
     pub checkpoint_age_max: Duration,
+    /// How long a guest keeps its connection. There is no flag for it.
+    pub guests_stay: Duration,
     pub accept_replay: Option<Position>,
     pub silence: Duration,
     pub absence: Duration,
@@ -308,6 +313,7 @@ fn build(
         checkpoint_every: CHECKPOINT_EVERY,
         checkpoint_idle: CHECKPOINT_IDLE,
         checkpoint_age_max: CHECKPOINT_AGE_MAX,
+        guests_stay: GUESTS_STAY,
         joins_existing: g
             .get("initial-cluster-state", |text| match text {
                 "new" | "existing" => Ok(text == "existing"),

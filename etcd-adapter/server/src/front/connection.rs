@@ -29,7 +29,7 @@ use tonic::body::Body;
 use super::pages::Pages;
 use super::replaying::Replaying;
 use super::standby_service::StandbyService;
-use super::{access, http1};
+use super::{access, guests, http1};
 use crate::api::{Services, Unary, is_of_service};
 use crate::auth::{CommonName, Credentials};
 use crate::config::Http;
@@ -74,6 +74,8 @@ pub struct Security {
     pub has_tls: bool,
     /// The certificate of the other end, if the listener has verified one.
     pub certificate: Option<CertificateDer<'static>>,
+    /// The host name that the other end has asked for in its handshake (SNI).
+    pub server_name: Option<String>,
 }
 
 pub type Certificates = Reloading<rustls::ServerConfig, FrontTls>;
@@ -101,6 +103,8 @@ pub struct Front {
     pub transport: Transport,
     pub http: Arc<Http>,
     pub memory: Budget,
+    /// How long a guest keeps its connection.
+    pub guests_stay: Duration,
     /// Set only for the peer listener, to which the supervisors of other machines connect. Each
     /// connection there is a tunnel that carries one forwarded client.
     pub standby_service: Option<StandbyService>,
@@ -138,13 +142,20 @@ impl Front {
             address,
             ..Credentials::default()
         };
+        let is_remote = guests::is_remote(&stream);
         match stream {
             Stream::Tcp(stream) if self.tls.is_none() => {
                 self.serve_stream(stream, client, Security::default(), drain)
                     .await
             }
             stream => match admitted(stream, self.tls.clone(), self.also_plain).await {
-                Ok((io, security)) => self.serve_stream(io, client, security, drain).await,
+                Ok((io, security)) => {
+                    let drain = drain.for_one_connection();
+                    let is_guest = is_remote && guests::has_shared_name(&security);
+                    let _timer =
+                        is_guest.then(|| guests::send_home(drain.clone(), self.guests_stay));
+                    self.serve_stream(io, client, security, drain).await
+                }
                 Err(_) => self.metrics.tls_failures.add(1),
             },
         }
@@ -160,6 +171,7 @@ impl Front {
         let Security {
             has_tls,
             certificate,
+            ..
         } = security;
         let Some(standby_service) = &self.standby_service else {
             let client = Credentials {
@@ -321,11 +333,13 @@ pub async fn admitted(
         .peer_certificates()
         .and_then(|chain| chain.first())
         .cloned();
+    let server_name = stream.get_ref().1.server_name().map(str::to_owned);
     Ok((
         Box::new(stream),
         Security {
             has_tls: true,
             certificate,
+            server_name,
         },
     ))
 }

@@ -4,6 +4,7 @@
 pub mod access;
 pub mod capacity;
 pub mod connection;
+pub mod guests;
 pub mod health;
 mod http1;
 pub mod kinds;

@@ -24,6 +24,7 @@ mod faulty_journal;
 mod flood;
 mod found;
 mod gateway;
+mod guests;
 mod import;
 mod keys;
 mod kinds;

@@ -1,0 +1,37 @@
+//! Sends clients home that have come here only because their own machine's adapter was down.
+//!
+//! Each machine's hosts file gives [`SHARED_NAME`] loopback first, and then the other machines. A
+//! client of that name takes the next address while its own port refuses, and would stay there for
+//! ever. So its connection is drained after a while. It then tries loopback again (ADR 53).
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::connection::{Security, Stream};
+use crate::drain::Drain;
+
+/// `journal certificates` puts the same name into the adapters' certificates.
+pub const SHARED_NAME: &str = "storage.internal";
+
+/// Whether a connection comes from another machine.
+pub(super) fn is_remote(stream: &Stream) -> bool {
+    let Stream::Tcp(stream) = stream else {
+        return false;
+    };
+    let ends = stream.peer_addr().ok().zip(stream.local_addr().ok());
+    ends.is_some_and(|(peer, own)| peer.ip() != own.ip())
+}
+
+pub(super) fn has_shared_name(security: &Security) -> bool {
+    security.server_name.as_deref() == Some(SHARED_NAME)
+}
+
+/// Begins the drain of a guest's connection after `stay`, unless the result is dropped before.
+pub(super) fn send_home(drain: Drain, stay: Duration) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        sleep(stay).await;
+        drain.begin();
+    }))
+}
