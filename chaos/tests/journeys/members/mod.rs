@@ -71,6 +71,8 @@ impl Journey {
 
     async fn install(&self) {
         let guide = page("guides/migrate");
+        let name = guide.block("First, let the API servers fail over", "openssl");
+        self.cluster.on_all(&name).await;
         self.cluster
             .on_all(&guide.block("2. Change the image", "image: "))
             .await;
@@ -83,6 +85,21 @@ impl Journey {
             .until(&guide.block("4. Check the result", "etcd status"))
             .await
             .unwrap();
+        self.the_name_outlasts_a_renewal_and_its_member().await;
+    }
+
+    async fn the_name_outlasts_a_renewal_and_its_member(&self) {
+        let renew = "kubeadm certs renew etcd-server --config /tmp/kubeadm.yaml";
+        self.cluster.on_all(renew).await;
+        let stop = page("guides/members").block("Replace a member", "while pgrep");
+        let read = "etcdctl --endpoints https://storage.internal:2379 --command-timeout 60s get a";
+        let start = "mv /etc/kubernetes/etcd.yaml /etc/kubernetes/manifests/";
+        let host = &self.cluster.hosts[1];
+        for step in [&stop, read, start] {
+            host.run(step).await.unwrap();
+        }
+        let is_ready = "curl -fsS http://127.0.0.1:2381/readyz";
+        host.until(is_ready).await.unwrap();
     }
 
     /// All three members write to one directory.

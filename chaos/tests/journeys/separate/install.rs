@@ -37,6 +37,18 @@ impl Journey {
                 .block("4. Connect the API servers", "pki/etcd/apiserver"),
         )
         .await;
+        self.the_name_outlasts_its_adapter().await;
+    }
+
+    async fn the_name_outlasts_its_adapter(&self) {
+        let host = &self.hosts[1];
+        let read = "cd /etc/kubernetes/pki/etcd-adapter
+            etcdctl --cacert ca.crt --cert tls.crt --key tls.key --command-timeout 60s \\
+                --endpoints https://storage.internal:2379 get a";
+        host.run("systemctl stop etcd-adapter").await.unwrap();
+        host.run(read).await.unwrap();
+        host.run("systemctl start etcd-adapter").await.unwrap();
+        self.wait_ready(2381).await;
     }
 
     /// Runs before users are enabled, so that only the certificates protect the keys.
