@@ -17,6 +17,7 @@ mod huge_delete;
 mod journal_failures;
 mod load;
 mod memory;
+mod moving;
 mod nearest;
 mod patroni;
 mod power;

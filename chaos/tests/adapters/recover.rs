@@ -25,9 +25,9 @@ use crate::support::{
 };
 
 const NOTHING_LOST: &str = "Verdict: no known adapter acknowledged more.";
-const SHORT_WAIT: &str = "--wait=500ms";
+pub const SHORT_WAIT: &str = "--wait=500ms";
 /// A raised revision is above this.
-const RAISED: i64 = 1_000_000_000;
+pub const RAISED: i64 = 1_000_000_000;
 
 /// The survivor lacks the last write. No flag names an adapter, so the command finds them in the
 /// survivor's log.
@@ -854,7 +854,7 @@ async fn two_recoveries_may_be_killed_at_each_step() {
     );
 }
 
-async fn start(adapters: usize) -> Deployment {
+pub async fn start(adapters: usize) -> Deployment {
     Deployment::separate(adapters)
         .nodes(small())
         .start()
@@ -863,7 +863,7 @@ async fn start(adapters: usize) -> Deployment {
 }
 
 /// Small segments, because each start and each opening of a retired log reads them to their end.
-fn small() -> Options {
+pub fn small() -> Options {
     let flags = vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()];
     Options {
         flags,
@@ -925,7 +925,7 @@ fn mount(nodes: &[Node]) {
     });
 }
 
-fn tool(deployment: &Deployment, args: &[&str]) -> Command {
+pub fn tool(deployment: &Deployment, args: &[&str]) -> Command {
     deployment.tool(
         "etcd-adapter",
         &[args, &["--work-dir", &deployment.path("")]].concat(),
@@ -972,7 +972,7 @@ fn volume(node: &Node) -> PathBuf {
 }
 
 /// Watches the key `after`.
-async fn watch(client: &Client, start_revision: i64) -> Streaming<WatchResponse> {
+pub async fn watch(client: &Client, start_revision: i64) -> Streaming<WatchResponse> {
     let create = WatchCreateRequest {
         key: "after".into(),
         start_revision,
@@ -991,7 +991,7 @@ async fn watch(client: &Client, start_revision: i64) -> Streaming<WatchResponse>
     responses
 }
 
-async fn next(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
+pub async fn next(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
     timeout(PATIENCE, responses.message())
         .await
         .unwrap()

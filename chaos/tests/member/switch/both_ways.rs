@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use local_cluster::members::{Engine, Member, Program};
-use local_cluster::{Channel, Deployment};
+use local_cluster::{Channel, Deployment, Recorder, Workload};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
@@ -99,6 +99,24 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     members[0].replace(Program::Stock).await.unwrap();
     let last = writer.check(&members).await.unwrap().revision();
     watcher.until(last).await;
+}
+
+/// Each read goes to any member, and a watch that ends resumes at any member (ADR 53).
+#[tokio::test]
+async fn clients_that_move_between_members_see_one_history_in_both_switches() {
+    let Some(setup) = setup("3.6", 3) else { return };
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    let moving = Workload {
+        readers: members.to_vec(),
+        watchers: members.to_vec(),
+        ..Workload::default()
+    };
+    let recorder = Recorder::start(&members, moving);
+    for to in [Engine::Journal, Engine::Etcd] {
+        switch(&members, to).await;
+        recorder.wait_for_write(&members[1]).await.unwrap();
+    }
+    recorder.check(&members).await.unwrap();
 }
 
 /// Makes the clients' certificate root. Returns the token of a user who may do nothing.
