@@ -72,7 +72,9 @@ impl Journey {
     async fn install(&self) {
         let guide = page("guides/migrate");
         let name = guide.block("First, let the API servers fail over", "openssl");
-        self.cluster.on_all(&name).await;
+        for host in &self.cluster.hosts {
+            with_certificates(host).run(&name).await.unwrap();
+        }
         self.cluster
             .on_all(&guide.block("2. Change the image", "image: "))
             .await;
@@ -94,7 +96,7 @@ impl Journey {
         let stop = page("guides/members").block("Replace a member", "while pgrep");
         let read = "etcdctl --endpoints https://storage.internal:2379 --command-timeout 60s get a";
         let start = "mv /etc/kubernetes/etcd.yaml /etc/kubernetes/manifests/";
-        let host = &self.cluster.hosts[1];
+        let host = with_certificates(&self.cluster.hosts[1]);
         for step in [&stop, read, start] {
             host.run(step).await.unwrap();
         }
@@ -309,5 +311,10 @@ async fn set_up(host: &Shell) -> Shell {
     host.run(&guide.block("Set up your shell", "install "))
         .await
         .unwrap();
-    host.after(&guide.block("Set up your shell", "export "))
+    with_certificates(&host)
+}
+
+/// A shell in which `etcdctl` has its certificates.
+fn with_certificates(host: &Shell) -> Shell {
+    host.after(&page("guides/migrate").block("Set up your shell", "export "))
 }
