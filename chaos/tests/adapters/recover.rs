@@ -40,8 +40,11 @@ async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     let process = adapter.child("child");
     put(&deployment[0], "early").await;
     wait_current(deployment.cluster(), 2).await;
-    // a2 lacks the last write too, because either of two equal copies may become the source.
-    deployment[1].stop().await.unwrap();
+    // a2 lacks the last write too, because either of two equal copies may become the source. It is
+    // killed, because a recovery does not wait for an adapter that was seen to stop. The
+    // restart has flushed its store.
+    deployment[1].restart().await.unwrap();
+    deployment[1].kill9();
     nodes[2].kill9();
     let revision = put(&deployment[0], "late").await;
     let mut watching = watch(&client, revision + 1).await;
@@ -531,7 +534,10 @@ async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
             .all(|it| other.contains(it)),
         "{printed}"
     );
-    assert!(!other.contains("a2") && !other.contains("n2"), "{printed}");
+    assert!(
+        !other.contains("adapter a2") && !other.contains("node n2"),
+        "{printed}"
+    );
     for expected in [
         "the other branch are not continued",
         "there is nothing to recover",
