@@ -8,6 +8,9 @@
 //!
 //! The resources are those of the whole process, so these tests take turns.
 
+// `unwrap` is the clearest way for a test to fail.
+#![allow(clippy::unwrap_used)]
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
