@@ -10,7 +10,7 @@
 //! becomes a new timeline. A journal that was merely created under the same name is refused, because
 //! its empty cluster would become the newest moment, and hide the last copy of the real one. An
 //! original is still archived after a drill has restored it elsewhere, and both are
-//! [branches](super::branches) then.
+//! [mod@branches] then.
 //!
 //! The journal must also hold the branch of the archive's last run (ADR 40). Otherwise nothing
 //! more is written to that timeline, and nothing is deleted from it.
