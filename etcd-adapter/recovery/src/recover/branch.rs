@@ -344,11 +344,33 @@ fn apart_from(
     apart
 }
 
-/// Whether nothing but the archive has a journal of these nodes.
-fn is_only_archived(survey: &Survey, name: &str, journal: &Known) -> bool {
-    let copies = survey.copies(name).into_iter();
-    let mut of_nodes = copies.filter(|(_, it)| it.cluster_id == journal.cluster_id);
-    of_nodes.all(|(place, _)| matches!(place, Place::Archive(_)))
+/// How well a copy shows that this cluster has run on its journal.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// A drill writes to the same archive.
+    Archived,
+    /// An operator may have taken the disk of a drill's machine.
+    Given,
+    /// One of the cluster's servers has the copy.
+    OnServer,
+}
+
+impl Evidence {
+    fn of(place: &Place) -> Evidence {
+        match place {
+            Place::Archive(_) => Evidence::Archived,
+            Place::Given(_) => Evidence::Given,
+            Place::Log { .. } | Place::Adapter { .. } => Evidence::OnServer,
+        }
+    }
+
+    /// The best evidence for any journal of the nodes that have this one.
+    fn for_nodes(survey: &Survey, name: &str, journal: &Known) -> Evidence {
+        let copies = survey.copies(name).into_iter();
+        let of_nodes = copies.filter(|(_, it)| it.cluster_id == journal.cluster_id);
+        let best = of_nodes.map(|(place, _)| Evidence::of(&place)).max();
+        best.unwrap_or(Evidence::Archived)
+    }
 }
 
 /// Whether this copy of an earlier journal is a branch beside the `latest` one. That does not count
@@ -370,9 +392,9 @@ fn is_beside(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known
     if journal.cluster_id.is_empty() || journal.cluster_id == latest.cluster_id {
         return false;
     }
-    // This cluster has never moved to the latest journal, so that one may come from a drill during
-    // the outage, and lack the writes that were not archived yet.
-    if !matches!(place, Place::Archive(_)) && is_only_archived(survey, name, latest) {
+    // This cluster may never have moved to the latest journal. That one may come from a drill
+    // during the outage, and lack the writes that were not archived yet.
+    if Evidence::of(place) > Evidence::for_nodes(survey, name, latest) {
         return true;
     }
     let has_nodes = |it: &Known| it.cluster_id == latest.cluster_id;
@@ -389,9 +411,8 @@ fn is_beside(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known
 
 /// Says which branch is the original, if another one is known to be a restored copy.
 fn which_is_which(survey: &Survey, name: &str, latest: &Known) -> Option<String> {
-    let is_foreign = |it: &&Archived| {
-        it.journal.identity == latest.identity && is_only_archived(survey, name, latest)
-    };
+    let is_on_no_server = Evidence::for_nodes(survey, name, latest) < Evidence::OnServer;
+    let is_foreign = |it: &&Archived| it.journal.identity == latest.identity && is_on_no_server;
     let copy = survey.archived().find(|it| it.copied_ms.is_some());
     let copy = copy.or_else(|| survey.archived().find(is_foreign))?;
     let restored = &copy.journal;

@@ -562,13 +562,18 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
     let in_the_outage = lost().with(until(99)).with_drill();
     assert_eq!(source(&in_the_outage, None), Err(Cause::Forked));
 
-    // An adapter has followed the later journal, so only the times can tell.
     let moved = Summary {
         cluster_id: "drill".into(),
         key: drill().key,
         generation: drill().generation,
         ..summary("a2", 1000)
     };
+    let mut with_its_disk = lost().with(until(99)).with_drill();
+    let disk = (Place::Given("disk".into()), moved.clone());
+    with_its_disk.stores.push(disk);
+    assert_eq!(source(&with_its_disk, None), Err(Cause::Forked));
+
+    // An adapter has followed the later journal, so only the times can tell.
     let replaced = || lost().with(moved.clone()).with_drill();
     let has_stopped = replaced().with(until(100));
     assert_eq!(source(&has_stopped, None), Ok(of_drill.clone()));
