@@ -6,7 +6,7 @@
 //!
 //! - A look-up runs on a thread of its own, and outlives its caller. So the next caller finds the
 //!   answer, however slow DNS is. Each name has at most one look-up at a time.
-//! - A caller waits only [`FRESH_WITHIN`] for that look-up if there is an earlier answer. A look-up
+//! - A caller waits only `FRESH_WITHIN` for that look-up if there is an earlier answer. A look-up
 //!   that fails leaves that answer in place.
 //! - The address that has worked last comes after those of the newest answer. So a changed address
 //!   is followed at once, and a wrong one is passed over.
