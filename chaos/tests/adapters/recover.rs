@@ -636,7 +636,8 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
-    deployment[0].start().unwrap();
+    // a2 must have seen a1 join, because the second recovery gives a1 up by its name.
+    deployment[0].restart().await.unwrap();
     serves(&deployment[1], &["late"], &[]).await;
     let retired = std::fs::read_dir(nodes[2].dir().join("retired"))
         .unwrap()
