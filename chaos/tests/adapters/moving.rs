@@ -47,6 +47,8 @@ async fn an_adapter_that_has_slept_through_a_restore_serves_nothing_of_the_old_s
 
     assert_eq!(first_read(asleep, "undone").await, None);
     assert_eq!(first_read(asleep, "after").await, Some(after));
+    // The end of a failover would also end these watches.
+    asleep.wait_ready().await.unwrap();
     let mut from_old_state = watch(&asleep.client(), undone + 1).await;
     assert!(next(&mut from_old_state).await.compact_revision > RAISED);
     let mut from_new_state = watch(&asleep.client(), after).await;
