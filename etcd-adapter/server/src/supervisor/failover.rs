@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::forwarded::ForwardedPosition;
+use super::forwarded::ServedElsewhere;
 use super::peers::StandbyAdapters;
 use crate::auth::CommonName;
 use crate::config::{Config, Url};
@@ -32,7 +32,7 @@ pub struct Failover {
     tls: Option<Arc<Certificates>>,
     /// The configured URLs of `listeners`.
     urls: Vec<Url>,
-    pub(super) served: ForwardedPosition,
+    pub(super) served: ServedElsewhere,
     /// Number of clients that are currently forwarded.
     forwarded: AtomicU64,
     /// Number of clients that were forwarded since the supervisor started.
@@ -69,7 +69,7 @@ impl Failover {
             standby_adapters,
             tls: certificates(config.tls.as_ref())?,
             urls: config.listen_client.clone(),
-            served: ForwardedPosition::new(config.data_dir.clone()),
+            served: ServedElsewhere::new(config.data_dir.clone()),
             forwarded: AtomicU64::new(0),
             forwarded_total: AtomicU64::new(0),
             // Half the connection limit, because each forwarded client uses two connections: its
