@@ -55,7 +55,7 @@ async fn an_adapter_that_has_slept_through_a_restore_serves_nothing_of_the_old_s
     assert_eq!(next(&mut from_new_state).await.events.len(), 1);
 }
 
-/// The machine of n3 and a2 hangs while the others are replaced. Nobody ever tells it of that.
+/// The machine of n3 and a2 hangs while the others are replaced. The recovery never reaches it.
 #[tokio::test]
 async fn an_old_machine_that_still_runs_after_a_recovery_serves_no_read() {
     let old = start(2).await;
