@@ -76,9 +76,17 @@ impl ServedElsewhere {
         }
     }
 
-    /// Set this before the adapter process is told to accept clients.
+    /// Set this before the adapter process is told to accept clients. That also writes the latest
+    /// position, because the other thread may be late, or may have failed.
     pub fn set_shared(&self, is_shared: bool) {
         self.is_shared.store(is_shared, Ordering::Relaxed);
+        let latest = *self.latest.borrow();
+        if is_shared
+            && latest.1 != Position::NONE
+            && let Err(error) = self.record.write(latest)
+        {
+            tracing::warn!("cannot record the served position: {error}");
+        }
     }
 
     /// The adapter's journal, and how far its clients may have seen it, here or elsewhere.
@@ -127,7 +135,9 @@ mod tests {
         let is_written = async || in_file() == Position(50);
         eventually("it is written", is_written).await.unwrap();
 
+        forwarded.advance(7, Position(55)).unwrap();
         forwarded.set_shared(true);
+        assert_eq!(in_file(), Position(55));
         forwarded.advance(7, Position(60)).unwrap();
         assert_eq!(in_file(), Position(60));
     }
