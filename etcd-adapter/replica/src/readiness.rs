@@ -8,7 +8,7 @@ use crate::failover::supervisor_stats;
 /// If the journal has not answered for this long, this adapter stops being ready, because other
 /// adapters may still reach the journal. The limit is longer than an election of the journal's
 /// leader, because during an election no adapter gets answers, so clients would gain nothing by
-/// moving.
+/// moving. The same limit applies to the disk of the served position.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// If apply has been behind the journal for this long, this adapter stops being ready.
 const BEHIND_MAX: Duration = Duration::from_secs(5);
@@ -46,9 +46,15 @@ impl Replica {
     /// Whether apply lags behind the journal. Time spent applying the current entry does not count,
     /// because every other adapter has to apply the same entry.
     pub fn is_behind(&self) -> bool {
-        self.reads
-            .behind_for()
-            .is_some_and(|behind| behind.saturating_sub(self.inside_for()) >= BEHIND_MAX)
+        let lag = self.reads.behind_for().unwrap_or_default();
+        lag.saturating_sub(self.inside_for()) >= BEHIND_MAX || self.is_disk_hanging()
+    }
+
+    /// The write of the served position is not synced, so only a disk that hangs holds it this long.
+    /// Unlike a long entry, that holds up no other adapter.
+    fn is_disk_hanging(&self) -> bool {
+        let recording_since = self.apply_status.lock().recording_since;
+        recording_since.is_some_and(|since| since.elapsed() >= SILENCE_MAX)
     }
 
     /// How long apply has been working on the current entry. Zero if apply is idle or has stalled.

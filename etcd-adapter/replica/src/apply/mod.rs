@@ -81,6 +81,8 @@ pub struct ApplyStatus {
     pub flushed: Position,
     /// When `applied` last advanced.
     pub since: Instant,
+    /// When apply began to write the served position, until that write returns.
+    pub recording_since: Option<Instant>,
     /// Feature level of the entry that stopped apply.
     pub stopped_by_level: Option<u32>,
     /// Set if the replayed state differs from the state that adapters reported when they first
@@ -107,6 +109,7 @@ impl ApplyStatus {
         }
         self.applied = applied;
         self.hash = hash;
+        self.recording_since = None;
         let has_new_leader = term > self.last_term;
         if has_new_leader {
             self.terms += u64::from(self.last_term > 0);
@@ -236,6 +239,7 @@ impl Applier {
             hash,
             flushed: Position::NONE.next(),
             since: Instant::now(),
+            recording_since: None,
             stopped_by_level: None,
             dispute: None,
             disagrees: None,
@@ -553,6 +557,7 @@ impl Applier {
         if published.compact_revision > self.view.compact_revision() {
             self.garbage.on_compaction(published.compact_revision);
         }
+        self.apply_status.lock().recording_since = Some(Instant::now());
         self.served.advance(applied)?;
         self.view.publish(published);
         if !all.is_empty() {
