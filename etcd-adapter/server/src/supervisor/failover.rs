@@ -22,6 +22,9 @@ use crate::tunnel::{Client, Tunnel};
 /// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel
 /// is replaced, because its standby adapter may not be ready any more.
 const TUNNEL_IDLE_MAX: Duration = Duration::from_secs(5);
+/// The number of tunnels that are opened at once for one listener. An API server reconnects with
+/// about sixty connections, and the last would otherwise wait for sixty TLS handshakes in a row.
+const TUNNELS_AHEAD: usize = 8;
 
 /// Forwards clients to standby adapters.
 pub struct Failover {
@@ -93,8 +96,11 @@ impl Failover {
     pub fn begin(self: &Arc<Failover>) -> Forwarding {
         let recall = CancellationToken::new();
         let mut accepting = JoinSet::new();
-        for listener in &self.listeners {
-            accepting.spawn(self.clone().accept(listener.clone(), recall.clone()));
+        // Each listener gets its first permit before any gets a second.
+        for _ in 0..TUNNELS_AHEAD {
+            for listener in &self.listeners {
+                accepting.spawn(self.clone().accept(listener.clone(), recall.clone()));
+            }
         }
         Forwarding {
             _accepting: accepting,
