@@ -426,6 +426,10 @@ impl Deployment {
         !self.borders().is_empty()
     }
 
+    pub(crate) fn has_stores_in_memory(&self) -> bool {
+        self.setup.stores_in_memory
+    }
+
     pub(crate) fn has_host_names(&self) -> bool {
         self.setup.host_names
     }

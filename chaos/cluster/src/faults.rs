@@ -11,18 +11,21 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use proto::JournalId;
+use anyhow::{Context, bail, ensure};
 use proto::etcd::cluster_client::ClusterClient;
-use proto::etcd::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{
+    MemberAddRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest,
+};
 use proto::journal::GroupStatus;
+use proto::{JournalId, NodeId};
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::sleep;
 
 use crate::deployment::Deployment;
 use crate::eventually::eventually;
 use crate::node::Node;
-use crate::power::{Disk, FileSystem, Tmpfs};
+use crate::power::{Disk, FileSystem, FrozenDisk, Tmpfs};
 use crate::process::Signal;
 use crate::procfs;
 use crate::server::Server;
@@ -32,6 +35,8 @@ use crate::surroundings::Dns;
 const DISK_BYTES: u64 = 16 << 30;
 /// A third of what the package mounts, because a full tmpfs takes that much memory.
 const TMPFS_BYTES: u64 = 1 << 30;
+/// The folder of the store on a tmpfs.
+const STORE: &str = "data";
 /// The delay of each sync on a slow disk. A write that waits for two syncs nearly times out.
 const SLOW_SYNC: Duration = Duration::from_millis(450);
 /// The delay of each sync on a hanging disk. It is longer than any fault.
@@ -47,7 +52,8 @@ const STOP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// All processes die. A separate adapter loses its store, because that is in memory.
+    /// All processes die. A separate adapter loses its store, because that is in memory. So does a
+    /// member with a tmpfs.
     Kill,
     /// All processes stop as planned.
     Stop,
@@ -67,12 +73,14 @@ pub enum Fault {
     Unreachable,
     SlowSyncs,
     HangDisk,
+    /// Every write waits, and not only a sync. That includes a write to a mapped file.
+    FreezeDisk,
     /// Each sync fails, until the machine restarts.
     FailSyncs,
     /// Another program takes every free block, and later deletes its file. A node that was writing
     /// at that moment may exit, and is then started again.
     FillDisk,
-    /// The same on the tmpfs of a separate adapter.
+    /// The same on the tmpfs of a store.
     FillTmpfs,
     /// The machine dies, and returns with an empty disk. An operator replaces a member.
     Wipe,
@@ -90,7 +98,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Fault; 23] = [
+    pub const ALL: [Fault; 24] = [
         Fault::Kill,
         Fault::Stop,
         Fault::Freeze,
@@ -104,6 +112,7 @@ impl Fault {
         Fault::Unreachable,
         Fault::SlowSyncs,
         Fault::HangDisk,
+        Fault::FreezeDisk,
         Fault::FailSyncs,
         Fault::FillDisk,
         Fault::FillTmpfs,
@@ -124,7 +133,8 @@ impl Fault {
     /// Whether the machine's node cannot lead during the fault.
     pub fn ends_leadership(self) -> bool {
         use Fault::*;
-        self.loses_data() || matches!(self, Kill | Stop | Freeze | CutOff | HangDisk | FailSyncs)
+        let ends_syncs = matches!(self, HangDisk | FreezeDisk | FailSyncs);
+        self.loses_data() || ends_syncs || matches!(self, Kill | Stop | Freeze | CutOff)
     }
 
     /// Whether the fault touches no process and no file, so that the same machine may have another.
@@ -165,7 +175,7 @@ impl Deployment {
             CutOff | Unreachable => self.has_zones(),
             SlowSyncs | HangDisk | FailSyncs | StepClock => has_surroundings,
             SilentDns | SlowDns | WrongDns => has_surroundings && self.has_host_names(),
-            FillDisk => !self.disks.is_empty(),
+            FillDisk | FreezeDisk => !self.disks.is_empty(),
             FillTmpfs => !self.tmpfs.is_empty(),
             WipeNode => self.has_nodes(),
             _ => true,
@@ -174,7 +184,8 @@ impl Deployment {
     }
 
     /// Gives each machine a disk of its own, and each separate adapter a tmpfs, so that they can
-    /// fill. Call it before the start, and use the deployment only on this thread afterwards.
+    /// fill. A member gets a tmpfs only with [`Setup::stores_in_memory`](crate::Setup::stores_in_memory).
+    /// Call it before the start, and use the deployment only on this thread afterwards.
     pub fn add_disks(&mut self) -> anyhow::Result<()> {
         for machine in self.machines() {
             let dir = match self.nodes().get(machine) {
@@ -189,13 +200,22 @@ impl Deployment {
             let Some(server) = self.get(machine).cloned() else {
                 continue;
             };
-            if self.has_members() {
-                server.set_flag("data-dir", &on_disk.to_string_lossy());
+            let flag = if self.has_members() {
+                "data-dir"
+            } else {
+                "record-dir"
+            };
+            server.set_flag(flag, &on_disk.to_string_lossy());
+            if self.has_members() && !self.has_stores_in_memory() {
                 continue;
             }
             let tmpfs = Tmpfs::mount(server.home().join("run"), TMPFS_BYTES)?;
-            server.set_flag("record-dir", &on_disk.to_string_lossy());
-            server.set_flag("data-dir", &tmpfs.dir().join("data").to_string_lossy());
+            let store = tmpfs.dir().join(STORE);
+            if self.has_members() {
+                server.set_variable("ETCD_STORE_DIR", &store.to_string_lossy());
+            } else {
+                server.set_flag("data-dir", &store.to_string_lossy());
+            }
             self.tmpfs.push(tmpfs);
         }
         Ok(())
@@ -218,11 +238,13 @@ impl Deployment {
         ensure!(is_possible, "this deployment cannot have {fault:?}");
         let which = || format!("{fault:?} on the machines {machines:?}");
         self.begin(fault, machines).await.with_context(which)?;
+        let frozen_disks = self.freeze_disks(fault, machines).with_context(which)?;
         let result = tokio::select! {
             biased;
             Err(error) = self.keep_full(fault, machines) => return Err(error.context(which())),
             result = meanwhile => result,
         };
+        drop(frozen_disks);
         self.end(fault, machines).await.with_context(which)?;
         Ok(result)
     }
@@ -230,6 +252,48 @@ impl Deployment {
     /// Waits until one of these machines leads the adapters' journal.
     pub async fn leader_among(&self, machines: &[usize]) -> anyhow::Result<usize> {
         Ok(self.find_leader(machines).await?.0)
+    }
+
+    /// Makes this machine the leader of the adapters' journal, or of stock etcd.
+    pub async fn move_leader_to(&self, machine: usize) -> anyhow::Result<()> {
+        let what = format!("machine {machine} leads");
+        if self.iter().any(Server::is_stock) {
+            return eventually(&what, async || self.move_stock_leader(machine).await).await;
+        }
+        let (_, journal) = self.find_leader(&Vec::from_iter(self.machines())).await?;
+        let admin = self.admin()?;
+        let transfer = async || {
+            let status = admin.status(&self.node_address(machine)).await?;
+            let mut groups = status.groups.iter();
+            if !groups.any(|group| group.id() == journal && group.leads()) {
+                let successor = Some(NodeId(status.node_id));
+                admin.transfer_leader(journal, successor).await?;
+            }
+            anyhow::Ok(())
+        };
+        eventually(&what, transfer).await
+    }
+
+    /// Only etcd's leader accepts this call, so every member is asked.
+    async fn move_stock_leader(&self, machine: usize) -> anyhow::Result<()> {
+        let mut successor = MaintenanceClient::new(self[machine].channel());
+        let status = successor.status(StatusRequest {}).await?.into_inner();
+        let target_id = status.header.context("the status has no header")?.member_id;
+        for member in self.iter() {
+            let mut client = MaintenanceClient::new(member.channel());
+            let moved = client.move_leader(MoveLeaderRequest { target_id }).await;
+            if moved.is_ok() {
+                return Ok(());
+            }
+        }
+        bail!("no member hands its leadership over")
+    }
+
+    fn node_address(&self, machine: usize) -> String {
+        match self.nodes().get(machine) {
+            Some(node) => node.endpoint().to_string(),
+            None => self[machine].peer_endpoint().to_string(),
+        }
     }
 
     async fn find_leader(&self, machines: &[usize]) -> anyhow::Result<(usize, JournalId)> {
@@ -240,11 +304,7 @@ impl Deployment {
         let admin = self.admin()?;
         let find = async || {
             for &machine in machines {
-                let address = match self.nodes().get(machine) {
-                    Some(node) => node.endpoint(),
-                    None => self[machine].peer_endpoint(),
-                };
-                if let Ok(status) = admin.status(&address.to_string()).await
+                if let Ok(status) = admin.status(&self.node_address(machine)).await
                     && let Some(group) = status.groups.iter().find(leads)
                 {
                     return Some((machine, group.id()));
@@ -273,6 +333,7 @@ impl Deployment {
             Fault::Unreachable => self.close_zones(machines),
             Fault::SlowSyncs => around().try_for_each(|it| it.syncs.delay(SLOW_SYNC))?,
             Fault::HangDisk => around().try_for_each(|it| it.syncs.delay(HANGING_SYNC))?,
+            Fault::FreezeDisk => {}
             Fault::FailSyncs => around().try_for_each(|it| it.syncs.fail())?,
             Fault::FillDisk | Fault::FillTmpfs => self.fill(fault, machines)?,
             Fault::Wipe => {
@@ -314,7 +375,7 @@ impl Deployment {
                     self.signal_children(machines, word, Signal::Continue);
                 }
             }
-            Fault::KillAdapter | Fault::TransferLeadership => {}
+            Fault::KillAdapter | Fault::TransferLeadership | Fault::FreezeDisk => {}
             Fault::CutOff | Fault::Unreachable => self.join_zones(),
             Fault::SlowSyncs | Fault::HangDisk => {
                 around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?;
@@ -362,6 +423,12 @@ impl Deployment {
         Ok(())
     }
 
+    /// The disks thaw even if the fault is cancelled, because a waiting process cannot be killed.
+    fn freeze_disks(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<Vec<FrozenDisk>> {
+        let hit = machines.iter().filter(|_| fault == Fault::FreezeDisk);
+        hit.map(|machine| self.disks[*machine].freeze()).collect()
+    }
+
     fn servers_of(&self, machines: &[usize]) -> impl Iterator<Item = &Server> {
         machines.iter().filter_map(|it| self.get(*it))
     }
@@ -406,6 +473,9 @@ impl Deployment {
         self.signal_machines(machines, Signal::Stop);
         self.nodes_of(machines).for_each(Node::kill9);
         self.servers_of(machines).for_each(Server::kill9);
+        for tmpfs in machines.iter().filter_map(|it| self.tmpfs.get(*it)) {
+            remove_dir(&tmpfs.dir().join(STORE))?;
+        }
         let mut adapters = self.servers_of(machines).filter(|_| self.has_nodes());
         adapters.try_for_each(|adapter| remove_dir(&adapter.data_dir()))
     }

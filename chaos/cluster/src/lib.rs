@@ -50,6 +50,7 @@ pub mod procfs;
 pub mod proxy;
 mod recorder;
 mod server;
+mod shared_name;
 mod skipped;
 mod slow_disk;
 mod slow_syncs;

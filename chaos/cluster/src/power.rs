@@ -15,9 +15,11 @@
 
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
+use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
@@ -302,6 +304,26 @@ impl Disk {
         sys::shut_down(&root).context("cannot shut the file system down")
     }
 
+    /// Makes every write to the file system wait.
+    pub(crate) fn freeze(&self) -> anyhow::Result<FrozenDisk> {
+        self.root()?;
+        let script = r#"fsfreeze --freeze "$0" || exit; echo; read _; fsfreeze --unfreeze "$0""#;
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(&self.dir);
+        // In a group of its own, the shell outlives a Ctrl-C.
+        command.process_group(0);
+        let mut shell = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut printed = shell.stdout.take().context("the shell has no output")?;
+        let frozen = FrozenDisk(shell);
+        printed
+            .read_exact(&mut [0])
+            .context("fsfreeze has failed")?;
+        Ok(frozen)
+    }
+
     pub async fn remount(&self) -> anyhow::Result<()> {
         // A killed child of a child, such as `etcdutl`, may still have a file open.
         let unmount = async || run(Command::new("umount").arg(&self.dir));
@@ -315,6 +337,16 @@ impl Drop for Disk {
     /// still have a file open.
     fn drop(&mut self) {
         let _ = run(Command::new("umount").arg("--lazy").arg(&self.dir));
+    }
+}
+
+/// A shell that thaws a disk when its input ends. That also happens if this process is killed.
+pub(crate) struct FrozenDisk(Child);
+
+impl Drop for FrozenDisk {
+    fn drop(&mut self) {
+        // `wait` closes the input first.
+        let _ = self.0.wait();
     }
 }
 

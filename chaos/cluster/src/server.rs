@@ -64,7 +64,7 @@ pub(crate) struct Settings {
     /// The timers of the server's deployment, if it belongs to one.
     pub timers: Option<Timers>,
     /// A client's certificate, if the server uses TLS.
-    tls: Option<CertificateFiles>,
+    pub tls: Option<CertificateFiles>,
     /// The peer URL with a host name, if the server has one.
     advertised_peer_url: Option<String>,
     flags: BTreeMap<String, String>,

@@ -106,3 +106,58 @@ async fn the_leader_may_die_while_no_thread_can_be_started() {
         }
     }
 }
+
+async fn start_with_disks(setup: Setup) -> Option<Deployment> {
+    let mut deployment = setup.timers(Timers::Production).prepare().await.unwrap();
+    let added = deployment.add_disks();
+    added.inspect_err(|why| skipped(&why.to_string())).ok()?;
+    deployment.start().await.unwrap();
+    Some(deployment)
+}
+
+/// The adapter waits for its disk in the middle of an entry. That must not count as a long entry,
+/// for which the supervisor waits, because the other adapters are not held up.
+#[tokio::test]
+async fn a_frozen_disk_is_not_mistaken_for_a_long_entry() {
+    let Some(members) = start_with_disks(Deployment::members(3)).await else {
+        return;
+    };
+    let recorder = members.record();
+    let fails_over = async {
+        let sent_away = "clients are sent to another adapter";
+        members[0].wait_log(sent_away).await.unwrap();
+        let log = members[0].log_text();
+        let before = log.split(sent_away).next().unwrap();
+        assert!(!before.contains("applying one entry takes long"));
+        wait_for_puts(&members, &ALL).await;
+    };
+    let frozen = members.during(Fault::FreezeDisk, &[0], fails_over);
+    frozen.await.unwrap();
+    members.wait_ready().await.unwrap();
+    recorder.check(&members).await.unwrap();
+}
+
+/// All adapters hold the same data, so their file systems tend to fill together.
+#[tokio::test]
+async fn writes_return_after_every_tmpfs_was_full() {
+    let Some(deployment) = start_with_disks(Deployment::separate(3)).await else {
+        return;
+    };
+    wait_for_puts(&deployment, &ALL).await;
+    let serves_only_reads = async {
+        for machine in ALL {
+            let mut client = deployment.client(machine);
+            let is_refused = async || {
+                let put = client.put("key", "value").await;
+                put.is_err_and(|status| status.message().contains("space exceeded"))
+            };
+            eventually("a put is refused", is_refused).await.unwrap();
+            let read = async || client.get("key").await;
+            eventually("a read is answered", read).await.unwrap();
+        }
+    };
+    let full = deployment.during(Fault::FillTmpfs, &ALL, serves_only_reads);
+    full.await.unwrap();
+    wait_for_puts(&deployment, &ALL).await;
+    deployment.wait_ready().await.unwrap();
+}
