@@ -3,19 +3,31 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use chaos_bench::figures::Shape;
-use chaos_bench::long_run::{self, Plan};
+use chaos_bench::long_run::{self, Faults, Plan, Row, Site};
 
 #[derive(clap::Args)]
 pub struct Args {
     /// members, separate or etcd
     #[arg(value_parser = parse_shape)]
     shape: Shape,
+    /// Put the members' stores on tmpfs
+    #[arg(long)]
+    tmpfs: bool,
+    /// Give the API server only the address of its own machine
+    #[arg(long)]
+    without_name: bool,
+    /// Try each fault of the table this often on the API server's machine, instead of drawing faults
+    #[arg(long, value_name = "N", conflicts_with_all = ["minutes", "seed", "fault_every"])]
+    trials: Option<usize>,
+    /// Try only these faults, such as PodUpgrade
+    #[arg(long, value_name = "FAULT,...", value_delimiter = ',', requires = "trials", value_parser = parse_row)]
+    only: Vec<Row>,
     /// Length of the run
     #[arg(long, default_value_t = 120)]
     minutes: u64,
-    /// The same seed gives the same faults, in every shape and for every length
+    /// The same seed gives the same faults for every length, and on etcd as on members
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Seconds from one fault to the next; fewer are for a rehearsal
@@ -34,13 +46,43 @@ fn parse_shape(name: &str) -> anyhow::Result<Shape> {
     shape.context("the shapes are members, separate and etcd")
 }
 
+fn parse_row(name: &str) -> anyhow::Result<Row> {
+    let row = Row::ALL.into_iter().find(|row| format!("{row:?}") == name);
+    row.with_context(|| format!("the faults are {:?}", Row::ALL))
+}
+
+fn faults(args: &Args, site: Site) -> anyhow::Result<Faults> {
+    let Some(count) = args.trials else {
+        return Ok(Faults::Drawn {
+            length: Duration::from_secs(60 * args.minutes),
+            seed: args.seed,
+            every: Duration::from_secs(args.fault_every),
+        });
+    };
+    let mut rows = site.rows();
+    for row in &args.only {
+        ensure!(rows.contains(row), "{} has only {rows:?}", site.name());
+    }
+    if args.only.is_empty() {
+        rows.retain(|row| row.target().is_some());
+    } else {
+        rows.retain(|row| args.only.contains(row));
+    }
+    Ok(Faults::Trials { rows, count })
+}
+
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let plan = Plan {
+    let is_members = args.shape == Shape::Members;
+    ensure!(is_members || !args.tmpfs, "--tmpfs is only for members");
+    let site = Site {
         shape: args.shape,
-        length: Duration::from_secs(60 * args.minutes),
-        seed: args.seed,
-        fault_every: Duration::from_secs(args.fault_every),
-        dir: std::path::absolute(args.dir.join(args.shape.name()))?,
+        has_tmpfs: args.tmpfs || args.shape == Shape::Separate,
+        uses_name: !args.without_name,
+    };
+    let plan = Plan {
+        site,
+        faults: faults(&args, site)?,
+        dir: std::path::absolute(args.dir.join(site.name()))?,
         repository: args.repository,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -3,11 +3,9 @@
 
 use std::cell::Cell;
 use std::process::ExitStatus;
-use std::time::Duration;
 
 use anyhow::ensure;
 use local_cluster::{Deployment, Fault, Node, Server};
-use tokio::time::sleep;
 
 /// The only setting that is no default. A history would otherwise grow throughout the run.
 const HISTORY: &str = "20m";
@@ -41,10 +39,14 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Injects a fault, and ends it. The machine may not be ready yet when this returns.
-    pub async fn inject(&self, fault: Fault, length: Duration) -> anyhow::Result<()> {
+    /// Injects a fault, runs `meanwhile`, and ends the fault. The machine may not be ready yet when
+    /// this returns.
+    pub async fn inject(
+        &self,
+        fault: Fault,
+        meanwhile: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
         self.is_stopping.set(fault == Fault::Stop);
-        let meanwhile = async { sleep(length).await };
         let machines = [self.number];
         self.deployment.during(fault, &machines, meanwhile).await?;
         self.is_stopping.set(false);

@@ -1,18 +1,23 @@
 //! The long run (a soak test): a stock control plane replaces large pods for hours, while one fault
 //! after the other hits the three machines of its storage. The servers have TLS and their default
-//! settings. The API server knows only the server of its own machine, as the manual advises.
+//! settings. The API server finds them by their shared name, as the manual advises.
+//!
+//! A run with [trials](Faults::Trials) measures the same faults one by one, without pods.
 //!
 //! A run fails if an acknowledged put is lost, if a read is stale, if the servers or a watch cache
 //! disagree, if the cluster does not heal, if a server crashes, or if a resource does not level off.
 
+mod api;
 mod chart;
 mod faults;
 mod machine;
+mod noticed;
 mod report;
 mod requests;
 mod resources;
 
 use std::cell::RefCell;
+use std::fmt;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -21,14 +26,18 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use local_cluster::kubernetes::{Component, ControlPlane, Programs};
 use local_cluster::members::Stock;
-use local_cluster::{Deployment, Recorder, Server, Timers, Workload, build_peer, eventually};
+use local_cluster::{
+    Deployment, Fault, Recorder, Server, Timers, Workload, build_peer, eventually,
+};
 use proto::etcd::RangeRequest;
 use proto::mvccpb::KeyValue;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::figures::{Kubernetes, Shape, Size};
-use faults::{DECK, MACHINES, PlannedFault, SPARED};
+use api::Api;
+use faults::{MACHINES, PlannedFault, SPARED};
+pub use faults::{Row, Site};
 use machine::Machine;
 use report::Report;
 use requests::Audit;
@@ -54,6 +63,14 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// How long healing may take. It only ends a run that hangs, and covers an admission's backoff.
 const HEAL_MAX: Duration = Duration::from_secs(600);
 const PROBE_EVERY: Duration = Duration::from_millis(250);
+/// The servers are compared after this many faults.
+const CHECK_EVERY: usize = 6;
+/// The time in which a kubelet notices that a static pod has stopped.
+const KUBELET_DELAY: Duration = Duration::from_secs(2);
+/// The load of a trial runs for this long before the fault, and after the cluster has healed.
+const CALM: Duration = Duration::from_secs(2);
+/// A trial waits this long for the API server's connections to return, twice what the manual says.
+const RETURN_MAX: Duration = Duration::from_secs(240);
 
 /// The components of the control plane whose logs are kept.
 const COMPONENTS: [&str; 5] = [
@@ -73,18 +90,40 @@ const DEFECTS: [&str; 6] = [
     "Cache consistency check failed",
 ];
 
+pub enum Faults {
+    /// Random faults on any machine. The run takes longer if the cluster heals too slowly for them.
+    Drawn {
+        length: Duration,
+        seed: u64,
+        every: Duration,
+    },
+    /// Each of these rows is tried this often, under a steady load of requests. The fault hits the
+    /// leader, on the API server's machine unless the row says otherwise.
+    Trials { rows: Vec<Row>, count: usize },
+}
+
+impl fmt::Display for Faults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Faults::Drawn { seed, .. } => write!(f, "seed {seed}"),
+            Faults::Trials { count, .. } => write!(f, "{count} trials of each fault"),
+        }
+    }
+}
+
 pub struct Plan {
-    pub shape: Shape,
-    /// The run takes longer if the cluster heals too slowly for its faults.
-    pub length: Duration,
-    pub seed: u64,
-    pub fault_every: Duration,
+    pub site: Site,
+    pub faults: Faults,
     /// An absolute path for data, logs and results. It must not exist.
     pub dir: PathBuf,
     pub repository: PathBuf,
 }
 
 impl Plan {
+    fn has_pods(&self) -> bool {
+        matches!(self.faults, Faults::Drawn { .. })
+    }
+
     fn logs(&self) -> PathBuf {
         self.dir.join("logs")
     }
@@ -131,6 +170,7 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
     };
     let run = Run {
         plan,
+        api: Api::new(&kubernetes)?,
         servers: &servers,
         machines: &machines,
         report: RefCell::new(Report::begin(plan)?),
@@ -140,6 +180,7 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
     let outcome = tokio::select! {
         outcome = run.inject_faults() => outcome,
         failure = run.churn(&mut kubernetes, &kwok) => failure,
+        failure = run.send_requests() => failure,
         failure = run.supervise() => failure,
         failure = run.sample() => failure,
     };
@@ -147,7 +188,8 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
 }
 
 async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
-    let setup = match plan.shape {
+    let shape = plan.site.shape;
+    let mut setup = match shape {
         Shape::Members => Deployment::members(MACHINES),
         Shape::Separate => Deployment::separate(MACHINES),
         Shape::Etcd => {
@@ -155,14 +197,18 @@ async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
             Deployment::members(MACHINES).stock(stock.context("etcd could not be built here")?)
         }
     };
+    if plan.site.has_tmpfs {
+        setup = setup.stores_in_memory();
+    }
     // The zones add no delay. Their borders cut the links.
     let setup = setup
         .tls()
         .timers(Timers::Production)
         .zones(Duration::ZERO)
         .below(&plan.dir);
-    let mut servers = plan.shape.prepare(setup).await?;
+    let mut servers = shape.prepare(setup).await?;
     servers.add_disks()?;
+    servers.add_shared_name()?;
     Ok(servers)
 }
 
@@ -194,17 +240,25 @@ async fn start_kubernetes<'a>(
         symlink(plan.log(name), plane.log(name))?;
     }
     let flags = Audit::prepare(&plan.logs())?;
-    let local = std::slice::from_ref(&servers[SPARED]);
-    let mut kubernetes = Kubernetes::start_with(plane, servers, local, flags)?;
+    let endpoint = if plan.site.uses_name {
+        plane.set_hosts(&servers.hosts_file())?;
+        servers.shared_url()
+    } else {
+        servers[SPARED].client_url()
+    };
+    let mut kubernetes = Kubernetes::start_with(plane, servers, vec![endpoint], flags)?;
     kubernetes.start_controllers(kwok).await?;
     kubernetes.add_nodes(SIZE).await?;
-    kubernetes.add_pods(SIZE).await?;
+    if plan.has_pods() {
+        kubernetes.add_pods(SIZE).await?;
+    }
     Ok(kubernetes)
 }
 
 /// What the activities of a run share.
 struct Run<'a> {
     plan: &'a Plan,
+    api: Api,
     servers: &'a Deployment,
     machines: &'a [Machine<'a>],
     report: RefCell<Report<'a>>,
@@ -219,43 +273,143 @@ impl Run<'_> {
     }
 
     async fn inject_faults(&self) -> anyhow::Result<()> {
-        let plan = self.plan;
-        let count = (plan.length.as_secs() / plan.fault_every.as_secs()) as usize;
-        let mut due = self.report.borrow().began;
+        let site = self.plan.site;
         self.wait_for_work().await?;
-        for (number, fault) in (1..=count).zip(faults::of_seed(plan.seed)) {
-            let what = format!("fault {number:03}: {fault}");
-            self.inject(&fault, &what).await.context(what)?;
-            if number.is_multiple_of(DECK.len()) && number < count {
-                self.check().await?;
+        self.count_lists().await?;
+        match self.plan.faults {
+            Faults::Drawn {
+                length,
+                seed,
+                every,
+            } => {
+                let count = (length.as_secs() / every.as_secs()) as usize;
+                let began = self.report.borrow().began;
+                for (number, fault) in (1..=count).zip(faults::of_seed(seed, site)) {
+                    self.inject(number, &fault).await?;
+                    sleep_until(began + every * number as u32).await;
+                    self.conclude(number).await?;
+                }
             }
-            due += plan.fault_every;
-            sleep_until(due).await;
-            self.count_requests()?;
-            self.progress(&self.report.borrow().totals().join("; "))?;
-            self.report.borrow().write("The run has not ended.")?;
+            Faults::Trials { ref rows, count } => {
+                let faults = (0..count).flat_map(|_| rows).map(|row| row.trial(site));
+                for (number, fault) in (1..).zip(faults) {
+                    self.run_trial(number, &fault).await?;
+                }
+            }
         }
         self.wait_for_work().await?;
         self.check().await
     }
 
+    async fn run_trial(&self, number: usize, fault: &PlannedFault) -> anyhow::Result<()> {
+        self.servers.move_leader_to(fault.machines[0]).await?;
+        sleep(CALM).await;
+        let ((), injected) = tokio::join!(self.api.write_burst(), async {
+            sleep(api::BURST / 3).await;
+            self.inject(number, fault).await
+        });
+        injected?;
+        sleep(CALM).await;
+        let is_stock = self.plan.site.shape == Shape::Etcd;
+        if !is_stock {
+            self.wait_for_return().await?;
+        }
+        self.conclude(number).await?;
+        if is_stock {
+            self.restart_hosts_of_guests().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the API server has connections only to the server on its own machine.
+    async fn wait_for_return(&self) -> anyhow::Result<()> {
+        let healed = self.report.borrow().last_healed();
+        while self.has_remote_connections().await? {
+            ensure!(healed.elapsed() < RETURN_MAX, "connections stay remote");
+            sleep(4 * PROBE_EVERY).await;
+            self.report
+                .borrow_mut()
+                .noticed
+                .note_guests(healed.elapsed());
+        }
+        Ok(())
+    }
+
+    async fn has_remote_connections(&self) -> anyhow::Result<bool> {
+        let metrics = self.servers[SPARED].page("/metrics").await?.body;
+        let mut lines = metrics.lines();
+        let forwards = !lines.any(|line| line == "adapter_clients_forwarded 0");
+        Ok(forwards || self.servers.guest_connections()? > 0)
+    }
+
+    /// Stock etcd sends no client home, so that needs a restart between two trials.
+    async fn restart_hosts_of_guests(&self) -> anyhow::Result<()> {
+        let hosts = self.machines.iter().filter(|it| it.number != SPARED);
+        for machine in hosts {
+            if self.servers.guest_connections()? > 0 {
+                self.servers.move_leader_to(SPARED).await?;
+                machine.inject(Fault::Stop, async {}).await?;
+                self.wait_ready().await?;
+                self.wait_for_work().await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns when the cluster has healed.
-    async fn inject(&self, fault: &PlannedFault, what: &str) -> anyhow::Result<()> {
-        self.progress(what)?;
-        for &number in &fault.machines {
-            self.report.borrow_mut().begin_outage(what.into(), number);
-            self.machines[number]
-                .inject(fault.kind, fault.length)
-                .await?;
+    async fn inject(&self, number: usize, fault: &PlannedFault) -> anyhow::Result<()> {
+        let what = format!("fault {number:03}: {fault}");
+        self.progress(&what)?;
+        self.report.borrow_mut().begin_fault(fault.row);
+        for &machine in &fault.machines {
+            self.report.borrow_mut().begin_outage(what.clone(), machine);
+            let meanwhile = async {
+                sleep(fault.length).await;
+                if fault.row == Row::PodUpgrade {
+                    self.act_as_kubelet(machine).await;
+                }
+            };
+            let injected = self.machines[machine].inject(fault.kind, meanwhile);
+            injected.await.context(what.clone())?;
             let ended = Instant::now();
-            self.wait_ready().await?;
+            self.wait_ready().await.context(what.clone())?;
             self.report.borrow_mut().end_outage();
             let took = ended.elapsed();
             self.progress(&format!(
-                "all are ready {took:.1?} after machine {number} has returned"
+                "all are ready {took:.1?} after machine {machine} has returned"
             ))?;
         }
-        self.wait_for_work().await
+        self.wait_for_work().await.context(what)
+    }
+
+    /// Before a kubelet starts a changed static pod, it deletes the old mirror pod through the API
+    /// server on its own machine.
+    async fn act_as_kubelet(&self, machine: usize) {
+        sleep(KUBELET_DELAY).await;
+        if machine == SPARED {
+            self.api.delete_mirror_pod().await;
+        }
+    }
+
+    /// Ends the time that belongs to fault `number`.
+    async fn conclude(&self, number: usize) -> anyhow::Result<()> {
+        self.count_lists().await?;
+        self.count_requests()?;
+        let noticed = self.report.borrow_mut().end_fault();
+        self.progress(&noticed)?;
+        self.progress(&self.report.borrow().totals().join("; "))?;
+        self.report.borrow().write("The run has not ended.")?;
+        if number.is_multiple_of(CHECK_EVERY) {
+            self.check().await?;
+        }
+        Ok(())
+    }
+
+    async fn count_lists(&self) -> anyhow::Result<()> {
+        let read = async || self.api.watch_cache_lists().await;
+        let total = eventually("the API server shows its metrics", read).await?;
+        self.report.borrow_mut().noticed.count_lists(total);
+        Ok(())
     }
 
     async fn wait_ready(&self) -> anyhow::Result<()> {
@@ -273,7 +427,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits until every server has acknowledged a new put, and a new pod is scheduled.
+    /// Waits until every server has acknowledged a new put, both controllers have renewed their
+    /// leadership, and a new pod is scheduled.
     async fn wait_for_work(&self) -> anyhow::Result<()> {
         for server in self.servers.iter() {
             let write = async || self.recorder.wait_for_write(server).await;
@@ -281,6 +436,17 @@ impl Run<'_> {
             eventually(&format!("{} takes a put", server.name()), write).await?;
         }
         self.count_requests()?;
+        let before = self.report.borrow().renewals.clone();
+        for controller in ["controller-manager", "scheduler"] {
+            let renews = async || {
+                let report = self.report.borrow();
+                report.renewals.get(controller) > before.get(controller)
+            };
+            eventually(&format!("the {controller} leads"), renews).await?;
+        }
+        if !self.plan.has_pods() {
+            return Ok(());
+        }
         let scheduled = || self.report.borrow().scheduled_pods;
         let before = scheduled();
         eventually("a pod is scheduled", async || scheduled() > before).await
@@ -312,12 +478,23 @@ impl Run<'_> {
         let mut turn = 0;
         loop {
             let exits = kubernetes.restart_exited(kwok)?;
+            self.report.borrow_mut().noticed.count_exits(exits.len());
             self.report.borrow_mut().count_exits(exits)?;
             deletions.retain(|kubectl| kubectl.end().is_none());
-            deletions.push(kubernetes.delete_pods(turn)?);
+            if self.plan.has_pods() {
+                deletions.push(kubernetes.delete_pods(turn)?);
+            }
             turn += 1;
             sleep(CHURN_EVERY).await;
         }
+    }
+
+    /// Sends the load of the trials. Never returns.
+    async fn send_requests(&self) -> anyhow::Result<()> {
+        if !self.plan.has_pods() {
+            self.api.send_steady_load().await;
+        }
+        std::future::pending().await
     }
 
     /// Keeps the servers running, and the counts current. Returns only an error.
@@ -407,7 +584,8 @@ impl Run<'_> {
             "a server has exited without a fault on its machine: see progress.log"
         );
         let trends = self.report.borrow().trends();
-        let fails = trends.iter().any(|trend| trend.verdict.fails());
+        // Trials restart the spared machine.
+        let fails = self.plan.has_pods() && trends.iter().any(|trend| trend.verdict.fails());
         ensure!(!fails, "not every resource levels off: see summary.txt");
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! - `progress.log` has the faults, the exits, the checks, and the shares after each fault;
 //! - `slow.tsv` and `failed.tsv` have every such request, with the fault at its time;
 //! - `samples.tsv` and `curves.svg` have the resources;
-//! - `summary.txt` has the totals and the verdicts.
+//! - `summary.txt` has the totals, what Kubernetes has noticed of each fault, and the verdicts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,7 +14,8 @@ use std::time::{Duration, SystemTime};
 use local_cluster::{Deployment, Recorder, procfs};
 use tokio::time::Instant;
 
-use super::faults::SPARED;
+use super::faults::{Row, SPARED};
+use super::noticed::Noticed;
 use super::requests::{Audit, Outage, Request, Share};
 use super::resources::{Curves, Resource, Role, Sample, Trend, trends};
 use super::{Plan, SAMPLE_EVERY, chart};
@@ -34,6 +35,9 @@ pub struct Report<'a> {
     /// The puts whose own machine had no fault.
     puts_elsewhere: Share,
     pub scheduled_pods: u64,
+    /// How often each controller has renewed its leadership.
+    pub renewals: BTreeMap<String, u64>,
+    pub noticed: Noticed,
     outages: Vec<Outage>,
     /// The times that the slow requests took, by their cause.
     slow: BTreeMap<String, Vec<Duration>>,
@@ -54,6 +58,8 @@ impl<'a> Report<'a> {
             puts: Share::default(),
             puts_elsewhere: Share::default(),
             scheduled_pods: 0,
+            renewals: BTreeMap::new(),
+            noticed: Noticed::default(),
             outages: Vec::new(),
             slow: BTreeMap::new(),
             exits: BTreeMap::new(),
@@ -82,6 +88,21 @@ impl<'a> Report<'a> {
         let line = format!("{now} {:5} s  {text}", self.began.elapsed().as_secs());
         eprintln!("{line}");
         self.append("progress.log", &line)
+    }
+
+    pub fn begin_fault(&mut self, row: Row) {
+        self.noticed.begin(row, self.began.elapsed());
+    }
+
+    /// Returns a sentence about what Kubernetes has noticed.
+    pub fn end_fault(&mut self) -> String {
+        self.noticed.end(self.began.elapsed())
+    }
+
+    /// When all machines were ready again after the last outage.
+    pub fn last_healed(&self) -> Instant {
+        let end = self.outages.last().map(|outage| outage.time.end);
+        self.began + end.unwrap_or_default()
     }
 
     pub fn begin_outage(&mut self, what: String, machine: usize) {
@@ -142,6 +163,10 @@ impl<'a> Report<'a> {
         for request in self.audit.read(SPARED, self.began_at)? {
             self.kubernetes.count(&request);
             self.scheduled_pods += u64::from(request.has_scheduled_a_pod());
+            if let Some(controller) = request.renewing_leader() {
+                *self.renewals.entry(controller.into()).or_default() += 1;
+            }
+            self.noticed.count_request(&request);
             self.list(&request)?;
         }
         for put in recorder.ended_puts(self.counted_puts) {
@@ -226,13 +251,12 @@ impl<'a> Report<'a> {
     pub fn write(&self, outcome: &str) -> io::Result<()> {
         let length = self.began.elapsed();
         let minutes = length.as_secs() / 60;
-        let Plan {
-            shape, seed, dir, ..
-        } = self.plan;
+        let Plan { site, dir, .. } = self.plan;
         let mut lines = vec![
-            format!("# Long run: {}\n\n{outcome}\n", shape.name()),
+            format!("# Long run: {}\n\n{outcome}\n", site.name()),
             format!(
-                "- {minutes} minutes with seed {seed}, on {}",
+                "- {minutes} minutes with {}, on {}",
+                self.plan.faults,
                 procfs::machine()
             ),
         ];
@@ -240,6 +264,7 @@ impl<'a> Report<'a> {
         for (name, count) in &self.exits {
             lines.push(format!("- exits of {name}: {count}"));
         }
+        lines.push(format!("\n{}", self.noticed.table()));
         lines.push("\n| Fault | Slow requests | Longest |\n|---|---|---|".into());
         for (cause, times) in &self.slow {
             let longest = times.iter().max().copied().unwrap_or_default();

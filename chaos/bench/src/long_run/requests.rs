@@ -46,6 +46,20 @@ impl Request {
         self.what.ends_with("/binding: 201")
     }
 
+    /// The controller that has renewed its leadership with this request, if any.
+    pub fn renewing_leader(&self) -> Option<&str> {
+        let lease = self
+            .what
+            .strip_prefix("update /apis/coordination.k8s.io/v1/")?;
+        let name = lease.strip_prefix("namespaces/kube-system/leases/kube-")?;
+        let is_renewed = name.ends_with(": 200");
+        name.split(['?', ':']).next().filter(|_| is_renewed)
+    }
+
+    pub fn is_read(&self) -> bool {
+        self.what.starts_with("get ") || self.what.starts_with("list ")
+    }
+
     /// The answers "not found" and "conflict" count as successes, because they are correct.
     fn of_audit(line: &[u8], machine: usize, began: SystemTime) -> Option<Request> {
         let event: Value = serde_json::from_slice(line).ok()?;
@@ -85,7 +99,7 @@ impl Outage {
 }
 
 /// The share of successful requests.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Copy)]
 pub struct Share {
     succeeded: u64,
     all: u64,
@@ -95,6 +109,17 @@ impl Share {
     pub fn count(&mut self, request: &Request) {
         self.succeeded += u64::from(request.has_succeeded);
         self.all += 1;
+    }
+
+    pub fn plus(self, other: Share) -> Share {
+        Share {
+            succeeded: self.succeeded + other.succeeded,
+            all: self.all + other.all,
+        }
+    }
+
+    pub fn failed(self) -> u64 {
+        self.all - self.succeeded
     }
 }
 

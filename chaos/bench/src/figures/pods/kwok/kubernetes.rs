@@ -1,7 +1,7 @@
 //! The control plane of one run, and the nodes and pods that it gets.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -93,18 +93,19 @@ impl<'a> Kubernetes<'a> {
     /// Starts an API server that uses all servers. It is not ready yet when this returns.
     pub fn start(programs: Programs, servers: &'a Deployment) -> anyhow::Result<Kubernetes<'a>> {
         let plane = ControlPlane::prepare(programs)?;
-        Kubernetes::start_with(plane, servers, servers, Vec::new())
+        let endpoints = servers.iter().map(Server::client_url).collect();
+        Kubernetes::start_with(plane, servers, endpoints, Vec::new())
     }
 
-    /// Like `start`, with an API server that has more flags, and knows only the servers in `used`.
+    /// Like `start`, with an API server that has more flags, and these `--etcd-servers`.
     pub fn start_with(
         plane: ControlPlane,
         servers: &'a Deployment,
-        used: &[Server],
+        endpoints: Vec<String>,
         mut server_flags: Vec<String>,
     ) -> anyhow::Result<Kubernetes<'a>> {
         let storage = Storage {
-            endpoints: used.iter().map(Server::client_url).collect(),
+            endpoints,
             certificate_files: servers[0].client_certificate(),
         };
         // This is Kubernetes' default, which the test bed shortens.
@@ -177,6 +178,11 @@ impl<'a> Kubernetes<'a> {
             "--request-timeout=60s",
         ];
         self.plane.start_kubectl(&self.server, "delete-pods", &args)
+    }
+
+    /// The API server's address, and the file with the authority of its certificate.
+    pub fn api(&self) -> anyhow::Result<(String, PathBuf)> {
+        Ok((self.server.url()?, self.plane.authority()))
     }
 
     pub fn components(&self) -> impl Iterator<Item = &Component> {
