@@ -19,7 +19,8 @@ use proto::etcd::{
 };
 use proto::journal::GroupStatus;
 use proto::{JournalId, NodeId};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::deployment::Deployment;
@@ -27,7 +28,6 @@ use crate::eventually::eventually;
 use crate::node::Node;
 use crate::power::{Disk, FileSystem, FrozenDisk, Tmpfs};
 use crate::process::Signal;
-use crate::procfs;
 use crate::server::Server;
 use crate::surroundings::Dns;
 
@@ -335,7 +335,7 @@ impl Deployment {
             Fault::HangDisk => around().try_for_each(|it| it.syncs.delay(HANGING_SYNC))?,
             Fault::FreezeDisk => {}
             Fault::FailSyncs => around().try_for_each(|it| it.syncs.fail())?,
-            Fault::FillDisk | Fault::FillTmpfs => self.fill(fault, machines)?,
+            Fault::FillDisk | Fault::FillTmpfs => self.fill(fault, machines).await?,
             Fault::Wipe => {
                 self.kill_machines(machines)?;
                 for &machine in machines {
@@ -543,14 +543,20 @@ impl Deployment {
         dirs.map(|dir| dir.join("neighbour"))
     }
 
-    fn fill(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<()> {
-        self.fillers(fault, machines).try_for_each(|it| fill(&it))
+    /// Filling a tmpfs takes long, and must not hold up the clients on this thread. The files are
+    /// opened here, because no other thread sees the mounts.
+    async fn fill(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<()> {
+        for path in self.fillers(fault, machines) {
+            let file = File::options().create(true).append(true).open(path)?;
+            spawn_blocking(move || fill(&file)).await??;
+        }
+        Ok(())
     }
 
     async fn keep_full(&self, fault: Fault, machines: &[usize]) -> anyhow::Result<Infallible> {
         loop {
             sleep(FILL_EVERY).await;
-            self.fill(fault, machines)?;
+            self.fill(fault, machines).await?;
         }
     }
 
@@ -594,17 +600,18 @@ fn has_failed_disk(node: &Node) -> bool {
 }
 
 /// Lets the file grow until its file system has no free block, also none that is kept for root.
-fn fill(path: &Path) -> anyhow::Result<()> {
-    let file = File::options().create(true).append(true).open(path)?;
-    let mut step = 1 << 30;
+fn fill(file: &File) -> anyhow::Result<()> {
+    let free_bytes = || fstatvfs(file).map(|space| space.f_bavail * space.f_frsize);
+    // A step that fails on a tmpfs costs as much as one that succeeds.
+    let mut step = 64 << 20;
     while step >= 4096 {
         let length = file.metadata()?.len();
-        if fallocate(&file, FallocateFlags::empty(), length, step).is_err() {
+        if fallocate(file, FallocateFlags::empty(), length, step).is_err() {
             step /= 4;
         }
     }
     // A server may have freed a little since.
-    let free = procfs::free_bytes(path)?;
+    let free = free_bytes()?;
     ensure!(free < TMPFS_BYTES / 4, "{free} bytes are still free");
     Ok(())
 }
