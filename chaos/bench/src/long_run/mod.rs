@@ -291,9 +291,12 @@ impl Run<'_> {
                 }
             }
             Faults::Trials { ref rows, count } => {
-                let faults = (0..count).flat_map(|_| rows).map(|row| row.trial(site));
-                for (number, fault) in (1..).zip(faults) {
-                    self.run_trial(number, &fault).await?;
+                let trials = (1..=count).flat_map(|round| rows.iter().map(move |row| (round, row)));
+                for (number, (round, row)) in (1..).zip(trials) {
+                    // Stock etcd sends no client home. Ours takes a minute, which is measured once.
+                    let awaits_return = round == count && site.shape != Shape::Etcd;
+                    let fault = row.trial(site);
+                    self.run_trial(number, &fault, awaits_return).await?;
                 }
             }
         }
@@ -301,7 +304,12 @@ impl Run<'_> {
         self.check().await
     }
 
-    async fn run_trial(&self, number: usize, fault: &PlannedFault) -> anyhow::Result<()> {
+    async fn run_trial(
+        &self,
+        number: usize,
+        fault: &PlannedFault,
+        awaits_return: bool,
+    ) -> anyhow::Result<()> {
         self.servers.move_leader_to(fault.machines[0]).await?;
         sleep(CALM).await;
         let ((), injected) = tokio::join!(self.api.write_burst(), async {
@@ -310,39 +318,33 @@ impl Run<'_> {
         });
         injected?;
         sleep(CALM).await;
-        let is_stock = self.plan.site.shape == Shape::Etcd;
-        if !is_stock {
-            self.wait_for_return().await?;
-        }
+        self.wait_for_return(awaits_return).await?;
         self.conclude(number).await?;
-        if is_stock {
-            self.restart_hosts_of_guests().await?;
-        }
-        Ok(())
+        self.restart_hosts_of_guests().await
     }
 
-    /// Waits until the API server has connections only to the server on its own machine.
-    async fn wait_for_return(&self) -> anyhow::Result<()> {
+    /// Waits until the supervisor forwards no connection. With `of_guests`, also waits for those
+    /// that the shared name has led to another machine.
+    async fn wait_for_return(&self, of_guests: bool) -> anyhow::Result<()> {
         let healed = self.report.borrow().last_healed();
-        while self.has_remote_connections().await? {
+        while self.is_forwarding().await? || of_guests && self.servers.guest_connections()? > 0 {
             ensure!(healed.elapsed() < RETURN_MAX, "connections stay remote");
             sleep(4 * PROBE_EVERY).await;
-            self.report
-                .borrow_mut()
-                .noticed
-                .note_guests(healed.elapsed());
+            let mut report = self.report.borrow_mut();
+            report.noticed.note_remote_connections(healed.elapsed());
         }
         Ok(())
     }
 
-    async fn has_remote_connections(&self) -> anyhow::Result<bool> {
+    async fn is_forwarding(&self) -> anyhow::Result<bool> {
         let metrics = self.servers[SPARED].page("/metrics").await?.body;
-        let mut lines = metrics.lines();
-        let forwards = !lines.any(|line| line == "adapter_clients_forwarded 0");
-        Ok(forwards || self.servers.guest_connections()? > 0)
+        let mut counts = metrics
+            .lines()
+            .filter_map(|line| line.strip_prefix("adapter_clients_forwarded "));
+        Ok(counts.any(|count| count != "0"))
     }
 
-    /// Stock etcd sends no client home, so that needs a restart between two trials.
+    /// Makes all connections local, so that the next trial hits them.
     async fn restart_hosts_of_guests(&self) -> anyhow::Result<()> {
         let hosts = self.machines.iter().filter(|it| it.number != SPARED);
         for machine in hosts {

@@ -92,7 +92,7 @@ impl Noticed {
         self.change_last(|harm| harm.lists += new);
     }
 
-    pub fn note_guests(&mut self, since_healed: Duration) {
+    pub fn note_remote_connections(&mut self, since_healed: Duration) {
         self.change_last(|harm| harm.away_for = since_healed);
     }
 
