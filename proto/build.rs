@@ -62,14 +62,14 @@ fn schema(pool: &DescriptorPool) -> Result<String, String> {
         let ident = ident(&message);
         let name = message.full_name();
         code += &format!(
-            "static {ident}: Message = Message {{ name: {name:?}, fields: &[{fields}] }};\n"
+            "static {ident}: MessageSchema = MessageSchema {{ name: {name:?}, fields: &[{fields}] }};\n"
         );
     }
-    code += "/// Every method, by service.\npub static METHODS: &[Method] = &[\n";
+    code += "/// Every method, by service.\npub static METHODS: &[MethodSchema] = &[\n";
     for service in pool.services() {
         for method in service.methods() {
             code += &format!(
-                "Method {{ path: \"/{}/{}\", request: &{}, response: &{}, streams_requests: {}, streams_responses: {} }},\n",
+                "MethodSchema {{ path: \"/{}/{}\", request: &{}, response: &{}, streams_requests: {}, streams_responses: {} }},\n",
                 service.full_name(),
                 method.name(),
                 ident(&method.input()),
@@ -84,19 +84,19 @@ fn schema(pool: &DescriptorPool) -> Result<String, String> {
 
 fn field_entry(field: &FieldDescriptor) -> Result<String, String> {
     let kind = match field.kind() {
-        Kind::Bool => "Kind::Bool".to_owned(),
-        Kind::Int64 => "Kind::Int64".to_owned(),
-        Kind::Uint64 => "Kind::Uint64".to_owned(),
-        Kind::Uint32 => "Kind::Uint32".to_owned(),
-        Kind::String => "Kind::String".to_owned(),
-        Kind::Bytes => "Kind::Bytes".to_owned(),
-        Kind::Message(message) => format!("Kind::Message(&{})", ident(&message)),
+        Kind::Bool => "FieldKind::Bool".to_owned(),
+        Kind::Int64 => "FieldKind::Int64".to_owned(),
+        Kind::Uint64 => "FieldKind::Uint64".to_owned(),
+        Kind::Uint32 => "FieldKind::Uint32".to_owned(),
+        Kind::String => "FieldKind::String".to_owned(),
+        Kind::Bytes => "FieldKind::Bytes".to_owned(),
+        Kind::Message(message) => format!("FieldKind::Message(&{})", ident(&message)),
         Kind::Enum(values) => {
             let values: String = values
                 .values()
                 .map(|it| format!("({:?}, {}), ", it.name(), it.number()))
                 .collect();
-            format!("Kind::Enum(&[{values}])")
+            format!("FieldKind::Enum(&[{values}])")
         }
         other => {
             return Err(format!(
@@ -109,7 +109,7 @@ fn field_entry(field: &FieldDescriptor) -> Result<String, String> {
         .containing_oneof()
         .map(|oneof| oneof.name().to_owned());
     Ok(format!(
-        "Field {{ number: {}, name: {:?}, json_name: {:?}, kind: {kind}, repeated: {}, oneof: {oneof:?} }}, ",
+        "FieldSchema {{ number: {}, name: {:?}, json_name: {:?}, kind: {kind}, repeated: {}, oneof: {oneof:?} }}, ",
         field.number(),
         field.name(),
         field.json_name(),

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use proto::{JournalId, Lineage, Mark, Position};
+use proto::{BranchMark, JournalId, Lineage, Position};
 use tokio::sync::oneshot;
 
 use crate::checkpoint::{Checkpoint, Registered};
@@ -85,7 +85,7 @@ pub trait ReadJournal: Send + Sync + 'static {
     /// From then on, appends, tail checks and tail streams are refused with
     /// [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that branch. The
     /// default does nothing, which suits a journal that cannot lose entries.
-    fn remember(&self, _mark: Mark) {}
+    fn remember(&self, _mark: BranchMark) {}
 }
 
 /// One journal, for reading ([`ReadJournal`]) and for writing.
@@ -231,7 +231,7 @@ pub struct Run {
     pub term: u64,
     /// Identifies the branch up to the end of this run, or a little further: see
     /// [`ReadJournal::remember`].
-    pub mark: Option<Mark>,
+    pub mark: Option<BranchMark>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

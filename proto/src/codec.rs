@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::etcd::TxnRequest;
-use crate::schema::{self, Kind};
+use crate::schema::{self, FieldKind};
 
 /// Maximum number of fields that a message may have at its outermost level. Each entry of an append
 /// is one such field. Our client sends fewer fields: it limits the bytes in a message, and counts
@@ -180,17 +180,17 @@ pub fn decode_etcd<U: Message + Default + 'static>(buffer: impl Buf) -> Result<U
 /// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested
 /// Txns.
 pub fn operations(txn: &[u8]) -> usize {
-    static METHOD: LazyLock<Option<&schema::Method>> = LazyLock::new(|| schema::method(TXN));
+    static METHOD: LazyLock<Option<&schema::MethodSchema>> = LazyLock::new(|| schema::method(TXN));
     METHOD.map_or(0, |method| elements(method.request, txn))
 }
 
 /// Counts the elements of all repeated fields in an encoded message of this type, at any depth.
 /// Each takes up to [`ELEMENT_BYTES`] once it is decoded, however short it is on the wire.
-pub fn elements(message: &schema::Message, bytes: &[u8]) -> usize {
+pub fn elements(message: &schema::MessageSchema, bytes: &[u8]) -> usize {
     /// This many bytes of packed numbers count as one element, because each byte may become a
     /// number of four bytes.
     const PACKED_BYTES: usize = 64;
-    fn within(message: &schema::Message, bytes: &[u8], depth: usize) -> usize {
+    fn within(message: &schema::MessageSchema, bytes: &[u8], depth: usize) -> usize {
         let Some(depth) = depth.checked_sub(1) else {
             return 0;
         };
@@ -200,8 +200,8 @@ pub fn elements(message: &schema::Message, bytes: &[u8]) -> usize {
             };
             usize::from(field.repeated)
                 + match field.kind {
-                    Kind::Message(nested) => within(nested, value, depth),
-                    Kind::String | Kind::Bytes => 0,
+                    FieldKind::Message(nested) => within(nested, value, depth),
+                    FieldKind::String | FieldKind::Bytes => 0,
                     _ => value.len() / PACKED_BYTES,
                 }
         };

@@ -7,17 +7,17 @@ use crate::journal::{HeldHistory, Span};
 /// The positions `[from, to)`, which follow the oldest checkpoint or the journal's beginning
 /// without a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reach {
+pub struct HistoryReach {
     pub from: Position,
     pub to: Position,
     /// The time of that checkpoint, or of the journal's first entry, in milliseconds since 1970.
     pub from_ms: u64,
 }
 
-impl Reach {
+impl HistoryReach {
     /// The reach of all these nodes together, because one node may hold what another has missed.
     /// It begins at `lowest` or later. `None` if no replay can reach the newest entries.
-    pub fn of(nodes: &[HeldHistory], lowest: Position) -> Option<Reach> {
+    pub fn of(nodes: &[HeldHistory], lowest: Position) -> Option<HistoryReach> {
         let spans = nodes.iter().flat_map(|node| &node.spans);
         let newest = Span::joined(spans.copied().collect()).pop()?;
         let beginnings = nodes
@@ -34,7 +34,7 @@ impl Reach {
             .chain(beginnings)
             .filter(|(from, _)| usable.contains(from))
             .min()?;
-        Some(Reach {
+        Some(HistoryReach {
             from: Position(from),
             to: Position(newest.to),
             from_ms,
@@ -84,7 +84,7 @@ mod tests {
     fn the_reach_begins_at_the_oldest_base_without_a_gap() {
         let reach = |nodes: &[&HeldHistory], lowest: u64| {
             let nodes: Vec<HeldHistory> = nodes.iter().copied().cloned().collect();
-            Reach::of(&nodes, Position(lowest)).map(|it| (it.from.0, it.from_ms))
+            HistoryReach::of(&nodes, Position(lowest)).map(|it| (it.from.0, it.from_ms))
         };
         // Each of two nodes was down for a while, at different times.
         let one = node(&[(0, 40), (60, 100)], &[20, 90], 7);

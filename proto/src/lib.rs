@@ -17,10 +17,10 @@ pub mod tool;
 mod trouble;
 mod types;
 
-pub use history::Reach;
+pub use history::HistoryReach;
 pub use journal::NodeKind;
 pub use listed_name::ListedName;
-pub use mark::Mark;
+pub use mark::BranchMark;
 pub use status::MemberRole;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};

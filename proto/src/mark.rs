@@ -5,45 +5,45 @@ use crate::{Position, journal as wire};
 /// Identifies a journal's branch up to one committed position. `journal.proto` explains the
 /// fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct BranchMark {
     pub position: Position,
     pub since: Position,
     pub nonce: u32,
     pub checksum: u32,
 }
 
-impl Mark {
+impl BranchMark {
     /// Number of terms that a log or a reader remembers. A reader or a node that has missed more
     /// elections than this cannot be compared.
     pub const TERMS_MAX: usize = 64;
 
     /// Adds this mark to the last marks of the terms that a reader has read, which are in ascending
     /// order. Does nothing if the reader has been further.
-    pub fn add_to(self, marks: &mut Vec<Mark>) {
+    pub fn add_to(self, marks: &mut Vec<BranchMark>) {
         if marks.last().is_some_and(|it| it.position >= self.position) {
             return;
         }
         marks.retain(|it| it.position < self.since);
         marks.push(self);
-        marks.drain(..marks.len().saturating_sub(Mark::TERMS_MAX));
+        marks.drain(..marks.len().saturating_sub(BranchMark::TERMS_MAX));
     }
 
     /// Whether one leader has written the entries at both marks. The two branches are then equal
     /// up to the lower position.
-    pub fn has_term_of(&self, other: &Mark) -> bool {
+    pub fn has_term_of(&self, other: &BranchMark) -> bool {
         self.since == other.since && self.nonce == other.nonce && self.nonce != 0
     }
 
     /// Whether the branch up to this mark is known to include the branch up to `other`.
-    pub fn includes(&self, other: &Mark) -> bool {
+    pub fn includes(&self, other: &BranchMark) -> bool {
         self.has_term_of(other) && other.position <= self.position
     }
 
     /// Whether the two marks give one position to two different leaders, so that they cannot be of
     /// one branch.
-    pub fn contradicts(&self, other: &Mark) -> bool {
+    pub fn contradicts(&self, other: &BranchMark) -> bool {
         let overlaps = self.since <= other.position && other.since <= self.position;
-        overlaps && (self.since != other.since || Mark::differ(self.nonce, other.nonce))
+        overlaps && (self.since != other.since || BranchMark::differ(self.nonce, other.nonce))
     }
 
     /// Whether two nonces, or two checksums, are both known and are different.
@@ -52,7 +52,7 @@ impl Mark {
     }
 }
 
-impl From<wire::Mark> for Mark {
+impl From<wire::Mark> for BranchMark {
     fn from(
         wire::Mark {
             position,
@@ -60,8 +60,8 @@ impl From<wire::Mark> for Mark {
             nonce,
             checksum,
         }: wire::Mark,
-    ) -> Mark {
-        Mark {
+    ) -> BranchMark {
+        BranchMark {
             position: Position(position),
             since: Position(since),
             nonce,
@@ -70,14 +70,14 @@ impl From<wire::Mark> for Mark {
     }
 }
 
-impl From<Mark> for wire::Mark {
+impl From<BranchMark> for wire::Mark {
     fn from(
-        Mark {
+        BranchMark {
             position,
             since,
             nonce,
             checksum,
-        }: Mark,
+        }: BranchMark,
     ) -> wire::Mark {
         wire::Mark {
             position: position.0,

@@ -12,7 +12,7 @@ use std::marker::PhantomData;
 use metrics::Label;
 pub use metrics::{Counter, Gauge, Histogram};
 
-/// Declares metrics: for each one a [`Family`] with the metric's name, and a list of all of them.
+/// Declares metrics: for each one a [`MetricFamily`] with the metric's name, and a list of all of them.
 ///
 /// ```text
 /// declare_metrics! {
@@ -27,19 +27,19 @@ macro_rules! declare_metrics {
         $(
             #[doc = $help]
             #[allow(non_upper_case_globals, reason = "a search for the metric's name must find its uses")]
-            pub const $name: $crate::metric::Family<
+            pub const $name: $crate::metric::MetricFamily<
                 $crate::metric::$kind,
                 { <[&str]>::len(&[$($(stringify!($label)),+)?]) },
-            > = $crate::metric::Family::new($crate::declare_metrics!(@ $kind $name $($($label)+)? $help));
+            > = $crate::metric::MetricFamily::new($crate::declare_metrics!(@ $kind $name $($($label)+)? $help));
         )+
         // The list does not refer to the constants above, so that the compiler reports a metric
         // that is never used.
         $(#[$doc])*
-        pub const $list: &[$crate::metric::Metric] =
+        pub const $list: &[$crate::metric::MetricDeclaration] =
             &[$($crate::declare_metrics!(@ $kind $name $($($label)+)? $help)),+];
     };
     (@ $kind:ident $name:ident $($label:ident)* $help:literal) => {
-        $crate::metric::Metric {
+        $crate::metric::MetricDeclaration {
             name: stringify!($name),
             kind: $crate::metric::Kind::$kind,
             labels: &[$(stringify!($label)),*],
@@ -50,7 +50,7 @@ macro_rules! declare_metrics {
 
 /// The declaration of a metric.
 #[derive(Debug, Clone, Copy)]
-pub struct Metric {
+pub struct MetricDeclaration {
     pub name: &'static str,
     pub kind: Kind,
     pub labels: &'static [&'static str],
@@ -77,8 +77,8 @@ impl Kind {
 }
 
 /// Gives the help texts to the installed recorder of the `metrics` facade, if there is one.
-pub fn describe(list: &[Metric]) {
-    for &Metric {
+pub fn describe(list: &[MetricDeclaration]) {
+    for &MetricDeclaration {
         name, kind, help, ..
     } in list
     {
@@ -95,15 +95,15 @@ pub fn describe(list: &[Metric]) {
 ///
 /// The method `series` takes the values of the labels, and returns that series of the installed
 /// recorder.
-pub struct Family<K, const N: usize> {
-    pub metric: Metric,
+pub struct MetricFamily<K, const N: usize> {
+    pub metric: MetricDeclaration,
     kind: PhantomData<K>,
 }
 
-impl<K, const N: usize> Family<K, N> {
+impl<K, const N: usize> MetricFamily<K, N> {
     #[doc(hidden)]
-    pub const fn new(metric: Metric) -> Self {
-        Family {
+    pub const fn new(metric: MetricDeclaration) -> Self {
+        MetricFamily {
             metric,
             kind: PhantomData,
         }
@@ -119,19 +119,19 @@ impl<K, const N: usize> Family<K, N> {
     }
 }
 
-impl<const N: usize> Family<Counter, N> {
+impl<const N: usize> MetricFamily<Counter, N> {
     pub fn series(&self, labels: [&str; N]) -> Counter {
         metrics::counter!(self.metric.name, self.labels(labels))
     }
 }
 
-impl<const N: usize> Family<Gauge, N> {
+impl<const N: usize> MetricFamily<Gauge, N> {
     pub fn series(&self, labels: [&str; N]) -> Gauge {
         metrics::gauge!(self.metric.name, self.labels(labels))
     }
 }
 
-impl<const N: usize> Family<Histogram, N> {
+impl<const N: usize> MetricFamily<Histogram, N> {
     pub fn series(&self, labels: [&str; N]) -> Histogram {
         metrics::histogram!(self.metric.name, self.labels(labels))
     }

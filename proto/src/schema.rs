@@ -6,18 +6,18 @@
 
 /// A message type.
 #[derive(Debug)]
-pub struct Message {
+pub struct MessageSchema {
     pub name: &'static str,
-    pub fields: &'static [Field],
+    pub fields: &'static [FieldSchema],
 }
 
 #[derive(Debug)]
-pub struct Field {
+pub struct FieldSchema {
     pub number: u32,
     pub name: &'static str,
     /// The field's other name in JSON, in lower camel case.
     pub json_name: &'static str,
-    pub kind: Kind,
+    pub kind: FieldKind,
     pub repeated: bool,
     /// A message sets at most one of the fields that have the same `oneof`.
     pub oneof: Option<&'static str>,
@@ -25,7 +25,7 @@ pub struct Field {
 
 /// The type of a field's value. Lists only the types that etcd uses.
 #[derive(Debug, Clone, Copy)]
-pub enum Kind {
+pub enum FieldKind {
     Bool,
     Int64,
     Uint64,
@@ -34,34 +34,34 @@ pub enum Kind {
     Bytes,
     /// The names of the values, and their numbers.
     Enum(&'static [(&'static str, i32)]),
-    Message(&'static Message),
+    Message(&'static MessageSchema),
 }
 
 /// A gRPC method.
 #[derive(Debug)]
-pub struct Method {
+pub struct MethodSchema {
     pub path: &'static str,
-    pub request: &'static Message,
-    pub response: &'static Message,
+    pub request: &'static MessageSchema,
+    pub response: &'static MessageSchema,
     pub streams_requests: bool,
     pub streams_responses: bool,
 }
 
-impl Message {
+impl MessageSchema {
     /// The field with this name, in either spelling.
-    pub fn field_named(&self, name: &str) -> Option<&'static Field> {
+    pub fn field_named(&self, name: &str) -> Option<&'static FieldSchema> {
         self.fields
             .iter()
             .find(|field| field.json_name == name || field.name == name)
     }
 
-    pub fn field(&self, number: u32) -> Option<&'static Field> {
+    pub fn field(&self, number: u32) -> Option<&'static FieldSchema> {
         self.fields.iter().find(|field| field.number == number)
     }
 }
 
 /// The method with this gRPC path.
-pub fn method(path: &str) -> Option<&'static Method> {
+pub fn method(path: &str) -> Option<&'static MethodSchema> {
     METHODS.iter().find(|method| method.path == path)
 }
 

@@ -14,7 +14,7 @@ use local_cluster::{Client, Deployment, PATIENCE, eventually, let_pass};
 use prost::encoding;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::*;
-use proto::schema::{self, Field, Kind, Method};
+use proto::schema::{self, FieldKind, FieldSchema, MethodSchema};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -39,27 +39,27 @@ const ATTACK_TIME: Duration = Duration::from_secs(1);
 /// filled has it.
 const TENANT: &str = "x";
 /// A field that no message has.
-static UNKNOWN: Field = Field {
+static UNKNOWN: FieldSchema = FieldSchema {
     number: 99,
     name: "unknown",
     json_name: "unknown",
-    kind: Kind::Bytes,
+    kind: FieldKind::Bytes,
     repeated: false,
     oneof: None,
 };
 
 /// The path to the field that is filled, through the nested messages that contain it.
-type Shape = Vec<&'static Field>;
+type Shape = Vec<&'static FieldSchema>;
 
 /// All ways to make a message large: by an unknown field, by each string, and by each list, down to
 /// `depth` levels.
-fn shapes(message: &'static schema::Message, depth: usize) -> Vec<Shape> {
+fn shapes(message: &'static schema::MessageSchema, depth: usize) -> Vec<Shape> {
     let mut all = vec![vec![&UNKNOWN]];
     for field in message.fields {
-        if field.repeated || matches!(field.kind, Kind::String | Kind::Bytes) {
+        if field.repeated || matches!(field.kind, FieldKind::String | FieldKind::Bytes) {
             all.push(vec![field]);
         }
-        if let (Kind::Message(nested), Some(depth)) = (field.kind, depth.checked_sub(1)) {
+        if let (FieldKind::Message(nested), Some(depth)) = (field.kind, depth.checked_sub(1)) {
             all.extend(
                 shapes(nested, depth)
                     .into_iter()
@@ -72,10 +72,14 @@ fn shapes(message: &'static schema::Message, depth: usize) -> Vec<Shape> {
 
 /// The strings that get the tenant's name, so that the message passes the checks of permissions.
 /// Ends of ranges stay empty, because the tenant's keys would not cover them.
-fn named(message: &'static schema::Message, filled: &Field) -> Vec<&'static Field> {
-    let is_string =
-        |field: &&Field| matches!(field.kind, Kind::String | Kind::Bytes) && !field.repeated;
-    let is_free = |field: &&Field| {
+fn named(
+    message: &'static schema::MessageSchema,
+    filled: &FieldSchema,
+) -> Vec<&'static FieldSchema> {
+    let is_string = |field: &&FieldSchema| {
+        matches!(field.kind, FieldKind::String | FieldKind::Bytes) && !field.repeated
+    };
+    let is_free = |field: &&FieldSchema| {
         field.number != filled.number && field.oneof.is_none() && field.name != "range_end"
     };
     message
@@ -86,15 +90,15 @@ fn named(message: &'static schema::Message, filled: &Field) -> Vec<&'static Fiel
         .collect()
 }
 
-fn protobuf(message: &'static schema::Message, shape: &[&'static Field]) -> Vec<u8> {
+fn protobuf(message: &'static schema::MessageSchema, shape: &[&'static FieldSchema]) -> Vec<u8> {
     let field = shape[0];
     let mut out = Vec::new();
     for other in named(message, field) {
         encoding::string::encode(other.number, &TENANT.to_owned(), &mut out);
     }
     let values = match field.kind {
-        Kind::Message(nested) if shape.len() > 1 => vec![protobuf(nested, &shape[1..])],
-        Kind::Enum(_) => vec![vec![0; FILLED_BYTES]],
+        FieldKind::Message(nested) if shape.len() > 1 => vec![protobuf(nested, &shape[1..])],
+        FieldKind::Enum(_) => vec![vec![0; FILLED_BYTES]],
         _ if field.repeated => vec![Vec::new(); ELEMENTS],
         _ => vec![vec![b'x'; FILLED_BYTES]],
     };
@@ -102,15 +106,15 @@ fn protobuf(message: &'static schema::Message, shape: &[&'static Field]) -> Vec<
     out
 }
 
-fn json(message: &'static schema::Message, shape: &[&'static Field]) -> String {
+fn json(message: &'static schema::MessageSchema, shape: &[&'static FieldSchema]) -> String {
     let field = shape[0];
     let list = |element: &str| vec![element; ELEMENTS].join(",");
     let value = match field.kind {
-        Kind::Message(nested) if shape.len() > 1 => json(nested, &shape[1..]),
-        Kind::Message(_) => list("{}"),
-        Kind::Enum(_) => list("0"),
+        FieldKind::Message(nested) if shape.len() > 1 => json(nested, &shape[1..]),
+        FieldKind::Message(_) => list("{}"),
+        FieldKind::Enum(_) => list("0"),
         _ if field.repeated => list("\"\""),
-        Kind::String => format!("\"{}\"", "x".repeat(FILLED_BYTES)),
+        FieldKind::String => format!("\"{}\"", "x".repeat(FILLED_BYTES)),
         // `xxx` in base64.
         _ => format!("\"{}\"", "eHh4".repeat(FILLED_BYTES / 3)),
     };
@@ -119,8 +123,8 @@ fn json(message: &'static schema::Message, shape: &[&'static Field]) -> String {
     } else {
         value
     };
-    let short = |other: &Field| {
-        if matches!(other.kind, Kind::Bytes) {
+    let short = |other: &FieldSchema| {
+        if matches!(other.kind, FieldKind::Bytes) {
             "eA=="
         } else {
             TENANT
@@ -143,7 +147,7 @@ fn compressed(message: &[u8]) -> Vec<u8> {
 
 /// The bytes that each connection sends, for compressed calls of this method. Streams are left
 /// open.
-fn grpc_calls(method: &Method, token: &str) -> Option<Vec<bytes::Bytes>> {
+fn grpc_calls(method: &MethodSchema, token: &str) -> Option<Vec<bytes::Bytes>> {
     let messages: Vec<_> = shapes(method.request, 2)
         .iter()
         .map(|shape| compressed(&protobuf(method.request, shape)))
@@ -176,7 +180,7 @@ fn grpc_calls(method: &Method, token: &str) -> Option<Vec<bytes::Bytes>> {
 }
 
 /// Like `grpc_calls`, over the JSON gateway. `None` if the gateway does not offer the method.
-fn json_calls(method: &Method, token: &str) -> Option<Vec<bytes::Bytes>> {
+fn json_calls(method: &MethodSchema, token: &str) -> Option<Vec<bytes::Bytes>> {
     let (path, _) = etcd_server::gateway::ROUTES
         .iter()
         .find(|(_, grpc_path)| *grpc_path == method.path)?;
@@ -267,7 +271,7 @@ fn status_bytes(pid: u32, name: &str) -> u64 {
 }
 
 /// Each method gets a new adapter, so that the data that the calls have stored does not add up.
-async fn attack_every_method(calls: fn(&Method, &str) -> Option<Vec<bytes::Bytes>>) {
+async fn attack_every_method(calls: fn(&MethodSchema, &str) -> Option<Vec<bytes::Bytes>>) {
     let only = std::env::var("ONLY_METHODS").unwrap_or_default();
     for method in schema::METHODS
         .iter()

@@ -4,7 +4,7 @@ use journal_client::metrics::CLIENT;
 use journal_server::process::metrics::NODE;
 use journal_service::metrics::PROCESS;
 use local_cluster::{Node, eventually};
-use proto::metric::Metric;
+use proto::metric::MetricDeclaration;
 
 use crate::support::ClusterTest;
 
@@ -91,7 +91,7 @@ async fn all_metrics_are_exported_and_declared() {
         let metric = declared
             .iter()
             .find(|metric| exported == format!("{} {}", metric.name, metric.kind.as_str()));
-        let Metric { name, help, .. } =
+        let MetricDeclaration { name, help, .. } =
             metric.unwrap_or_else(|| panic!("not declared: {exported}"));
         assert!(
             page.contains(&format!("# HELP {name} {help}\n")),

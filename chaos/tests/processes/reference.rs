@@ -7,10 +7,10 @@ use std::process::Command;
 
 use local_cluster::sibling_program;
 use proto::Trouble;
-use proto::metric::Metric;
+use proto::metric::MetricDeclaration;
 
 /// The sections of the page of metrics: the title, the text above the table, and the metrics.
-const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
+const SECTIONS: [(&str, &str, &[&[MetricDeclaration]]); 7] = [
     (
         "Journal node",
         "`journal` is a journal's id: 0 for the catalogue, `checkpoints` for all checkpoints together, and `retired` \
@@ -214,7 +214,7 @@ fn the_reference_of_metrics_matches_the_declarations() {
     let mut page = "[Alerts and troubles](alerts.md) explains the label `trouble`.\n".to_owned();
     for (title, text, lists) in SECTIONS {
         page += &format!("\n## {title}\n\n{text}\n\nMetric | Type | Meaning\n-|-|-\n");
-        for Metric {
+        for MetricDeclaration {
             name,
             kind,
             labels,
@@ -235,7 +235,7 @@ fn the_reference_of_metrics_matches_the_declarations() {
 #[test]
 fn no_metric_is_declared_twice() {
     let mut names = BTreeSet::new();
-    for Metric { name, .. } in SECTIONS.iter().flat_map(|(_, _, lists)| lists.concat()) {
+    for MetricDeclaration { name, .. } in SECTIONS.iter().flat_map(|(_, _, lists)| lists.concat()) {
         assert!(names.insert(name), "{name}");
     }
 }

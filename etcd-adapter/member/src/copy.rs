@@ -20,7 +20,7 @@ use etcd_replica::env::Env;
 use etcd_replica::record::{Forked, Record};
 use futures::StreamExt;
 use journal_client::{Backoff, Cluster, Error, ReadJournal, Reason, Stage, Tail};
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -109,7 +109,7 @@ fn is_single(member: &Member) -> anyhow::Result<bool> {
 async fn find_fork(
     member: &Member,
     record: &Record,
-    last: Mark,
+    last: BranchMark,
 ) -> anyhow::Result<Option<(Cluster, Forked)>> {
     let cluster = wait_for_cluster(member).await?;
     let own = (
@@ -162,7 +162,7 @@ async fn check_tail_until<F: Future<Output = Result<Tail, Error>>>(
 /// entry, and so all entries.
 async fn end_if_read(
     journal: &dyn ReadJournal,
-    marks: &[Mark],
+    marks: &[BranchMark],
 ) -> anyhow::Result<Option<Position>> {
     let described = journal.describe().await?;
     let from = Position(described.tail.0.saturating_sub(POSITIONS_READ));
@@ -173,7 +173,7 @@ async fn end_if_read(
         let run = runs.next().await.context("the journal ends too early")??;
         // A run ends with its term, so its mark names the term of all its entries.
         if let Some(position) = run.entries.last().map(|entry| entry.position) {
-            let mark = run.mark.map(|mark| Mark { position, ..mark });
+            let mark = run.mark.map(|mark| BranchMark { position, ..mark });
             let is_read = mark.is_some_and(|mark| marks.iter().any(|it| it.includes(&mark)));
             end = is_read.then_some(position.next());
         }

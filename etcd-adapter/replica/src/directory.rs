@@ -127,11 +127,11 @@ impl DataDirectory for Directory {
         self.data.join("member").exists()
     }
 
-    fn mark(&self, journal: u64) -> Option<proto::Mark> {
+    fn mark(&self, journal: u64) -> Option<proto::BranchMark> {
         served::mark(&self.data, journal)
     }
 
-    fn marks(&self, journal: u64) -> Vec<proto::Mark> {
+    fn marks(&self, journal: u64) -> Vec<proto::BranchMark> {
         served::marks(&self.data, journal)
     }
 

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -98,16 +98,16 @@ pub trait DataDirectory: Send + Sync {
         Ok(())
     }
     /// The furthest mark up to which the adapter has applied the journal with this key.
-    fn mark(&self, journal: u64) -> Option<Mark> {
+    fn mark(&self, journal: u64) -> Option<BranchMark> {
         self.marks(journal).pop()
     }
     /// The last mark of each of the latest terms that the adapter has read, in ascending order.
-    fn marks(&self, _journal: u64) -> Vec<Mark> {
+    fn marks(&self, _journal: u64) -> Vec<BranchMark> {
         Vec::new()
     }
     /// Records such a mark. A directory on a file system gets it with the served position instead,
     /// in the same write.
-    fn keep_mark(&self, _journal: u64, _: Mark) {}
+    fn keep_mark(&self, _journal: u64, _: BranchMark) {}
     /// Whether the directory holds the files of an etcd member.
     fn has_etcd_files(&self) -> bool {
         false
@@ -141,7 +141,7 @@ pub struct InMemory {
     identity: Mutex<Option<Identity>>,
     record: Mutex<Option<Record>>,
     /// The key of a journal, and the marks of its terms.
-    marks: Mutex<(u64, Vec<Mark>)>,
+    marks: Mutex<(u64, Vec<BranchMark>)>,
     /// The stores that were set aside, each with its place.
     kept: Mutex<Vec<(String, Arc<InMemory>)>>,
 }
@@ -217,12 +217,12 @@ impl DataDirectory for InMemory {
         Ok(())
     }
 
-    fn marks(&self, journal: u64) -> Vec<Mark> {
+    fn marks(&self, journal: u64) -> Vec<BranchMark> {
         let (key, marks) = self.marks.lock().clone();
         if key == journal { marks } else { Vec::new() }
     }
 
-    fn keep_mark(&self, journal: u64, mark: Mark) {
+    fn keep_mark(&self, journal: u64, mark: BranchMark) {
         let mut kept = self.marks.lock();
         if kept.0 != journal {
             *kept = (journal, Vec::new());

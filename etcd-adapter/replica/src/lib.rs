@@ -52,7 +52,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 
 use crate::config::ReplicaConfig;
 use crate::failover::served::ForwardedPosition;
@@ -131,7 +131,7 @@ impl Replica {
     }
 
     /// Identifies the branch that this adapter has applied.
-    pub fn mark(&self) -> Option<Mark> {
+    pub fn mark(&self) -> Option<BranchMark> {
         self.data_directory.mark(self.journal_key)
     }
 

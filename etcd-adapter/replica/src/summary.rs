@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use journal_client::JournalIdentity;
-use proto::{Lineage, Mark, Position};
+use proto::{BranchMark, Lineage, Position};
 use serde::{Deserialize, Serialize};
 
 /// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead
@@ -58,19 +58,19 @@ pub struct Summary {
     pub time_ms: u64,
 }
 
-/// A [`Mark`] as JSON: its position, the start of its term, and that term's nonce.
+/// A [`BranchMark`] as JSON: its position, the start of its term, and that term's nonce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SummaryMark(pub u64, pub u64, pub u32);
 
-impl From<Mark> for SummaryMark {
-    fn from(mark: Mark) -> SummaryMark {
+impl From<BranchMark> for SummaryMark {
+    fn from(mark: BranchMark) -> SummaryMark {
         SummaryMark(mark.position.0, mark.since.0, mark.nonce)
     }
 }
 
-impl From<SummaryMark> for Mark {
-    fn from(SummaryMark(position, since, nonce): SummaryMark) -> Mark {
-        Mark {
+impl From<SummaryMark> for BranchMark {
+    fn from(SummaryMark(position, since, nonce): SummaryMark) -> BranchMark {
+        BranchMark {
             position: Position(position),
             since: Position(since),
             nonce,

@@ -31,7 +31,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use journal_client::transport::Io;
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf, split};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -72,7 +72,7 @@ pub struct TunnelRequest {
     pub adapter: u64,
     /// The branch that this adapter has served, without the checksum. The default mark contradicts
     /// no other.
-    pub mark: Mark,
+    pub mark: BranchMark,
 }
 
 impl TunnelRequest {
@@ -81,7 +81,7 @@ impl TunnelRequest {
         TunnelRequest {
             journal,
             adapter: xxh3_64(name.as_bytes()),
-            mark: Mark::default(),
+            mark: BranchMark::default(),
         }
     }
 }
@@ -295,7 +295,7 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         Ok::<_, io::Error>(TunnelRequest {
             journal: io.read_u64().await?,
             adapter: io.read_u64().await?,
-            mark: Mark {
+            mark: BranchMark {
                 position: Position(io.read_u64().await?),
                 since: Position(io.read_u64().await?),
                 nonce: io.read_u64().await? as u32,
@@ -488,7 +488,7 @@ mod tests {
     const REQUEST: TunnelRequest = TunnelRequest {
         journal: 7,
         adapter: 1,
-        mark: Mark {
+        mark: BranchMark {
             position: Position(3),
             since: Position(2),
             nonce: 9,

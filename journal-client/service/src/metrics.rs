@@ -15,7 +15,7 @@ use metrics_exporter_prometheus::LabelSet;
 use metrics_exporter_prometheus::formatting::{
     write_help_line, write_metric_line, write_type_line,
 };
-use proto::metric::{self, Family, Metric};
+use proto::metric::{self, MetricDeclaration, MetricFamily};
 
 /// The content type of a page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -33,7 +33,7 @@ pub struct Page(String);
 
 impl Page {
     /// Writes a metric without labels.
-    pub fn one<K>(&mut self, family: Family<K, 0>, value: impl Value<K>) {
+    pub fn one<K>(&mut self, family: MetricFamily<K, 0>, value: impl Value<K>) {
         self.head(&family.metric);
         value.write(self, family.metric.name, &label_set(&family.metric, &[]));
     }
@@ -42,7 +42,7 @@ impl Page {
     /// series.
     pub fn each<K, const N: usize>(
         &mut self,
-        family: Family<K, N>,
+        family: MetricFamily<K, N>,
         series: impl IntoIterator<Item = ([impl AsRef<str>; N], impl Value<K>)>,
     ) {
         self.head(&family.metric);
@@ -59,7 +59,7 @@ impl Page {
         self.0
     }
 
-    fn head(&mut self, metric: &Metric) {
+    fn head(&mut self, metric: &MetricDeclaration) {
         write_help_line(&mut self.0, metric.name, None, None, metric.help);
         write_type_line(&mut self.0, metric.name, None, None, metric.kind.as_str());
     }
@@ -87,7 +87,7 @@ impl Page {
     }
 }
 
-fn label_set(metric: &Metric, values: &[&str]) -> LabelSet {
+fn label_set(metric: &MetricDeclaration, values: &[&str]) -> LabelSet {
     // The exporter takes a backslash before a quote or a backslash for an escape, and drops it. Two
     // keys of a client could then become the same series, so escape the backslashes first.
     let labels = metric

@@ -11,7 +11,7 @@ use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt, future};
 use parking_lot::Mutex;
 use proto::journal::{self as wire, HeldHistory, tail_reply};
-use proto::{JournalId, Mark, Position, Reach};
+use proto::{BranchMark, HistoryReach, JournalId, Position};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::leader::{Leader, answer_of, within};
@@ -126,7 +126,7 @@ impl Holders {
         }
         let held = self.held(start).await?;
         let lowest = self.known.lock().lowest;
-        let reach = Reach::of(&held, lowest).filter(|reach| reach.to >= start);
+        let reach = HistoryReach::of(&held, lowest).filter(|reach| reach.to >= start);
         let from = reach.map_or(start, |reach| reach.from.min(start));
         let mut checkpoints = checkpoints_of(held)?;
         checkpoints.retain(|it| {
@@ -293,7 +293,7 @@ impl ReadJournal for WithHistory {
         })
     }
 
-    fn remember(&self, mark: Mark) {
+    fn remember(&self, mark: BranchMark) {
         self.live.remember(mark);
     }
 }

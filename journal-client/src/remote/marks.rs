@@ -7,7 +7,7 @@
 //! majority. The call is merely repeated with the last mark.
 
 use parking_lot::Mutex;
-use proto::{Mark, journal as wire};
+use proto::{BranchMark, journal as wire};
 
 #[derive(Default)]
 pub(crate) struct Marks(Mutex<State>);
@@ -15,9 +15,9 @@ pub(crate) struct Marks(Mutex<State>);
 #[derive(Default)]
 struct State {
     /// The furthest mark that a reader was given.
-    read: Option<Mark>,
+    read: Option<BranchMark>,
     /// The mark of the last tail check.
-    confirmed: Option<Mark>,
+    confirmed: Option<BranchMark>,
 }
 
 impl Marks {
@@ -25,13 +25,13 @@ impl Marks {
         self.0.lock().read.map(Into::into)
     }
 
-    pub fn remember(&self, mark: Mark) {
+    pub fn remember(&self, mark: BranchMark) {
         self.0.lock().advance(mark);
     }
 
     /// Returns whether a run with this mark may be delivered, and if so, remembers the mark.
     pub fn on_run(&self, mark: Option<wire::Mark>) -> bool {
-        let Some(mark) = mark.map(Mark::from) else {
+        let Some(mark) = mark.map(BranchMark::from) else {
             return true;
         };
         let mut state = self.0.lock();
@@ -51,7 +51,7 @@ impl Marks {
     /// Returns whether a tail with this mark may be reported.
     pub fn on_tail(&self, mark: Option<wire::Mark>) -> bool {
         let mut state = self.0.lock();
-        state.confirmed = mark.map(Mark::from);
+        state.confirmed = mark.map(BranchMark::from);
         state
             .read
             .zip(state.confirmed)
@@ -60,7 +60,7 @@ impl Marks {
 }
 
 impl State {
-    fn advance(&mut self, mark: Mark) {
+    fn advance(&mut self, mark: BranchMark) {
         if self.read.is_none_or(|read| read.position < mark.position) {
             self.read = Some(mark);
         }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use proto::journal as wire;
 use proto::journal::describe_request::Which;
-use proto::{JournalId, JournalName, Mark, Position};
+use proto::{BranchMark, JournalId, JournalName, Position};
 
 use admin::journal_info;
 pub use admin::{
@@ -286,7 +286,7 @@ impl ReadJournal for RemoteJournal {
         self.checkpoint(id)
     }
 
-    fn remember(&self, mark: Mark) {
+    fn remember(&self, mark: BranchMark) {
         self.leader.marks.remember(mark);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::{StreamExt, future, stream};
 use proto::journal::{self as wire, tail_reply};
-use proto::{JournalId, JournalName, Mark, Position};
+use proto::{BranchMark, JournalId, JournalName, Position};
 
 use super::admin::Repeat;
 use super::{Admin, RunReader, Settings, description};
@@ -128,7 +128,7 @@ pub struct RetiredJournal {
     logs: Arc<dyn RetiredLogs>,
     description: Description,
     committed: Position,
-    marks: Vec<Mark>,
+    marks: Vec<BranchMark>,
     others: Vec<String>,
     quota_bytes: u64,
     retention: wire::Retention,
@@ -153,7 +153,7 @@ impl RetiredJournal {
                 .unwrap_or_default(),
             description: description(described)?,
             committed: Position(reply.committed),
-            marks: reply.marks.into_iter().map(Mark::from).collect(),
+            marks: reply.marks.into_iter().map(BranchMark::from).collect(),
             others: reply.others,
         })
     }
@@ -170,7 +170,7 @@ impl RetiredJournal {
     }
 
     /// The last mark of each of the log's latest terms, committed or not, in ascending order.
-    pub fn marks(&self) -> &[Mark] {
+    pub fn marks(&self) -> &[BranchMark] {
         &self.marks
     }
 

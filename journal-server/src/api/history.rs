@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use journal_log::LogEntry;
-use proto::Mark;
+use proto::BranchMark;
 use proto::journal::{self as wire, tail_reply};
 use tonic::{Request, Response, Status};
 
@@ -70,7 +70,7 @@ fn run_of(journal: &Group, mut entries: Vec<LogEntry>, has_mark: bool) -> Option
     let last = entries.last()?;
     let to = last.id.position + 1;
     let mark = journal.mark_at(last.id.position).filter(|_| has_mark);
-    let mark = mark.map(|mark| Mark {
+    let mark = mark.map(|mark| BranchMark {
         checksum: checksum(last),
         ..mark
     });

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use proto::Mark;
+use proto::BranchMark;
 use tokio::time::Instant;
 
 use super::Group;
@@ -24,7 +24,7 @@ impl Group {
     /// Returns once the committed entries of this node are known to include the branch of `mark`.
     /// A node that is behind the mark and does not lead refuses. With `may_wait`, it first waits a
     /// moment to catch up.
-    pub async fn find_mark(&self, mark: Mark, may_wait: bool) -> Result<(), Refusal> {
+    pub async fn find_mark(&self, mark: BranchMark, may_wait: bool) -> Result<(), Refusal> {
         let mut changes = self.progress.watch();
         let began = Instant::now();
         loop {
@@ -57,7 +57,7 @@ impl Group {
 
     /// Checks that a tail, which was confirmed after the client had sent `mark`, continues the
     /// branch of that mark. Reads no disk, because every linearizable read waits for this.
-    pub fn check_mark(&self, mark: Mark, confirmed: ConfirmedTail) -> Result<(), Refusal> {
+    pub fn check_mark(&self, mark: BranchMark, confirmed: ConfirmedTail) -> Result<(), Refusal> {
         let terms = &self.progress.terms;
         let position = mark.position.0;
         // A follower's terms are the leader's only once the follower has the first entry of the
@@ -81,17 +81,17 @@ impl Group {
     }
 
     /// The mark of a position that this node knows to be committed.
-    pub fn mark_at(&self, position: u64) -> Option<Mark> {
+    pub fn mark_at(&self, position: u64) -> Option<BranchMark> {
         self.progress.terms.mark(position)
     }
 
     /// The mark of the last position below `end` in each term of this node's log.
-    pub fn marks_below(&self, end: u64) -> Vec<Mark> {
+    pub fn marks_below(&self, end: u64) -> Vec<BranchMark> {
         self.progress.terms.marks_below(end)
     }
 
     /// The mark of the last position below a confirmed tail.
-    pub fn mark_of(&self, confirmed: ConfirmedTail) -> Option<Mark> {
+    pub fn mark_of(&self, confirmed: ConfirmedTail) -> Option<BranchMark> {
         let terms = &self.progress.terms;
         terms
             .mark(confirmed.tail.checked_sub(1)?)

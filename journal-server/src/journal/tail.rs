@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use journal_client::assert_promise;
-use proto::Mark;
+use proto::BranchMark;
 use tokio::sync::watch;
 
 use super::closing::is_closing;
@@ -23,7 +23,7 @@ pub struct Run {
     pub entries: Vec<LogEntry>,
     pub watermark: u64,
     pub term: u64,
-    pub mark: Option<Mark>,
+    pub mark: Option<BranchMark>,
 }
 
 /// Why a tail stream ends.
@@ -52,7 +52,7 @@ pub struct TailCursor {
     progress: watch::Receiver<Progress>,
     next: u64,
     /// The reader's mark, until it is found in this node's branch.
-    mark: Option<Mark>,
+    mark: Option<BranchMark>,
     _reader: Arc<()>,
 }
 
@@ -71,7 +71,7 @@ impl Group {
 
 impl TailCursor {
     /// Makes the cursor deliver nothing unless this node holds the branch of `mark`.
-    pub fn after(self, mark: Option<Mark>) -> TailCursor {
+    pub fn after(self, mark: Option<BranchMark>) -> TailCursor {
         TailCursor { mark, ..self }
     }
 
@@ -201,7 +201,7 @@ impl TailCursor {
         let to = closed_at.unwrap_or(read_to);
         let last = read.iter().rfind(|entry| entry.id.position < to);
         let mark = last.and_then(|last| {
-            Some(Mark {
+            Some(BranchMark {
                 checksum: checksum(last),
                 ..terms.mark(last.id.position)?
             })

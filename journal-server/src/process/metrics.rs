@@ -10,11 +10,12 @@ use std::time::Duration;
 pub use journal_client::metrics::journal_reload_failures_total;
 use journal_service::metrics::{Page, Process};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use proto::metric::Metric;
+use proto::metric::MetricDeclaration;
 pub use proto::metric::{Counter, Gauge, Histogram};
 
 /// The metrics that the recorder holds.
-const RECORDED: [&[Metric]; 3] = [NODE, journal_log::METRICS, journal_client::metrics::CLIENT];
+const RECORDED: [&[MetricDeclaration]; 3] =
+    [NODE, journal_log::METRICS, journal_client::metrics::CLIENT];
 
 /// Bucket limits of durations, in seconds. They range from the sync time of a good disk to that of
 /// a hung disk.

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use journal_log::{Kind, Log, LogEntry};
 use parking_lot::Mutex;
 use proto::peer::{Branch, TermStart};
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 
 use crate::process::offload::Offload;
 use crate::state;
@@ -111,12 +111,12 @@ impl Terms {
     }
 
     /// The mark of a committed position, without a checksum. `None` if its term is forgotten.
-    pub fn mark(&self, position: u64) -> Option<Mark> {
+    pub fn mark(&self, position: u64) -> Option<BranchMark> {
         mark_in(&self.0.lock(), position)
     }
 
     /// The mark of the last position below `end` in each term, without checksums.
-    pub fn marks_below(&self, end: u64) -> Vec<Mark> {
+    pub fn marks_below(&self, end: u64) -> Vec<BranchMark> {
         let terms = self.0.lock();
         let starts = terms.iter().map(|it| it.position);
         let ends = starts.filter(|start| *start < end).skip(1).chain([end]);
@@ -128,7 +128,7 @@ impl Terms {
     /// log. The log must be committed up to the mark. `entry` is the log's entry there. It shows a
     /// leader that has written a position twice, because its machine has returned to a snapshot of
     /// its memory.
-    pub fn differs_from(&self, mark: Mark, entry: Option<&LogEntry>) -> Option<u64> {
+    pub fn differs_from(&self, mark: BranchMark, entry: Option<&LogEntry>) -> Option<u64> {
         let position = match self
             .mark(mark.position.0)
             .filter(|own| own.contradicts(&mark))
@@ -136,7 +136,7 @@ impl Terms {
             Some(own) if own.since > mark.since => self.next_after(mark.since.0),
             Some(_) => Some(mark.since.0),
             None => entry
-                .filter(|it| Mark::differ(checksum(it), mark.checksum))
+                .filter(|it| BranchMark::differ(checksum(it), mark.checksum))
                 .map(|_| mark.position.0),
         };
         position.filter(|_| !is_planted!(ReadersUncompared))
@@ -144,7 +144,7 @@ impl Terms {
 }
 
 /// [`Terms::marks_below`] for a log on which no replica runs. Blocks while it reads.
-pub fn marks_in_stopped(log: &Log, end: u64) -> Vec<Mark> {
+pub fn marks_in_stopped(log: &Log, end: u64) -> Vec<BranchMark> {
     let terms = Terms::default();
     // An inline load never waits.
     let _ = terms.load(log, Offload::Inline).now_or_never();
@@ -203,15 +203,15 @@ pub(super) fn contradiction(own: &Branch, own_term: u64, theirs: &Branch) -> Opt
         .filter(differs);
     let two_leaders = ours.iter().filter_map(|a| {
         let b = their_terms.iter().find(|b| b.term == a.term)?;
-        (a.position != b.position || Mark::differ(a.nonce, b.nonce))
+        (a.position != b.position || BranchMark::differ(a.nonce, b.nonce))
             .then_some(a.position.min(b.position))
     });
     committed.chain(two_leaders).min()
 }
 
-fn mark_in(terms: &[TermStart], position: u64) -> Option<Mark> {
+fn mark_in(terms: &[TermStart], position: u64) -> Option<BranchMark> {
     let start = terms.iter().rfind(|it| it.position <= position)?;
-    Some(Mark {
+    Some(BranchMark {
         position: Position(position),
         since: Position(start.position),
         nonce: start.nonce,
@@ -222,7 +222,7 @@ fn mark_in(terms: &[TermStart], position: u64) -> Option<Mark> {
 /// The terms that a log remembers. The limit bounds the size of versions and messages to about a
 /// kilobyte more.
 fn latest<T>(terms: &[T]) -> &[T] {
-    &terms[terms.len().saturating_sub(Mark::TERMS_MAX)..]
+    &terms[terms.len().saturating_sub(BranchMark::TERMS_MAX)..]
 }
 
 #[cfg(test)]
@@ -309,7 +309,7 @@ mod tests {
     fn a_mark_is_compared_without_its_entry() {
         let terms = Terms::default();
         terms.replace(&branch(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
-        let mark = |since, position, nonce| Mark {
+        let mark = |since, position, nonce| BranchMark {
             position: Position(position),
             since: Position(since),
             nonce,

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use journal_client::{Admin, Error, NodeStatus};
 use proto::journal::Stage;
 use proto::tool::JOURNAL_TOOL;
-use proto::{JournalId, Lineage, MemberRole, NodeId, NodeKind, Position, Reach, Trouble};
+use proto::{HistoryReach, JournalId, Lineage, MemberRole, NodeId, NodeKind, Position, Trouble};
 use serde::{Deserialize, Serialize};
 
 pub use verdict::{Verdict, Writes};
@@ -579,7 +579,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                     .iter()
                     .filter_map(|it| it.group(JournalId(id)))
                     .any(|it| it.is_archive_forked),
-                history_from_ms: Reach::of(&held, Position::NONE).map(|reach| reach.from_ms),
+                history_from_ms: HistoryReach::of(&held, Position::NONE).map(|reach| reach.from_ms),
                 history_bytes: held.iter().map(|it| it.disk_bytes).max().unwrap_or(0),
             }
         })

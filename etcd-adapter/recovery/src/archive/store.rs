@@ -791,7 +791,7 @@ struct PartReader {
     /// The highest end of the damaged parts that were skipped.
     damaged_to: Position,
     /// The mark of the last run that was returned.
-    mark: Option<proto::Mark>,
+    mark: Option<proto::BranchMark>,
 }
 
 impl PartReader {

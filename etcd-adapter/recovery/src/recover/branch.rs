@@ -36,7 +36,7 @@ use std::collections::BTreeMap;
 
 use journal_client::JournalIdentity;
 use proto::tool::TOOL;
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 
 use super::plan::Orders;
 use super::survey::{Archived, Known, Place, Survey};
@@ -49,7 +49,7 @@ use crate::blocked::{Blocked, Cause};
 struct Marked {
     place: Place,
     /// In ascending order.
-    marks: Vec<Mark>,
+    marks: Vec<BranchMark>,
     /// For a log, the position from which its entries may be a deposed leader's.
     committed: Option<Position>,
     /// For a state, the next position to apply.
@@ -68,7 +68,10 @@ impl Marked {
         let of_state = state.iter().flat_map(|it| &it.marks);
         let of_log = log.iter().flat_map(|it| &it.marks);
         // This also bounds and orders the marks, which come from the network.
-        for mark in of_state.map(|it| Mark::from(*it)).chain(of_log.copied()) {
+        for mark in of_state
+            .map(|it| BranchMark::from(*it))
+            .chain(of_log.copied())
+        {
             mark.add_to(&mut marks);
         }
         marks.extend(archived.and_then(|it| it.mark));
@@ -99,7 +102,7 @@ impl Marked {
 
     /// Whether this whole copy is a prefix of the branch that has these marks. A store that was
     /// just filled from a checkpoint is beyond its own marks, which then say nothing about it.
-    fn is_in(&self, branch: &[Mark]) -> bool {
+    fn is_in(&self, branch: &[BranchMark]) -> bool {
         self.marks.last().is_some_and(|last| {
             self.applied.0 <= last.position.0.saturating_add(1)
                 && branch.iter().any(|it| it.includes(last))
@@ -107,7 +110,7 @@ impl Marked {
     }
 
     fn contradicts(&self, other: &Marked) -> bool {
-        let contradicts = |own: &Mark| other.marks.iter().any(|it| it.contradicts(own));
+        let contradicts = |own: &BranchMark| other.marks.iter().any(|it| it.contradicts(own));
         self.marks.iter().any(contradicts)
     }
 
@@ -128,7 +131,7 @@ impl Marked {
 }
 
 /// The position below which the two branches are known to be equal.
-fn shared_end(one: &[Mark], other: &[Mark]) -> Position {
+fn shared_end(one: &[BranchMark], other: &[BranchMark]) -> Position {
     let ends = one.iter().filter_map(|own| {
         let same = other.iter().find(|it| it.has_term_of(own))?;
         Some(own.position.min(same.position).0.saturating_add(1))

@@ -8,7 +8,7 @@ use etcd_replica::summary::Summary;
 use etcd_state::kind::Kind;
 use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
-use proto::{JournalId, Lineage, ListedName, Mark, NodeId, NodeKind, Position};
+use proto::{BranchMark, JournalId, Lineage, ListedName, NodeId, NodeKind, Position};
 
 use crate::archive::store::{Part, Timeline};
 use crate::transfer::remote::Unheard;
@@ -91,7 +91,7 @@ pub struct Log {
     /// The entries from this position on may be those of a deposed leader.
     pub committed: Position,
     /// The last mark of each of its latest terms, committed or not.
-    pub marks: Vec<Mark>,
+    pub marks: Vec<BranchMark>,
     /// The names of the other journals in the directory.
     pub others: Vec<String>,
 }
@@ -106,7 +106,7 @@ pub struct Archived {
     /// The last part that has entries.
     pub last: Option<Part>,
     /// The mark at the end of that part.
-    pub mark: Option<Mark>,
+    pub mark: Option<BranchMark>,
     /// The generations of all timelines of its nodes.
     pub generations: Vec<u64>,
     /// See [`Branch::copied_ms`](crate::archive::branches::Branch::copied_ms).
@@ -319,10 +319,10 @@ impl Survey {
     }
 
     /// The last marks of the states and of the archive, as far as they belong to this journal.
-    pub fn marks(&self, journal: JournalIdentity) -> Vec<(Place, Mark)> {
+    pub fn marks(&self, journal: JournalIdentity) -> Vec<(Place, BranchMark)> {
         let states = self
             .witnesses(journal)
-            .filter_map(|(place, it)| Some((place, Mark::from(*it.marks.last()?))));
+            .filter_map(|(place, it)| Some((place, BranchMark::from(*it.marks.last()?))));
         states
             .chain(
                 self.archive_of(journal)

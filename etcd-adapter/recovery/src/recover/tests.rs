@@ -11,7 +11,7 @@ use journal_client::{
     RetiredDirectory,
 };
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
-use proto::{JournalId, Lineage, Mark, NodeKind, Position};
+use proto::{BranchMark, JournalId, Lineage, NodeKind, Position};
 
 use super::plan::{Orders, Plan, Source, Step, plan};
 use super::read::{SourceError, replay_through};
@@ -170,9 +170,9 @@ fn log_place(term: u64) -> Place {
 }
 
 /// Each term is given as its first position, its last position and its nonce.
-fn marks<T: From<Mark>>(terms: &[(u64, u64, u32)]) -> Vec<T> {
+fn marks<T: From<BranchMark>>(terms: &[(u64, u64, u32)]) -> Vec<T> {
     let mark =
-        |&(since, last, nonce): &(u64, u64, u32)| Mark::from(SummaryMark(last, since, nonce));
+        |&(since, last, nonce): &(u64, u64, u32)| BranchMark::from(SummaryMark(last, since, nonce));
     terms.iter().map(mark).map(T::from).collect()
 }
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use journal_client::{ReadJournal, Run, TailEntry, TailError, assert_promise};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
-use proto::{Mark, NodeId, Position, Trouble};
+use proto::{BranchMark, NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
@@ -174,7 +174,7 @@ pub struct ServedRecord {
 
 impl ServedRecord {
     /// Notes how far this adapter has read the journal's branch, before clients can see any of it.
-    fn note_mark(&mut self, journal: u64, mark: Mark) {
+    fn note_mark(&mut self, journal: u64, mark: BranchMark) {
         match (&mut self.position, &self.data_directory) {
             (Some(served), _) => served.set_mark(mark),
             (None, Some(data_directory)) => data_directory.keep_mark(journal, mark),

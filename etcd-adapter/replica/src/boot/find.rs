@@ -21,7 +21,7 @@ use journal_client::{
     ReadJournal, Reason, Settings, TailError, TailFrom, TcpConnector,
 };
 use proto::tool::{JOURNAL_TOOL, TOOL};
-use proto::{Mark, Position, Trouble};
+use proto::{BranchMark, Position, Trouble};
 use tokio::time::sleep;
 
 use super::progress::{Progress, Step};
@@ -164,7 +164,7 @@ impl Finder {
     async fn search(
         &self,
         past: &Past,
-        mark: Option<Mark>,
+        mark: Option<BranchMark>,
     ) -> Result<Result<Found, CannotContinue>, Error> {
         let found = self.latest(past.own()).await?;
         if let Err(why) = past.admits(&found.description, self.kind()) {
@@ -350,7 +350,11 @@ impl Finder {
 /// Compares the adapter's branch with the journal that `found` has replaced, if that journal is
 /// still on the same nodes. Otherwise the adapter would delete a forked store, taking the
 /// replacement for a copy of it.
-async fn fork_of_replaced(found: &Found, record: &Record, mark: Option<Mark>) -> Option<Forked> {
+async fn fork_of_replaced(
+    found: &Found,
+    record: &Record,
+    mark: Option<BranchMark>,
+) -> Option<Forked> {
     let mark = mark
         .filter(|_| record.fork.is_none() && record.cluster_id == found.description.cluster_id)?;
     let replaced = found.cluster.as_ref()?.journal_with_id(record.id);

@@ -11,7 +11,7 @@
 //! responses that standby adapters send to forwarded clients. The served position is the higher of
 //! the two.
 //!
-//! The adapter process also records the [`Mark`] of that position, so that its successor notices a
+//! The adapter process also records the [`BranchMark`] of that position, so that its successor notices a
 //! fork even in entries that the store has lost, or that the journal has trimmed. After the two
 //! records, it keeps the last mark of each earlier term that it has read, by which a recovery
 //! compares this store with shorter copies.
@@ -26,14 +26,14 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 use rustix::fs::OFlags;
 
 pub(crate) const FILE: &str = "served-position";
 /// The size in bytes of a record: the journal's key, the position, and the three words of a mark.
 const RECORD_BYTES: usize = 40;
 /// The offset of the marks of earlier terms. They have the form of records, each with the position
-/// 0. With [`Mark::TERMS_MAX`] of them, the file still fits into one page.
+/// 0. With [`BranchMark::TERMS_MAX`] of them, the file still fits into one page.
 const EARLIER: u64 = 2 * RECORD_BYTES as u64;
 
 /// The process that writes a record.
@@ -58,7 +58,7 @@ pub struct ServedPosition {
     pub journal: u64,
     position: Position,
     /// The last mark of each term, in ascending order.
-    marks: Vec<Mark>,
+    marks: Vec<BranchMark>,
     /// Whether the file lacks the mark of an earlier term.
     has_new_term: bool,
 }
@@ -100,7 +100,7 @@ impl ServedPosition {
 
     /// Sets the mark that the next [`ServedPosition::advance`] records, unless an earlier process
     /// has come further.
-    pub fn set_mark(&mut self, mark: Mark) {
+    pub fn set_mark(&mut self, mark: BranchMark) {
         let last = self.marks.last();
         self.has_new_term |= last.is_some_and(|last| last.position < mark.since);
         mark.add_to(&mut self.marks);
@@ -138,7 +138,7 @@ fn open(dir: &Path, options: &mut OpenOptions) -> io::Result<File> {
     opened.or_else(|_| options.custom_flags(0).open(&path))
 }
 
-fn encode(journal: u64, position: Position, mark: Mark) -> [u8; RECORD_BYTES] {
+fn encode(journal: u64, position: Position, mark: BranchMark) -> [u8; RECORD_BYTES] {
     let words = [
         journal,
         position.0,
@@ -180,9 +180,9 @@ fn record(file: &File, writer: Writer) -> Option<(u64, Position)> {
 }
 
 /// The mark in the record at this offset, if it belongs to that journal.
-fn mark_in(file: &File, offset: u64, journal: u64) -> Option<Mark> {
+fn mark_in(file: &File, offset: u64, journal: u64) -> Option<BranchMark> {
     let [whose, _, position, since, rest] = words(file, offset)?;
-    (whose == journal && position > 0).then_some(Mark {
+    (whose == journal && position > 0).then_some(BranchMark {
         position: Position(position),
         since: Position(since),
         nonce: (rest >> 32) as u32,
@@ -190,11 +190,13 @@ fn mark_in(file: &File, offset: u64, journal: u64) -> Option<Mark> {
     })
 }
 
-fn marks_in(file: &File, journal: u64) -> Vec<Mark> {
+fn marks_in(file: &File, journal: u64) -> Vec<BranchMark> {
     let Some(last) = mark_in(file, Writer::Adapter.place(), journal) else {
         return Vec::new();
     };
-    let offsets = (EARLIER..).step_by(RECORD_BYTES).take(Mark::TERMS_MAX);
+    let offsets = (EARLIER..)
+        .step_by(RECORD_BYTES)
+        .take(BranchMark::TERMS_MAX);
     let earlier = offsets.map_while(|offset| mark_in(file, offset, journal));
     let mut marks = Vec::new();
     for mark in earlier.filter(|it| it.position < last.since) {
@@ -205,14 +207,14 @@ fn marks_in(file: &File, journal: u64) -> Vec<Mark> {
 }
 
 /// Reads the mark up to which the adapter with this data directory has applied that journal.
-pub fn mark(dir: &Path, journal: u64) -> Option<Mark> {
+pub fn mark(dir: &Path, journal: u64) -> Option<BranchMark> {
     let file = open(dir, &mut File::options()).ok()?;
     mark_in(&file, Writer::Adapter.place(), journal)
 }
 
 /// Reads the last mark of each of the latest terms of that journal that the adapter with this data
 /// directory has read, in ascending order.
-pub fn marks(dir: &Path, journal: u64) -> Vec<Mark> {
+pub fn marks(dir: &Path, journal: u64) -> Vec<BranchMark> {
     let file = open(dir, &mut File::options());
     file.map(|file| marks_in(&file, journal))
         .unwrap_or_default()
@@ -249,14 +251,14 @@ mod tests {
     #[test]
     fn the_last_mark_of_each_term_outlives_the_process() {
         let dir = tempfile::tempdir().unwrap();
-        let of = |since, position| Mark {
+        let of = |since, position| BranchMark {
             position: Position(position),
             since: Position(since),
             nonce: since as u32,
             checksum: 9,
         };
         // Each call stands for a process.
-        let read_up_to = |journal, read: &[Mark]| {
+        let read_up_to = |journal, read: &[BranchMark]| {
             let mut served = ServedPosition::open(dir.path(), journal, Writer::Adapter).unwrap();
             for mark in read {
                 served.set_mark(*mark);
@@ -269,7 +271,10 @@ mod tests {
         let replayed = [of(1, 9), of(10, 19), of(20, 20)];
         assert_eq!(read_up_to(7, &replayed), replayed);
         let many = Vec::from_iter((30..200).map(|at| of(at, at)));
-        assert_eq!(read_up_to(7, &many), many[many.len() - Mark::TERMS_MAX..]);
+        assert_eq!(
+            read_up_to(7, &many),
+            many[many.len() - BranchMark::TERMS_MAX..]
+        );
         assert_eq!(read_up_to(8, &[of(500, 501)]), [of(500, 501)]);
     }
 

@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use proto::codec::{self, ELEMENT_BYTES, TXN_OPERATIONS_MAX};
-use proto::schema::Method;
+use proto::schema::MethodSchema;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -27,7 +27,7 @@ use super::status::{self, request_too_large};
 /// The messages of a request body. The last message stays charged until this is dropped.
 pub struct RequestMessages {
     body: Body,
-    method: &'static Method,
+    method: &'static MethodSchema,
     bytes_max: usize,
     is_gzip: bool,
     charge: Charge,
@@ -53,7 +53,7 @@ pub fn take_encoding(headers: &mut HeaderMap) -> Result<bool, Status> {
 impl RequestMessages {
     pub fn new(
         body: Body,
-        method: &'static Method,
+        method: &'static MethodSchema,
         bytes_max: usize,
         is_gzip: bool,
         charge: Charge,

@@ -16,7 +16,7 @@ use proto::etcd::kv_server::KvServer;
 use proto::etcd::lease_server::LeaseServer;
 use proto::etcd::maintenance_server::MaintenanceServer;
 use proto::health::health_server::HealthServer;
-use proto::schema::{self, Method};
+use proto::schema::{self, MethodSchema};
 use proto::v3electionpb::election_server::ElectionServer;
 use proto::v3lockpb::lock_server::LockServer;
 use tokio::time::{Instant, timeout_at};
@@ -137,7 +137,7 @@ impl Services {
     /// no service needs to know the memory budget for requests.
     async fn read_and_dispatch(
         &self,
-        method: &'static Method,
+        method: &'static MethodSchema,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();

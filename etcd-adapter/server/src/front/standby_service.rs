@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use journal_client::tls::is_valid_for;
 use journal_service::metrics::Page;
 use parking_lot::Mutex;
-use proto::{Mark, Position, Trouble};
+use proto::{BranchMark, Position, Trouble};
 use rustls::pki_types::CertificateDer;
 
 use super::pages::{Check, HealthSource};
@@ -95,7 +95,7 @@ impl Host for StandbyService {
         let serves = !self.own.lock().leaving().is_cancelled()
             && self.shared.replica.is_ready()
             && !self.shared.replica.is_learner();
-        let contradicts = |own: Mark| own.contradicts(&request.mark);
+        let contradicts = |own: BranchMark| own.contradicts(&request.mark);
         if request.journal != self.ourselves.journal {
             Answer::OtherJournal
         } else if request.adapter == self.ourselves.adapter {

@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::{WireType, encode_key, encode_varint};
-use proto::schema::{Field, Kind, Message};
+use proto::schema::{FieldKind, FieldSchema, MessageSchema};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
@@ -30,7 +30,7 @@ const LENGTH_BYTES: usize = 5;
 
 /// Appends the protobuf message that this JSON object stands for.
 pub fn write(
-    message: &'static Message,
+    message: &'static MessageSchema,
     json: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), serde_json::Error> {
@@ -39,7 +39,7 @@ pub fn write(
 
 /// The fields of a message, from a JSON object.
 struct Content<'a> {
-    message: &'static Message,
+    message: &'static MessageSchema,
     out: &'a mut Vec<u8>,
 }
 
@@ -59,7 +59,7 @@ impl<'de> Visitor<'de> for Content<'_> {
     }
 
     fn visit_map<M: MapAccess<'de>>(self, mut object: M) -> Result<(), M::Error> {
-        let mut seen: Vec<&'static Field> = Vec::new();
+        let mut seen: Vec<&'static FieldSchema> = Vec::new();
         let mut oneofs: Vec<&'static str> = Vec::new();
         while let Some(field) = object.next_key_seed(Name(self.message))? {
             let Some(field) = field else {
@@ -93,10 +93,10 @@ impl<'de> Visitor<'de> for Content<'_> {
 }
 
 /// The name of a field. `None` if the message has no such field.
-struct Name(&'static Message);
+struct Name(&'static MessageSchema);
 
 impl<'de> DeserializeSeed<'de> for Name {
-    type Value = Option<&'static Field>;
+    type Value = Option<&'static FieldSchema>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_str(self)
@@ -104,7 +104,7 @@ impl<'de> DeserializeSeed<'de> for Name {
 }
 
 impl Visitor<'_> for Name {
-    type Value = Option<&'static Field>;
+    type Value = Option<&'static FieldSchema>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the name of a field")
@@ -118,7 +118,7 @@ impl Visitor<'_> for Name {
 /// The value of a field, or one element of a repeated field. Deserializing it returns whether the
 /// field was set: `null` and unknown names of enum values leave the field unset.
 struct Value<'a> {
-    field: &'static Field,
+    field: &'static FieldSchema,
     is_element: bool,
     out: &'a mut Vec<u8>,
 }
@@ -154,12 +154,12 @@ impl Value<'_> {
         let value = match self.field.kind {
             _ if self.is_list() => None,
             // Protobuf sign-extends negative 32-bit numbers to 64 bits.
-            Kind::Enum(_) => i32::try_from(value)
+            FieldKind::Enum(_) => i32::try_from(value)
                 .ok()
                 .map(|value| i64::from(value) as u64),
-            Kind::Int64 => i64::try_from(value).ok().map(|value| value as u64),
-            Kind::Uint64 => u64::try_from(value).ok(),
-            Kind::Uint32 => u32::try_from(value).ok().map(u64::from),
+            FieldKind::Int64 => i64::try_from(value).ok().map(|value| value as u64),
+            FieldKind::Uint64 => u64::try_from(value).ok(),
+            FieldKind::Uint32 => u32::try_from(value).ok().map(u64::from),
             _ => None,
         };
         match value {
@@ -194,7 +194,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
         match self.field.kind {
-            Kind::Bool if !self.is_list() => Ok(self.number(value.into())),
+            FieldKind::Bool if !self.is_list() => Ok(self.number(value.into())),
             _ => Err(self.invalid()),
         }
     }
@@ -220,8 +220,8 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_str<E: Error>(self, value: &str) -> Result<bool, E> {
         match self.field.kind {
             _ if self.is_list() => Err(self.invalid()),
-            Kind::String => Ok(self.bytes(value.as_bytes())),
-            Kind::Bytes => {
+            FieldKind::String => Ok(self.bytes(value.as_bytes())),
+            FieldKind::Bytes => {
                 let engine = if value.contains(['-', '_']) {
                     &BASE64_URL
                 } else {
@@ -232,18 +232,18 @@ impl<'de> Visitor<'de> for Value<'_> {
                     Err(_) => Err(self.invalid()),
                 }
             }
-            Kind::Enum(values) => match values.iter().find(|(name, _)| *name == value) {
+            FieldKind::Enum(values) => match values.iter().find(|(name, _)| *name == value) {
                 Some((_, number)) => self.integer((*number).into()),
                 None => Ok(false),
             },
-            Kind::Int64 | Kind::Uint64 | Kind::Uint32 => {
+            FieldKind::Int64 | FieldKind::Uint64 | FieldKind::Uint32 => {
                 match (value.parse::<i128>(), value.parse::<f64>()) {
                     (Ok(number), _) => self.integer(number),
                     (_, Ok(number)) => self.visit_f64(number),
                     _ => Err(self.invalid()),
                 }
             }
-            Kind::Bool | Kind::Message(_) => Err(self.invalid()),
+            FieldKind::Bool | FieldKind::Message(_) => Err(self.invalid()),
         }
     }
 
@@ -263,7 +263,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_map<M: MapAccess<'de>>(self, object: M) -> Result<bool, M::Error> {
-        let Kind::Message(message) = self.field.kind else {
+        let FieldKind::Message(message) = self.field.kind else {
             return Err(self.invalid());
         };
         if self.is_list() {

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Body, Frame, SizeHint};
-use proto::schema::Method;
+use proto::schema::MethodSchema;
 use tonic::{Code, Status};
 
 use super::from_json;
@@ -79,7 +79,7 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 /// body is an empty request.
 pub struct Requests<B> {
     body: B,
-    method: &'static Method,
+    method: &'static MethodSchema,
     /// Bytes of the body that were read and not passed on yet.
     text: BytesMut,
     object: Object,
@@ -111,7 +111,7 @@ impl<B> Requests<B> {
     pub fn new(
         body: B,
         length: Option<usize>,
-        method: &'static Method,
+        method: &'static MethodSchema,
         message_bytes_max: usize,
         charge: Charge,
     ) -> Requests<B> {
@@ -209,7 +209,7 @@ impl<B> Requests<B> {
 }
 
 /// Encodes the request with gRPC's prefix: the compression flag (off), then the length.
-fn message(method: &Method, json: &[u8]) -> Result<Bytes, Status> {
+fn message(method: &MethodSchema, json: &[u8]) -> Result<Bytes, Status> {
     let mut message = vec![0; 5];
     from_json::write(method.request, json, &mut message)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::Full;
-use proto::schema::Method;
+use proto::schema::MethodSchema;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -34,7 +34,7 @@ const WHOLE_BYTES: usize = 16 << 10;
 
 /// Translates the response of a gRPC call. Waits for the first message or error, because the HTTP
 /// status depends on which of the two arrives.
-pub async fn translate(method: &'static Method, response: Response<Body>) -> Response<Body> {
+pub async fn translate(method: &'static MethodSchema, response: Response<Body>) -> Response<Body> {
     let (parts, body) = response.into_parts();
     let mut messages = Messages {
         body,
@@ -77,7 +77,7 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
 }
 
 /// The response of a unary call.
-fn whole(method: &'static Method, message: Bytes) -> Result<Response<Body>, Status> {
+fn whole(method: &'static MethodSchema, message: Bytes) -> Result<Response<Body>, Status> {
     let is_short = message.len() <= WHOLE_BYTES;
     let mut line = Line::new(method, message);
     Ok(success(if is_short {
@@ -104,7 +104,7 @@ fn success(body: Body) -> Response<Body> {
 
 /// The body of a response that is written while the client reads it.
 struct Answer {
-    method: &'static Method,
+    method: &'static MethodSchema,
     /// The message that is being written.
     line: Option<Line>,
     /// The messages that follow `line`. `None` if no more can follow.
@@ -158,7 +158,7 @@ struct Line {
 }
 
 impl Line {
-    fn new(method: &Method, message: Bytes) -> Line {
+    fn new(method: &MethodSchema, message: Bytes) -> Line {
         Line {
             writer: Writer::new(method.response, message),
             in_stream: method.streams_responses,

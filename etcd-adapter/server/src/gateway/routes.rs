@@ -1,6 +1,6 @@
 //! Maps HTTP paths to gRPC methods. The paths are etcd's, and all of them use POST.
 
-use proto::schema::{self, Method};
+use proto::schema::{self, MethodSchema};
 
 /// Pairs of an HTTP path (without the `/v3/` prefix) and its gRPC path. etcd gives RangeStream no
 /// HTTP path.
@@ -90,7 +90,7 @@ pub fn within(path: &str) -> Option<&str> {
 }
 
 /// Looks up the gRPC method for an HTTP path whose prefix has been stripped.
-pub fn method(path: &str) -> Option<&'static Method> {
+pub fn method(path: &str) -> Option<&'static MethodSchema> {
     let (_, grpc_path) = ROUTES.iter().find(|(http_path, _)| *http_path == path)?;
     schema::method(grpc_path)
 }
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn every_method_with_a_path_in_etcd_has_one_here() {
-        let routed = |method: &Method| {
+        let routed = |method: &MethodSchema| {
             ROUTES
                 .iter()
                 .any(|(path, _)| self::method(path).unwrap().path == method.path)

@@ -11,7 +11,7 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
-use proto::schema::{Field, Kind, Message};
+use proto::schema::{FieldKind, FieldSchema, MessageSchema};
 
 /// The bytes are not a message of this type. That never happens to responses, because this process
 /// has encoded them.
@@ -24,13 +24,13 @@ pub struct Writer {
     bytes: Bytes,
     at: usize,
     /// The outermost message, until writing begins.
-    outermost: Option<&'static Message>,
+    outermost: Option<&'static MessageSchema>,
     /// The message that is being written, and those that it is nested in.
     levels: Vec<Level>,
 }
 
 struct Level {
-    message: &'static Message,
+    message: &'static MessageSchema,
     /// Where the message ends in `bytes`.
     end: usize,
     /// Whether a field was written.
@@ -40,7 +40,7 @@ struct Level {
 }
 
 impl Writer {
-    pub fn new(message: &'static Message, bytes: Bytes) -> Writer {
+    pub fn new(message: &'static MessageSchema, bytes: Bytes) -> Writer {
         Writer {
             bytes,
             at: 0,
@@ -49,7 +49,7 @@ impl Writer {
         }
     }
 
-    fn enter(&mut self, message: &'static Message, end: usize, out: &mut Vec<u8>) {
+    fn enter(&mut self, message: &'static MessageSchema, end: usize, out: &mut Vec<u8>) {
         out.push(b'{');
         self.levels.push(Level {
             message,
@@ -85,7 +85,7 @@ impl Writer {
                 WireType::LengthDelimited => {
                     let length = usize::try_from(value).map_err(|_| Malformed)?;
                     let content = rest.get(..length).ok_or(Malformed)?;
-                    if let Kind::Message(message) = field.kind {
+                    if let FieldKind::Message(message) = field.kind {
                         self.enter(message, self.at + length, out);
                         continue;
                     }
@@ -102,7 +102,7 @@ impl Writer {
 impl Level {
     /// Writes what comes before the value of a field: a comma, the field's name, the beginning of
     /// an array.
-    fn begin(&mut self, field: &Field, out: &mut Vec<u8>) {
+    fn begin(&mut self, field: &FieldSchema, out: &mut Vec<u8>) {
         if self.array == Some(field.number) {
             return out.push(b',');
         }
@@ -120,28 +120,30 @@ impl Level {
     }
 }
 
-fn write_number(field: &Field, value: u64, out: &mut Vec<u8>) -> Result<(), Malformed> {
+fn write_number(field: &FieldSchema, value: u64, out: &mut Vec<u8>) -> Result<(), Malformed> {
     let written = match field.kind {
-        Kind::Bool => write!(out, "{}", value != 0),
-        Kind::Int64 => write!(out, "\"{}\"", value as i64),
-        Kind::Uint64 => write!(out, "\"{value}\""),
-        Kind::Uint32 => write!(out, "{}", value as u32),
-        Kind::Enum(values) => match values.iter().find(|(_, number)| *number == value as i32) {
-            Some((name, _)) => write!(out, "\"{name}\""),
-            None => write!(out, "{}", value as i32),
-        },
-        Kind::String | Kind::Bytes | Kind::Message(_) => return Err(Malformed),
+        FieldKind::Bool => write!(out, "{}", value != 0),
+        FieldKind::Int64 => write!(out, "\"{}\"", value as i64),
+        FieldKind::Uint64 => write!(out, "\"{value}\""),
+        FieldKind::Uint32 => write!(out, "{}", value as u32),
+        FieldKind::Enum(values) => {
+            match values.iter().find(|(_, number)| *number == value as i32) {
+                Some((name, _)) => write!(out, "\"{name}\""),
+                None => write!(out, "{}", value as i32),
+            }
+        }
+        FieldKind::String | FieldKind::Bytes | FieldKind::Message(_) => return Err(Malformed),
     };
     written.map_err(|_| Malformed)
 }
 
-fn write_bytes(field: &Field, value: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
+fn write_bytes(field: &FieldSchema, value: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     match field.kind {
-        Kind::String => {
+        FieldKind::String => {
             let text = std::str::from_utf8(value).map_err(|_| Malformed)?;
             serde_json::to_writer(out, text).map_err(|_| Malformed)
         }
-        Kind::Bytes => {
+        FieldKind::Bytes => {
             write!(out, "\"{}\"", Base64Display::new(value, &STANDARD)).map_err(|_| Malformed)
         }
         _ => Err(Malformed),
@@ -183,17 +185,19 @@ mod tests {
     /// response may have a repeated number.
     #[test]
     fn no_response_has_repeated_numbers() {
-        fn check(message: &Message, depth: usize) {
+        fn check(message: &MessageSchema, depth: usize) {
             for field in message.fields {
-                let is_number =
-                    !matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
+                let is_number = !matches!(
+                    field.kind,
+                    FieldKind::String | FieldKind::Bytes | FieldKind::Message(_)
+                );
                 assert!(
                     !(field.repeated && is_number),
                     "{}.{}",
                     message.name,
                     field.name
                 );
-                if let Kind::Message(inner) = field.kind
+                if let FieldKind::Message(inner) = field.kind
                     && depth < 5
                 {
                     check(inner, depth + 1);

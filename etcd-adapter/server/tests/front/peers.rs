@@ -18,7 +18,7 @@ use proto::etcd::kv_client::KvClient;
 use proto::etcd::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest,
 };
-use proto::{Mark, Position};
+use proto::{BranchMark, Position};
 
 use crate::certificates::{CA, Certified, Kind, USUAL, flags, handshake};
 use crate::faulty_journal::FaultyJournal;
@@ -183,7 +183,7 @@ async fn a_standby_refuses_the_clients_of_another_branch() {
     let journal = MemoryJournal::new("peers");
     let own = Member::start(&journal, |_| words("--name=own")).await;
     let key = own.adapter.shared.replica.journal_key;
-    let mark = Mark {
+    let mark = BranchMark {
         position: Position(1),
         since: Position(1),
         nonce: 7,
@@ -201,7 +201,7 @@ async fn a_standby_refuses_the_clients_of_another_branch() {
     let open = async |nonce| {
         let stream = tokio::net::UnixStream::connect(standby.dir.path().join("peer")).await?;
         let request = TunnelRequest {
-            mark: Mark { nonce, ..mark },
+            mark: BranchMark { nonce, ..mark },
             ..TunnelRequest::by("own", key)
         };
         Tunnel::open(Box::new(stream), request).await.map(drop)

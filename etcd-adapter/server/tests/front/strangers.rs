@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Full};
 use local_cluster::PATIENCE;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use proto::etcd::{LeaseGrantRequest, PutRequest};
-use proto::schema::{self, Field, Kind, METHODS, Message, Method};
+use proto::schema::{self, FieldKind, FieldSchema, METHODS, MessageSchema, MethodSchema};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 use tower::ServiceExt;
@@ -96,9 +96,9 @@ impl Generator {
     }
 
     /// Requests for a method: the more fields it has, the more requests.
-    fn requests(&mut self, method: &Method) -> Vec<Value> {
-        let nested = |field: &Field| {
-            if let Kind::Message(message) = field.kind {
+    fn requests(&mut self, method: &MethodSchema) -> Vec<Value> {
+        let nested = |field: &FieldSchema| {
+            if let FieldKind::Message(message) = field.kind {
                 message.fields.len()
             } else {
                 1
@@ -115,7 +115,7 @@ impl Generator {
             .collect()
     }
 
-    fn message(&mut self, message: &Message, depth: usize) -> Value {
+    fn message(&mut self, message: &MessageSchema, depth: usize) -> Value {
         let oneof: Vec<_> = message
             .fields
             .iter()
@@ -134,7 +134,7 @@ impl Generator {
             .iter()
             .filter(|field| field.oneof.is_none() || Some(field.name) == chosen)
         {
-            if depth == 0 && matches!(field.kind, Kind::Message(_)) {
+            if depth == 0 && matches!(field.kind, FieldKind::Message(_)) {
                 continue;
             }
             let value = if field.repeated {
@@ -149,20 +149,20 @@ impl Generator {
         fields.into()
     }
 
-    fn value(&mut self, field: &Field, depth: usize) -> Value {
+    fn value(&mut self, field: &FieldSchema, depth: usize) -> Value {
         match (field.kind, field.name) {
-            (Kind::Message(message), _) => self.message(message, depth - 1),
+            (FieldKind::Message(message), _) => self.message(message, depth - 1),
             // The name of a lock or an election is never the caller's own, because such a call may
             // wait for ever.
-            (Kind::Bytes, name) if name != "name" && self.below(4) < self.own_quarters => {
+            (FieldKind::Bytes, name) if name != "name" && self.below(4) < self.own_quarters => {
                 base64(self.pick(&OWN))
             }
-            (Kind::Bytes, _) => base64(self.pick(&FOREIGN)),
-            (Kind::String, _) => self
+            (FieldKind::Bytes, _) => base64(self.pick(&FOREIGN)),
+            (FieldKind::String, _) => self
                 .pick(&["", "alice", "root", "a", "http://host:1"])
                 .into(),
-            (Kind::Bool, _) => (self.below(5) == 0).into(),
-            (Kind::Enum(values), _) => self.pick(values).1.into(),
+            (FieldKind::Bool, _) => (self.below(5) == 0).into(),
+            (FieldKind::Enum(values), _) => self.pick(values).1.into(),
             (_, "TTL") => 3600.into(),
             (_, "ID") => self.pick(&[0, 1, HIDDEN_LEASE, 9]).into(),
             _ => self.pick(&[0, 0, 0, 0, 1, HIDDEN_LEASE, 9]).into(),
@@ -175,7 +175,7 @@ fn base64(text: &str) -> Value {
 }
 
 /// Requests that exceed a limit in the larger store only: the quota, or the work budget of a Txn.
-fn near_the_limits(method: &Method) -> Vec<Value> {
+fn near_the_limits(method: &MethodSchema) -> Vec<Value> {
     let put = |key| json!({ "key": base64(key), "value": base64(&"x".repeat(900_000)) });
     let compare = json!({ "target": 3, "key": base64("b/"), "range_end": base64("b0"), "value": base64("x") });
     let compare = vec![compare; 128];
@@ -191,7 +191,7 @@ fn near_the_limits(method: &Method) -> Vec<Value> {
 }
 
 /// Encodes the JSON form of a message as protobuf.
-fn encode(message: &Message, json: &Value) -> Vec<u8> {
+fn encode(message: &MessageSchema, json: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     for (name, values) in json.as_object().unwrap() {
         let field = message.field_named(name).unwrap();
@@ -200,9 +200,9 @@ fn encode(message: &Message, json: &Value) -> Vec<u8> {
             .map_or(std::slice::from_ref(values), Vec::as_slice)
         {
             let bytes = match field.kind {
-                Kind::Message(message) => encode(message, value),
-                Kind::Bytes => STANDARD.decode(value.as_str().unwrap()).unwrap(),
-                Kind::String => value.as_str().unwrap().as_bytes().to_vec(),
+                FieldKind::Message(message) => encode(message, value),
+                FieldKind::Bytes => STANDARD.decode(value.as_str().unwrap()).unwrap(),
+                FieldKind::String => value.as_str().unwrap().as_bytes().to_vec(),
                 _ => {
                     encode_key(field.number, WireType::Varint, &mut out);
                     encode_varint(
@@ -221,7 +221,7 @@ fn encode(message: &Message, json: &Value) -> Vec<u8> {
 }
 
 /// Decodes protobuf into a list of its fields.
-fn decode(message: &Message, mut bytes: &[u8]) -> Value {
+fn decode(message: &MessageSchema, mut bytes: &[u8]) -> Value {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
         let (number, wire_type) = decode_key(&mut bytes).unwrap();
@@ -232,7 +232,7 @@ fn decode(message: &Message, mut bytes: &[u8]) -> Value {
         } else {
             let content = bytes.copy_to_bytes(varint as usize);
             match field.kind {
-                Kind::Message(message) => decode(message, &content),
+                FieldKind::Message(message) => decode(message, &content),
                 _ => content.escape_ascii().to_string().into(),
             }
         };
@@ -263,7 +263,12 @@ fn masked(value: Value) -> Value {
 
 /// Makes a call by gRPC, or else by this path of the gateway. Returns its error or its first
 /// response, masked.
-async fn call(client: &Client, method: &Method, gateway: Option<&str>, json: &Value) -> Value {
+async fn call(
+    client: &Client,
+    method: &MethodSchema,
+    gateway: Option<&str>,
+    json: &Value,
+) -> Value {
     let (mut request, body) = match gateway {
         Some(path) => (
             http::Request::post(format!("http://localhost/v3/{path}")),
@@ -332,12 +337,13 @@ async fn call(client: &Client, method: &Method, gateway: Option<&str>, json: &Va
 async fn no_method_reveals_keys_without_permission() {
     let (small, of_small) = store("b/small/", 1).await;
     let (large, of_large) = store("b/large/", 1 << 20).await;
-    let both = async |caller: usize, method: &Method, gateway: Option<&str>, request: &Value| {
-        let calls = [&of_small[caller], &of_large[caller]]
-            .map(|client| call(client, method, gateway, request));
-        let answers = timeout(PATIENCE, futures::future::join_all(calls)).await;
-        answers.unwrap_or_else(|_| panic!("{} does not answer {request}", method.path))
-    };
+    let both =
+        async |caller: usize, method: &MethodSchema, gateway: Option<&str>, request: &Value| {
+            let calls = [&of_small[caller], &of_large[caller]]
+                .map(|client| call(client, method, gateway, request));
+            let answers = timeout(PATIENCE, futures::future::join_all(calls)).await;
+            answers.unwrap_or_else(|_| panic!("{} does not answer {request}", method.path))
+        };
     let by_grpc = METHODS.iter().map(|method| (method, None));
     let by_gateway = ROUTES
         .iter()
