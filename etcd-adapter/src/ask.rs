@@ -14,8 +14,8 @@ use etcd_server::client;
 use futures::future::join_all;
 use http::header::{AUTHORIZATION, HOST};
 use http::{Method, Request, StatusCode};
-use journal_client::Tls;
-use journal_client::tls::{Identity, Role};
+use journal_client::TlsFiles;
+use journal_client::tls::{CertificateRole, TlsIdentity};
 use journal_client::transport::Io;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -41,13 +41,13 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    fn tls(&self) -> Option<Tls> {
+    fn tls(&self) -> Option<TlsFiles> {
         let identity = self
             .cert
             .clone()
             .zip(self.key.clone())
-            .map(|(cert, key)| Identity { cert, key });
-        self.cacert.clone().map(|ca| Tls {
+            .map(|(cert, key)| TlsIdentity { cert, key });
+        self.cacert.clone().map(|ca| TlsFiles {
             ca,
             identity,
             server_name: None,
@@ -55,7 +55,7 @@ impl Certificates {
     }
 
     /// Returns an address without its scheme, and the TLS settings for it.
-    pub fn address<'a>(&self, address: &'a str) -> anyhow::Result<(&'a str, Option<Tls>)> {
+    pub fn address<'a>(&self, address: &'a str) -> anyhow::Result<(&'a str, Option<TlsFiles>)> {
         Ok(
             match (
                 address.strip_prefix("https://"),
@@ -115,7 +115,7 @@ impl Certificates {
                 .rsplit_once(':')
                 .map_or(bare, |(host, _)| host)
                 .trim_matches(['[', ']']);
-            let mut config = tls.client_config(Role::Adapter)?;
+            let mut config = tls.client_config(CertificateRole::Adapter)?;
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             let stream = TlsConnector::from(Arc::new(config))
                 .connect(tls.server_name_of(host)?, stream)

@@ -15,7 +15,7 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_replica::partitions::{Origin, TABLE_KEY};
 use etcd_replica::store::{RocksOptions, Store};
-use journal_client::{FillingKind, Published};
+use journal_client::{FillingKind, PublishedJournal};
 use proto::tool::TOOL;
 
 use crate::flags::{JournalFlags, Work};
@@ -72,7 +72,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<()> {
 pub async fn publish(
     destination: &Destination,
     content: &mut Content,
-) -> anyhow::Result<Published> {
+) -> anyhow::Result<PublishedJournal> {
     let mut line = Line::new("written", content.state().logical_bytes());
     let published = until_stopped(
         destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes)),

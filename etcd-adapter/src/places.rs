@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcd_recovery::archive::archive_of;
 use etcd_server::config::{Journal as JournalConfig, LoadError};
 use etcd_state::kind::Kind;
-use journal_client::{Cluster, Settings, TcpConnector};
+use journal_client::{ClientSettings, Cluster, TcpConnector};
 
 use crate::flags::JournalFlags;
 
@@ -44,9 +44,9 @@ pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
     Ok(Cluster::new(
         journal.endpoints.clone(),
         connector,
-        Settings {
+        ClientSettings {
             leader_timeout: LEADER_TIMEOUT,
-            ..Settings::default()
+            ..ClientSettings::default()
         },
     )?)
 }

@@ -6,7 +6,7 @@ use etcd_recovery::transfer::remote::{Dialer, log_in};
 pub use etcd_recovery::transfer::remote::{call, request};
 use etcd_replica::summary::address_of;
 use journal_client::TcpConnector;
-use journal_client::tls::Role;
+use journal_client::tls::CertificateRole;
 use journal_client::transport::Channel;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -59,7 +59,7 @@ impl Access {
     /// The address in a URL, and how to reach it.
     pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, Dialer)> {
         let (address, tls) = self.certificates.address(url)?;
-        let connector = Arc::new(TcpConnector::to(Role::Adapter, tls, true)?);
+        let connector = Arc::new(TcpConnector::to(CertificateRole::Adapter, tls, true)?);
         Ok((
             address.trim_end_matches('/'),
             Dialer {

@@ -25,7 +25,7 @@ use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::summary::{Summary, reported_ms};
 use etcd_server::config::{Journal, LoadError};
-use journal_client::{Description, FillingKind};
+use journal_client::{FillingKind, JournalDescription};
 use proto::tool::TOOL;
 use proto::{JournalName, ListedName};
 
@@ -167,7 +167,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
     let journals = journals(&journal)?;
     let cluster = &journals.cluster;
     let destination = Destination::new(cluster.clone(), name.clone(), filling);
-    let members = async |replaced: Option<&Description>| match replaced {
+    let members = async |replaced: Option<&JournalDescription>| match replaced {
         Some(replaced) => {
             members_to_keep(
                 cluster,
@@ -288,7 +288,7 @@ impl Args {
     async fn check_api_servers(
         &self,
         journal: &Journal,
-        replaced: Option<&Description>,
+        replaced: Option<&JournalDescription>,
     ) -> anyhow::Result<()> {
         if !self.replace {
             return Ok(());

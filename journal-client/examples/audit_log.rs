@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, bail};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailError,
+    AppendError, ClientSettings, Cluster, Entry, Journal, ReadJournal, RemoteJournal, TailError,
     TcpConnector, TrimPolicy,
 };
 use proto::Position;
@@ -43,7 +43,7 @@ async fn open(endpoints: &str) -> anyhow::Result<RemoteJournal> {
     // Without TLS, this connector reaches only nodes on this machine. To use TLS, pass certificates
     // instead of `None`.
     let connector = Arc::new(TcpConnector::new(None, false)?);
-    let cluster = Cluster::new(endpoints.split(','), connector, Settings::default())?;
+    let cluster = Cluster::new(endpoints.split(','), connector, ClientSettings::default())?;
     Ok(cluster
         .journal_or_create(&"audit".parse()?, TrimPolicy::Free, 0)
         .await?)

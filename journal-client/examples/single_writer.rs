@@ -11,7 +11,8 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use futures::TryStreamExt;
 use journal_client::{
-    AppendError, Cluster, Entry, Journal, ReadJournal, Reason, Settings, TcpConnector, TrimPolicy,
+    AppendError, ClientSettings, Cluster, Entry, Journal, ReadJournal, RefusalReason, TcpConnector,
+    TrimPolicy,
 };
 
 #[tokio::main]
@@ -23,7 +24,7 @@ async fn main() -> anyhow::Result<()> {
     let cluster = Cluster::new(
         endpoints.split(','),
         Arc::new(TcpConnector::new(None, false)?),
-        Settings::default(),
+        ClientSettings::default(),
     )?;
     let journal = cluster
         .journal_or_create(&"ledger".parse()?, TrimPolicy::Free, 0)
@@ -62,7 +63,7 @@ async fn main() -> anyhow::Result<()> {
             .await
         {
             Ok(_) => println!("{balance}"),
-            Err(AppendError::Rejected(why)) if why.reason == Reason::Conflict => {
+            Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Conflict => {
                 bail!("{name} was taken over: {why}")
             }
             // A new start settles an unknown outcome, because it takes over and reads.

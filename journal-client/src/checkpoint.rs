@@ -27,12 +27,12 @@ pub struct Checkpoint {
     /// When it was begun, in milliseconds since 1970, by the clock of a node.
     pub begun_ms: u64,
     /// `None` while the checkpoint is still being written.
-    pub registered: Option<Registered>,
+    pub registered: Option<RegisteredCheckpoint>,
 }
 
 /// The metadata of a checkpoint that is written completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Registered {
+pub struct RegisteredCheckpoint {
     /// The last entry that the checkpoint covers.
     pub position: Position,
     /// A position in the checkpoint's own journal. The entries below it are the checkpoint's
@@ -70,7 +70,7 @@ impl Checkpoint {
     pub(crate) fn from_wire(checkpoint: wire::Checkpoint) -> Result<Checkpoint, Error> {
         let registered = checkpoint
             .registered
-            .map(Registered::from_wire)
+            .map(RegisteredCheckpoint::from_wire)
             .transpose()?;
         let wire::Checkpoint {
             id,
@@ -87,15 +87,15 @@ impl Checkpoint {
     }
 }
 
-impl Registered {
-    fn from_wire(registered: wire::RegisteredCheckpoint) -> Result<Registered, Error> {
+impl RegisteredCheckpoint {
+    fn from_wire(registered: wire::RegisteredCheckpoint) -> Result<RegisteredCheckpoint, Error> {
         let hash = <[u8; 16]>::try_from(&registered.hash[..]).map_err(|_| {
             Error::Protocol(format!(
                 "a content hash has {} bytes, not 16",
                 registered.hash.len()
             ))
         })?;
-        Ok(Registered {
+        Ok(RegisteredCheckpoint {
             position: Position(registered.position),
             end: Position(registered.end),
             bytes: registered.bytes,

@@ -16,7 +16,7 @@ use proto::Position;
 use tokio::time::timeout;
 
 use crate::error::{AppendError, Error, TailError};
-use crate::journal::{Appender, Entry, Journal, TailEntry, Ticket};
+use crate::journal::{AppendTicket, Appender, Entry, Journal, TailEntry};
 
 /// Attempts for one piece. Each waits for a leader, so more failures in a row mean more than an
 /// election.
@@ -48,7 +48,7 @@ pub struct CheckpointWriter {
     journal: Arc<dyn Journal>,
     stream: Option<Box<dyn Appender>>,
     /// The unanswered pieces, oldest first.
-    in_flight: VecDeque<(Bytes, Ticket)>,
+    in_flight: VecDeque<(Bytes, AppendTicket)>,
     /// Bytes of the pieces that the journal is known to hold.
     bytes: u64,
     /// The position after the last of these pieces.
@@ -226,13 +226,13 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Fate, MemoryJournal, Reason};
+    use crate::{MemoryJournal, PlannedOutcome, RefusalReason};
 
-    const THERE: Fate = Fate::UnknownAndThere;
-    const GONE: Fate = Fate::UnknownAndGone;
-    const MOVED: Fate = Fate::Rejected(Reason::NotLeader);
+    const THERE: PlannedOutcome = PlannedOutcome::UnknownAndThere;
+    const GONE: PlannedOutcome = PlannedOutcome::UnknownAndGone;
+    const MOVED: PlannedOutcome = PlannedOutcome::Rejected(RefusalReason::NotLeader);
 
-    fn writer(fates: &[Fate]) -> (MemoryJournal, CheckpointWriter) {
+    fn writer(fates: &[PlannedOutcome]) -> (MemoryJournal, CheckpointWriter) {
         let journal = MemoryJournal::new("pieces");
         fates.iter().for_each(|fate| journal.next(*fate));
         (journal.clone(), CheckpointWriter::new(Arc::new(journal)))
@@ -254,7 +254,10 @@ mod tests {
     }
 
     /// Writes the pieces a to d in two batches. `late` arrives between them.
-    async fn written(fates: &[Fate], late: Option<&'static str>) -> Result<String, PieceError> {
+    async fn written(
+        fates: &[PlannedOutcome],
+        late: Option<&'static str>,
+    ) -> Result<String, PieceError> {
         let (journal, mut writer) = writer(fates);
         writer.send(vec!["a".into(), "b".into()]).await?;
         writer.flush().await?;
@@ -303,7 +306,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_wrong_checkpoint_or_a_lasting_failure_is_an_error() {
-        let error = async |fates: &[Fate], late| written(fates, late).await.unwrap_err();
+        let error = async |fates: &[PlannedOutcome], late| written(fates, late).await.unwrap_err();
         assert!(matches!(error(&[GONE], None).await, PieceError::OutOfOrder));
         assert!(matches!(
             error(&[GONE, GONE], Some("a")).await,
@@ -313,7 +316,7 @@ mod tests {
             error(&[GONE; 10], None).await,
             PieceError::Append(AppendError::Unknown(_))
         ));
-        let full = Fate::Rejected(Reason::OutOfSpace);
+        let full = PlannedOutcome::Rejected(RefusalReason::OutOfSpace);
         assert!(matches!(
             error(&[full], None).await,
             PieceError::Append(AppendError::Rejected(_))

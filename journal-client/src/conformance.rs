@@ -15,9 +15,9 @@ use futures::future::{join_all, ready};
 use futures::{StreamExt, stream};
 use proto::{JournalId, Position};
 
-use crate::checkpoint::{ContentHash, Registered};
-use crate::error::{AppendError, Error, Reason, TailError};
-use crate::journal::{Entry, Journal, Run, TailEntry, TailStream, TrimPolicy};
+use crate::checkpoint::{ContentHash, RegisteredCheckpoint};
+use crate::error::{AppendError, Error, RefusalReason, TailError};
+use crate::journal::{Entry, EntryRun, Journal, TailEntry, TailStream, TrimPolicy};
 pub use conditional::*;
 
 /// Upper bound for any operation on a working journal, chosen for a busy machine.
@@ -109,14 +109,14 @@ where
 pub async fn an_empty_journal_has_nothing_to_read(journal: Arc<dyn Journal>) {
     let tail = journal.check_tail().await.expect("check_tail");
     assert!(tail.start <= tail.tail, "{tail:?}");
-    let mut reading = Reading::open(&journal, tail.start).await;
+    let mut reading = CheckedReader::open(&journal, tail.start).await;
     reading.expect_nothing_for_a_while().await;
 }
 
 pub async fn an_acknowledged_entry_is_read_at_its_position(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
     let position = append(&journal, "an entry").await;
-    let read = Reading::open(&journal, start).await.take(1).await;
+    let read = CheckedReader::open(&journal, start).await.take(1).await;
     assert_eq!(read, [(position, Bytes::from("an entry"))]);
 }
 
@@ -131,7 +131,7 @@ pub async fn payloads_come_back_byte_for_byte(journal: Arc<dyn Journal>) {
             .collect();
         written.push((append(&journal, payload.clone()).await, payload));
     }
-    let read = Reading::open(&journal, start)
+    let read = CheckedReader::open(&journal, start)
         .await
         .take(written.len())
         .await;
@@ -155,7 +155,7 @@ pub async fn concurrent_appends_are_all_there_once(journal: Arc<dyn Journal>) {
     });
     let positions: BTreeMap<Position, i32> = join_all(calls).await.into_iter().collect();
     assert_eq!(positions.len(), 200, "two entries have one position");
-    let read = Reading::open(&journal, start).await.take(200).await;
+    let read = CheckedReader::open(&journal, start).await.take(200).await;
     for (position, payload) in read {
         let number = positions
             .get(&position)
@@ -187,7 +187,10 @@ pub async fn an_appender_keeps_the_order_of_its_calls(journal: Arc<dyn Journal>)
         assert!(position > last, "{position} after {last}");
         last = position;
     }
-    let read = Reading::open(&journal, start).await.take(number).await;
+    let read = CheckedReader::open(&journal, start)
+        .await
+        .take(number)
+        .await;
     for (number, (_, payload)) in read.into_iter().enumerate() {
         assert_eq!(payload, format!("entry {number}"));
     }
@@ -214,7 +217,7 @@ pub async fn appenders_do_not_disturb_each_other(journal: Arc<dyn Journal>) {
         });
     join_all(writers).await;
     let mut next = [0; 4];
-    for (_, payload) in Reading::open(&journal, start).await.take(200).await {
+    for (_, payload) in CheckedReader::open(&journal, start).await.take(200).await {
         let text = String::from_utf8(payload.to_vec()).expect("text was written");
         let (writer, number) = text.split_once(' ').expect("two numbers were written");
         let writer: usize = writer.parse().expect("a number was written");
@@ -239,7 +242,7 @@ pub async fn a_dropped_ticket_changes_nothing(journal: Arc<dyn Journal>) {
     with_timeout(ticket)
         .await
         .expect("the entry is acknowledged");
-    let read = Reading::open(&journal, start).await.take(2).await;
+    let read = CheckedReader::open(&journal, start).await.take(2).await;
     assert_eq!(read[0].1, "unwatched");
     assert_eq!(read[1].1, "watched");
 }
@@ -329,7 +332,7 @@ pub async fn reading_may_begin_anywhere(journal: Arc<dyn Journal>) {
             .filter(|(at, _)| at.0 >= from)
             .cloned()
             .collect();
-        let read = Reading::open(&journal, Position(from))
+        let read = CheckedReader::open(&journal, Position(from))
             .await
             .take(rest.len())
             .await;
@@ -339,16 +342,16 @@ pub async fn reading_may_begin_anywhere(journal: Arc<dyn Journal>) {
 
 pub async fn two_readers_read_the_same(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let mut first = Reading::open(&journal, start).await;
+    let mut first = CheckedReader::open(&journal, start).await;
     for number in 0..50 {
         append(&journal, format!("entry {number}")).await;
     }
-    let mut second = Reading::open(&journal, start).await;
+    let mut second = CheckedReader::open(&journal, start).await;
     assert_eq!(first.take(50).await, second.take(50).await);
 }
 
 pub async fn a_live_reader_gets_new_entries(journal: Arc<dyn Journal>) {
-    let mut reading = Reading::open(&journal, start_of(&journal).await).await;
+    let mut reading = CheckedReader::open(&journal, start_of(&journal).await).await;
     for number in 0..20 {
         let payload = Bytes::from(format!("entry {number}"));
         let position = append(&journal, payload.clone()).await;
@@ -362,7 +365,7 @@ pub async fn a_reader_above_the_tail_waits(journal: Arc<dyn Journal>) {
         .expect("check_tail")
         .tail;
     let from = Position(tail.0 + 3);
-    let mut reading = Reading::open(&journal, from).await;
+    let mut reading = CheckedReader::open(&journal, from).await;
     reading.expect_nothing_for_a_while().await;
     let first = loop {
         let position = append(&journal, "an entry").await;
@@ -375,7 +378,7 @@ pub async fn a_reader_above_the_tail_waits(journal: Arc<dyn Journal>) {
 
 pub async fn watermarks_rise_and_cover_what_was_read(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let mut reading = Reading::open(&journal, start).await;
+    let mut reading = CheckedReader::open(&journal, start).await;
     let mut highest = Position::NONE;
     for number in 0..10 {
         append(&journal, format!("entry {number}")).await;
@@ -409,9 +412,9 @@ pub async fn slow_readers_do_not_block_others(journal: Arc<dyn Journal>) {
     let payload = Bytes::from(vec![7; size]);
     let mut slow = Vec::new();
     for _ in 0..6 {
-        slow.push(Reading::open(&journal, start).await);
+        slow.push(CheckedReader::open(&journal, start).await);
     }
-    let mut quick = Reading::open(&journal, start).await;
+    let mut quick = CheckedReader::open(&journal, start).await;
     for _ in 0..80 {
         append(&journal, payload.clone()).await;
         quick.take(1).await;
@@ -423,12 +426,16 @@ pub async fn slow_readers_do_not_block_others(journal: Arc<dyn Journal>) {
 pub async fn a_dropped_reader_changes_nothing(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
     for _ in 0..10 {
-        let mut reading = Reading::open(&journal, start).await;
+        let mut reading = CheckedReader::open(&journal, start).await;
         append(&journal, "an entry").await;
         reading.take(1).await;
     }
     assert_eq!(
-        Reading::open(&journal, start).await.take(10).await.len(),
+        CheckedReader::open(&journal, start)
+            .await
+            .take(10)
+            .await
+            .len(),
         10
     );
 }
@@ -451,7 +458,7 @@ pub async fn trim_removes_only_the_entries_below(journal: Arc<dyn Journal>) {
         .await
         .expect("check_tail");
     assert!(tail.start >= before && tail.tail > written[9].0, "{tail:?}");
-    let read = Reading::open(&journal, start).await.take(6).await;
+    let read = CheckedReader::open(&journal, start).await.take(6).await;
     assert_eq!(read, written[4..], "entries above a trim are kept");
 }
 
@@ -481,10 +488,10 @@ pub async fn a_trim_above_the_tail_is_refused(journal: Arc<dyn Journal>) {
         .tail;
     let refused = with_timeout(journal.trim(Position(tail.0 + 10))).await;
     assert!(
-        matches!(&refused, Err(Error::Refused(refusal)) if refusal.reason == Reason::Invalid),
+        matches!(&refused, Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Invalid),
         "{refused:?}"
     );
-    let read = Reading::open(&journal, position).await.take(1).await;
+    let read = CheckedReader::open(&journal, position).await.take(1).await;
     assert_eq!(read[0].1, "an entry", "a refused trim did something");
 }
 
@@ -495,7 +502,7 @@ pub async fn a_journal_can_be_trimmed_completely(journal: Arc<dyn Journal>) {
         .expect("check_tail")
         .tail;
     let start = with_timeout(journal.trim(tail)).await.expect("trim");
-    let mut reading = Reading::open(&journal, start).await;
+    let mut reading = CheckedReader::open(&journal, start).await;
     let position = append(&journal, "another").await;
     assert!(position >= start);
     assert_eq!(reading.take(1).await, [(position, Bytes::from("another"))]);
@@ -524,7 +531,7 @@ pub async fn a_reader_below_start_gets_a_gap(journal: Arc<dyn Journal>) {
     );
     // The position that the gap names is readable.
     let fourth = append(&journal, "a fourth").await;
-    let read = Reading::open(&journal, reported)
+    let read = CheckedReader::open(&journal, reported)
         .await
         .take_until(fourth)
         .await;
@@ -552,9 +559,9 @@ pub async fn an_entry_that_is_too_large_is_rejected(journal: Arc<dyn Journal>) {
     let max = limit_of(&journal).await;
     let start = start_of(&journal).await;
     let refused = with_timeout(journal.append(Entry::new(vec![1; max + 1]))).await;
-    assert_rejected(&refused, Reason::TooLarge);
+    assert_rejected(&refused, RefusalReason::TooLarge);
     let position = append(&journal, vec![2; max]).await;
-    let read = Reading::open(&journal, start).await.take(1).await;
+    let read = CheckedReader::open(&journal, start).await.take(1).await;
     assert!(
         read[0].0 == position && read[0].1.len() == max,
         "the limit itself is allowed"
@@ -564,9 +571,9 @@ pub async fn an_entry_that_is_too_large_is_rejected(journal: Arc<dyn Journal>) {
 pub async fn a_wrong_checksum_is_rejected(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
     let refused = with_timeout(journal.append(wrong_checksum())).await;
-    assert_rejected(&refused, Reason::BadChecksum);
+    assert_rejected(&refused, RefusalReason::BadChecksum);
     let position = append(&journal, "good").await;
-    let read = Reading::open(&journal, start).await.take(1).await;
+    let read = CheckedReader::open(&journal, start).await.take(1).await;
     assert_eq!(read, [(position, Bytes::from("good"))]);
 }
 
@@ -579,7 +586,7 @@ pub async fn an_appender_ends_at_its_first_rejection(journal: Arc<dyn Journal>) 
     let before = with_timeout(next())
         .await
         .expect("the entry before the bad one is appended");
-    assert_rejected(&with_timeout(next()).await, Reason::BadChecksum);
+    assert_rejected(&with_timeout(next()).await, RefusalReason::BadChecksum);
     let after = with_timeout(next()).await;
     assert!(
         after.is_err() || after.as_ref().is_ok_and(|at| *at > before),
@@ -590,7 +597,7 @@ pub async fn an_appender_ends_at_its_first_rejection(journal: Arc<dyn Journal>) 
         .await
         .pop()
         .expect("a ticket");
-    assert_rejected(&with_timeout(late).await, Reason::StreamEnded);
+    assert_rejected(&with_timeout(late).await, RefusalReason::StreamEnded);
 
     let again = journal.appender().await.expect("another appender");
     let ticket = with_timeout(again.append(vec![Entry::new("again")]))
@@ -600,7 +607,10 @@ pub async fn an_appender_ends_at_its_first_rejection(journal: Arc<dyn Journal>) 
     let again = with_timeout(ticket)
         .await
         .expect("another appender takes entries");
-    let read = Reading::open(&journal, start).await.take_until(again).await;
+    let read = CheckedReader::open(&journal, start)
+        .await
+        .take_until(again)
+        .await;
     let read: Vec<_> = read.iter().map(|(_, payload)| &payload[..]).collect();
     assert_eq!(read.first(), Some(&&b"before"[..]));
     assert!(
@@ -620,7 +630,7 @@ pub async fn one_bad_entry_does_not_affect_other_callers(journal: Arc<dyn Journa
             if number % 20 == 7 {
                 assert_rejected(
                     &with_timeout(journal.append(wrong_checksum())).await,
-                    Reason::BadChecksum,
+                    RefusalReason::BadChecksum,
                 );
                 return None;
             }
@@ -636,7 +646,7 @@ pub async fn urgent_entries_are_appended(journal: Arc<dyn Journal>) {
     let position = with_timeout(journal.append(Entry::urgent("now")))
         .await
         .expect("acknowledged");
-    let read = Reading::open(&journal, start).await.take(1).await;
+    let read = CheckedReader::open(&journal, start).await.take(1).await;
     assert_eq!(read, [(position, Bytes::from("now"))]);
 }
 
@@ -694,7 +704,7 @@ fn wrong_checksum() -> Entry {
     }
 }
 
-fn assert_rejected(outcome: &Result<Position, AppendError>, reason: Reason) {
+fn assert_rejected(outcome: &Result<Position, AppendError>, reason: RefusalReason) {
     match outcome {
         Err(AppendError::Rejected(refusal)) if refusal.reason == reason => {}
         other => panic!("{reason:?} was expected: {other:?}"),
@@ -702,16 +712,16 @@ fn assert_rejected(outcome: &Result<Position, AppendError>, reason: Reason) {
 }
 
 /// A reader that checks the guarantees of every tail stream.
-struct Reading {
+struct CheckedReader {
     runs: TailStream,
     next: Position,
     read: Vec<(Position, Bytes)>,
 }
 
-impl Reading {
+impl CheckedReader {
     async fn open(journal: &Arc<dyn Journal>, from: Position) -> Self {
         match with_timeout(journal.tail(from)).await {
-            Ok(runs) => Reading {
+            Ok(runs) => CheckedReader {
                 runs,
                 next: from,
                 read: Vec::new(),
@@ -720,7 +730,7 @@ impl Reading {
         }
     }
 
-    async fn next_run(&mut self) -> Run {
+    async fn next_run(&mut self) -> EntryRun {
         match with_timeout(self.runs.next()).await {
             Some(Ok(run)) => {
                 self.check(&run);
@@ -760,7 +770,7 @@ impl Reading {
         }
     }
 
-    fn check(&mut self, run: &Run) {
+    fn check(&mut self, run: &EntryRun) {
         assert_eq!(
             run.from, self.next,
             "the run does not begin where the last one ended"
@@ -798,7 +808,7 @@ pub async fn a_journal_has_one_unfinished_checkpoint_and_a_replaced_one_takes_no
     for replaces in [None, Some(JournalId(first.0 + 999))] {
         let refused = journal.begin_checkpoint(replaces, BYTES_MAX).await;
         assert!(
-            matches!(&refused, Err(Error::Refused(why)) if why.reason == Reason::ChangeUnderWay),
+            matches!(&refused, Err(Error::Refused(why)) if why.reason == RefusalReason::ChangeUnderWay),
             "beginning another one answered {refused:?}"
         );
     }
@@ -809,7 +819,7 @@ pub async fn a_journal_has_one_unfinished_checkpoint_and_a_replaced_one_takes_no
     assert_ne!(second, first);
     eventually(|| async {
         let refused = pieces.append(Entry::new("a late piece")).await;
-        matches!(refused, Err(AppendError::Rejected(why)) if why.reason == Reason::NoSuchJournal)
+        matches!(refused, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::NoSuchJournal)
     })
     .await;
     journal
@@ -838,7 +848,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             .expect("append")
             .next();
         let hash = ContentHash(u128::MAX - number);
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             position,
             end,
             bytes: 7,
@@ -854,7 +864,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
         }
         eventually(|| async {
             let more = pieces.append(Entry::new("too late")).await;
-            matches!(more, Err(AppendError::Rejected(why)) if why.reason == Reason::Invalid)
+            matches!(more, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Invalid)
         })
         .await;
         written.push((id, registered));
@@ -865,7 +875,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             let registered = it.registered.expect("all are registered");
             (
                 it.id,
-                Registered {
+                RegisteredCheckpoint {
                     registered_ms: 0,
                     tail_bytes: 0,
                     ..registered
@@ -878,7 +888,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             && description.start == written[1].1.position
     })
     .await;
-    let (id, Registered { end, .. }) = written[1];
+    let (id, RegisteredCheckpoint { end, .. }) = written[1];
     let pieces = journal.checkpoint(id);
     let start = pieces.check_tail().await.expect("check_tail").start;
     // Read only below `end`. The checkpoint's journal may also hold the "too late" entries of this
@@ -904,7 +914,7 @@ pub async fn a_closed_journal_has_ended(
     journal: Arc<dyn Journal>,
     close: impl Future<Output = ()>,
 ) {
-    let is_closed = |error: Option<Error>| matches!(error, Some(Error::Refused(why)) if why.reason == Reason::Closed);
+    let is_closed = |error: Option<Error>| matches!(error, Some(Error::Refused(why)) if why.reason == RefusalReason::Closed);
     let start = start_of(&journal).await;
     let mut acknowledged = vec![append(&journal, "first").await];
     let position = acknowledged[0];
@@ -919,7 +929,7 @@ pub async fn a_closed_journal_has_ended(
         loop {
             match journal.append(Entry::new("more")).await {
                 Ok(position) => acknowledged.push(position),
-                Err(AppendError::Rejected(why)) if why.reason == Reason::Closed => return,
+                Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Closed => return,
                 Err(error) => {
                     panic!("an append failed for another reason than the closing: {error}")
                 }
@@ -948,7 +958,7 @@ pub async fn a_closed_journal_has_ended(
             panic!("the tail ends without a refusal")
         };
         assert!(is_closed(Some(why)), "tail");
-        let runs: Vec<Run> = runs.into_iter().map(|run| run.expect("no error")).collect();
+        let runs: Vec<EntryRun> = runs.into_iter().map(|run| run.expect("no error")).collect();
         let delivered: Vec<Position> = runs
             .iter()
             .flat_map(|run| &run.entries)
@@ -963,7 +973,7 @@ pub async fn a_closed_journal_has_ended(
     })
     .await;
     if let Some((checkpoint, piece)) = checkpoint {
-        let read = Reading::open(&journal.checkpoint(checkpoint), piece)
+        let read = CheckedReader::open(&journal.checkpoint(checkpoint), piece)
             .await
             .take(1)
             .await;
@@ -982,7 +992,7 @@ async fn write_checkpoint(journal: &Arc<dyn Journal>, position: Position) -> (Jo
         .append(Entry::new("piece"))
         .await
         .expect("append");
-    let registered = Registered {
+    let registered = RegisteredCheckpoint {
         position,
         end: piece.next(),
         bytes: 5,

@@ -6,14 +6,14 @@ use proto::Position;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    pub reason: Reason,
+    pub reason: RefusalReason,
     pub message: String,
     /// Address of the leader, if the refusing node knows it.
     pub leader: Option<String>,
 }
 
 impl Refusal {
-    pub fn new(reason: Reason, message: impl Into<String>) -> Self {
+    pub fn new(reason: RefusalReason, message: impl Into<String>) -> Self {
         Refusal {
             reason,
             message: message.into(),
@@ -30,7 +30,7 @@ impl Refusal {
 /// Why a request was refused. Reasons are distinguished only where a program may want to react
 /// differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Reason {
+pub enum RefusalReason {
     /// The server gave no reason, or one that this version does not know.
     Unspecified,
     NotLeader,
@@ -65,22 +65,22 @@ pub enum Reason {
     Syncing,
 }
 
-impl Reason {
+impl RefusalReason {
     /// Whether the same request may succeed a little later, perhaps on another node.
     pub fn is_transient(self) -> bool {
         matches!(
             self,
-            Reason::NotLeader
-                | Reason::Moved
-                | Reason::NoQuorum
-                | Reason::OutOfSpace
-                | Reason::StreamEnded
-                | Reason::ShuttingDown
-                | Reason::ChangeUnderWay
-                | Reason::WrongCluster
-                | Reason::NotReady
-                | Reason::Rate
-                | Reason::Syncing
+            RefusalReason::NotLeader
+                | RefusalReason::Moved
+                | RefusalReason::NoQuorum
+                | RefusalReason::OutOfSpace
+                | RefusalReason::StreamEnded
+                | RefusalReason::ShuttingDown
+                | RefusalReason::ChangeUnderWay
+                | RefusalReason::WrongCluster
+                | RefusalReason::NotReady
+                | RefusalReason::Rate
+                | RefusalReason::Syncing
         )
     }
 
@@ -91,14 +91,14 @@ impl Reason {
     pub fn is_node_specific(self) -> bool {
         matches!(
             self,
-            Reason::NotLeader
-                | Reason::Moved
-                | Reason::NoQuorum
-                | Reason::StreamEnded
-                | Reason::ShuttingDown
-                | Reason::WrongCluster
-                | Reason::NotReady
-                | Reason::Syncing
+            RefusalReason::NotLeader
+                | RefusalReason::Moved
+                | RefusalReason::NoQuorum
+                | RefusalReason::StreamEnded
+                | RefusalReason::ShuttingDown
+                | RefusalReason::WrongCluster
+                | RefusalReason::NotReady
+                | RefusalReason::Syncing
         )
     }
 }
@@ -142,9 +142,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the call was refused with [`Reason::Forked`].
+    /// Whether the call was refused with [`RefusalReason::Forked`].
     pub fn is_fork(&self) -> bool {
-        matches!(self, Error::Refused(refusal) if refusal.reason == Reason::Forked)
+        matches!(self, Error::Refused(refusal) if refusal.reason == RefusalReason::Forked)
     }
 }
 

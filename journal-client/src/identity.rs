@@ -3,7 +3,7 @@
 use proto::{JournalId, Lineage, Position};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::journal::Description;
+use crate::journal::JournalDescription;
 
 /// What a reader remembers of its journal, in order to recognise that journal and its replacements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct FilledFrom {
     pub position: Position,
 }
 
-impl Description {
+impl JournalDescription {
     pub fn identity(&self) -> JournalIdentity {
         let key = JournalIdentity::key_of(&self.cluster_id, self.id);
         JournalIdentity {

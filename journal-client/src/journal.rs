@@ -12,7 +12,7 @@ use futures::stream::BoxStream;
 use proto::{BranchMark, JournalId, Lineage, Position};
 use tokio::sync::oneshot;
 
-use crate::checkpoint::{Checkpoint, Registered};
+use crate::checkpoint::{Checkpoint, RegisteredCheckpoint};
 use crate::error::{AppendError, Error, TailError};
 use crate::identity::FilledFrom;
 
@@ -27,14 +27,14 @@ pub struct Entry {
     /// The server limits the rate of urgent entries. The flag has no effect unless the journal has
     /// the policy [`TrimPolicy::Checkpointed`].
     pub urgent: bool,
-    /// Set for an entry that is copied from another journal. Only a [`Filling`](crate::Filling)
+    /// Set for an entry that is copied from another journal. Only a [`FillingJournal`](crate::FillingJournal)
     /// accepts it.
-    pub origin: Option<Box<Origin>>,
+    pub origin: Option<Box<EntryOrigin>>,
 }
 
 /// The time and the writer that a copied entry had in its first journal: see [`TailEntry`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct EntryOrigin {
     pub time_ms: u64,
     pub writer: Arc<str>,
 }
@@ -64,7 +64,7 @@ impl Entry {
 #[async_trait]
 pub trait ReadJournal: Send + Sync + 'static {
     /// Streams the journal from `from` on, without end: first the existing entries, then each new
-    /// entry. The entries arrive in batches ([`Run`]), and the implementation checks that each run
+    /// entry. The entries arrive in batches ([`EntryRun`]), and the implementation checks that each run
     /// begins where the previous one ended.
     ///
     /// If `from` is above the tail, the stream waits. If `from` is below `start`, the stream ends
@@ -72,10 +72,10 @@ pub trait ReadJournal: Send + Sync + 'static {
     async fn tail(&self, from: Position) -> Result<TailStream, Error>;
 
     /// The linearizable tail: above every entry that was acknowledged before the call.
-    async fn check_tail(&self) -> Result<Tail, Error>;
+    async fn check_tail(&self) -> Result<CheckedTail, Error>;
 
     /// The journal's description as the nearest node knows it: not linearizable.
-    async fn describe(&self) -> Result<Description, Error>;
+    async fn describe(&self) -> Result<JournalDescription, Error>;
 
     /// The journal that holds the pieces of a checkpoint, for reading.
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal>;
@@ -83,7 +83,7 @@ pub trait ReadJournal: Send + Sync + 'static {
     /// Declares that the caller has read the journal up to `mark`, for example in an earlier
     /// process. The marks of the runs that this value delivers are remembered without this call.
     /// From then on, appends, tail checks and tail streams are refused with
-    /// [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that branch. The
+    /// [`RefusalReason::Forked`](crate::RefusalReason::Forked) if the journal does not hold that branch. The
     /// default does nothing, which suits a journal that cannot lose entries.
     fn remember(&self, _mark: BranchMark) {}
 }
@@ -102,7 +102,7 @@ pub trait ReadJournal: Send + Sync + 'static {
 ///   example because the leadership was moving to another node.
 /// - **A closed journal has ended.** Every acknowledged entry is below its final tail. `append`,
 ///   `check_tail`, `trim` and `begin_checkpoint` are refused with
-///   [`Reason::Closed`](crate::Reason::Closed). A tail stream delivers all entries, and then ends
+///   [`RefusalReason::Closed`](crate::RefusalReason::Closed). A tail stream delivers all entries, and then ends
 ///   with that refusal. The checkpoints stay readable.
 #[async_trait]
 pub trait Journal: ReadJournal {
@@ -119,10 +119,10 @@ pub trait Journal: ReadJournal {
 
     /// Opens a conditional appender: **an entry is admitted only if every entry at or above `at`
     /// came from this appender.** Otherwise the entry is rejected with
-    /// [`Reason::Conflict`](crate::Reason::Conflict), and the appender ends. The condition is
+    /// [`RefusalReason::Conflict`](crate::RefusalReason::Conflict), and the appender ends. The condition is
     /// checked for each entry, and not by this call. The entries of one call are not atomic.
     ///
-    /// - **Compare and append.** Read the journal, and pass the `to` of the last [`Run`].
+    /// - **Compare and append.** Read the journal, and pass the `to` of the last [`EntryRun`].
     /// - **Takeover.** The successor appends one ordinary entry, reads up to it, and passes the
     ///   position after it. No entry of the earlier writer can follow.
     /// - **Exactly once.** After `Unknown`, pass the position after the last acknowledged entry (or
@@ -133,7 +133,7 @@ pub trait Journal: ReadJournal {
     /// After `Conflict`, always read from `at`, then try again. The read may find no entry: the
     /// other entry may never be committed, and `Conflict` is also the answer if `at` is trimmed, or
     /// is followed by very many positions without an entry. An `at` beyond the end of the journal
-    /// is rejected as [`Reason::Invalid`](crate::Reason::Invalid).
+    /// is rejected as [`RefusalReason::Invalid`](crate::RefusalReason::Invalid).
     async fn appender_at(&self, at: Position) -> Result<Box<dyn Appender>, Error>;
 
     /// Succeeds if a majority confirms the journal's leader. Makes one attempt. Unlike
@@ -150,7 +150,7 @@ pub trait Journal: ReadJournal {
     /// at most one unfinished checkpoint, so if several callers try to begin one, only one
     /// succeeds. If an unfinished checkpoint exists, the call is refused unless `replaces` names
     /// it. The replaced checkpoint is deleted, and its writer gets
-    /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal). A cluster refuses the call unless
+    /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason::NoSuchJournal). A cluster refuses the call unless
     /// the journal has the policy [`TrimPolicy::Checkpointed`].
     async fn begin_checkpoint(
         &self,
@@ -161,7 +161,11 @@ pub trait Journal: ReadJournal {
     /// Registers a checkpoint whose pieces are all appended. May be repeated. Once two checkpoints
     /// are registered, the journal is trimmed automatically up to the older of the two, and any
     /// earlier checkpoint is deleted.
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error>;
+    async fn finish_checkpoint(
+        &self,
+        id: JournalId,
+        checkpoint: RegisteredCheckpoint,
+    ) -> Result<(), Error>;
 
     /// The journal that holds the pieces of a checkpoint. It accepts entries only while the
     /// checkpoint is unfinished.
@@ -177,13 +181,13 @@ pub trait Journal: ReadJournal {
 ///
 /// The appender ends at the first entry that is rejected for another reason, or is `Unknown`. Later
 /// entries that are already in flight may still be appended, or become `Unknown`. All other later
-/// entries are rejected ([`Reason::StreamEnded`](crate::Reason)). The caller then opens another
+/// entries are rejected ([`RefusalReason::StreamEnded`](crate::RefusalReason)). The caller then opens another
 /// appender.
 #[async_trait]
 pub trait Appender: Send + Sync {
     /// Sends entries in the order of the calls, and returns one ticket for each entry, in order.
     /// Backpressure: waits while too many bytes are unanswered.
-    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket>;
+    async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket>;
 
     /// The term of the leader that received the last entries.
     fn term(&self) -> u64;
@@ -191,18 +195,18 @@ pub trait Appender: Send + Sync {
 
 /// A future of one append's outcome. Dropping it does not cancel the append.
 #[derive(Debug)]
-pub struct Ticket(oneshot::Receiver<Result<Position, AppendError>>);
+pub struct AppendTicket(oneshot::Receiver<Result<Position, AppendError>>);
 
-impl Ticket {
+impl AppendTicket {
     /// Returns a ticket and the sender that resolves it. If the sender is dropped unused, the
     /// outcome is unknown.
-    pub fn new() -> (oneshot::Sender<Result<Position, AppendError>>, Ticket) {
+    pub fn new() -> (oneshot::Sender<Result<Position, AppendError>>, AppendTicket) {
         let (answer, ticket) = oneshot::channel();
-        (answer, Ticket(ticket))
+        (answer, AppendTicket(ticket))
     }
 }
 
-impl Future for Ticket {
+impl Future for AppendTicket {
     type Output = Result<Position, AppendError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -216,12 +220,12 @@ impl Future for Ticket {
     }
 }
 
-pub type TailStream = BoxStream<'static, Result<Run, TailError>>;
+pub type TailStream = BoxStream<'static, Result<EntryRun, TailError>>;
 
 /// A gap-free part of the journal: `entries` has all entries at the positions `[from, to)`. Some
 /// positions hold no entry. The next run of the stream begins at `to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
+pub struct EntryRun {
     pub from: Position,
     pub to: Position,
     pub entries: Vec<TailEntry>,
@@ -250,7 +254,7 @@ pub struct TailEntry {
 
 /// The result of [`ReadJournal::check_tail`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tail {
+pub struct CheckedTail {
     pub start: Position,
     pub tail: Position,
     pub term: u64,
@@ -268,7 +272,7 @@ pub enum TrimPolicy {
 
 /// The result of [`ReadJournal::describe`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Description {
+pub struct JournalDescription {
     pub id: JournalId,
     pub name: String,
     /// Who may trim the journal.
@@ -279,7 +283,7 @@ pub struct Description {
     /// 1970, raised above every generation that the restore knew of. Readers need to know of a
     /// restore, because the restored journal may lack the newest entries of the original.
     pub generation: u64,
-    /// The other lineages that this journal stands in for: see [`Description::is_replacement_of`].
+    /// The other lineages that this journal stands in for: see [`JournalDescription::is_replacement_of`].
     pub replaces: Vec<Lineage>,
     pub filled_from: Option<FilledFrom>,
     /// The journal has ended, and `tail` is final.

@@ -32,22 +32,23 @@ pub mod tls;
 pub mod transport;
 
 pub use backoff::Backoff;
-pub use checkpoint::{Checkpoint, ContentHash, Registered};
+pub use checkpoint::{Checkpoint, ContentHash, RegisteredCheckpoint};
 pub use checkpoint_writer::{CheckpointWriter, PieceError};
-pub use error::{AppendError, Error, Reason, Refusal, TailError};
+pub use error::{AppendError, Error, Refusal, RefusalReason, TailError};
 pub use identity::{FilledFrom, JournalIdentity};
 pub use journal::{
-    Appender, Description, Entry, Journal, Origin, ReadJournal, Run, Tail, TailEntry, TailStream,
-    Ticket, TrimPolicy,
+    AppendTicket, Appender, CheckedTail, Entry, EntryOrigin, EntryRun, Journal, JournalDescription,
+    ReadJournal, TailEntry, TailStream, TrimPolicy,
 };
-pub use memory::{Fate, MemoryJournal};
+pub use memory::{MemoryJournal, PlannedOutcome};
 pub use proto::journal::{NamedNode, Retention, RetiredDirectory, Superseded};
 pub use remote::{
-    Admin, ArchiveReport, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling,
-    NewJournal, NodeStatus, OwnNode, Published, RecordedChange, RemoteJournal, RetiredJournal,
-    RetiredLogs, RunReader, Settings, Stage, Survey, TailFrom, WithHistory,
+    AdminClient, ArchiveReport, ClientSettings, Cluster, FillingJournal, FillingKind, JournalInfo,
+    JournalStage, JournalWithHistory, MembershipChange, NewFillingJournal, NewJournal, NodeStatus,
+    NodeSurvey, OwnNode, PublishedJournal, RecordedChange, RemoteJournal, RetiredJournal,
+    RetiredLogs, RunReader, TailFrom,
 };
-pub use tls::Tls;
+pub use tls::TlsFiles;
 pub use transport::{Connector, TcpConnector};
 
 /// How long work may wait for a peer when nothing shows that the peer has failed. A shorter timer

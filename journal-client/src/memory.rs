@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 use proto::{JournalId, Lineage, Position};
 use tokio::sync::watch;
 
-use crate::checkpoint::{Checkpoint, Registered};
-use crate::error::{AppendError, Error, Reason, Refusal, TailError};
+use crate::checkpoint::{Checkpoint, RegisteredCheckpoint};
+use crate::error::{AppendError, Error, Refusal, RefusalReason, TailError};
 use crate::journal::{
-    Appender, Description, Entry, Journal, ReadJournal, Run, Tail, TailEntry, TailStream, Ticket,
-    TrimPolicy,
+    AppendTicket, Appender, CheckedTail, Entry, EntryRun, Journal, JournalDescription, ReadJournal,
+    TailEntry, TailStream, TrimPolicy,
 };
 
 /// Limit on the payload bytes in one run. An entry that is larger gets a run of its own.
@@ -28,8 +28,8 @@ const RUN_BYTES_MAX: usize = 1 << 20;
 
 /// An outcome that a test sets for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
-    Rejected(Reason),
+pub enum PlannedOutcome {
+    Rejected(RefusalReason),
     /// The caller gets `Unknown`, and the entry is in the journal.
     UnknownAndThere,
     /// The caller gets `Unknown`, and the entry is not in the journal.
@@ -60,9 +60,9 @@ struct State {
     term: u64,
     generation: u64,
     policy: TrimPolicy,
-    fates: VecDeque<Fate>,
+    fates: VecDeque<PlannedOutcome>,
     clock: Box<dyn Fn() -> u64 + Send>,
-    /// As in [`Description::checkpoints`], each with the journal that holds its pieces.
+    /// As in [`JournalDescription::checkpoints`], each with the journal that holds its pieces.
     checkpoints: Vec<(Checkpoint, MemoryJournal)>,
     /// The number of checkpoints begun so far. Each checkpoint's id is derived from this number.
     last_checkpoint: u64,
@@ -104,7 +104,7 @@ impl MemoryJournal {
 
     /// Sets the outcome of the next entry. Repeated calls set the outcomes of the entries after it,
     /// in order.
-    pub fn next(&self, fate: Fate) {
+    pub fn next(&self, fate: PlannedOutcome) {
         self.shared.state.lock().fates.push_back(fate);
     }
 
@@ -146,7 +146,7 @@ impl MemoryJournal {
 
     /// Ends the journal, as the publication of a replacement does.
     pub fn close(&self) {
-        self.refuse(Refusal::new(Reason::Closed, "the journal is closed"));
+        self.refuse(Refusal::new(RefusalReason::Closed, "the journal is closed"));
     }
 
     fn open_appender(&self, at: Option<Position>) -> Result<Box<dyn Appender>, Error> {
@@ -216,13 +216,13 @@ impl Shared {
         if let Some(at) = at {
             if at > state.tail {
                 return rejected(
-                    Reason::Invalid,
+                    RefusalReason::Invalid,
                     format!("{at} is above the tail, {}", state.tail),
                 );
             }
             if at < state.start || state.entries.back().is_some_and(|last| last.position >= at) {
                 return rejected(
-                    Reason::Conflict,
+                    RefusalReason::Conflict,
                     format!("the journal has changed: read from {at}, then try again"),
                 );
             }
@@ -231,20 +231,20 @@ impl Shared {
         let max = self.entry_bytes_max;
         if bytes > max {
             return rejected(
-                Reason::TooLarge,
+                RefusalReason::TooLarge,
                 format!("{bytes} bytes, and {max} are allowed"),
             );
         }
         if crc32fast::hash(&entry.payload) != entry.crc {
             return rejected(
-                Reason::BadChecksum,
+                RefusalReason::BadChecksum,
                 "the payload does not match its checksum".into(),
             );
         }
         match state.fates.pop_front() {
-            Some(Fate::Rejected(reason)) => rejected(reason, "set by the test".into()),
-            Some(Fate::UnknownAndGone) => unknown(),
-            Some(Fate::UnknownAndThere) => {
+            Some(PlannedOutcome::Rejected(reason)) => rejected(reason, "set by the test".into()),
+            Some(PlannedOutcome::UnknownAndGone) => unknown(),
+            Some(PlannedOutcome::UnknownAndThere) => {
                 state.push(entry);
                 unknown()
             }
@@ -253,12 +253,12 @@ impl Shared {
     }
 
     /// The next run from `from` on, if anything is readable there.
-    fn run(&self, from: Position) -> Result<Option<Run>, TailError> {
+    fn run(&self, from: Position) -> Result<Option<EntryRun>, TailError> {
         let state = self.state.lock();
         if let Some(why) = state
             .closed
             .as_ref()
-            .filter(|why| why.reason == Reason::NoSuchJournal)
+            .filter(|why| why.reason == RefusalReason::NoSuchJournal)
         {
             return Err(Error::Refused(why.clone()).into());
         }
@@ -281,7 +281,7 @@ impl Shared {
             bytes += entry.payload.len();
             entries.push(entry.clone());
         }
-        Ok(Some(Run {
+        Ok(Some(EntryRun {
             from,
             to,
             entries,
@@ -295,7 +295,7 @@ impl Shared {
 impl State {
     fn check_open(&self) -> Result<(), Error> {
         match &self.closed {
-            Some(why) if why.reason == Reason::Closed => Err(why.clone().into()),
+            Some(why) if why.reason == RefusalReason::Closed => Err(why.clone().into()),
             _ => Ok(()),
         }
     }
@@ -308,7 +308,7 @@ impl State {
     }
 
     fn described(&self, checkpoint: &Checkpoint) -> Checkpoint {
-        let registered = checkpoint.registered.map(|it| Registered {
+        let registered = checkpoint.registered.map(|it| RegisteredCheckpoint {
             tail_bytes: self.bytes_from(it.position.next()),
             ..it
         });
@@ -371,19 +371,19 @@ impl ReadJournal for MemoryJournal {
         Ok(runs.boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         let state = self.shared.state.lock();
         state.check_open()?;
-        Ok(Tail {
+        Ok(CheckedTail {
             start: state.start,
             tail: state.tail,
             term: state.term,
         })
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         let state = self.shared.state.lock();
-        Ok(Description {
+        Ok(JournalDescription {
             id: JournalId(1),
             name: self.shared.name.clone(),
             policy: state.policy,
@@ -437,7 +437,10 @@ impl Journal for MemoryJournal {
         state.check_open()?;
         if before > state.tail {
             let message = format!("{before} is above the tail, {}", state.tail);
-            return Err(Error::Refused(Refusal::new(Reason::Invalid, message)));
+            return Err(Error::Refused(Refusal::new(
+                RefusalReason::Invalid,
+                message,
+            )));
         }
         state.trim(before);
         Ok(state.start)
@@ -457,7 +460,7 @@ impl Journal for MemoryJournal {
         if under_way != replaces {
             state.checkpoints.extend(unfinished);
             return Err(Error::Refused(Refusal::new(
-                Reason::ChangeUnderWay,
+                RefusalReason::ChangeUnderWay,
                 "another checkpoint is being written",
             )));
         }
@@ -485,7 +488,11 @@ impl Journal for MemoryJournal {
         Ok(id)
     }
 
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+    async fn finish_checkpoint(
+        &self,
+        id: JournalId,
+        checkpoint: RegisteredCheckpoint,
+    ) -> Result<(), Error> {
         let mut state = self.shared.state.lock();
         let registered_ms = (state.clock)();
         let newest = state
@@ -505,15 +512,15 @@ impl Journal for MemoryJournal {
         if Some(checkpoint.position) <= newest || checkpoint.position >= tail {
             let why =
                 "a checkpoint must cover more than the last one, and no more than the journal";
-            return Err(Refusal::new(Reason::Invalid, why).into());
+            return Err(Refusal::new(RefusalReason::Invalid, why).into());
         }
-        record.registered = Some(Registered {
+        record.registered = Some(RegisteredCheckpoint {
             registered_ms,
             tail_bytes: 0,
             ..checkpoint
         });
         journal.refuse(Refusal::new(
-            Reason::Invalid,
+            RefusalReason::Invalid,
             "the checkpoint is registered, and takes no more entries",
         ));
         if state.checkpoints.len() > 2 {
@@ -550,7 +557,7 @@ impl Journal for MemoryJournal {
 
 fn no_such_checkpoint(id: JournalId) -> Refusal {
     Refusal::new(
-        Reason::NoSuchJournal,
+        RefusalReason::NoSuchJournal,
         format!("there is no checkpoint {id}"),
     )
 }
@@ -565,7 +572,7 @@ struct MemoryAppender {
 
 #[async_trait]
 impl Appender for MemoryAppender {
-    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+    async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket> {
         let mut ended = self.ended.lock();
         let mut at = self.at.lock();
         let outcomes = if *ended {
@@ -583,7 +590,7 @@ impl Appender for MemoryAppender {
         outcomes
             .into_iter()
             .map(|outcome| {
-                let (answer, ticket) = Ticket::new();
+                let (answer, ticket) = AppendTicket::new();
                 let _ = answer.send(outcome);
                 ticket
             })
@@ -597,7 +604,7 @@ impl Appender for MemoryAppender {
 
 fn stream_ended() -> Refusal {
     Refusal::new(
-        Reason::StreamEnded,
+        RefusalReason::StreamEnded,
         "an earlier entry of this stream was not appended",
     )
 }
@@ -644,11 +651,13 @@ mod tests {
     #[tokio::test]
     async fn a_test_can_set_outcomes() {
         let journal = MemoryJournal::new("fates");
-        journal.next(Fate::Rejected(Reason::OutOfSpace));
-        journal.next(Fate::UnknownAndGone);
-        journal.next(Fate::UnknownAndThere);
+        journal.next(PlannedOutcome::Rejected(RefusalReason::OutOfSpace));
+        journal.next(PlannedOutcome::UnknownAndGone);
+        journal.next(PlannedOutcome::UnknownAndThere);
         let refused = journal.append(Entry::new("a")).await.unwrap_err();
-        assert!(matches!(refused, AppendError::Rejected(r) if r.reason == Reason::OutOfSpace));
+        assert!(
+            matches!(refused, AppendError::Rejected(r) if r.reason == RefusalReason::OutOfSpace)
+        );
         for payload in ["b", "c"] {
             let unknown = journal.append(Entry::new(payload)).await.unwrap_err();
             assert!(matches!(unknown, AppendError::Unknown(_)));
@@ -661,7 +670,7 @@ mod tests {
     async fn an_appender_ends_with_the_first_failed_entry() {
         let journal = MemoryJournal::new("ends");
         let appender = journal.appender().await.unwrap();
-        journal.next(Fate::UnknownAndThere);
+        journal.next(PlannedOutcome::UnknownAndThere);
         let mut outcomes = Vec::new();
         for ticket in appender.append(vec![Entry::new("a")]).await {
             outcomes.push(ticket.await);
@@ -673,7 +682,9 @@ mod tests {
             .pop()
             .unwrap()
             .await;
-        assert!(matches!(late, Err(AppendError::Rejected(r)) if r.reason == Reason::StreamEnded));
+        assert!(
+            matches!(late, Err(AppendError::Rejected(r)) if r.reason == RefusalReason::StreamEnded)
+        );
         assert_eq!(everything(&journal).await, [b"a"]);
     }
 

@@ -25,7 +25,7 @@ proto::declare_metrics! {
 }
 
 /// The metrics of one journal.
-pub(crate) struct Metrics {
+pub(crate) struct ClientMetrics {
     pub committed: Counter,
     pub rejected: Counter,
     pub unknown: Counter,
@@ -43,12 +43,12 @@ pub(crate) struct Metrics {
     pub unanswered_bytes: Gauge,
 }
 
-impl Metrics {
+impl ClientMetrics {
     /// `journal` is the value of the metric label `journal`.
-    pub fn of(journal: String) -> Metrics {
+    pub fn of(journal: String) -> ClientMetrics {
         proto::metric::describe(CLIENT);
         let entries = |answer| journal_client_entries_total.series([&journal, answer]);
-        Metrics {
+        ClientMetrics {
             committed: entries("committed"),
             rejected: entries("rejected"),
             unknown: entries("unknown"),

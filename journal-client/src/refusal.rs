@@ -9,7 +9,7 @@ use prost::Message;
 use proto::journal as wire;
 use tonic::{Code, Status};
 
-use crate::error::{Error, Reason, Refusal};
+use crate::error::{Error, Refusal, RefusalReason};
 
 /// Size limit of a refusal's message, in bytes. Longer messages are cut, because a refusal travels
 /// in HTTP/2 trailers, whose size is limited.
@@ -140,34 +140,34 @@ pub fn never_sent(status: &Status) -> bool {
     crate::retry::is_unseen(status)
 }
 
-/// Maps each `Reason` to its wire counterpart. Conversions in both directions use this table.
-const REASONS: [(Reason, wire::Reason); 22] = [
-    (Reason::Unspecified, wire::Reason::Unspecified),
-    (Reason::NotLeader, wire::Reason::NotLeader),
-    (Reason::Moved, wire::Reason::Moved),
-    (Reason::NoQuorum, wire::Reason::NoQuorum),
-    (Reason::OutOfSpace, wire::Reason::OutOfSpace),
-    (Reason::Quota, wire::Reason::Quota),
-    (Reason::TooLarge, wire::Reason::TooLarge),
-    (Reason::BadChecksum, wire::Reason::BadChecksum),
-    (Reason::StreamEnded, wire::Reason::StreamEnded),
-    (Reason::ShuttingDown, wire::Reason::ShuttingDown),
-    (Reason::NoSuchJournal, wire::Reason::NoSuchJournal),
-    (Reason::Forbidden, wire::Reason::Forbidden),
-    (Reason::Invalid, wire::Reason::Invalid),
-    (Reason::ChangeUnderWay, wire::Reason::ChangeUnderWay),
-    (Reason::Exists, wire::Reason::Exists),
-    (Reason::WrongCluster, wire::Reason::WrongCluster),
-    (Reason::NotReady, wire::Reason::NotReady),
-    (Reason::Rate, wire::Reason::Rate),
-    (Reason::Closed, wire::Reason::Closed),
-    (Reason::Forked, wire::Reason::Forked),
-    (Reason::Conflict, wire::Reason::Conflict),
-    (Reason::Syncing, wire::Reason::Syncing),
+/// Maps each `RefusalReason` to its wire counterpart. Conversions in both directions use this table.
+const REASONS: [(RefusalReason, wire::Reason); 22] = [
+    (RefusalReason::Unspecified, wire::Reason::Unspecified),
+    (RefusalReason::NotLeader, wire::Reason::NotLeader),
+    (RefusalReason::Moved, wire::Reason::Moved),
+    (RefusalReason::NoQuorum, wire::Reason::NoQuorum),
+    (RefusalReason::OutOfSpace, wire::Reason::OutOfSpace),
+    (RefusalReason::Quota, wire::Reason::Quota),
+    (RefusalReason::TooLarge, wire::Reason::TooLarge),
+    (RefusalReason::BadChecksum, wire::Reason::BadChecksum),
+    (RefusalReason::StreamEnded, wire::Reason::StreamEnded),
+    (RefusalReason::ShuttingDown, wire::Reason::ShuttingDown),
+    (RefusalReason::NoSuchJournal, wire::Reason::NoSuchJournal),
+    (RefusalReason::Forbidden, wire::Reason::Forbidden),
+    (RefusalReason::Invalid, wire::Reason::Invalid),
+    (RefusalReason::ChangeUnderWay, wire::Reason::ChangeUnderWay),
+    (RefusalReason::Exists, wire::Reason::Exists),
+    (RefusalReason::WrongCluster, wire::Reason::WrongCluster),
+    (RefusalReason::NotReady, wire::Reason::NotReady),
+    (RefusalReason::Rate, wire::Reason::Rate),
+    (RefusalReason::Closed, wire::Reason::Closed),
+    (RefusalReason::Forked, wire::Reason::Forked),
+    (RefusalReason::Conflict, wire::Reason::Conflict),
+    (RefusalReason::Syncing, wire::Reason::Syncing),
 ];
 
-impl From<Reason> for wire::Reason {
-    fn from(reason: Reason) -> wire::Reason {
+impl From<RefusalReason> for wire::Reason {
+    fn from(reason: RefusalReason) -> wire::Reason {
         REASONS
             .iter()
             .find(|pair| pair.0 == reason)
@@ -175,34 +175,39 @@ impl From<Reason> for wire::Reason {
     }
 }
 
-impl From<wire::Reason> for Reason {
-    fn from(reason: wire::Reason) -> Reason {
+impl From<wire::Reason> for RefusalReason {
+    fn from(reason: wire::Reason) -> RefusalReason {
         REASONS
             .iter()
             .find(|pair| pair.1 == reason)
-            .map_or(Reason::Unspecified, |pair| pair.0)
+            .map_or(RefusalReason::Unspecified, |pair| pair.0)
     }
 }
 
 /// The nearest gRPC code, for clients that look only at the code.
-fn code_of(reason: Reason) -> Code {
+fn code_of(reason: RefusalReason) -> Code {
     match reason {
-        Reason::Unspecified => Code::Unknown,
-        Reason::NotLeader
-        | Reason::Moved
-        | Reason::NoQuorum
-        | Reason::ShuttingDown
-        | Reason::NotReady
-        | Reason::Syncing => Code::Unavailable,
-        Reason::OutOfSpace | Reason::Quota | Reason::Rate => Code::ResourceExhausted,
-        Reason::TooLarge | Reason::BadChecksum | Reason::Invalid => Code::InvalidArgument,
-        Reason::StreamEnded | Reason::Conflict => Code::Aborted,
-        Reason::NoSuchJournal => Code::NotFound,
-        Reason::Forbidden => Code::PermissionDenied,
-        Reason::ChangeUnderWay | Reason::WrongCluster | Reason::Closed | Reason::Forked => {
-            Code::FailedPrecondition
+        RefusalReason::Unspecified => Code::Unknown,
+        RefusalReason::NotLeader
+        | RefusalReason::Moved
+        | RefusalReason::NoQuorum
+        | RefusalReason::ShuttingDown
+        | RefusalReason::NotReady
+        | RefusalReason::Syncing => Code::Unavailable,
+        RefusalReason::OutOfSpace | RefusalReason::Quota | RefusalReason::Rate => {
+            Code::ResourceExhausted
         }
-        Reason::Exists => Code::AlreadyExists,
+        RefusalReason::TooLarge | RefusalReason::BadChecksum | RefusalReason::Invalid => {
+            Code::InvalidArgument
+        }
+        RefusalReason::StreamEnded | RefusalReason::Conflict => Code::Aborted,
+        RefusalReason::NoSuchJournal => Code::NotFound,
+        RefusalReason::Forbidden => Code::PermissionDenied,
+        RefusalReason::ChangeUnderWay
+        | RefusalReason::WrongCluster
+        | RefusalReason::Closed
+        | RefusalReason::Forked => Code::FailedPrecondition,
+        RefusalReason::Exists => Code::AlreadyExists,
     }
 }
 
@@ -222,7 +227,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn any_reason() -> impl Strategy<Value = Reason> {
+    fn any_reason() -> impl Strategy<Value = RefusalReason> {
         (0..REASONS.len()).prop_map(|index| REASONS[index].0)
     }
 
@@ -258,7 +263,7 @@ mod tests {
 
         #[test]
         fn a_long_message_is_cut_and_stays_text(message in "\\PC{900,1500}") {
-            let wire = wire::Refusal::from(Refusal::new(Reason::Invalid, message.clone()));
+            let wire = wire::Refusal::from(Refusal::new(RefusalReason::Invalid, message.clone()));
             prop_assert!(wire.message.len() <= MESSAGE_BYTES_MAX);
             prop_assert!(message.starts_with(&wire.message));
         }
@@ -269,7 +274,7 @@ mod tests {
             let _ = Refusal::of_status(&status);
             let unknown = wire::Refusal { reason: number, ..Default::default() };
             let known = wire::Reason::try_from(number).is_ok();
-            prop_assert_eq!(Refusal::from(unknown).reason == Reason::Unspecified, !known || number == 0);
+            prop_assert_eq!(Refusal::from(unknown).reason == RefusalReason::Unspecified, !known || number == 0);
         }
     }
 
@@ -284,16 +289,16 @@ mod tests {
                 );
                 break;
             };
-            assert_eq!(wire::Reason::from(Reason::from(wire)), wire);
+            assert_eq!(wire::Reason::from(RefusalReason::from(wire)), wire);
         }
     }
 
     #[test]
     fn a_refusal_with_an_empty_message_arrives_as_a_refusal() {
-        let status = Status::from(Refusal::new(Reason::Unspecified, ""));
+        let status = Status::from(Refusal::new(RefusalReason::Unspecified, ""));
         assert_eq!(
             Refusal::of_status(&status).map(|refusal| refusal.reason),
-            Some(Reason::Unspecified)
+            Some(RefusalReason::Unspecified)
         );
     }
 

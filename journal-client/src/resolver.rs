@@ -32,13 +32,13 @@ const SLOW_FROM: Duration = Duration::from_secs(1);
 const NAMES_MAX: usize = 256;
 
 /// The addresses of host names.
-pub static HOSTS: Resolver<IpAddr> = Resolver::new(|host| {
+pub static HOSTS: CachingResolver<IpAddr> = CachingResolver::new(|host| {
     let found = (host, 0).to_socket_addrs()?;
     Ok(found.map(|address| address.ip()).collect())
 });
 
 /// Remembers the answers to one kind of query. `T` is one record of an answer.
-pub struct Resolver<T> {
+pub struct CachingResolver<T> {
     /// Blocks until DNS has answered.
     look_up: fn(&str) -> io::Result<Vec<T>>,
     names: Mutex<BTreeMap<String, Remembered<T>>>,
@@ -65,9 +65,9 @@ struct LookUp {
     ended: watch::Receiver<()>,
 }
 
-impl<T: Clone + PartialEq + Send + 'static> Resolver<T> {
-    pub const fn new(look_up: fn(&str) -> io::Result<Vec<T>>) -> Resolver<T> {
-        Resolver {
+impl<T: Clone + PartialEq + Send + 'static> CachingResolver<T> {
+    pub const fn new(look_up: fn(&str) -> io::Result<Vec<T>>) -> CachingResolver<T> {
+        CachingResolver {
             look_up,
             names: Mutex::new(BTreeMap::new()),
         }
@@ -89,7 +89,7 @@ impl<T: Clone + PartialEq + Send + 'static> Resolver<T> {
         self.records(name)
     }
 
-    /// Notes that this record of [`Resolver::resolve`] has worked.
+    /// Notes that this record of [`CachingResolver::resolve`] has worked.
     pub fn confirm(&self, name: &str, record: T) {
         let mut names = self.names.lock();
         let Some(remembered) = names.get_mut(name) else {
@@ -226,11 +226,11 @@ mod tests {
         Mutex::new(BTreeMap::new());
 
     /// A resolver whose look-ups of this name take their answers from the returned sender.
-    fn served(name: &str) -> (&'static Resolver<u8>, mpsc::Sender<Answer>) {
+    fn served(name: &str) -> (&'static CachingResolver<u8>, mpsc::Sender<Answer>) {
         let (server, answers) = mpsc::channel();
         let answers = Box::leak(Box::new(Mutex::new(answers)));
         SERVERS.lock().insert(name.to_owned(), answers);
-        let resolver = Resolver::new(|name| {
+        let resolver = CachingResolver::new(|name| {
             let answers = SERVERS.lock().get(name).copied();
             let answer = answers.and_then(|answers| answers.lock().recv().ok());
             answer.unwrap_or_else(|| Err(io::Error::other("no such name")))
@@ -239,7 +239,7 @@ mod tests {
     }
 
     /// The records after one whole look-up.
-    async fn after_look_up(resolver: &'static Resolver<u8>, name: &str) -> Answer {
+    async fn after_look_up(resolver: &'static CachingResolver<u8>, name: &str) -> Answer {
         let _ = resolver.begin(name)?.ended.changed().await;
         resolver.records(name)
     }

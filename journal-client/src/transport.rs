@@ -30,7 +30,8 @@ use crate::LONG_DEADLINE;
 pub use crate::channel::Channel;
 use crate::resolver::HOSTS;
 use crate::tls::{
-    CertificateStatus, PresentsCertificate, ReadAhead, Reloading, Role, Tls, TlsError,
+    CertificateRole, CertificateStatus, PresentsCertificate, ReadAhead, Reloading, TlsError,
+    TlsFiles,
 };
 
 /// TCP user timeout of a connection to a node: the connection is closed if the node's kernel
@@ -72,17 +73,21 @@ enum Security {
 
 impl TcpConnector {
     /// Connects to nodes. With `tls`, every connection is encrypted, both sides present
-    /// certificates, and the server must have the [`Role`] of a node. Without it, only loopback
+    /// certificates, and the server must have the [`CertificateRole`] of a node. Without it, only loopback
     /// addresses are allowed, unless `plaintext` is set.
-    pub fn new(tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
-        TcpConnector::to(Role::Node, tls, plaintext)
+    pub fn new(tls: Option<TlsFiles>, plaintext: bool) -> Result<Self, TlsError> {
+        TcpConnector::to(CertificateRole::Node, tls, plaintext)
     }
 
     /// Like [`TcpConnector::new`], for servers with this role.
-    pub fn to(role: Role, tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
+    pub fn to(
+        role: CertificateRole,
+        tls: Option<TlsFiles>,
+        plaintext: bool,
+    ) -> Result<Self, TlsError> {
         let user_timeout = match role {
-            Role::Node | Role::Listed(_) => TCP_USER_TIMEOUT,
-            Role::Adapter => PATIENT_USER_TIMEOUT,
+            CertificateRole::Node | CertificateRole::Listed(_) => TCP_USER_TIMEOUT,
+            CertificateRole::Adapter => PATIENT_USER_TIMEOUT,
         };
         let security = match (tls, plaintext) {
             (Some(tls), _) => Security::Tls(Arc::new(Reloading::new(tls, move |tls| {

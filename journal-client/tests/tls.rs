@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use journal_client::tls::{Identity, Reloading, Role};
+use journal_client::tls::{CertificateRole, Reloading, TlsIdentity};
 use journal_client::transport::{ChannelOptions, channel};
-use journal_client::{Connector, TcpConnector, Tls};
+use journal_client::{Connector, TcpConnector, TlsFiles};
 use openssl::asn1::Asn1Time;
 use openssl::hash::MessageDigest;
 use openssl::pkey::PKey;
@@ -32,7 +32,13 @@ fn authority() -> Authority {
 
 /// Writes the three files of one side: a key, a certificate for `names` signed by `issuer`, and the
 /// CA file. The CA file holds the certificate of the authority `trusts`.
-fn identity(dir: &Path, name: &str, names: &[&str], issuer: &Authority, trusts: &Authority) -> Tls {
+fn identity(
+    dir: &Path,
+    name: &str,
+    names: &[&str],
+    issuer: &Authority,
+    trusts: &Authority,
+) -> TlsFiles {
     let key = KeyPair::generate().unwrap();
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
     let cert = CertificateParams::new(names)
@@ -40,9 +46,9 @@ fn identity(dir: &Path, name: &str, names: &[&str], issuer: &Authority, trusts: 
         .signed_by(&key, issuer)
         .unwrap();
     let at = |kind: &str| dir.join(format!("{name}.{kind}.pem"));
-    let tls = Tls {
+    let tls = TlsFiles {
         ca: at("ca"),
-        identity: Some(Identity {
+        identity: Some(TlsIdentity {
             cert: at("cert"),
             key: at("key"),
         }),
@@ -56,7 +62,7 @@ fn identity(dir: &Path, name: &str, names: &[&str], issuer: &Authority, trusts: 
 
 /// Echoes one byte to each client that completes the handshake. Reloads its certificates when they
 /// change.
-async fn echo(tls: Tls) -> String {
+async fn echo(tls: TlsFiles) -> String {
     let config = Arc::new(Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -83,7 +89,7 @@ async fn connects(client: &TcpConnector, address: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-fn connector(tls: &Tls) -> TcpConnector {
+fn connector(tls: &TlsFiles) -> TcpConnector {
     TcpConnector::new(Some(tls.clone()), false).unwrap()
 }
 
@@ -110,7 +116,7 @@ async fn both_sides_need_a_certificate_of_the_same_authority() {
         "the client accepted a foreign server"
     );
 
-    let anonymous = Tls {
+    let anonymous = TlsFiles {
         identity: None,
         ..trusted
     };
@@ -131,7 +137,7 @@ async fn the_server_certificate_must_contain_the_expected_name() {
         connects(&connector(&client), &address).await.is_err(),
         "the certificate does not contain the address"
     );
-    let named = |name: &str| Tls {
+    let named = |name: &str| TlsFiles {
         server_name: Some(name.into()),
         ..client.clone()
     };
@@ -177,27 +183,27 @@ fn invalid_certificate_files_fail_at_startup() {
     let ours = authority();
     let good = identity(dir.path(), "good", &["a"], &ours, &ours);
     let other = identity(dir.path(), "other", &["b"], &ours, &ours);
-    let absent = Tls {
+    let absent = TlsFiles {
         ca: dir.path().join("absent.pem"),
         ..good.clone()
     };
     let empty = dir.path().join("empty.pem");
     std::fs::write(&empty, "").unwrap();
-    let mixed = Identity {
+    let mixed = TlsIdentity {
         cert: good.identity.clone().unwrap().cert,
         key: other.identity.unwrap().key,
     };
     let cases = [
         (absent, "cannot read"),
         (
-            Tls {
+            TlsFiles {
                 ca: empty,
                 ..good.clone()
             },
             "contains no certificate",
         ),
         (
-            Tls {
+            TlsFiles {
                 identity: Some(mixed),
                 ..good.clone()
             },
@@ -210,7 +216,7 @@ fn invalid_certificate_files_fail_at_startup() {
             .expect("bad files were accepted");
         assert!(error.to_string().contains(expected), "{error}");
     }
-    let anonymous = Tls {
+    let anonymous = TlsFiles {
         identity: None,
         ..good
     };
@@ -239,7 +245,7 @@ async fn a_refused_connection_counts_as_never_sent() {
 /// Moves the modification times of the files forward, so that `Reloading` notices the change. The
 /// file system's clock may be so coarse that the old and the new version of a file would get the
 /// same time.
-fn touch_later(tls: &Tls) {
+fn touch_later(tls: &TlsFiles) {
     let identity = tls.identity.as_ref().unwrap();
     for path in [&tls.ca, &identity.cert, &identity.key] {
         let file = std::fs::File::options().write(true).open(path).unwrap();
@@ -289,7 +295,7 @@ fn a_certificate_that_is_not_valid_now_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let ours = authority();
     let tls = identity(dir.path(), "server", &["a"], &ours, &ours);
-    let shown = |tls: &Tls| Ok(std::fs::read(&tls.identity.as_ref().unwrap().cert).unwrap());
+    let shown = |tls: &TlsFiles| Ok(std::fs::read(&tls.identity.as_ref().unwrap().cert).unwrap());
     let certificates = Reloading::new(tls.clone(), shown).unwrap();
     let good = certificates.current();
     let day = Duration::from_secs(24 * 3600);
@@ -316,7 +322,7 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
     let dir = tempfile::tempdir().unwrap();
     let ours = authority();
     let tls = identity(dir.path(), "server", &["a"], &ours, &ours);
-    let shown = |tls: &Tls| Ok(std::fs::read(&tls.identity.as_ref().unwrap().cert).unwrap());
+    let shown = |tls: &TlsFiles| Ok(std::fs::read(&tls.identity.as_ref().unwrap().cert).unwrap());
     let certificates = Reloading::new(tls.clone(), shown).unwrap();
     let old = certificates.current();
     let key = KeyPair::generate().unwrap();
@@ -343,7 +349,7 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
 /// Writes a self-signed certificate with a P-521 key, which is its own authority. With a host, it
 /// is of version 3. Without one, it is of version 1, as `openssl x509 -req` creates without
 /// `-extfile`.
-fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> Tls {
+fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> TlsFiles {
     let key = PKey::ec_gen("secp521r1").unwrap();
     let mut subject = X509Name::builder().unwrap();
     subject.append_entry_by_text("CN", name).unwrap();
@@ -367,7 +373,7 @@ fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> Tls {
         builder.append_extension(names).unwrap();
     }
     builder.sign(&key, MessageDigest::sha512()).unwrap();
-    let files = Identity {
+    let files = TlsIdentity {
         cert: dir.join(format!("{name}.pem")),
         key: dir.join(format!("{name}.key")),
     };
@@ -377,7 +383,7 @@ fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> Tls {
         key.ec_key().unwrap().private_key_to_pem().unwrap(),
     )
     .unwrap();
-    Tls {
+    TlsFiles {
         ca: files.cert.clone(),
         identity: Some(files),
         server_name: None,
@@ -389,7 +395,7 @@ async fn both_sides_may_have_p521_keys_and_a_client_version_1() {
     let dir = tempfile::tempdir().unwrap();
     let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
     let client = self_signed_p521(dir.path(), "client", None);
-    let address = echo(Tls {
+    let address = echo(TlsFiles {
         ca: client.ca.clone(),
         ..server.clone()
     })
@@ -398,12 +404,12 @@ async fn both_sides_may_have_p521_keys_and_a_client_version_1() {
         connects(&connector(&client), &address).await.is_err(),
         "the client accepted a foreign server"
     );
-    let client = Tls {
+    let client = TlsFiles {
         ca: server.ca,
         ..client
     };
     connects(&connector(&client), &address).await.unwrap();
-    let other_name = Tls {
+    let other_name = TlsFiles {
         server_name: Some("server".into()),
         ..client
     };
@@ -419,17 +425,17 @@ async fn a_certificate_without_its_key_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
     let [client, thief] = ["client", "thief"].map(|name| self_signed_p521(dir.path(), name, None));
-    let address = echo(Tls {
+    let address = echo(TlsFiles {
         ca: client.ca.clone(),
         ..server.clone()
     })
     .await;
-    let connects_with_key_of = async |holder: &Tls| {
-        let mut config = Tls {
+    let connects_with_key_of = async |holder: &TlsFiles| {
+        let mut config = TlsFiles {
             ca: server.ca.clone(),
             ..holder.clone()
         }
-        .client_config(Role::Node)
+        .client_config(CertificateRole::Node)
         .unwrap();
         let key = config
             .client_auth_cert_resolver

@@ -1,6 +1,6 @@
 //! Refusals that several parts of this server return, worded once.
 
-pub use journal_client::{Reason, Refusal};
+pub use journal_client::{Refusal, RefusalReason};
 
 /// `leader` is the leader's address.
 pub fn not_leader(leader: Option<String>) -> Refusal {
@@ -8,12 +8,12 @@ pub fn not_leader(leader: Option<String>) -> Refusal {
         Some(address) => format!("this node does not lead the journal; {address} does"),
         None => "this node does not lead the journal, and knows of no leader".to_owned(),
     };
-    Refusal::new(Reason::NotLeader, message).with_leader(leader)
+    Refusal::new(RefusalReason::NotLeader, message).with_leader(leader)
 }
 
 pub fn moved(leader: Option<String>) -> Refusal {
     Refusal::new(
-        Reason::Moved,
+        RefusalReason::Moved,
         "the leadership of the journal is being moved",
     )
     .with_leader(leader)
@@ -21,7 +21,7 @@ pub fn moved(leader: Option<String>) -> Refusal {
 
 pub fn no_quorum() -> Refusal {
     Refusal::new(
-        Reason::NoQuorum,
+        RefusalReason::NoQuorum,
         "the leader cannot reach a quorum of the journal's nodes",
     )
 }
@@ -29,32 +29,32 @@ pub fn no_quorum() -> Refusal {
 /// A new leader does not know the tail until it has committed its first entry.
 pub fn nothing_committed() -> Refusal {
     Refusal::new(
-        Reason::NotReady,
+        RefusalReason::NotReady,
         "the new leader has not committed its first entry yet",
     )
 }
 
 pub fn closed() -> Refusal {
     Refusal::new(
-        Reason::Closed,
+        RefusalReason::Closed,
         "the journal is closed, because a restore replaces it",
     )
 }
 
 pub fn shutting_down() -> Refusal {
-    Refusal::new(Reason::ShuttingDown, "this node is shutting down")
+    Refusal::new(RefusalReason::ShuttingDown, "this node is shutting down")
 }
 
 /// Uses the reason `ShuttingDown`, because that makes the client go to another node.
 pub fn removed() -> Refusal {
     let message =
         "this node was removed from the cluster: it serves no clients, and can be shut down";
-    Refusal::new(Reason::ShuttingDown, message)
+    Refusal::new(RefusalReason::ShuttingDown, message)
 }
 
 pub fn no_such_journal(which: impl std::fmt::Display) -> Refusal {
     Refusal::new(
-        Reason::NoSuchJournal,
+        RefusalReason::NoSuchJournal,
         format!("there is no journal {which}"),
     )
 }

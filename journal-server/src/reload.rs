@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use journal_client::TcpConnector;
 use journal_client::tls::{
-    Identity as Certificate, PresentsCertificate, Reloading, Role, Tls, TlsError,
+    CertificateRole, PresentsCertificate, Reloading, TlsError, TlsFiles, TlsIdentity as Certificate,
 };
 use proto::Trouble;
 
@@ -49,15 +49,15 @@ pub fn connector(config: &Config) -> Result<TcpConnector, TlsError> {
         .flat_map(|tls| tls.peer_names.clone())
         .collect();
     TcpConnector::to(
-        Role::Listed(names),
+        CertificateRole::Listed(names),
         client_tls(config),
         config.tls.is_none(),
     )
 }
 
 /// The certificates that this node presents, as a server and as a client of the other nodes.
-fn client_tls(config: &Config) -> Option<Tls> {
-    config.tls.as_ref().map(|tls| Tls {
+fn client_tls(config: &Config) -> Option<TlsFiles> {
+    config.tls.as_ref().map(|tls| TlsFiles {
         ca: tls.ca.clone(),
         identity: Some(Certificate {
             cert: tls.cert.clone(),

@@ -16,9 +16,9 @@ use anyhow::{Context, anyhow, bail, ensure};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
-    Appender, Cluster, Entry, Error, FilledFrom, Filling, FillingKind, Journal, JournalIdentity,
-    JournalInfo, NewFilling, Origin, ReadJournal, Reason, RemoteJournal, Retention, RetiredJournal,
-    Run, TailEntry, TrimPolicy,
+    Appender, Cluster, Entry, EntryOrigin, EntryRun, Error, FilledFrom, FillingJournal,
+    FillingKind, Journal, JournalIdentity, JournalInfo, NewFillingJournal, ReadJournal,
+    RefusalReason, RemoteJournal, Retention, RetiredJournal, TailEntry, TrimPolicy,
 };
 use journal_log::disk::Fs;
 use journal_service::values::size_text;
@@ -54,7 +54,7 @@ pub struct Source {
     pub retention: Retention,
     /// The runs from `start` to `tail`. The stream ends without an error only if the whole source
     /// is intact.
-    pub runs: BoxStream<'static, anyhow::Result<Run>>,
+    pub runs: BoxStream<'static, anyhow::Result<EntryRun>>,
 }
 
 impl Source {
@@ -128,7 +128,7 @@ impl Source {
         }
         let journal = cluster.journal_with_id(holder.id);
         let bounds = match journal.check_tail().await {
-            Err(Error::Refused(why)) if why.reason == Reason::Closed => return Ok(false),
+            Err(Error::Refused(why)) if why.reason == RefusalReason::Closed => return Ok(false),
             bounds => bounds?,
         };
         let Some(last) = &self.last_in_doubt else {
@@ -151,7 +151,7 @@ impl Source {
 async fn runs_to_the_end(
     journal: &RetiredJournal,
     from: Position,
-) -> anyhow::Result<BoxStream<'static, anyhow::Result<Run>>> {
+) -> anyhow::Result<BoxStream<'static, anyhow::Result<EntryRun>>> {
     let tail = journal.description().tail;
     let runs = stream::try_unfold(
         (journal.tail(from).await?, from),
@@ -206,7 +206,7 @@ pub async fn restore(
             "the journal {name} exists already: --replace closes it and takes its name"
         );
     }
-    let new = NewFilling {
+    let new = NewFillingJournal {
         name: name.clone(),
         policy: TrimPolicy::Free,
         first: first_for(source.start),
@@ -263,7 +263,11 @@ pub async fn restore(
 }
 
 /// Gives every entry of the source its old position. Returns the number of entries.
-async fn fill(filling: &Filling, source: &mut Source, report: Report<'_>) -> anyhow::Result<usize> {
+async fn fill(
+    filling: &FillingJournal,
+    source: &mut Source,
+    report: Report<'_>,
+) -> anyhow::Result<usize> {
     let journal = filling.journal();
     let appender = journal.appender().await?;
     let mut next = Position::NONE;
@@ -309,7 +313,7 @@ async fn append_in_place(appender: &dyn Appender, entries: &[TailEntry]) -> anyh
         payload: entry.payload.clone(),
         crc: entry.crc,
         urgent: false,
-        origin: Some(Box::new(Origin {
+        origin: Some(Box::new(EntryOrigin {
             time_ms: entry.time_ms,
             writer: entry.writer.clone(),
         })),

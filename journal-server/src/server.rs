@@ -8,9 +8,9 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use journal_client::tls::{Handshakes, Reloading};
+use journal_client::tls::{PendingHandshakes, Reloading};
 use journal_client::transport::{self, ChannelOptions};
-use journal_client::{Cluster, Connector, Settings};
+use journal_client::{ClientSettings, Cluster, Connector};
 use proto::journal::retirement_server::RetirementServer;
 use proto::journal::{
     catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer,
@@ -155,7 +155,7 @@ impl Server {
         let cluster = Cluster::new(
             vec![advertise.clone()],
             connector.clone(),
-            Settings::default(),
+            ClientSettings::default(),
         )
         .map_err(|error| failure(ExitReason::Config, error))?;
         let dial: Arc<dyn Dial> = Arc::new(Dialer {
@@ -471,7 +471,7 @@ impl Parts {
             pages,
             tls,
             clients: Arc::default(),
-            handshakes: Arc::new(Handshakes::new(HANDSHAKES_MAX)),
+            handshakes: Arc::new(PendingHandshakes::new(HANDSHAKES_MAX)),
             unverified: Arc::default(),
             rules: self.rules.clone(),
         }

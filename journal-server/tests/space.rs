@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 use journal_client::{
-    AppendError, Cluster, Entry, Error, Journal, Reason, TcpConnector, TrimPolicy,
+    AppendError, Cluster, Entry, Error, Journal, RefusalReason, TcpConnector, TrimPolicy,
 };
 use local_cluster::{Timers, eventually};
 
@@ -165,7 +165,7 @@ async fn a_fast_writer_is_stopped_at_the_low_threshold() {
     loop {
         match journal.append(Entry::new(vec![7; 250 << 10])).await {
             Ok(_) => written += 250 << 10,
-            Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace => break,
+            Err(AppendError::Rejected(why)) if why.reason == RefusalReason::OutOfSpace => break,
             Err(error) => panic!("{error}"),
         }
         // The quota minus `low`, and one segment, because the size of a journal is measured in
@@ -187,7 +187,7 @@ async fn no_journal_is_created_where_it_could_take_no_entry() {
     };
     let refused = create("new", TrimPolicy::Free).await.err();
     assert!(
-        matches!(&refused, Some(Error::Refused(why)) if why.reason == Reason::OutOfSpace),
+        matches!(&refused, Some(Error::Refused(why)) if why.reason == RefusalReason::OutOfSpace),
         "{refused:?}"
     );
     create("a", TrimPolicy::Free)

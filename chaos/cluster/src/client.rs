@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use journal_client::tls::Identity;
+use journal_client::tls::TlsIdentity;
 use journal_client::{
-    Error, NodeStatus, Reason, RemoteJournal, Settings, TcpConnector, Tls, TrimPolicy,
+    ClientSettings, Error, NodeStatus, RefusalReason, RemoteJournal, TcpConnector, TlsFiles,
+    TrimPolicy,
 };
 use proto::{JournalId, JournalName};
 
@@ -14,9 +15,9 @@ use super::tls::{self, CertificateFiles, Renewal};
 use super::{Cluster, Node, eventually};
 
 pub(crate) fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
-    let tls = files.map(|files| Tls {
+    let tls = files.map(|files| TlsFiles {
         ca: files.ca,
-        identity: files.cert.exists().then_some(Identity {
+        identity: files.cert.exists().then_some(TlsIdentity {
             cert: files.cert,
             key: files.key,
         }),
@@ -31,7 +32,7 @@ impl Cluster {
         self.client_with(self.timers.client_settings())
     }
 
-    pub fn client_with(&self, settings: Settings) -> anyhow::Result<journal_client::Cluster> {
+    pub fn client_with(&self, settings: ClientSettings) -> anyhow::Result<journal_client::Cluster> {
         Ok(journal_client::Cluster::new(
             self.endpoints(),
             with_server_names(self.connector()?),
@@ -51,7 +52,7 @@ impl Cluster {
     pub fn client_with_certificate(
         &self,
         files: Option<CertificateFiles>,
-        settings: Settings,
+        settings: ClientSettings,
     ) -> anyhow::Result<journal_client::Cluster> {
         Ok(journal_client::Cluster::new(
             self.endpoints(),
@@ -89,7 +90,7 @@ impl Cluster {
         let name = "kubernetes".parse()?;
         let admin = self.client()?.admin();
         let create = async || match admin.create(&name, TrimPolicy::Checkpointed, 0).await {
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::Exists => Ok(()),
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Exists => Ok(()),
             created => created.map(drop),
         };
         eventually("the adapters' journal exists", create).await

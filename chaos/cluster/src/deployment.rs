@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::Admin;
+use journal_client::AdminClient;
 use proto::JournalId;
 use proto::etcd::StatusRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -564,7 +564,7 @@ impl Deployment {
     }
 
     /// A client of the nodes, in either shape.
-    pub(crate) fn admin(&self) -> anyhow::Result<Admin> {
+    pub(crate) fn admin(&self) -> anyhow::Result<AdminClient> {
         if let Some(cluster) = &self.cluster {
             return Ok(cluster.client()?.admin());
         }

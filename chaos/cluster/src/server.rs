@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
-use journal_client::tls::{Identity, Role};
+use journal_client::tls::{CertificateRole, TlsIdentity};
 use journal_client::transport::{Channel, ChannelOptions, channel};
-use journal_client::{TcpConnector, Tls};
+use journal_client::{TcpConnector, TlsFiles};
 use parking_lot::{Mutex, MutexGuard};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest};
@@ -251,9 +251,9 @@ impl Server {
     pub fn channel(&self) -> Channel {
         let tls = self
             .client_certificate()
-            .map(|CertificateFiles { ca, cert, key }| Tls {
+            .map(|CertificateFiles { ca, cert, key }| TlsFiles {
                 ca,
-                identity: Some(Identity { cert, key }),
+                identity: Some(TlsIdentity { cert, key }),
                 server_name: None,
             });
         // etcd closes a connection that sends pings often, and a switch lets new connections wait.
@@ -263,7 +263,7 @@ impl Server {
             retries_unseen: true,
             ..ChannelOptions::default()
         };
-        let connector = TcpConnector::to(Role::Adapter, tls, false)
+        let connector = TcpConnector::to(CertificateRole::Adapter, tls, false)
             .expect("the deployment has issued these certificates");
         channel(&self.endpoint().to_string(), Arc::new(connector), &options)
             .expect("a socket address is valid")

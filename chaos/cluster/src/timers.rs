@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::Settings;
+use journal_client::ClientSettings;
 
 /// How soon the nodes take a silence or a slow sync for a fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -41,10 +41,10 @@ impl Timers {
     }
 
     /// The settings for a client of such nodes.
-    pub fn client_settings(self) -> Settings {
-        let defaults = Settings::default();
+    pub fn client_settings(self) -> ClientSettings {
+        let defaults = ClientSettings::default();
         match self {
-            Timers::Calm | Timers::Short => Settings {
+            Timers::Calm | Timers::Short => ClientSettings {
                 // Covers a failover by the timers alone: the leader's lease, an election timeout,
                 // and a split vote.
                 leader_timeout: Duration::from_secs(30),

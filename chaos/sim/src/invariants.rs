@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use journal_client::{Run, TailEntry};
+use journal_client::{EntryRun, TailEntry};
 use journal_log::{LogId, Vote};
 use journal_server::journal::Group;
 use journal_server::raft::Role;
@@ -71,7 +71,7 @@ impl Invariants {
     }
 
     /// Checks a run of entries that a reader received.
-    pub fn check_run(&self, reader: &str, run: &Run) {
+    pub fn check_run(&self, reader: &str, run: &EntryRun) {
         let mut violation = None;
         {
             let mut state = self.0.state.lock();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::{Admin, Change};
+use journal_client::{AdminClient, MembershipChange};
 use parking_lot::Mutex;
 use proto::NodeId;
 use rand::Rng;
@@ -32,7 +32,7 @@ enum Task {
 /// Clones share their state.
 #[derive(Clone)]
 pub struct Operator {
-    admin: Admin,
+    admin: AdminClient,
     world: Arc<World>,
     tasks: mpsc::Sender<Task>,
     state: Arc<Mutex<State>>,
@@ -62,7 +62,7 @@ impl Operator {
         operator
     }
 
-    pub fn admin(&self) -> Admin {
+    pub fn admin(&self) -> AdminClient {
         self.admin.clone()
     }
 
@@ -181,7 +181,7 @@ impl Operator {
         self.repeat(
             || async { self.world.members().has(host) },
             || async {
-                Some(Change::AddLearner {
+                Some(MembershipChange::AddLearner {
                     address: host.address(),
                 })
             },
@@ -190,7 +190,7 @@ impl Operator {
         self.repeat(
             || async { self.world.members().voters().contains(&host) },
             || async {
-                Some(Change::Promote {
+                Some(MembershipChange::Promote {
                     node: self.id_of(host)?,
                 })
             },
@@ -202,7 +202,7 @@ impl Operator {
         self.repeat(
             || async { !self.world.members().has(host) },
             || async {
-                Some(Change::Remove {
+                Some(MembershipChange::Remove {
                     node: self.id_of(host)?,
                 })
             },
@@ -222,7 +222,7 @@ impl Operator {
         self.repeat(
             || async { !is_member(gone) && self.world.members().voters().contains(&new) },
             || async {
-                Some(Change::Replace {
+                Some(MembershipChange::Replace {
                     old: gone,
                     new_address: new.address(),
                 })
@@ -256,7 +256,7 @@ impl Operator {
     async fn repeat<D, C>(&self, done: impl Fn() -> D, change: impl Fn() -> C)
     where
         D: Future<Output = bool>,
-        C: Future<Output = Option<Change>>,
+        C: Future<Output = Option<MembershipChange>>,
     {
         let mut requested_at: Option<Instant> = None;
         loop {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use journal_client::{Admin, Cluster, NewJournal, RemoteJournal, Settings, TrimPolicy};
+use journal_client::{AdminClient, ClientSettings, Cluster, NewJournal, RemoteJournal, TrimPolicy};
 use journal_server::raft::Role;
 use proto::{JournalId, JournalName, NodeId, Position};
 use rand::rngs::StdRng;
@@ -109,11 +109,11 @@ impl World {
     /// A client on a host.
     pub fn client(&self, host: Host) -> Cluster {
         let net: HostNet = self.wire.boot(host);
-        let cluster = Cluster::new(self.endpoints(), Arc::new(net), Settings::default());
+        let cluster = Cluster::new(self.endpoints(), Arc::new(net), ClientSettings::default());
         cluster.expect("simulated addresses are valid")
     }
 
-    pub fn operator(&self) -> Admin {
+    pub fn operator(&self) -> AdminClient {
         self.client(OPERATOR).admin()
     }
 

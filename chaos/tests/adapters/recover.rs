@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Change, Entry, Journal, ReadJournal};
+use journal_client::{Entry, Journal, MembershipChange, ReadJournal};
 use local_cluster::{
     Client, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
     eventually, let_pass, run,
@@ -381,7 +381,7 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
     }
     cluster.link(0, 3).cut();
     cluster.link(2, 3).cut();
-    let replace = Change::Replace {
+    let replace = MembershipChange::Replace {
         old: NodeId(old),
         new_address: nodes[3].endpoint().to_string(),
     };

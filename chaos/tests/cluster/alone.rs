@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 
 use crate::support::{append, wait_for_change};
@@ -33,7 +33,7 @@ async fn a_single_node_serves_and_can_be_extended() {
     .await
     .unwrap();
     let change = admin
-        .change_members(Change::AddLearner {
+        .change_members(MembershipChange::AddLearner {
             address: new.endpoint().to_string(),
         })
         .await

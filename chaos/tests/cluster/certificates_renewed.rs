@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use journal_client::{Error, Settings};
+use journal_client::{ClientSettings, Error};
 use local_cluster::check::history::Outcome;
 use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options, Page, Timers, eventually, let_pass};
@@ -30,9 +30,9 @@ async fn the_authority_is_replaced_without_a_restart() {
     .await;
     let pids: Vec<_> = test.cluster.nodes().iter().map(|node| node.pid()).collect();
     let expiry = expiry_of(&test.cluster).await;
-    let short = || Settings {
+    let short = || ClientSettings {
         leader_timeout: Duration::from_secs(1),
-        ..Settings::default()
+        ..ClientSettings::default()
     };
 
     let renewal = test.cluster.renew_certificates().unwrap();

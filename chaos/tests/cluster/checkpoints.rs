@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use journal_client::{
-    Change, ContentHash, Entry, Journal, ReadJournal, Registered, RemoteJournal, Settings,
-    TailFrom, TrimPolicy,
+    ClientSettings, ContentHash, Entry, Journal, MembershipChange, ReadJournal,
+    RegisteredCheckpoint, RemoteJournal, TailFrom, TrimPolicy,
 };
 use local_cluster::check::traffic::read_to;
 use local_cluster::{Cluster, Node, Options, PATIENCE, eventually};
@@ -40,7 +40,7 @@ pub async fn checkpoint(journal: &RemoteJournal, state: &str) -> Written {
         .unwrap()
         .next();
     let hash = ContentHash(position.0.into());
-    let registered = Registered {
+    let registered = RegisteredCheckpoint {
         position,
         end,
         bytes: state.len() as u64,
@@ -194,10 +194,10 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let id = NodeId(cluster.status(3).await.unwrap().node_id);
     let admin = cluster.client().unwrap().admin();
     for change in [
-        Change::AddLearner {
+        MembershipChange::AddLearner {
             address: new.endpoint().to_string(),
         },
-        Change::Promote { node: id },
+        MembershipChange::Promote { node: id },
     ] {
         let change = admin.change_members(change).await.unwrap();
         wait_for_change(&admin, &change).await;
@@ -211,7 +211,7 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     // both checkpoints by itself, with all other nodes down.
     cluster.nodes()[..3].iter().for_each(|node| node.kill9());
     let endpoint = new.endpoint().to_string();
-    let alone = client_of([endpoint.clone()], Settings::default());
+    let alone = client_of([endpoint.clone()], ClientSettings::default());
     for written in [third, fourth] {
         let pieces = alone.journal_with_id(written.id);
         let tail = pieces

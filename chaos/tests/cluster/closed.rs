@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Change, Error, FillingKind, Journal, NewFilling, ReadJournal, Reason, TailError,
-    TailFrom, TrimPolicy, conformance,
+    AppendError, Error, FillingKind, Journal, MembershipChange, NewFillingJournal, ReadJournal,
+    RefusalReason, TailError, TailFrom, TrimPolicy, conformance,
 };
 use local_cluster::{Cluster, Options, PATIENCE, eventually};
 use proto::{JournalId, Position};
@@ -15,8 +15,8 @@ use crate::metrics::metric_value;
 use crate::support::{append, wait_for_change};
 
 /// A replacement of the journal `name`, from an unknown source.
-pub fn replacement(name: &str) -> NewFilling {
-    NewFilling {
+pub fn replacement(name: &str) -> NewFillingJournal {
+    NewFillingJournal {
         name: name.parse().unwrap(),
         policy: TrimPolicy::Free,
         first: Position(1),
@@ -102,7 +102,7 @@ async fn a_closed_journal_stays_closed() {
     wait_for_change(
         &admin,
         &admin
-            .change_members(Change::AddLearner { address })
+            .change_members(MembershipChange::AddLearner { address })
             .await
             .unwrap(),
     )
@@ -126,12 +126,12 @@ async fn assert_closed(cluster: &Cluster, id: JournalId, start: Position, end: P
     let journal = cluster.client().unwrap().journal_with_id(id);
     let appended = append(&journal, "too late").await;
     assert!(
-        matches!(&appended, Err(AppendError::Rejected(why)) if why.reason == Reason::Closed),
+        matches!(&appended, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Closed),
         "{appended:?}"
     );
     let checked = journal.check_tail().await;
     assert!(
-        matches!(&checked, Err(Error::Refused(why)) if why.reason == Reason::Closed),
+        matches!(&checked, Err(Error::Refused(why)) if why.reason == RefusalReason::Closed),
         "{checked:?}"
     );
     for node in cluster.nodes().iter().filter(|node| node.runs()) {
@@ -144,7 +144,7 @@ async fn assert_closed(cluster: &Cluster, id: JournalId, start: Position, end: P
             .unwrap();
         let last = runs.pop().unwrap();
         assert!(
-            matches!(&last, Err(TailError::Failed(Error::Refused(why))) if why.reason == Reason::Closed),
+            matches!(&last, Err(TailError::Failed(Error::Refused(why))) if why.reason == RefusalReason::Closed),
             "{last:?}"
         );
         assert_eq!(runs.pop().unwrap().unwrap().to, end, "{}", node.name());

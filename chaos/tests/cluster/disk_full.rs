@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use journal_client::{
-    AppendError, ContentHash, Entry, Journal, ReadJournal, Reason, Registered, TrimPolicy,
+    AppendError, ContentHash, Entry, Journal, ReadJournal, RefusalReason, RegisteredCheckpoint,
+    TrimPolicy,
 };
 use local_cluster::{Deployment, Options, eventually, let_pass};
 use proto::Position;
@@ -54,7 +55,7 @@ async fn one_full_disk_does_not_stop_appends() {
     cluster.node(third).kill9();
     eventually("ordinary entries are refused", async || {
         let answer = append(&journal, "too much").await;
-        matches!(answer, Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace)
+        matches!(answer, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::OutOfSpace)
     })
     .await
     .unwrap();
@@ -100,7 +101,7 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
         // The leader may accept an entry before it learns that the disks are full. That entry, and
         // all later entries of the same stream, get no outcome until there is space. So each
         // attempt uses a new client, which opens a new stream.
-        let short_timeout = journal_client::Settings {
+        let short_timeout = journal_client::ClientSettings {
             leader_timeout: Duration::from_secs(1),
             ..Default::default()
         };
@@ -145,7 +146,7 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let fill = async || loop {
         match journal.append(Entry::new(vec![7; 60 << 10])).await {
             Ok(_) => {}
-            Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace => return,
+            Err(AppendError::Rejected(why)) if why.reason == RefusalReason::OutOfSpace => return,
             Err(error) => panic!("{error}"),
         }
     };
@@ -166,7 +167,7 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
             .next();
     }
     let hash = ContentHash(1);
-    let registered = Registered {
+    let registered = RegisteredCheckpoint {
         position: last,
         end,
         bytes: 40 * (60 << 10),

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use journal_server::view::View;
 use local_cluster::check::traffic::Load;
 use local_cluster::{Node, Options, Timers, eventually, let_pass};
@@ -42,7 +42,7 @@ async fn begin(spares: usize, replace_after: Duration) -> ClusterTest {
         node.set_flags(["--zone=z"]);
         start(&test, spare).await;
         let added = admin
-            .change_members(Change::AddLearner {
+            .change_members(MembershipChange::AddLearner {
                 address: node.endpoint().to_string(),
             })
             .await

@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use journal_client::tls::{FrontTls, Identity, TlsOptions};
+use journal_client::tls::{ServerTlsFiles, TlsIdentity, TlsOptions};
 use local_cluster::{Cluster, Node, Options, PATIENCE, eventually, run, sibling_program};
 use tokio::net::TcpListener;
 
@@ -48,11 +48,11 @@ async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
 
     // The false node. One answer to a probe could make the others retire, so it must not get a
     // request.
-    let identity = Identity {
+    let identity = TlsIdentity {
         cert: file("adapter-a", "tls.crt"),
         key: file("adapter-a", "tls.key"),
     };
-    let tls = FrontTls {
+    let tls = ServerTlsFiles {
         identity,
         clients: None,
         options: TlsOptions::default(),

@@ -11,7 +11,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{ReadJournal, Settings};
+use journal_client::{ClientSettings, ReadJournal};
 use local_cluster::{
     Cluster, Deployment, Options, PATIENCE, Setup, eventually, get, let_pass, run,
 };
@@ -316,7 +316,7 @@ async fn load(cluster: &Cluster) -> JoinSet<()> {
     let journal = cluster.journal("kubernetes").await.unwrap();
     for name in ADAPTERS {
         let client = cluster
-            .client_with_certificate(cluster.certificate_files(name), Settings::default())
+            .client_with_certificate(cluster.certificate_files(name), ClientSettings::default())
             .unwrap();
         let journal = client
             .journal(&"kubernetes".parse().unwrap())

@@ -1,6 +1,6 @@
 //! A cluster grows from three nodes to five and shrinks to three, under load.
 
-use journal_client::{Admin, Change};
+use journal_client::{AdminClient, MembershipChange};
 use local_cluster::{Options, eventually};
 use proto::NodeId;
 
@@ -25,12 +25,12 @@ async fn a_cluster_grows_and_shrinks_under_load() {
         let id = NodeId(test.cluster.status(new).await.unwrap().node_id);
         change(
             &admin,
-            Change::AddLearner {
+            MembershipChange::AddLearner {
                 address: node.endpoint().to_string(),
             },
         )
         .await;
-        change(&admin, Change::Promote { node: id }).await;
+        change(&admin, MembershipChange::Promote { node: id }).await;
         assert!(voters(&test).await.contains(&id.0));
     }
     assert_eq!(voters(&test).await.len(), 5);
@@ -39,7 +39,7 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     let other = (0..3).find(|other| *other != leader).unwrap();
     for gone in [leader, other] {
         let id = NodeId(test.cluster.status(gone).await.unwrap().node_id);
-        change(&admin, Change::Remove { node: id }).await;
+        change(&admin, MembershipChange::Remove { node: id }).await;
         assert!(!voters(&test).await.contains(&id.0));
         test.cluster.node(gone).kill9();
     }
@@ -51,7 +51,7 @@ async fn a_cluster_grows_and_shrinks_under_load() {
 }
 
 /// Requests a change and waits until it is complete.
-async fn change(admin: &Admin, change: Change) {
+async fn change(admin: &AdminClient, change: MembershipChange) {
     let what = format!("{change:?}");
     let change = admin
         .change_members(change)

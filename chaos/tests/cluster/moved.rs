@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use local_cluster::proxy::Proxy;
 use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 use proto::{JournalId, NodeId};
@@ -22,7 +22,7 @@ async fn the_leader_uses_the_new_address_of_a_follower() {
     let proxy = Proxy::start(node.endpoint()).await.unwrap();
     let admin = cluster.client().unwrap().admin();
     let id = NodeId(cluster.status(moved).await.unwrap().node_id);
-    let change = Change::SetAddress {
+    let change = MembershipChange::SetAddress {
         node: id,
         address: proxy.address().to_string(),
     };
@@ -63,7 +63,7 @@ async fn a_wrong_address_is_refused_or_can_be_corrected() {
     give_leadership(&cluster, journal.id(), 1).await;
     let set = async |address: &str| {
         admin
-            .change_members(Change::SetAddress {
+            .change_members(MembershipChange::SetAddress {
                 node,
                 address: address.into(),
             })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 use proto::NodeId;
@@ -174,7 +174,7 @@ async fn a_dead_follower_is_replaced_by_a_new_node_at_another_address() {
 async fn replace(test: &ClusterTest, old: NodeId, new: usize) {
     let admin = test.cluster.client().unwrap().admin();
     let node = test.cluster.node(new);
-    let change = Change::Replace {
+    let change = MembershipChange::Replace {
         old,
         new_address: node.endpoint().to_string(),
     };

@@ -1,6 +1,6 @@
 //! A suspended process, whose sockets stay open.
 
-use journal_client::{ReadJournal, Settings, TailFrom, TrimPolicy};
+use journal_client::{ClientSettings, ReadJournal, TailFrom, TrimPolicy};
 use local_cluster::{Cluster, Options};
 use proto::{JournalId, Position};
 
@@ -31,7 +31,7 @@ async fn a_client_that_asks_a_paused_node_first_is_served() {
     let leaders = [leader, cluster.leader_of(created.id).await.unwrap()];
     let paused = (0..3).find(|number| !leaders.contains(number)).unwrap();
     let endpoint = |step: usize| cluster.node((paused + step) % 3).endpoint().to_string();
-    let client = client_of([0, 1, 2].map(endpoint), Settings::default());
+    let client = client_of([0, 1, 2].map(endpoint), ClientSettings::default());
 
     cluster.node(paused).pause();
     let journal = client.journal(&name).await.unwrap();

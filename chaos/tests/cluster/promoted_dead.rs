@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 use proto::NodeId;
 
@@ -30,7 +30,7 @@ async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
     .unwrap();
     let id = NodeId(cluster.status(3).await.unwrap().node_id);
     let added = admin
-        .change_members(Change::AddLearner {
+        .change_members(MembershipChange::AddLearner {
             address: learner.endpoint().to_string(),
         })
         .await
@@ -52,7 +52,7 @@ async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
     )
     .await;
     let promoted = admin
-        .change_members(Change::Promote { node: id })
+        .change_members(MembershipChange::Promote { node: id })
         .await
         .unwrap();
     let_pass(

@@ -1,6 +1,6 @@
 //! A journal with a disk quota.
 
-use journal_client::{AppendError, Entry, Error, Journal, ReadJournal, Reason, TrimPolicy};
+use journal_client::{AppendError, Entry, Error, Journal, ReadJournal, RefusalReason, TrimPolicy};
 use journal_server::view::View;
 use local_cluster::{Cluster, Options, eventually};
 use proto::Position;
@@ -26,7 +26,7 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
         .await
         .err();
     assert!(
-        matches!(&refused, Some(Error::Refused(why)) if why.reason == Reason::Invalid),
+        matches!(&refused, Some(Error::Refused(why)) if why.reason == RefusalReason::Invalid),
         "{refused:?}"
     );
     let journal = client
@@ -45,7 +45,7 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
         }
         assert!(last.0 < 4 * QUOTA / (64 << 10), "no append was refused");
     };
-    assert_eq!(refusal.reason, Reason::Quota, "{refusal}");
+    assert_eq!(refusal.reason, RefusalReason::Quota, "{refusal}");
     let leader = cluster.node(cluster.leader_of(journal.id()).await.unwrap());
     let id = journal.id().0;
     let refusals = format!("journal_append_refusals_total{{journal=\"{id}\",reason=\"quota\"}} ");
@@ -66,12 +66,12 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     // Neither an urgent entry nor a checkpoint passes the quota.
     let urgent = journal.append(Entry::urgent("urgent")).await;
     assert!(
-        matches!(&urgent, Err(AppendError::Rejected(why)) if why.reason == Reason::Quota),
+        matches!(&urgent, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Quota),
         "{urgent:?}"
     );
     let checkpoint = journal.begin_checkpoint(None, 1 << 50).await;
     assert!(
-        matches!(&checkpoint, Err(Error::Refused(why)) if why.reason == Reason::Invalid),
+        matches!(&checkpoint, Err(Error::Refused(why)) if why.reason == RefusalReason::Invalid),
         "{checkpoint:?}"
     );
     // Nor does a trim that deletes nothing.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Change, Error, ReadJournal, Settings, TailFrom, TrimPolicy};
+use journal_client::{ClientSettings, Error, MembershipChange, ReadJournal, TailFrom, TrimPolicy};
 use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options, PATIENCE, eventually};
 use proto::{JournalId, JournalName, NodeId};
@@ -51,7 +51,7 @@ async fn a_node_removed_while_down_learns_of_it_and_can_rejoin() {
     cluster.node(gone).kill9();
     let admin = cluster.client().unwrap().admin();
     let change = admin
-        .change_members(Change::Remove { node: id })
+        .change_members(MembershipChange::Remove { node: id })
         .await
         .unwrap();
     wait_for_change(&admin, &change).await;
@@ -62,7 +62,7 @@ async fn a_node_removed_while_down_learns_of_it_and_can_rejoin() {
 
     let address = cluster.node(gone).endpoint().to_string();
     admin
-        .change_members(Change::AddLearner { address })
+        .change_members(MembershipChange::AddLearner { address })
         .await
         .unwrap();
     eventually("the node is a member again", async || {
@@ -120,7 +120,7 @@ async fn no_node_is_removed_just_after_another_has_stopped() {
         .client()
         .unwrap()
         .admin()
-        .change_members(Change::Remove { node })
+        .change_members(MembershipChange::Remove { node })
         .await
         .unwrap_err();
     assert!(
@@ -138,7 +138,7 @@ async fn remove(cluster: &Cluster, number: usize) {
     let id = NodeId(cluster.status(number).await.unwrap().node_id);
     let admin = cluster.client().unwrap().admin();
     let change = admin
-        .change_members(Change::Remove { node: id })
+        .change_members(MembershipChange::Remove { node: id })
         .await
         .unwrap();
     wait_for_change(&admin, &change).await;
@@ -156,9 +156,9 @@ async fn reports_removal(cluster: &Cluster, number: usize) {
 }
 
 async fn refuses_everything(cluster: &Cluster, address: &str) {
-    let settings = Settings {
+    let settings = ClientSettings {
         leader_timeout: Duration::from_secs(1),
-        ..Settings::default()
+        ..ClientSettings::default()
     };
     let client = client_of([address.to_owned()], settings);
     let name: JournalName = "test".parse().unwrap();
@@ -175,7 +175,7 @@ async fn refuses_everything(cluster: &Cluster, address: &str) {
         (
             "members",
             admin
-                .change_members(Change::Remove { node: NodeId(1) })
+                .change_members(MembershipChange::Remove { node: NodeId(1) })
                 .await
                 .err(),
         ),

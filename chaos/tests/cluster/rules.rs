@@ -7,11 +7,11 @@ use std::sync::Arc;
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use journal_client::refusal::error_of_status;
-use journal_client::tls::Identity;
+use journal_client::tls::TlsIdentity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
-    AppendError, Change, Entry, Error, Journal, NewJournal, Origin, ReadJournal, Reason, Refusal,
-    RemoteJournal, TailError, TcpConnector, Tls, TrimPolicy,
+    AppendError, Entry, EntryOrigin, Error, Journal, MembershipChange, NewJournal, ReadJournal,
+    Refusal, RefusalReason, RemoteJournal, TailError, TcpConnector, TlsFiles, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::Handshake;
@@ -157,7 +157,7 @@ async fn the_rules_allow_exactly_what_they_list() {
         denied(
             who,
             admin
-                .change_members(Change::Remove { node: NodeId(1) })
+                .change_members(MembershipChange::Remove { node: NodeId(1) })
                 .await,
         );
         denied(who, admin.transfer_leader(writer.id(), None).await);
@@ -290,7 +290,7 @@ async fn the_rules_of_a_name_apply_to_fillings_and_closed_journals(cluster: &Clu
     let old = filling.closes().unwrap().clone();
     let by = |who: &str, id| client(cluster, who).journal_with_id(id);
     let copied = Entry {
-        origin: Some(Box::new(Origin {
+        origin: Some(Box::new(EntryOrigin {
             time_ms: 1,
             writer: "earlier".into(),
         })),
@@ -425,14 +425,17 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     let node = cluster.node(1).name();
     for (call, refused) in call_as_a_node(cluster, node, valid).await {
         assert!(
-            !matches!(refused, Some(Reason::Forbidden | Reason::WrongCluster)),
+            !matches!(
+                refused,
+                Some(RefusalReason::Forbidden | RefusalReason::WrongCluster)
+            ),
             "{call}: {refused:?}"
         );
     }
     for (call, refused) in call_as_a_node(cluster, "writer", valid).await {
         assert_eq!(
             refused,
-            Some(Reason::Forbidden),
+            Some(RefusalReason::Forbidden),
             "{call}, with a client's certificate"
         );
     }
@@ -443,12 +446,12 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
                 cluster: ClusterId(7),
                 ..valid
             },
-            Reason::WrongCluster,
+            RefusalReason::WrongCluster,
         ),
         (
             "for another node",
             Handshake { to: other, ..valid },
-            Reason::WrongCluster,
+            RefusalReason::WrongCluster,
         ),
         (
             "of the node itself",
@@ -456,12 +459,12 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
                 from: here,
                 ..valid
             },
-            Reason::WrongCluster,
+            RefusalReason::WrongCluster,
         ),
         (
             "of a release that is too old",
             Handshake { level: 0, ..valid },
-            Reason::Invalid,
+            RefusalReason::Invalid,
         ),
     ];
     for (what, handshake, reason) in wrong {
@@ -477,7 +480,7 @@ async fn call_as_a_node(
     cluster: &Cluster,
     who: &str,
     handshake: Handshake,
-) -> [(&'static str, Option<Reason>); 5] {
+) -> [(&'static str, Option<RefusalReason>); 5] {
     fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         handshake.write(request.metadata_mut());
@@ -546,9 +549,9 @@ async fn journals_on_the_page(cluster: &Cluster, who: &str) -> Vec<String> {
 /// A connection to the first node with this user's certificate.
 fn connected(cluster: &Cluster, who: &str) -> Channel {
     let CertificateFiles { ca, cert, key } = cluster.certificate_files(who).unwrap();
-    let tls = Tls {
+    let tls = TlsFiles {
         ca,
-        identity: Some(Identity { cert, key }),
+        identity: Some(TlsIdentity { cert, key }),
         server_name: None,
     };
     let connector = Arc::new(TcpConnector::new(Some(tls), false).unwrap());
@@ -598,11 +601,11 @@ async fn read_first(journal: &RemoteJournal, from: Position) -> Result<(String, 
 
 /// Errors that may contain a refusal.
 trait Refused {
-    fn reason(&self) -> Option<Reason>;
+    fn reason(&self) -> Option<RefusalReason>;
 }
 
 impl Refused for Error {
-    fn reason(&self) -> Option<Reason> {
+    fn reason(&self) -> Option<RefusalReason> {
         match self {
             Error::Refused(refusal) => Some(refusal.reason),
             _ => None,
@@ -611,7 +614,7 @@ impl Refused for Error {
 }
 
 impl Refused for AppendError {
-    fn reason(&self) -> Option<Reason> {
+    fn reason(&self) -> Option<RefusalReason> {
         match self {
             AppendError::Rejected(refusal) => Some(refusal.reason),
             AppendError::Unknown(_) => None,
@@ -620,7 +623,7 @@ impl Refused for AppendError {
 }
 
 fn is_denied<T, E: Refused>(done: &Result<T, E>) -> bool {
-    done.as_ref().err().and_then(Refused::reason) == Some(Reason::Forbidden)
+    done.as_ref().err().and_then(Refused::reason) == Some(RefusalReason::Forbidden)
 }
 
 fn denied<T, E: Refused + std::fmt::Debug>(what: &str, done: Result<T, E>) {

@@ -1,7 +1,7 @@
 //! Entries of the smallest and largest sizes that can be configured.
 
 use futures::future::join_all;
-use journal_client::{AppendError, Entry, Journal, ReadJournal, Reason};
+use journal_client::{AppendError, Entry, Journal, ReadJournal, RefusalReason};
 use local_cluster::check::traffic::read_all;
 use local_cluster::{Cluster, Options};
 use proto::journal::journal_client::JournalClient;
@@ -31,7 +31,7 @@ async fn the_largest_configurable_entry_round_trips() {
     let position = journal.append(Entry::new(payload.clone())).await.unwrap();
     let refused = journal.append(Entry::new(vec![7; (16 << 20) + 1])).await;
     assert!(
-        matches!(&refused, Err(AppendError::Rejected(why)) if why.reason == Reason::TooLarge),
+        matches!(&refused, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::TooLarge),
         "{refused:?}"
     );
     let entries = read_all(&journal).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
-use journal_client::{Journal, ReadJournal, Reason, Refusal, TailFrom, TcpConnector};
+use journal_client::{Journal, ReadJournal, Refusal, RefusalReason, TailFrom, TcpConnector};
 use local_cluster::{Cluster, Options, SlowDiskLibrary, Timers, eventually, let_pass};
 use proto::Position;
 use proto::journal::CheckTailRequest;
@@ -112,7 +112,7 @@ async fn the_leader_is_confirmed_while_tail_checks_wait_for_followers() {
             .check_tail(request)
             .await;
         let refusal = answer.err().and_then(|status| Refusal::of_status(&status));
-        refusal.is_some_and(|refusal| refusal.reason == Reason::Syncing)
+        refusal.is_some_and(|refusal| refusal.reason == RefusalReason::Syncing)
     };
 
     for (_, follower) in cluster.others(leader) {

@@ -1,7 +1,7 @@
 //! A node that is behind gets requests about a journal that it does not know yet.
 
 use futures::StreamExt;
-use journal_client::{Error, Reason, TailFrom, TrimPolicy};
+use journal_client::{Error, RefusalReason, TailFrom, TrimPolicy};
 use local_cluster::{Cluster, Options, Timers};
 use proto::{JournalId, JournalName, Position};
 
@@ -59,7 +59,7 @@ async fn a_stale_node_does_not_report_a_new_journal_as_missing() {
     // A node that knows of a deletion answers that the journal does not exist.
     let again = admin.delete(&name).await;
     assert!(
-        matches!(&again, Err(Error::Refused(why)) if why.reason == Reason::NoSuchJournal),
+        matches!(&again, Err(Error::Refused(why)) if why.reason == RefusalReason::NoSuchJournal),
         "{again:?}"
     );
     cluster.heal();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{AppendError, Entry, Journal, Settings};
+use journal_client::{AppendError, ClientSettings, Entry, Journal};
 use local_cluster::{Cluster, Options, PATIENCE, Timers, eventually, let_pass};
 use tokio::time::timeout;
 
@@ -20,7 +20,7 @@ async fn streams_continue_after_a_full_inflight_budget() {
     .await
     .unwrap();
     let id = cluster.journal("full").await.unwrap().id();
-    let settings = Settings {
+    let settings = ClientSettings {
         unanswered_bytes_max: 96 << 20,
         ..Timers::Calm.client_settings()
     };

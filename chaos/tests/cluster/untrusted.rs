@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::{Error, Settings};
+use journal_client::{ClientSettings, Error};
 use local_cluster::{Cluster, Options};
 
 use crate::support::append;
@@ -18,9 +18,9 @@ async fn only_clients_with_a_valid_certificate_are_served() {
     let journal = cluster.journal("guarded").await.unwrap();
     append(&journal, "with a valid certificate").await.unwrap();
 
-    let short = || Settings {
+    let short = || ClientSettings {
         leader_timeout: Duration::from_secs(1),
-        ..Settings::default()
+        ..ClientSettings::default()
     };
     let forged = cluster.forged_certificate("operator").unwrap();
     let anonymous = {
@@ -68,7 +68,7 @@ async fn a_node_with_a_forged_certificate_cannot_join() {
         format!("--key-file={}", forged.key.display()),
     ]);
     forger.start().unwrap();
-    let change = journal_client::Change::AddLearner {
+    let change = journal_client::MembershipChange::AddLearner {
         address: forger.endpoint().to_string(),
     };
     let admitted = cluster

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use journal_client::transport::{ChannelOptions, channel};
-use journal_client::{ReadJournal, Reason, Refusal, TcpConnector};
+use journal_client::{ReadJournal, Refusal, RefusalReason, TcpConnector};
 use local_cluster::{Cluster, Options};
 use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
@@ -46,7 +46,7 @@ async fn calls_for_another_cluster_are_refused() {
     for expected in ["00000000000000000000000000000007", "nonsense"] {
         assert_eq!(
             ask(Some(expected)).await.unwrap_err(),
-            Reason::WrongCluster,
+            RefusalReason::WrongCluster,
             "{expected}"
         );
     }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use etcd_replica::failover::served;
 use etcd_server::tunnel::{GREETING, Tunnel, TunnelRequest};
 use futures::future::join_all;
-use journal_client::tls::{FrontTls, Identity, Role, TlsOptions};
+use journal_client::tls::{CertificateRole, ServerTlsFiles, TlsIdentity, TlsOptions};
 use journal_client::transport::{ChannelOptions, Io, channel};
-use journal_client::{Cluster, Connector, Entry, Journal, ReadJournal, Tls, TrimPolicy};
+use journal_client::{Cluster, Connector, Entry, Journal, ReadJournal, TlsFiles, TrimPolicy};
 use local_cluster::installed::Shell;
 use local_cluster::{PATIENCE, eventually, repository};
 use proto::Position;
@@ -241,8 +241,8 @@ impl Shape {
         self.operator.machine().path(path)
     }
 
-    fn identity(&self, stem: &str) -> Identity {
-        Identity {
+    fn identity(&self, stem: &str) -> TlsIdentity {
+        TlsIdentity {
             cert: self.path(&format!("{stem}.crt")),
             key: self.path(&format!("{stem}.key")),
         }
@@ -252,7 +252,7 @@ impl Shape {
     /// certificates.
     async fn abilities(&self, kind: &str, address: &str) -> BTreeSet<String> {
         let tls = |identity| {
-            Some(Tls {
+            Some(TlsFiles {
                 ca: self.path("/root/authorities.crt"),
                 identity,
                 server_name: None,
@@ -279,7 +279,7 @@ impl Shape {
         found
     }
 
-    async fn try_everything(&self, tls: Option<Tls>, address: &str) -> Vec<&'static str> {
+    async fn try_everything(&self, tls: Option<TlsFiles>, address: &str) -> Vec<&'static str> {
         let speaking = |protocol: &[u8]| Arc::new(Speaking(tls.clone(), protocol.to_vec()));
         let get = async |path: &str| {
             let mut io = speaking(b"http/1.1").connect(address).await.ok()?;
@@ -382,7 +382,7 @@ impl Shape {
                 FIRST
             };
             addresses.push(format!("{host}:{}", listener.local_addr().unwrap().port()));
-            let tls = FrontTls {
+            let tls = ServerTlsFiles {
                 identity: self.identity(stem),
                 clients: None,
                 options: TlsOptions::default(),
@@ -421,7 +421,7 @@ pub fn for_each(command: &str) -> String {
 }
 
 /// Connects with these files, offers this protocol (ALPN), and accepts a server of any role.
-struct Speaking(Option<Tls>, Vec<u8>);
+struct Speaking(Option<TlsFiles>, Vec<u8>);
 
 #[async_trait::async_trait]
 impl Connector for Speaking {
@@ -430,7 +430,9 @@ impl Connector for Speaking {
         let Some(tls) = &self.0 else {
             return Ok(Box::new(stream));
         };
-        let mut config = tls.client_config(Role::Listed(vec!["*".into()])).unwrap();
+        let mut config = tls
+            .client_config(CertificateRole::Listed(vec!["*".into()]))
+            .unwrap();
         config.alpn_protocols = vec![self.1.clone()];
         let host = stream.peer_addr()?.ip().into();
         Ok(Box::new(

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, select_all};
-use journal_client::{Cluster, Settings, TcpConnector};
+use journal_client::{ClientSettings, Cluster, TcpConnector};
 use local_cluster::{Deployment, Setup, Signal, Timers, eventually, let_pass};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
@@ -218,7 +218,7 @@ async fn fail_node(deployment: &Deployment, number: usize, kills: bool) {
 async fn leader(deployment: &Deployment) -> usize {
     let nodes = deployment.journal_endpoints();
     let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-    let admin = Cluster::new(nodes.clone(), connector, Settings::default())
+    let admin = Cluster::new(nodes.clone(), connector, ClientSettings::default())
         .unwrap()
         .admin();
     let mut leader = None;

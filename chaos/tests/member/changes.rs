@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use local_cluster::members::{Member, Program, stock};
 use local_cluster::{Deployment, SlowSyncs, let_pass, skipped};
 use proto::etcd::kv_client::KvClient;
@@ -389,7 +389,12 @@ async fn an_interrupted_removal_finishes_by_itself() {
     let writer = members.record();
     let node = NodeId(node_status(leaving).await.unwrap().node_id);
     let admin = journal(staying);
-    let asked = async || admin.change_members(Change::Remove { node }).await.is_ok();
+    let asked = async || {
+        admin
+            .change_members(MembershipChange::Remove { node })
+            .await
+            .is_ok()
+    };
     staying
         .wait_until("removing the node", asked)
         .await

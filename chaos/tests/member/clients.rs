@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use journal_client::Tls;
-use journal_client::tls::Role;
+use journal_client::TlsFiles;
+use journal_client::tls::CertificateRole;
 use local_cluster::{Client, Deployment, PATIENCE};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
@@ -77,12 +77,12 @@ async fn an_ip_address_as_the_servers_name_is_not_logged() {
     const HANDSHAKE_RECORD: u8 = 22;
     let members = Deployment::members(1).tls().start().await.unwrap();
     let member = &members[0];
-    let tls = Tls {
+    let tls = TlsFiles {
         ca: member.client_certificate().unwrap().ca,
         identity: None,
         server_name: None,
     };
-    let config = Arc::new(tls.client_config(Role::Adapter).unwrap());
+    let config = Arc::new(tls.client_config(CertificateRole::Adapter).unwrap());
     let mut client = ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
     let mut hello = Vec::new();
     client.write_tls(&mut hello).unwrap();

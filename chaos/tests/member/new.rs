@@ -4,8 +4,8 @@ use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::sync::Arc;
 
-use journal_client::tls::Identity;
-use journal_client::{Cluster, Settings, TcpConnector, Tls};
+use journal_client::tls::TlsIdentity;
+use journal_client::{ClientSettings, Cluster, TcpConnector, TlsFiles};
 use local_cluster::members::{Member, Program};
 use local_cluster::{CertificateFiles, Deployment, PATIENCE, certificate_files};
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -194,18 +194,18 @@ async fn only_peers_reach_the_node() {
         .unwrap();
     let address = members[0].peer_endpoint().to_string();
     let dir = members.dir().join("tls");
-    let is_answered = async |tls: Option<Tls>| {
+    let is_answered = async |tls: Option<TlsFiles>| {
         let connector = Arc::new(TcpConnector::new(tls, false).unwrap());
-        Cluster::new([&address], connector, Settings::default())
+        Cluster::new([&address], connector, ClientSettings::default())
             .unwrap()
             .admin()
             .status(&address)
             .await
             .is_ok()
     };
-    let with = |CertificateFiles { ca, cert, key }| Tls {
+    let with = |CertificateFiles { ca, cert, key }| TlsFiles {
         ca,
-        identity: Some(Identity { cert, key }),
+        identity: Some(TlsIdentity { cert, key }),
         server_name: None,
     };
     let own = with(certificate_files(&dir, "m0"));
@@ -218,14 +218,14 @@ async fn only_peers_reach_the_node() {
     local_cluster::run(&mut members.tool("journal", &["status"])).unwrap();
     let other_dir = members.dir().join("other");
     local_cluster::issue(&other_dir, &["m0"]).unwrap();
-    let forged = Tls {
+    let forged = TlsFiles {
         ca: own.ca.clone(),
         ..with(certificate_files(&other_dir, "m0"))
     };
     let other_name = with(certificate_files(&dir, "m1"));
     for stranger in [
         None,
-        Some(Tls {
+        Some(TlsFiles {
             identity: None,
             ..own.clone()
         }),

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use journal_client::tls::Identity;
-use journal_client::{Admin, Cluster, NodeStatus, TcpConnector, Tls};
+use journal_client::tls::TlsIdentity;
+use journal_client::{AdminClient, Cluster, NodeStatus, TcpConnector, TlsFiles};
 use local_cluster::members::{Member, Program};
 use local_cluster::{CertificateFiles, Channel, Deployment, Recorder, Timers};
 use proto::etcd::cluster_client::ClusterClient;
@@ -138,13 +138,13 @@ pub async fn join(members: &mut Deployment, at: &Member, writer: &mut Recorder) 
 }
 
 /// The operator's calls to the journal, through this member's peer port.
-pub fn journal(at: &Member) -> Admin {
+pub fn journal(at: &Member) -> AdminClient {
     let tls = at.client_certificate().map(|CertificateFiles { ca, .. }| {
         let CertificateFiles { ca, cert, key } =
             local_cluster::certificate_files(ca.parent().unwrap(), at.name());
-        Tls {
+        TlsFiles {
             ca,
-            identity: Some(Identity { cert, key }),
+            identity: Some(TlsIdentity { cert, key }),
             server_name: None,
         }
     });

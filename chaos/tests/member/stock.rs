@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use journal_client::tls::Identity;
-use journal_client::{Connector, TcpConnector, Tls};
+use journal_client::tls::TlsIdentity;
+use journal_client::{Connector, TcpConnector, TlsFiles};
 use local_cluster::Deployment;
 use local_cluster::members::{Engine, Program, stock};
 use proto::etcd::MemberAddRequest;
@@ -110,17 +110,19 @@ async fn only_peers_reach_the_peer_pages_of_stock_etcd() {
             .await?;
         if let Some(name) = name {
             let files = local_cluster::certificate_files(&members.dir().join("tls"), name);
-            let identity = Some(Identity {
+            let identity = Some(TlsIdentity {
                 cert: files.cert,
                 key: files.key,
             })
             .filter(|files| files.cert.exists());
-            let tls = Tls {
+            let tls = TlsFiles {
                 ca: files.ca,
                 identity,
                 server_name: None,
             };
-            let mut config = tls.client_config(journal_client::tls::Role::Node).unwrap();
+            let mut config = tls
+                .client_config(journal_client::tls::CertificateRole::Node)
+                .unwrap();
             // As etcd's Raft transport does.
             config.alpn_protocols.clear();
             let connector = tokio_rustls::TlsConnector::from(Arc::new(config));

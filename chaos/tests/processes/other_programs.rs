@@ -11,7 +11,7 @@ use std::time::Duration;
 use etcd_recovery::archive::copy::{Copier, Found};
 use etcd_recovery::archive::store::Archive;
 use futures::FutureExt;
-use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Stage};
+use journal_client::{Entry, Journal, JournalStage, MemoryJournal, ReadJournal};
 use local_cluster::{Deployment, Options, eventually, run};
 
 use crate::support::lose_disks;
@@ -192,7 +192,7 @@ async fn a_journal_is_limited_and_copied_while_a_node_is_down() {
             .await
             .ok()?
             .into_iter()
-            .find(|it| it.stage == Stage::Filling)?;
+            .find(|it| it.stage == JournalStage::Filling)?;
         client
             .admin()
             .transfer_leader(filling.id, None)

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use journal_client::transport::{Connector, Io};
 use journal_client::{
-    Admin, Journal, ReadJournal, RecordedChange, RemoteJournal, Settings, TailFrom, TcpConnector,
+    AdminClient, ClientSettings, Journal, ReadJournal, RecordedChange, RemoteJournal, TailFrom,
+    TcpConnector,
 };
 use local_cluster::check::history::History;
 use local_cluster::check::traffic::{Load, Traffic, read_all, read_to};
@@ -178,7 +179,7 @@ pub async fn start_with_proxies(name: &str, timers: Timers) -> (Cluster, RemoteJ
 }
 
 /// Waits until a membership change is complete.
-pub async fn wait_for_change(admin: &Admin, change: &RecordedChange) {
+pub async fn wait_for_change(admin: &AdminClient, change: &RecordedChange) {
     let done = async || matches!(admin.remaining(change).await, Ok(None));
     eventually(&change.message, done).await.unwrap();
 }
@@ -188,7 +189,7 @@ pub use local_cluster::skipped;
 /// A client that knows only these nodes, without certificates.
 pub fn client_of(
     endpoints: impl IntoIterator<Item = String>,
-    settings: Settings,
+    settings: ClientSettings,
 ) -> journal_client::Cluster {
     let connector = Arc::new(TcpConnector::new(None, false).unwrap());
     journal_client::Cluster::new(endpoints, connector, settings).unwrap()

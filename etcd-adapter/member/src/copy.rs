@@ -19,7 +19,9 @@ use etcd_replica::boot;
 use etcd_replica::env::Env;
 use etcd_replica::record::{Forked, Record};
 use futures::StreamExt;
-use journal_client::{Backoff, Cluster, Error, ReadJournal, Reason, Stage, Tail};
+use journal_client::{
+    Backoff, CheckedTail, Cluster, Error, JournalStage, ReadJournal, RefusalReason,
+};
 use proto::{BranchMark, Position};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -117,12 +119,10 @@ async fn find_fork(
         record.identity.lineage,
         record.identity.generation,
     );
-    let is_published = cluster
-        .admin()
-        .list()
-        .await?
-        .iter()
-        .any(|it| it.stage == Stage::Published && (it.id, it.lineage, it.generation) == own);
+    let is_published =
+        cluster.admin().list().await?.iter().any(|it| {
+            it.stage == JournalStage::Published && (it.id, it.lineage, it.generation) == own
+        });
     if !is_published {
         return Ok(None);
     }
@@ -131,14 +131,14 @@ async fn find_fork(
     let fork = match check_tail_until(Instant::now() + NODE_MAX, || journal.check_tail()).await {
         Ok(()) => record.fork.clone(),
         Err(error) if error.is_fork() => Forked::of(&error),
-        Err(Error::Refused(it)) if it.reason == Reason::Closed => record.fork.clone(),
+        Err(Error::Refused(it)) if it.reason == RefusalReason::Closed => record.fork.clone(),
         Err(error) => return Err(error).context("cannot check the journal's tail"),
     };
     Ok(fork.map(|fork| (cluster, fork)))
 }
 
 /// Repeats the check while its error may pass, for example until the node has elected itself.
-async fn check_tail_until<F: Future<Output = Result<Tail, Error>>>(
+async fn check_tail_until<F: Future<Output = Result<CheckedTail, Error>>>(
     deadline: Instant,
     check_tail: impl Fn() -> F,
 ) -> Result<(), Error> {

@@ -21,8 +21,10 @@ use etcd_server::front::connection::{Certificates, Security, Stream, admitted, c
 use etcd_server::front::passed;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use journal_client::resolver::{HOSTS, Resolver};
-use journal_client::tls::{FrontTls, Identity, ReadAhead, Reloading, is_valid_for, log_refused};
+use journal_client::resolver::{CachingResolver, HOSTS};
+use journal_client::tls::{
+    ReadAhead, Reloading, ServerTlsFiles, TlsIdentity, is_valid_for, log_refused,
+};
 use journal_client::transport::Io;
 use journal_client::{Connector, LONG_DEADLINE, TcpConnector};
 use journal_server::identity::{self, NodeFile};
@@ -47,7 +49,7 @@ pub const METRICS: u8 = 2;
 pub const NODE_PROTOCOL: &[u8] = b"h2";
 
 /// The names of addresses (reverse DNS), for certificates with wildcards.
-static NAMES: Resolver<String> = Resolver::new(|address| {
+static NAMES: CachingResolver<String> = CachingResolver::new(|address| {
     let address: IpAddr = address.parse().map_err(io::Error::other)?;
     Ok(vec![dns_lookup::lookup_addr(&address)?])
 });
@@ -57,7 +59,7 @@ static NAMES: Resolver<String> = Resolver::new(|address| {
 pub struct Peers {
     own_url: Url,
     server: Option<Arc<Certificates>>,
-    client: Option<Arc<Reloading<ClientConfig, FrontTls>>>,
+    client: Option<Arc<Reloading<ClientConfig, ServerTlsFiles>>>,
     checks_address: bool,
     /// Whether the operator has listed the peers' names.
     are_listed: bool,
@@ -87,7 +89,7 @@ impl Peers {
         if let ([Some(cert), Some(key)], Some(server), Some(client)) =
             (own, &mut server, &mut client)
         {
-            client.identity = Identity {
+            client.identity = TlsIdentity {
                 cert: cert.into(),
                 key: key.into(),
             };
@@ -107,7 +109,7 @@ impl Peers {
             own_url: settings.peer_url.clone(),
             server: certificates(server.as_ref())?,
             client: client
-                .map(|tls| Reloading::new(tls, FrontTls::client_config))
+                .map(|tls| Reloading::new(tls, ServerTlsFiles::client_config))
                 .transpose()?
                 .map(Arc::new),
             checks_address: settings.checks_peer_address,

@@ -20,7 +20,7 @@ use etcd_server::front::connection::{Stream, TLS_FIRST_BYTE};
 use etcd_server::front::listen::{ACCEPT_AGAIN, ClientListener, Role, connections_max};
 use etcd_server::front::passed;
 use etcd_server::tunnel::GREETING;
-use journal_client::tls::Handshakes;
+use journal_client::tls::PendingHandshakes;
 use journal_client::transport::Io;
 use journal_client::{Backoff, LONG_DEADLINE};
 use parking_lot::Mutex;
@@ -58,7 +58,7 @@ pub struct Ports {
     urls: Vec<Url>,
     peers: Arc<Peers>,
     /// Limits the connections that have not been routed yet.
-    unrouted: Handshakes,
+    unrouted: PendingHandshakes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,7 +101,7 @@ impl Ports {
             to_etcd: Mutex::default(),
             urls: settings.listen_peer.clone(),
             peers,
-            unrouted: Handshakes::new(connections_max() / 8),
+            unrouted: PendingHandshakes::new(connections_max() / 8),
         });
         tokio::spawn(close_unserved(unserved, ports.node_runs.subscribe()));
         for listener in of_peers {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
-use journal_client::{Description, ReadJournal, TrimPolicy};
+use journal_client::{JournalDescription, ReadJournal, TrimPolicy};
 use proto::ListedName;
 use proto::tool::JOURNAL_TOOL;
 
@@ -36,7 +36,7 @@ impl fmt::Display for OtherProgram {
 impl std::error::Error for OtherProgram {}
 
 /// Fails if the journal has a policy that adapters refuse.
-pub fn check_policy(description: &Description) -> Result<(), OtherProgram> {
+pub fn check_policy(description: &JournalDescription) -> Result<(), OtherProgram> {
     match description.policy {
         TrimPolicy::Checkpointed => Ok(()),
         TrimPolicy::Free => Err(OtherProgram(description.name.clone())),
@@ -47,7 +47,7 @@ pub fn check_policy(description: &Description) -> Result<(), OtherProgram> {
 /// cannot be read prove nothing, because damage must not block a restore.
 pub async fn check(
     journal: &dyn ReadJournal,
-    description: &Description,
+    description: &JournalDescription,
 ) -> Result<(), OtherProgram> {
     check_policy(description)?;
     let has_only_foreign = async {

@@ -10,7 +10,7 @@ use hyper::body::Bytes;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use journal_client::tls::Handshakes;
+use journal_client::tls::PendingHandshakes;
 use journal_service::metrics::{Page, Process};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -107,7 +107,7 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// Serves `/metrics` until the process ends.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
-    let limit = Arc::new(Handshakes::new(CONNECTIONS_MAX));
+    let limit = Arc::new(PendingHandshakes::new(CONNECTIONS_MAX));
     loop {
         let Ok((stream, address)) = listener.accept().await else {
             // `accept` can fail temporarily, for example when too many files are open.

@@ -11,7 +11,7 @@ use etcd_replica::boot::replay::{Findings, replay_once};
 use etcd_replica::config::ReplicaConfig;
 use etcd_replica::divergence::history::Evidence;
 use etcd_replica::env::Env;
-use journal_client::{Description, ReadJournal};
+use journal_client::{JournalDescription, ReadJournal};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
@@ -177,7 +177,7 @@ fn base(mut bases: Vec<Position>, since: Option<Position>) -> anyhow::Result<Pos
 
 async fn replay(
     journal: Arc<dyn ReadJournal>,
-    history: &Description,
+    history: &JournalDescription,
     env: &Env,
 ) -> anyhow::Result<Findings> {
     let (_, _, findings) = replay_once(&ReplicaConfig::for_replay(), env, journal, history).await?;

@@ -159,7 +159,7 @@ pub struct Journal {
     pub main_name: JournalName,
     pub kind: Option<Kind>,
     pub endpoints: Vec<String>,
-    pub tls: Option<journal_client::Tls>,
+    pub tls: Option<journal_client::TlsFiles>,
     pub allow_plaintext: bool,
 }
 

@@ -116,7 +116,7 @@ impl ReadConfirmation {
     pub fn new(
         proposer: Proposer,
         applied: Position,
-        answer: journal_client::Tail,
+        answer: journal_client::CheckedTail,
         timeout: Duration,
     ) -> ReadConfirmation {
         let state = State {
@@ -334,7 +334,7 @@ impl ReadConfirmation {
         }
     }
 
-    fn on_tail(&self, answer: journal_client::Tail, readers: Vec<oneshot::Sender<()>>) {
+    fn on_tail(&self, answer: journal_client::CheckedTail, readers: Vec<oneshot::Sender<()>>) {
         let mut state = self.shared.state.lock();
         let now = Instant::now();
         debug_assert!(state.behind.is_none_or(|(tail, _)| tail > state.applied));
@@ -383,7 +383,7 @@ impl ReadConfirmation {
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{MemoryJournal, ReadJournal, Tail};
+    use journal_client::{CheckedTail, MemoryJournal, ReadJournal};
 
     use super::*;
     use crate::proposal::Proposals;
@@ -393,7 +393,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_rising_tail_does_not_make_an_adapter_stale() {
         let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("following")));
-        let answer = |tail| Tail {
+        let answer = |tail| CheckedTail {
             start: Position(1),
             tail: Position(tail),
             term: 1,
@@ -444,7 +444,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_reads_are_dropped_while_apply_stalls() {
         let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("reading")));
-        let answer = Tail {
+        let answer = CheckedTail {
             start: Position(1),
             tail: Position(9),
             term: 1,

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use journal_client::{Description, Error, JournalIdentity};
+use journal_client::{Error, JournalDescription, JournalIdentity};
 use proto::tool::TOOL;
 use proto::{JournalId, Lineage};
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ struct File {
 }
 
 impl Record {
-    pub fn of(description: &Description) -> Record {
+    pub fn of(description: &JournalDescription) -> Record {
         Record {
             name: description.name.clone(),
             cluster_id: description.cluster_id.clone(),
@@ -95,7 +95,7 @@ impl Record {
     }
 
     /// Whether this is the record of that journal.
-    pub fn is_of(&self, description: &Description) -> bool {
+    pub fn is_of(&self, description: &JournalDescription) -> bool {
         self.identity.key == description.identity().key
             && self.identity.lineage == description.lineage
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use etcd_memory::Budget;
-use journal_client::{Description, Journal, MemoryJournal, Tail};
+use journal_client::{CheckedTail, Journal, JournalDescription, MemoryJournal};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::watch;
@@ -90,7 +90,7 @@ impl Prepared {
     /// Replays the journal, and records that this adapter runs on it.
     pub async fn replay(
         journal: Arc<dyn Journal>,
-        description: Description,
+        description: JournalDescription,
         process: Process<'_>,
     ) -> Result<Prepared, End> {
         let Process {
@@ -243,7 +243,7 @@ impl Replica {
             .map(|(_, served)| served);
         let mut replayed = ReplayedReplica {
             description: journal.describe().await?,
-            tail: Tail {
+            tail: CheckedTail {
                 tail: served.unwrap_or(state.applied()),
                 ..journal.check_tail().await?
             },

@@ -16,7 +16,7 @@ use etcd_replica::process::tasks::Tasks;
 use etcd_replica::record::Record;
 use etcd_replica::{Background, Process, Started, boot};
 use futures::future::BoxFuture;
-use journal_client::{Description, Journal};
+use journal_client::{Journal, JournalDescription};
 use journal_view::hosts::PageHosts;
 use journal_view::live::LiveView;
 use parking_lot::Mutex;
@@ -646,8 +646,8 @@ async fn begin(
     Ok((shared, background))
 }
 
-fn offers_nothing_new(found: &Description, tried: &Description) -> bool {
-    let newest = |it: &Description| {
+fn offers_nothing_new(found: &JournalDescription, tried: &JournalDescription) -> bool {
+    let newest = |it: &JournalDescription| {
         it.checkpoints
             .iter()
             .filter_map(|it| Some(it.registered?.position))
@@ -661,7 +661,7 @@ fn offers_nothing_new(found: &Description, tried: &Description) -> bool {
 /// another journal or a newer checkpoint can end that trouble.
 async fn wait_for_journal(
     finder: &Finder,
-    refused: Option<(Description, CannotContinue)>,
+    refused: Option<(JournalDescription, CannotContinue)>,
     config: &Config,
     process: Process<'_>,
     health: &Arc<Health>,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures::future::join_all;
 use proto::Position;
 
-use super::{Reading, append, assert_rejected, start_of, with_timeout};
-use crate::error::{AppendError, Reason};
+use super::{CheckedReader, append, assert_rejected, start_of, with_timeout};
+use crate::error::{AppendError, RefusalReason};
 use crate::journal::{Appender, Entry, Journal};
 
 pub async fn one_of_many_appenders_at_a_position_wins(journal: Arc<dyn Journal>) {
@@ -20,12 +20,12 @@ pub async fn one_of_many_appenders_at_a_position_wins(journal: Arc<dyn Journal>)
             panic!("one appender must win at {at}: {won:?}")
         };
         lost.iter()
-            .for_each(|outcome| assert_rejected(outcome, Reason::Conflict));
+            .for_each(|outcome| assert_rejected(outcome, RefusalReason::Conflict));
         winners.push(position);
         at = position.next();
     }
     winners.push(append(&journal, "the end").await);
-    let read = Reading::open(&journal, start)
+    let read = CheckedReader::open(&journal, start)
         .await
         .take(winners.len())
         .await;
@@ -53,7 +53,7 @@ pub async fn a_conditional_appender_ends_at_an_entry_of_another_writer(journal: 
             .await
             .expect("an appender does not conflict with its own entries");
     }
-    assert_rejected(&append_at(&journal, stale).await, Reason::Conflict);
+    assert_rejected(&append_at(&journal, stale).await, RefusalReason::Conflict);
     with_timeout(journal.trim(last)).await.expect("trim");
     let last = append_one(&*appender)
         .await
@@ -62,13 +62,16 @@ pub async fn a_conditional_appender_ends_at_an_entry_of_another_writer(journal: 
     let takeover = with_timeout(journal.append(Entry::urgent("takeover")))
         .await
         .expect("append");
-    assert_rejected(&append_one(&*appender).await, Reason::Conflict);
-    assert_rejected(&append_one(&*appender).await, Reason::StreamEnded);
-    assert_rejected(&append_at(&journal, last.next()).await, Reason::Conflict);
+    assert_rejected(&append_one(&*appender).await, RefusalReason::Conflict);
+    assert_rejected(&append_one(&*appender).await, RefusalReason::StreamEnded);
+    assert_rejected(
+        &append_at(&journal, last.next()).await,
+        RefusalReason::Conflict,
+    );
     let successor = append_at(&journal, takeover.next())
         .await
         .expect("the successor appends");
-    let read = Reading::open(&journal, last).await.take(3).await;
+    let read = CheckedReader::open(&journal, last).await.take(3).await;
     assert_eq!(
         read.into_iter()
             .map(|(position, _)| position)
@@ -84,14 +87,14 @@ pub async fn a_condition_must_lie_within_the_journal(journal: Arc<dyn Journal>) 
     for beyond in [first.0 + 1000, u64::MAX] {
         assert_rejected(
             &append_at(&journal, Position(beyond)).await,
-            Reason::Invalid,
+            RefusalReason::Invalid,
         );
     }
     let start = with_timeout(journal.trim(first.next()))
         .await
         .expect("trim");
     for trimmed in [Position::NONE, first] {
-        assert_rejected(&append_at(&journal, trimmed).await, Reason::Conflict);
+        assert_rejected(&append_at(&journal, trimmed).await, RefusalReason::Conflict);
     }
     append_at(&journal, start)
         .await

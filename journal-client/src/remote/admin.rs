@@ -18,11 +18,11 @@ use proto::{JournalId, JournalName, Lineage, MemberRole, NodeId, Position};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use super::nodes::{ClusterChannel, Nodes};
-use super::probes::Probes;
-use super::{Cluster, Settings};
+use super::nodes::{ClusterChannel, NodeConnections};
+use super::probes::LeaderProbes;
+use super::{ClientSettings, Cluster};
 use crate::backoff::Backoff;
-use crate::checkpoint::Registered;
+use crate::checkpoint::RegisteredCheckpoint;
 use crate::error::Error;
 use crate::identity::FilledFrom;
 use crate::journal::TrimPolicy;
@@ -53,19 +53,19 @@ pub struct JournalInfo {
     pub retention: Retention,
     /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
-    /// See [`Description::generation`](crate::Description::generation).
+    /// See [`JournalDescription::generation`](crate::JournalDescription::generation).
     pub generation: u64,
     /// The other lineages that this journal stands in for.
     pub replaces: Vec<Lineage>,
     pub filled_from: Option<FilledFrom>,
-    pub stage: Stage,
+    pub stage: JournalStage,
     /// The parent journal, if any: see [`NewJournal::parent`].
     pub parent: Option<JournalId>,
 }
 
 /// How a journal relates to its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum JournalStage {
     /// The journal has its name.
     Published,
     /// The journal is being filled, and is listed as `NAME.filling-ID`.
@@ -126,7 +126,7 @@ impl NewJournal {
 
 /// A change of the cluster's membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// Adds the joining node at this address as a learner (a member without a vote).
     AddLearner {
         address: String,
@@ -163,14 +163,14 @@ pub struct RecordedChange {
 
 /// Operator calls. Cheap to clone.
 #[derive(Clone)]
-pub struct Admin {
-    pub(super) nodes: Arc<Nodes>,
-    pub(super) settings: Settings,
+pub struct AdminClient {
+    pub(super) nodes: Arc<NodeConnections>,
+    pub(super) settings: ClientSettings,
 }
 
-impl Admin {
-    pub(crate) fn new(nodes: Arc<Nodes>, settings: Settings) -> Self {
-        Admin { nodes, settings }
+impl AdminClient {
+    pub(crate) fn new(nodes: Arc<NodeConnections>, settings: ClientSettings) -> Self {
+        AdminClient { nodes, settings }
     }
 
     pub(super) fn cluster(&self) -> Cluster {
@@ -201,7 +201,7 @@ impl Admin {
     pub async fn create_as(&self, new: &NewJournal) -> Result<(JournalInfo, bool), Error> {
         let request = new.to_wire();
         let reply = self
-            .ask_catalogue(Repeat::Always, |mut catalogue| {
+            .ask_catalogue(RepeatPolicy::Always, |mut catalogue| {
                 let request = request.clone();
                 async move { catalogue.create(request).await }
             })
@@ -212,13 +212,16 @@ impl Admin {
     /// Deletes a journal and all its entries permanently, even if it is in use.
     pub async fn delete(&self, name: &JournalName) -> Result<(), Error> {
         let name = name.as_str();
-        self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
-            catalogue
-                .delete(wire::DeleteRequest {
-                    name: name.to_owned(),
-                })
-                .await
-        })
+        self.ask_catalogue(
+            RepeatPolicy::IfNothingHappened,
+            |mut catalogue| async move {
+                catalogue
+                    .delete(wire::DeleteRequest {
+                        name: name.to_owned(),
+                    })
+                    .await
+            },
+        )
         .await?;
         Ok(())
     }
@@ -226,7 +229,7 @@ impl Admin {
     /// All journals, including fillings and closed journals, sorted by name.
     pub async fn list(&self) -> Result<Vec<JournalInfo>, Error> {
         let reply = self
-            .ask_catalogue(Repeat::Always, |mut catalogue| async move {
+            .ask_catalogue(RepeatPolicy::Always, |mut catalogue| async move {
                 catalogue.list(wire::ListRequest {}).await
             })
             .await?;
@@ -250,7 +253,7 @@ impl Admin {
     ) -> Result<JournalInfo, Error> {
         let name = name.as_str();
         let reply = self
-            .ask_catalogue(Repeat::Always, |mut catalogue| async move {
+            .ask_catalogue(RepeatPolicy::Always, |mut catalogue| async move {
                 let name = name.to_owned();
                 catalogue
                     .set_quota(wire::SetQuotaRequest { name, quota_bytes })
@@ -269,14 +272,17 @@ impl Admin {
     ) -> Result<JournalInfo, Error> {
         let name = name.as_str();
         let retention = Some(retention);
-        let reply = self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
-            catalogue
-                .set_retention(wire::SetRetentionRequest {
-                    name: name.to_owned(),
-                    retention,
-                })
-                .await
-        });
+        let reply = self.ask_catalogue(
+            RepeatPolicy::IfNothingHappened,
+            |mut catalogue| async move {
+                catalogue
+                    .set_retention(wire::SetRetentionRequest {
+                        name: name.to_owned(),
+                        retention,
+                    })
+                    .await
+            },
+        );
         journal_info(reply.await?.journal)
     }
 
@@ -292,9 +298,10 @@ impl Admin {
             bytes_max,
         };
         let reply = self
-            .ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
-                catalogue.begin_checkpoint(request).await
-            })
+            .ask_catalogue(
+                RepeatPolicy::IfNothingHappened,
+                |mut catalogue| async move { catalogue.begin_checkpoint(request).await },
+            )
             .await?;
         Ok(JournalId(reply.checkpoint_id))
     }
@@ -303,14 +310,14 @@ impl Admin {
         &self,
         journal: JournalId,
         id: JournalId,
-        checkpoint: Registered,
+        checkpoint: RegisteredCheckpoint,
     ) -> Result<(), Error> {
         let request = wire::FinishCheckpointRequest {
             journal_id: journal.0,
             checkpoint_id: id.0,
             checkpoint: Some(checkpoint.to_wire()),
         };
-        self.ask_catalogue(Repeat::Always, |mut catalogue| {
+        self.ask_catalogue(RepeatPolicy::Always, |mut catalogue| {
             let request = request.clone();
             async move { catalogue.finish_checkpoint(request).await }
         })
@@ -383,13 +390,13 @@ impl Admin {
         all
     }
 
-    /// Requests a membership change. [`Admin::remaining`] reports its progress.
-    pub async fn change_members(&self, change: Change) -> Result<RecordedChange, Error> {
+    /// Requests a membership change. [`AdminClient::remaining`] reports its progress.
+    pub async fn change_members(&self, change: MembershipChange) -> Result<RecordedChange, Error> {
         let request = wire::ChangeMembersRequest {
             change: Some(change.into()),
         };
         let reply = self
-            .ask_cluster(None, Repeat::IfNothingHappened, |mut cluster| {
+            .ask_cluster(None, RepeatPolicy::IfNothingHappened, |mut cluster| {
                 let request = request.clone();
                 async move { cluster.change_members(request).await }
             })
@@ -421,7 +428,7 @@ impl Admin {
     /// Raises the cluster's feature level now, if every member supports `level`. Returns the level
     /// in force.
     pub async fn raise_level(&self, level: u32) -> Result<u32, Error> {
-        let raised = self.ask_cluster(None, Repeat::Always, |mut cluster| async move {
+        let raised = self.ask_cluster(None, RepeatPolicy::Always, |mut cluster| async move {
             cluster.raise_level(wire::RaiseLevelRequest { level }).await
         });
         Ok(raised.await?.level)
@@ -439,10 +446,11 @@ impl Admin {
             to_node: to_node(to),
             only_system: journal == JournalId::SYSTEM,
         };
-        let transferred =
-            self.ask_cluster(None, Repeat::IfNothingHappened, |mut cluster| async move {
-                cluster.transfer_leader(request).await
-            });
+        let transferred = self.ask_cluster(
+            None,
+            RepeatPolicy::IfNothingHappened,
+            |mut cluster| async move { cluster.transfer_leader(request).await },
+        );
         Ok(transferred.await?.moved)
     }
 
@@ -459,7 +467,7 @@ impl Admin {
         };
         let transferred = self.ask_cluster(
             Some(address),
-            Repeat::IfNothingHappened,
+            RepeatPolicy::IfNothingHappened,
             |mut cluster| async move { cluster.transfer_leader(request).await },
         );
         Ok(transferred.await?.moved)
@@ -469,7 +477,7 @@ impl Admin {
 
     pub(super) async fn ask_catalogue<T, F>(
         &self,
-        repeat: Repeat,
+        repeat: RepeatPolicy,
         call: impl Fn(CatalogueClient<ClusterChannel>) -> F + Send + Sync,
     ) -> Result<T, Error>
     where
@@ -484,7 +492,7 @@ impl Admin {
     async fn ask_cluster<T, F>(
         &self,
         only: Option<&str>,
-        repeat: Repeat,
+        repeat: RepeatPolicy,
         call: impl Fn(ClusterClient<ClusterChannel>) -> F + Send + Sync,
     ) -> Result<T, Error>
     where
@@ -501,7 +509,7 @@ impl Admin {
     pub(super) async fn ask<T, F>(
         &self,
         only: Option<&str>,
-        repeat: Repeat,
+        repeat: RepeatPolicy,
         call: impl Fn(&str) -> Result<F, Error> + Send,
     ) -> Result<T, Error>
     where
@@ -511,7 +519,7 @@ impl Admin {
         let mut backoff = Backoff::LEADER;
         let mut hint = only.map(str::to_owned);
         let mut round_robin = self.nodes.addresses().into_iter().cycle();
-        let mut probes = Probes::new(&self.nodes, &self.settings);
+        let mut probes = LeaderProbes::new(&self.nodes, &self.settings);
         loop {
             let hinted = hint.take();
             let address = match only {
@@ -547,7 +555,7 @@ impl Admin {
                     hint = refusal.leader.clone().filter(|leader| *leader != address);
                     refusal.reason.is_node_specific()
                 }
-                Error::Unavailable(_) => nothing_happened || repeat == Repeat::Always,
+                Error::Unavailable(_) => nothing_happened || repeat == RepeatPolicy::Always,
                 Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => false,
             };
             // Follow a leader hint at once, but pause if the hinted node answers with another hint,
@@ -561,7 +569,7 @@ impl Admin {
             if !retry || Instant::now() + wait >= deadline {
                 return Err(match error {
                     Error::Unavailable(why)
-                        if !nothing_happened && repeat == Repeat::IfNothingHappened =>
+                        if !nothing_happened && repeat == RepeatPolicy::IfNothingHappened =>
                     {
                         Error::Unconfirmed(why)
                     }
@@ -575,7 +583,7 @@ impl Admin {
 
 /// Whether a call that got no answer may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repeat {
+pub(super) enum RepeatPolicy {
     /// The call is idempotent.
     Always,
     IfNothingHappened,
@@ -586,7 +594,7 @@ fn to_node(to: Option<NodeId>) -> u64 {
 }
 
 /// The remaining steps of a change, according to these nodes. Returns `Some(None)` if the change is
-/// over, and `None` if no node's answer counts (see [`Admin::remaining`]).
+/// over, and `None` if no node's answer counts (see [`AdminClient::remaining`]).
 fn remaining_of(change: &RecordedChange, answers: &[&NodeStatus]) -> Option<Option<String>> {
     let RecordedChange { node, position, .. } = *change;
     let informed = |status: &NodeStatus| {
@@ -624,9 +632,9 @@ pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<Journal
         }
     };
     let stage = match wire::Stage::try_from(journal.stage) {
-        Ok(wire::Stage::Published) => Stage::Published,
-        Ok(wire::Stage::Filling) => Stage::Filling,
-        Ok(wire::Stage::Replaced) => Stage::Replaced,
+        Ok(wire::Stage::Published) => JournalStage::Published,
+        Ok(wire::Stage::Filling) => JournalStage::Filling,
+        Ok(wire::Stage::Replaced) => JournalStage::Replaced,
         Err(_) => {
             return Err(Error::Protocol(format!(
                 "{} has no known stage",
@@ -661,20 +669,24 @@ impl From<TrimPolicy> for wire::TrimPolicy {
     }
 }
 
-impl From<Change> for change::Change {
-    fn from(change: Change) -> change::Change {
+impl From<MembershipChange> for change::Change {
+    fn from(change: MembershipChange) -> change::Change {
         match change {
-            Change::AddLearner { address } => change::Change::AddLearner(address),
-            Change::Promote { node } => change::Change::Promote(node.0),
-            Change::Remove { node } => change::Change::Remove(node.0),
-            Change::Replace { old, new_address } => change::Change::Replace(wire::ReplaceMember {
-                old_node: old.0,
-                new_address,
-            }),
-            Change::SetAddress { node, address } => change::Change::SetAddress(wire::SetAddress {
-                node_id: node.0,
-                address,
-            }),
+            MembershipChange::AddLearner { address } => change::Change::AddLearner(address),
+            MembershipChange::Promote { node } => change::Change::Promote(node.0),
+            MembershipChange::Remove { node } => change::Change::Remove(node.0),
+            MembershipChange::Replace { old, new_address } => {
+                change::Change::Replace(wire::ReplaceMember {
+                    old_node: old.0,
+                    new_address,
+                })
+            }
+            MembershipChange::SetAddress { node, address } => {
+                change::Change::SetAddress(wire::SetAddress {
+                    node_id: node.0,
+                    address,
+                })
+            }
         }
     }
 }

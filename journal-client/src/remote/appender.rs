@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_trait::async_trait;
 use tokio::time::Instant;
 
-use super::leader::{Failure, Leader};
-use super::queue::{End, Kind, Next, Queue, Wanted};
-use super::stream::{self, AppendStream};
+use super::leader::{FailedAttempt, LeaderTracker};
+use super::queue::{AfterStream, AppendQueue, DriverStep, QueueOwner, StreamEnd};
+use super::stream::{self, OpenAppendStream};
 use crate::backoff::Backoff;
-use crate::error::{AppendError, Error, Reason, Refusal};
-use crate::journal::{Appender, Entry, Ticket};
+use crate::error::{AppendError, Error, Refusal, RefusalReason};
+use crate::journal::{AppendTicket, Appender, Entry};
 use proto::Position;
 
 /// Bounds of one appender, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bounds {
+pub(super) struct AppenderBounds {
     pub message: usize,
     pub unanswered: usize,
 }
@@ -29,13 +29,18 @@ pub(super) struct Bounds {
 /// arrives. After the stream ends, the task opens another one at the current leader as soon as
 /// entries are waiting.
 pub(super) struct SharedAppender {
-    queue: Arc<Queue>,
+    queue: Arc<AppendQueue>,
 }
 
 impl SharedAppender {
     /// Must be called within a runtime.
-    pub fn start(leader: Arc<Leader>, bounds: Bounds) -> Self {
-        let queue = Queue::new(Kind::Shared, leader.id, bounds.message, bounds.unanswered);
+    pub fn start(leader: Arc<LeaderTracker>, bounds: AppenderBounds) -> Self {
+        let queue = AppendQueue::new(
+            QueueOwner::Shared,
+            leader.id,
+            bounds.message,
+            bounds.unanswered,
+        );
         tokio::spawn(drive_shared(DriverGuard(queue.clone()), leader));
         SharedAppender { queue }
     }
@@ -51,10 +56,10 @@ impl Drop for SharedAppender {
     }
 }
 
-async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
+async fn drive_shared(guard: DriverGuard, leader: Arc<LeaderTracker>) {
     let queue = &guard.0;
     let mut backoff = Backoff::LEADER;
-    while queue.wanted().await == Wanted::Stream {
+    while queue.wanted().await == DriverStep::Stream {
         match open_for_waiting_entries(queue, &leader).await {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
@@ -78,11 +83,11 @@ async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
 /// refusal is returned as the error, and applies to all waiting entries. Returns `None` once no
 /// entry is waiting.
 async fn open_for_waiting_entries(
-    queue: &Arc<Queue>,
-    leader: &Arc<Leader>,
-) -> Result<Option<AppendStream>, Refusal> {
+    queue: &Arc<AppendQueue>,
+    leader: &Arc<LeaderTracker>,
+) -> Result<Option<OpenAppendStream>, Refusal> {
     let mut backoff = Backoff::LEADER;
-    let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");
+    let mut last = Refusal::new(RefusalReason::NotLeader, "no node has answered yet");
     loop {
         let mut wait = std::time::Duration::ZERO;
         let attempt = async {
@@ -111,8 +116,8 @@ async fn open_for_waiting_entries(
 
 /// Runs `work`. Meanwhile, each waiting entry that reaches its deadline is rejected with `why`.
 async fn expiring<T>(
-    queue: &Queue,
-    leader: &Leader,
+    queue: &AppendQueue,
+    leader: &LeaderTracker,
     why: &Refusal,
     work: impl Future<Output = T>,
 ) -> T {
@@ -131,14 +136,15 @@ async fn expiring<T>(
 
 /// The driver task's handle to its queue. Dropping the handle fails all unanswered entries. This is
 /// needed because a runtime shutdown can drop the task at any time, even before its first poll.
-struct DriverGuard(Arc<Queue>);
+struct DriverGuard(Arc<AppendQueue>);
 
 impl Drop for DriverGuard {
     fn drop(&mut self) {
-        self.0
-            .finish(End::Lost("the appender's runtime was shut down".into()));
+        self.0.finish(StreamEnd::Lost(
+            "the appender's runtime was shut down".into(),
+        ));
         self.0.end(Refusal::new(
-            Reason::StreamEnded,
+            RefusalReason::StreamEnded,
             "the appender's runtime was shut down",
         ));
     }
@@ -148,7 +154,7 @@ impl Drop for DriverGuard {
 
 /// An append stream that belongs to one caller.
 pub(super) struct OwnAppender {
-    queue: Arc<Queue>,
+    queue: Arc<AppendQueue>,
     term: Arc<AtomicU64>,
 }
 
@@ -156,11 +162,16 @@ impl OwnAppender {
     /// Opens the stream, which is conditional if `at` is set. Waits for a leader until the
     /// configured deadline.
     pub async fn open(
-        leader: Arc<Leader>,
-        bounds: Bounds,
+        leader: Arc<LeaderTracker>,
+        bounds: AppenderBounds,
         at: Option<Position>,
     ) -> Result<Self, Error> {
-        let queue = Queue::new(Kind::Own, leader.id, bounds.message, bounds.unanswered);
+        let queue = AppendQueue::new(
+            QueueOwner::Own,
+            leader.id,
+            bounds.message,
+            bounds.unanswered,
+        );
         let stream = open_before_deadline(&queue, &leader, at)
             .await
             .map_err(|failure| failure.error)?;
@@ -178,7 +189,7 @@ impl OwnAppender {
 
 #[async_trait]
 impl Appender for OwnAppender {
-    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+    async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket> {
         self.queue.push_all(entries).await
     }
 
@@ -198,14 +209,14 @@ impl Drop for OwnAppender {
 /// could not be kept.
 async fn drive_own(
     guard: DriverGuard,
-    leader: Arc<Leader>,
-    first: AppendStream,
+    leader: Arc<LeaderTracker>,
+    first: OpenAppendStream,
     term: Arc<AtomicU64>,
     at: Option<Position>,
 ) {
     let queue = &guard.0;
     let mut stream = first;
-    while stream.run().await == Next::Another && queue.wanted().await == Wanted::Stream {
+    while stream.run().await == AfterStream::Another && queue.wanted().await == DriverStep::Stream {
         // No entry has an open outcome here, so the appender has no entry after its last
         // acknowledged one.
         let at = at.map(|at| at.max(queue.acknowledged_to()));
@@ -220,10 +231,10 @@ async fn drive_own(
 }
 
 async fn open_before_deadline(
-    queue: &Arc<Queue>,
-    leader: &Arc<Leader>,
+    queue: &Arc<AppendQueue>,
+    leader: &Arc<LeaderTracker>,
     at: Option<Position>,
-) -> Result<AppendStream, Failure> {
+) -> Result<OpenAppendStream, FailedAttempt> {
     let deadline = Instant::now() + leader.leader_timeout;
     let mut backoff = Backoff::LEADER;
     loop {

@@ -16,11 +16,11 @@ use proto::journal as wire;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::leader::{Failure, Leader, no_answer};
-use super::near::{self, Near, NearNode};
+use super::leader::{FailedAttempt, LeaderTracker, no_answer};
+use super::near::{self, NearNode, SharedNearNode};
 use crate::backoff::Backoff;
-use crate::error::{Error, Reason};
-use crate::journal::Tail;
+use crate::error::{Error, RefusalReason};
+use crate::journal::CheckedTail;
 
 /// The near node is asked only if the leader has answered this client within this time. So a client
 /// that cannot reach the leader, and therefore cannot append, gets no tails either. An adapter then
@@ -29,9 +29,9 @@ const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The leader is asked, too, if the near node has not answered within this many round trips.
 const NEAR_ROUND_TRIPS: u32 = 3;
 
-pub(super) struct CheckTail {
-    leader: Arc<Leader>,
-    near: Near,
+pub(super) struct TailChecker {
+    leader: Arc<LeaderTracker>,
+    near: SharedNearNode,
     callers: Mutex<Callers>,
     contact: Mutex<Contact>,
 }
@@ -54,14 +54,14 @@ struct Callers {
 
 struct Caller {
     since: Instant,
-    answer: oneshot::Sender<Result<Tail, Error>>,
+    answer: oneshot::Sender<Result<CheckedTail, Error>>,
 }
 
 /// Held by the task that sends requests. A runtime shutdown can drop that task at any time, even
 /// before its first poll. The guard then fails the waiting callers, and lets the next caller start
 /// a new task.
 struct TaskGuard {
-    check: Arc<CheckTail>,
+    check: Arc<TailChecker>,
     finished: bool,
 }
 
@@ -73,9 +73,9 @@ impl Drop for TaskGuard {
     }
 }
 
-impl CheckTail {
-    pub fn new(leader: Arc<Leader>, near: Near) -> Arc<Self> {
-        Arc::new(CheckTail {
+impl TailChecker {
+    pub fn new(leader: Arc<LeaderTracker>, near: SharedNearNode) -> Arc<Self> {
+        Arc::new(TailChecker {
             leader,
             near,
             callers: Mutex::default(),
@@ -83,7 +83,7 @@ impl CheckTail {
         })
     }
 
-    pub async fn ask(self: &Arc<Self>) -> Result<Tail, Error> {
+    pub async fn ask(self: &Arc<Self>) -> Result<CheckedTail, Error> {
         let (answer, answered) = oneshot::channel();
         let must_ask = {
             let mut callers = self.callers.lock();
@@ -120,7 +120,7 @@ impl CheckTail {
             .ask_once(&|mut client| async move { client.check_tail(request).await })
             .await;
         match answer.map_err(|failure| failure.error) {
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::Syncing => Ok(()),
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Syncing => Ok(()),
             answer => answer.map(drop),
         }
     }
@@ -215,7 +215,7 @@ impl CheckTail {
         }
     }
 
-    async fn attempt(self: &Arc<Self>) -> Result<Tail, Failure> {
+    async fn attempt(self: &Arc<Self>) -> Result<CheckedTail, FailedAttempt> {
         let is_in_contact = self
             .contact
             .lock()
@@ -233,21 +233,24 @@ impl CheckTail {
             let error = Error::Unavailable(
                 "the tail is of another branch than the entries that were read".into(),
             );
-            return Err(Failure {
+            return Err(FailedAttempt {
                 error,
                 retry_at_once: false,
             });
         }
         self.leader.saw_term(reply.term);
         self.leader.saw_tail(Position(reply.tail));
-        Ok(Tail {
+        Ok(CheckedTail {
             start: Position(reply.start),
             tail: Position(reply.tail),
             term: reply.term,
         })
     }
 
-    async fn ask_both(self: &Arc<Self>, near: &NearNode) -> Result<wire::CheckTailReply, Failure> {
+    async fn ask_both(
+        self: &Arc<Self>,
+        near: &NearNode,
+    ) -> Result<wire::CheckTailReply, FailedAttempt> {
         self.keep_contact();
         let patience = if self.contact.lock().is_near_slow {
             0
@@ -283,7 +286,7 @@ impl CheckTail {
         }
     }
 
-    async fn ask_leader(&self) -> Result<wire::CheckTailReply, Failure> {
+    async fn ask_leader(&self) -> Result<wire::CheckTailReply, FailedAttempt> {
         let mark = self.leader.marks.last();
         let term = self.leader.newest_term();
         let request = wire::CheckTailRequest {
@@ -306,7 +309,7 @@ impl CheckTail {
 
 /// A linearizable tail cannot be below a tail that was seen before the request. A lower tail means
 /// that the journal has lost entries, so nothing that was read from the journal can be trusted.
-fn not_below(tail: Tail, seen: Position) -> Result<Tail, Error> {
+fn not_below(tail: CheckedTail, seen: Position) -> Result<CheckedTail, Error> {
     if tail.tail >= seen {
         Ok(tail)
     } else {

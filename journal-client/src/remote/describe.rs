@@ -8,26 +8,31 @@ use proto::journal::describe_request::Which;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
-use super::Settings;
+use super::ClientSettings;
 use super::leader::{answer_of, no_answer};
-use super::nodes::Nodes;
-use crate::error::{Error, Reason};
+use super::nodes::NodeConnections;
+use crate::error::{Error, RefusalReason};
 
 /// One question to all nodes. A silent minority gets `attempt_timeout`. If the majority is silent,
 /// too, then all machines may be slow, and the calls are kept until `leader_timeout`.
-pub(super) struct Round<'a> {
-    nodes: &'a Nodes,
-    settings: &'a Settings,
+pub(super) struct DescribeRound<'a> {
+    nodes: &'a NodeConnections,
+    settings: &'a ClientSettings,
     which: Which,
     majority: usize,
     /// Number of calls that have ended.
     ended: watch::Sender<usize>,
 }
 
-impl<'a> Round<'a> {
+impl<'a> DescribeRound<'a> {
     /// `asked` is the number of nodes that will be asked.
-    pub fn new(nodes: &'a Nodes, settings: &'a Settings, which: Which, asked: usize) -> Self {
-        Round {
+    pub fn new(
+        nodes: &'a NodeConnections,
+        settings: &'a ClientSettings,
+        which: Which,
+        asked: usize,
+    ) -> Self {
+        DescribeRound {
             nodes,
             settings,
             which,
@@ -62,12 +67,12 @@ impl<'a> Round<'a> {
 /// majority of the nodes report that, because a single node may not have applied the journal's
 /// creation yet.
 pub(super) async fn first_to_describe(
-    nodes: &Nodes,
+    nodes: &NodeConnections,
     which: Which,
-    settings: &Settings,
+    settings: &ClientSettings,
 ) -> Result<wire::DescribeReply, Error> {
     let addresses = nodes.addresses();
-    let round = &Round::new(nodes, settings, which, addresses.len());
+    let round = &DescribeRound::new(nodes, settings, which, addresses.len());
     let mut replies: FuturesUnordered<_> = addresses
         .into_iter()
         .map(|address| async move {
@@ -87,7 +92,7 @@ pub(super) async fn first_to_describe(
                 nodes.update_members(&reply.nodes);
                 return Ok(reply);
             }
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::NoSuchJournal => {
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::NoSuchJournal => {
                 errors.push(format!("{address}: {refusal}"));
                 absent.push(refusal);
             }

@@ -8,15 +8,15 @@
 use proto::journal as wire;
 use proto::{JournalId, JournalName, Lineage, Position};
 
-use super::admin::{Repeat, journal_info};
-use super::{Admin, JournalInfo, NewJournal, RemoteJournal, Stage};
-use crate::error::{Error, Reason, Refusal};
+use super::admin::{RepeatPolicy, journal_info};
+use super::{AdminClient, JournalInfo, JournalStage, NewJournal, RemoteJournal};
+use crate::error::{Error, Refusal, RefusalReason};
 use crate::identity::JournalIdentity;
-use crate::journal::{Description, ReadJournal, TrimPolicy};
+use crate::journal::{JournalDescription, ReadJournal, TrimPolicy};
 
 /// A journal that is to be filled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewFilling {
+pub struct NewFillingJournal {
     pub name: JournalName,
     pub policy: TrimPolicy,
     /// See [`NewJournal::first`].
@@ -48,22 +48,22 @@ pub enum FillingKind {
 }
 
 /// A journal that is being filled.
-pub struct Filling {
-    admin: Admin,
+pub struct FillingJournal {
+    admin: AdminClient,
     name: JournalName,
     journal: RemoteJournal,
-    closes: Option<Description>,
+    closes: Option<JournalDescription>,
 }
 
-/// The result of [`Filling::publish`].
+/// The result of [`FillingJournal::publish`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Published {
-    pub description: Description,
+pub struct PublishedJournal {
+    pub description: JournalDescription,
     /// The journal that had the name: under its new name, and with its final tail.
-    pub closed: Option<Description>,
+    pub closed: Option<JournalDescription>,
 }
 
-impl NewFilling {
+impl NewFillingJournal {
     /// `holder` is the journal that has the name now.
     fn to_wire(&self, holder: Option<&JournalInfo>) -> wire::BeginFillingRequest {
         let lineage = match self.kind {
@@ -115,20 +115,20 @@ impl NewFilling {
     }
 }
 
-impl Admin {
+impl AdminClient {
     /// Creates a filling, and deletes unfinished fillings of the same name. Refused with
-    /// [`Reason::Exists`] if a journal has the name, unless the filling takes its place.
-    pub async fn begin_filling(&self, new: NewFilling) -> Result<Filling, Error> {
+    /// [`RefusalReason::Exists`] if a journal has the name, unless the filling takes its place.
+    pub async fn begin_filling(&self, new: NewFillingJournal) -> Result<FillingJournal, Error> {
         self.begin_filling_for(new, &[]).await
     }
 
-    /// Like [`Admin::begin_filling`], but the readers of these `others` will follow the new
+    /// Like [`AdminClient::begin_filling`], but the readers of these `others` will follow the new
     /// journal, too.
     pub async fn begin_filling_for(
         &self,
-        new: NewFilling,
+        new: NewFillingJournal,
         others: &[Lineage],
-    ) -> Result<Filling, Error> {
+    ) -> Result<FillingJournal, Error> {
         let cluster = self.cluster();
         let journals = self.list().await?;
         let holder = holder(&journals, &new.name);
@@ -140,7 +140,7 @@ impl Admin {
             }
             Some(_) => {
                 return Err(Refusal::new(
-                    Reason::Exists,
+                    RefusalReason::Exists,
                     format!("the journal `{}` exists", new.name),
                 )
                 .into());
@@ -154,7 +154,7 @@ impl Admin {
                 (!is_known && request.replaces.len() < Lineage::REPLACED_MAX).then_some(*other),
             );
         }
-        let reply = self.ask_catalogue(Repeat::Always, |mut catalogue| {
+        let reply = self.ask_catalogue(RepeatPolicy::Always, |mut catalogue| {
             let request = request.clone();
             async move { catalogue.begin_filling(request).await }
         });
@@ -163,7 +163,7 @@ impl Admin {
             .name
             .parse()
             .map_err(|error: proto::InvalidName| Error::Protocol(error.to_string()))?;
-        Ok(Filling {
+        Ok(FillingJournal {
             admin: self.clone(),
             name,
             journal: cluster.journal_with_id(info.id),
@@ -172,13 +172,13 @@ impl Admin {
     }
 }
 
-impl Filling {
+impl FillingJournal {
     pub fn journal(&self) -> &RemoteJournal {
         &self.journal
     }
 
-    /// The journal that has the name now, and that [`Filling::publish`] will close.
-    pub fn closes(&self) -> Option<&Description> {
+    /// The journal that has the name now, and that [`FillingJournal::publish`] will close.
+    pub fn closes(&self) -> Option<&JournalDescription> {
         self.closes.as_ref()
     }
 
@@ -193,7 +193,7 @@ impl Filling {
     /// Closes the journal that has the name, and gives the name to this one. Refused if the name
     /// has changed hands since the filling began. After [`Error::Unconfirmed`], the other journal
     /// may be closed and this one may be published.
-    pub async fn publish(self) -> Result<Published, Error> {
+    pub async fn publish(self) -> Result<PublishedJournal, Error> {
         self.publish_with(None).await
     }
 
@@ -203,10 +203,10 @@ impl Filling {
     pub async fn publish_superseding(
         self,
         superseded: wire::Superseded,
-    ) -> Result<Published, Error> {
+    ) -> Result<PublishedJournal, Error> {
         if let Some(holder) = &self.closes {
             return Err(Refusal::new(
-                Reason::Exists,
+                RefusalReason::Exists,
                 format!("the journal `{}` exists", holder.name),
             )
             .into());
@@ -214,35 +214,35 @@ impl Filling {
         self.publish_with(Some(superseded)).await
     }
 
-    /// Publishes, whichever journal [`Filling::closes`] names, and records the superseded clusters,
+    /// Publishes, whichever journal [`FillingJournal::closes`] names, and records the superseded clusters,
     /// if there are any.
     pub async fn publish_with(
         self,
         superseded: Option<wire::Superseded>,
-    ) -> Result<Published, Error> {
+    ) -> Result<PublishedJournal, Error> {
         // Closing cannot be undone, so everything that can be checked is checked first.
         let tail = self.journal.check_tail().await?;
-        let description = Description {
+        let description = JournalDescription {
             start: tail.start,
             tail: tail.tail,
             ..describe(&self.journal).await?
         };
         let journals = self.admin.list().await?;
         let is_listed = |id, stage| journals.iter().any(|it| it.id == id && it.stage == stage);
-        if !is_listed(description.id, Stage::Filling) {
+        if !is_listed(description.id, JournalStage::Filling) {
             let why = format!(
                 "{} was deleted, perhaps by a later filling of the same name",
                 self.name
             );
-            return Err(Refusal::new(Reason::NoSuchJournal, why).into());
+            return Err(Refusal::new(RefusalReason::NoSuchJournal, why).into());
         }
         let closed = match self.closes {
-            Some(old) if !is_listed(old.id, Stage::Published) => {
+            Some(old) if !is_listed(old.id, JournalStage::Published) => {
                 let why = format!(
                     "the journal `{}` was deleted or replaced while {} was filled",
                     old.name, self.name
                 );
-                return Err(Refusal::new(Reason::Exists, why).into());
+                return Err(Refusal::new(RefusalReason::Exists, why).into());
             }
             Some(old) => {
                 let tail = self
@@ -252,7 +252,7 @@ impl Filling {
                     .close()
                     .await
                     .map_err(unconfirmed)?;
-                Some(Description {
+                Some(JournalDescription {
                     closed: true,
                     tail,
                     ..old
@@ -265,27 +265,33 @@ impl Filling {
             holder: closed.as_ref().map_or(0, |old| old.id.0),
             superseded,
         };
-        let reply = self.admin.ask_catalogue(Repeat::Always, |mut catalogue| {
-            let request = request.clone();
-            async move { catalogue.publish(request).await }
-        });
+        let reply = self
+            .admin
+            .ask_catalogue(RepeatPolicy::Always, |mut catalogue| {
+                let request = request.clone();
+                async move { catalogue.publish(request).await }
+            });
         let wire::PublishReply { journal, replaced } = reply.await.map_err(unconfirmed)?;
-        Ok(Published {
-            description: Description {
+        Ok(PublishedJournal {
+            description: JournalDescription {
                 name: journal_info(journal)?.name,
                 ..description
             },
-            closed: closed.zip(replaced).map(|(old, replaced)| Description {
-                name: replaced.name,
-                ..old
-            }),
+            closed: closed
+                .zip(replaced)
+                .map(|(old, replaced)| JournalDescription {
+                    name: replaced.name,
+                    ..old
+                }),
         })
     }
 
     /// Deletes the filling.
     pub async fn abandon(self) -> Result<(), Error> {
         match self.admin.delete(&self.name).await {
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::NoSuchJournal => Ok(()),
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::NoSuchJournal => {
+                Ok(())
+            }
             deleted => deleted,
         }
     }
@@ -294,12 +300,12 @@ impl Filling {
 fn holder<'a>(journals: &'a [JournalInfo], name: &JournalName) -> Option<&'a JournalInfo> {
     journals
         .iter()
-        .find(|it| it.stage == Stage::Published && it.name == name.as_str())
+        .find(|it| it.stage == JournalStage::Published && it.name == name.as_str())
 }
 
 /// Describes a journal, as its leader knows it. Unlike [`ReadJournal::describe`], this retries
 /// while the nodes open it.
-async fn describe(journal: &RemoteJournal) -> Result<Description, Error> {
+async fn describe(journal: &RemoteJournal) -> Result<JournalDescription, Error> {
     let id = journal.id().0;
     let reply = journal.leader.ask(|mut client| async move {
         client
@@ -342,8 +348,8 @@ fn unconfirmed(error: Error) -> Error {
 mod tests {
     use super::*;
 
-    fn new(kind: FillingKind, source: Option<(u64, u64)>) -> NewFilling {
-        NewFilling {
+    fn new(kind: FillingKind, source: Option<(u64, u64)>) -> NewFillingJournal {
+        NewFillingJournal {
             name: "a".parse().unwrap(),
             policy: TrimPolicy::Free,
             first: Position(1),
@@ -379,7 +385,7 @@ mod tests {
             (new(Import, None), None, (0, 0, vec![])),
             (new(Copy, Some((1, 0))), None, (0, 1000, vec![])),
             (
-                NewFilling {
+                NewFillingJournal {
                     generation_above: 2000,
                     ..new(Copy, None)
                 },

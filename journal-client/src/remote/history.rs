@@ -14,18 +14,18 @@ use proto::journal::{self as wire, HeldHistory, tail_reply};
 use proto::{BranchMark, HistoryReach, JournalId, Position};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::leader::{Leader, answer_of, within};
+use super::leader::{LeaderTracker, answer_of, within};
 use super::{RemoteJournal, RunReader};
 use crate::LONG_DEADLINE;
-use crate::checkpoint::{Checkpoint, Registered};
-use crate::error::{Error, Reason, TailError};
-use crate::journal::{Description, ReadJournal, Run, Tail, TailStream};
+use crate::checkpoint::{Checkpoint, RegisteredCheckpoint};
+use crate::error::{Error, RefusalReason, TailError};
+use crate::journal::{CheckedTail, EntryRun, JournalDescription, ReadJournal, TailStream};
 
 /// A journal that begins where its history begins, and has the checkpoints of that history. Unlike
 /// that of a [`Journal`](crate::Journal), its start may go back, when a node returns that holds
 /// more than the others.
 #[derive(Clone)]
-pub struct WithHistory {
+pub struct JournalWithHistory {
     /// The journal as it is without history, or one of its checkpoints.
     live: Arc<dyn ReadJournal>,
     /// Set if `live` is a checkpoint.
@@ -36,12 +36,12 @@ pub struct WithHistory {
 impl RemoteJournal {
     /// This journal with its history. An adapter must not follow that, because loading a newer
     /// checkpoint is faster than replaying trimmed entries.
-    pub fn with_history(self) -> WithHistory {
+    pub fn with_history(self) -> JournalWithHistory {
         let holders = Arc::new(Holders {
             leader: self.leader.clone(),
             known: Mutex::default(),
         });
-        WithHistory {
+        JournalWithHistory {
             live: Arc::new(self),
             checkpoint: None,
             holders,
@@ -51,7 +51,7 @@ impl RemoteJournal {
 
 /// The nodes of a journal, as holders of its history.
 struct Holders {
-    leader: Arc<Leader>,
+    leader: Arc<LeaderTracker>,
     known: Mutex<Known>,
 }
 
@@ -137,7 +137,7 @@ impl Holders {
     }
 
     /// The record of a deleted checkpoint, if a node keeps it.
-    async fn kept(&self, id: JournalId) -> Result<Option<Registered>, Error> {
+    async fn kept(&self, id: JournalId) -> Result<Option<RegisteredCheckpoint>, Error> {
         // The checkpoint may have been deleted since the last answers.
         self.known.lock().answers = None;
         let checkpoints = checkpoints_of(self.ask().await?)?;
@@ -150,7 +150,7 @@ impl Holders {
         &self,
         checkpoint: Option<JournalId>,
         positions: Range<Position>,
-    ) -> Result<Option<Run>, Error> {
+    ) -> Result<Option<EntryRun>, Error> {
         let mut addresses = self.leader.nodes.addresses();
         let preferred = self.known.lock().preferred.clone();
         addresses.sort_by_key(|address| Some(address) != preferred.as_ref());
@@ -169,7 +169,7 @@ impl Holders {
         address: &str,
         checkpoint: Option<JournalId>,
         positions: Range<Position>,
-    ) -> Result<Option<Run>, Error> {
+    ) -> Result<Option<EntryRun>, Error> {
         let marks = &self.leader.marks;
         let request = wire::ReadHistoryRequest {
             journal_id: self.leader.id.0,
@@ -244,7 +244,7 @@ fn checkpoints_of(held: Vec<HeldHistory>) -> Result<Vec<Checkpoint>, Error> {
 }
 
 #[async_trait]
-impl ReadJournal for WithHistory {
+impl ReadJournal for JournalWithHistory {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let runs = match self.live.tail(from).await {
             Ok(runs) => runs,
@@ -265,20 +265,20 @@ impl ReadJournal for WithHistory {
         Ok(runs.boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         let mut tail = self.live.check_tail().await?;
         // A checkpoint begins at position 1, for which no node is asked.
         tail.start = self.holders.before(tail.start).await?.0;
         Ok(tail)
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         let mut description = self.live.describe().await?;
         let (start, mut checkpoints) = self.holders.before(description.start).await?;
         let oldest_listed = description.checkpoints.first().map_or(0, |it| it.id.0);
         checkpoints.retain(|it| it.id.0 < oldest_listed);
         checkpoints.append(&mut description.checkpoints);
-        Ok(Description {
+        Ok(JournalDescription {
             start,
             checkpoints,
             ..description
@@ -286,7 +286,7 @@ impl ReadJournal for WithHistory {
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
-        Arc::new(WithHistory {
+        Arc::new(JournalWithHistory {
             live: self.live.read_checkpoint(id),
             checkpoint: Some(id),
             holders: self.holders.clone(),
@@ -299,13 +299,13 @@ impl ReadJournal for WithHistory {
 }
 
 fn is_deleted(error: &Error) -> bool {
-    matches!(error, Error::Refused(why) if why.reason == Reason::NoSuchJournal)
+    matches!(error, Error::Refused(why) if why.reason == RefusalReason::NoSuchJournal)
 }
 
 /// One tail stream. It always begins with the live journal, and turns to the history for what that
 /// no longer has.
 struct Reader {
-    journal: WithHistory,
+    journal: JournalWithHistory,
     next: Position,
     source: Source,
 }
@@ -315,12 +315,12 @@ enum Source {
     /// The history, up to the live journal's start.
     Trimmed(Position),
     /// The history's copy of a deleted checkpoint, and the refusal that the live one has given.
-    Deleted(Registered, Error),
+    Deleted(RegisteredCheckpoint, Error),
 }
 
 impl Reader {
-    async fn next_run(&mut self) -> Result<Option<Run>, TailError> {
-        let WithHistory {
+    async fn next_run(&mut self) -> Result<Option<EntryRun>, TailError> {
+        let JournalWithHistory {
             live,
             checkpoint,
             holders,

@@ -8,11 +8,11 @@ use futures::future::join_all;
 use proto::JournalName;
 use proto::journal::describe_request::Which;
 
-use super::describe::Round;
+use super::describe::DescribeRound;
 use super::{Cluster, RemoteJournal, description};
-use crate::error::{Error, Reason};
+use crate::error::{Error, RefusalReason};
 use crate::identity::JournalIdentity;
-use crate::journal::Description;
+use crate::journal::JournalDescription;
 
 impl Cluster {
     /// Asks every known node for the journal of this name, whatever cluster the node belongs to.
@@ -20,15 +20,15 @@ impl Cluster {
     /// journal with the highest generation. The caller decides whether it may use the result. The
     /// journal has a client of its own, which stays with the journal's cluster.
     ///
-    /// Asks once. Takes at most [`Settings::attempt_timeout`](super::Settings::attempt_timeout),
+    /// Asks once. Takes at most [`ClientSettings::attempt_timeout`](super::ClientSettings::attempt_timeout),
     /// or `leader_timeout` if a majority of the nodes is silent. Fails with
-    /// [`Reason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such
+    /// [`RefusalReason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such
     /// a journal.
     pub async fn latest(
         &self,
         name: &JournalName,
         own: Option<&JournalIdentity>,
-    ) -> Result<(RemoteJournal, Description), Error> {
+    ) -> Result<(RemoteJournal, JournalDescription), Error> {
         self.latest_in(None, name, own).await
     }
 
@@ -39,13 +39,13 @@ impl Cluster {
         cluster_id: Option<&str>,
         name: &JournalName,
         own: Option<&JournalIdentity>,
-    ) -> Result<(RemoteJournal, Description), Error> {
+    ) -> Result<(RemoteJournal, JournalDescription), Error> {
         let addresses = self.nodes.addresses();
         let asking = self.nodes.fresh();
         let which = Which::Name(name.as_str().to_owned());
-        let round = Round::new(&asking, &self.settings, which, addresses.len());
+        let round = DescribeRound::new(&asking, &self.settings, which, addresses.len());
         let answers = join_all(addresses.iter().map(|address| round.ask(address))).await;
-        let unless_foreign = |description: Description| match cluster_id {
+        let unless_foreign = |description: JournalDescription| match cluster_id {
             Some(id) if id != description.cluster_id => {
                 Err(Error::Unavailable("it is in another cluster".into()))
             }
@@ -55,7 +55,7 @@ impl Cluster {
             .into_iter()
             .map(|answer| answer.and_then(description).and_then(unless_foreign))
             .collect();
-        let found: Vec<&Description> = answers.iter().flatten().collect();
+        let found: Vec<&JournalDescription> = answers.iter().flatten().collect();
         let Some(best) = best(&found, own) else {
             let errors = addresses
                 .iter()
@@ -76,7 +76,10 @@ impl Cluster {
 
 /// The answer that [`Cluster::latest`] takes. Of two journals with the same generation, the one
 /// that more nodes report wins. Of the answers about one journal, the most recent wins.
-fn best<'a>(found: &[&'a Description], own: Option<&JournalIdentity>) -> Option<&'a Description> {
+fn best<'a>(
+    found: &[&'a JournalDescription],
+    own: Option<&JournalIdentity>,
+) -> Option<&'a JournalDescription> {
     found.iter().copied().max_by_key(|it| {
         let key = it.identity().key;
         let kinship = own.map(|own| (it.is_replacement_of(own), key == own.key));
@@ -107,7 +110,7 @@ fn failure(errors: &[(&String, &Error)], majority: usize) -> Error {
         .map(|(_, error)| *error)
         .filter(|it| reason(it).is_some_and(|it| !it.is_transient()));
     let (absent, refused): (Vec<&Error>, Vec<&Error>) =
-        lasting.partition(|it| reason(it) == Some(Reason::NoSuchJournal));
+        lasting.partition(|it| reason(it) == Some(RefusalReason::NoSuchJournal));
     match refused.first().or(absent.get(majority - 1)) {
         Some(error) => (*error).clone(),
         None => {
@@ -130,7 +133,7 @@ mod tests {
     #[tokio::test]
     async fn a_replacement_beats_the_own_journal_and_that_beats_all_others() {
         let base = MemoryJournal::new("a").describe().await.unwrap();
-        let journal = |cluster: &str, lineage, generation| Description {
+        let journal = |cluster: &str, lineage, generation| JournalDescription {
             cluster_id: cluster.into(),
             lineage: Lineage(lineage),
             generation,
@@ -141,16 +144,16 @@ mod tests {
         let later = journal("later", 1, 20);
         let created = journal("created", 2, 0);
         let copy = journal("copy", 3, 99);
-        let standing_in = Description {
+        let standing_in = JournalDescription {
             replaces: vec![Lineage(1)],
             ..journal("standing in", 4, 30)
         };
-        let closed = Description {
+        let closed = JournalDescription {
             closed: true,
             ..own.clone()
         };
         let identity = own.identity();
-        let chosen = |found: &[&Description]| best(found, Some(&identity)).cloned().unwrap();
+        let chosen = |found: &[&JournalDescription]| best(found, Some(&identity)).cloned().unwrap();
         assert_eq!(chosen(&[&own, &own, &later, &copy]), later);
         assert_eq!(chosen(&[&standing_in, &later, &copy]), standing_in);
         assert_eq!(chosen(&[&created, &created, &own, &older, &copy]), own);
@@ -160,7 +163,7 @@ mod tests {
 
     #[test]
     fn only_a_majority_can_say_that_there_is_no_journal() {
-        let absent = Error::Refused(Refusal::new(Reason::NoSuchJournal, "none"));
+        let absent = Error::Refused(Refusal::new(RefusalReason::NoSuchJournal, "none"));
         let address = "a:1".to_owned();
         let silent = Error::Unavailable("down".into());
         assert_eq!(

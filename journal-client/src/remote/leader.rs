@@ -24,21 +24,21 @@ use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout, timeout_at};
 use tonic::{Response, Status};
 
-use super::marks::Marks;
-use super::nodes::{ClusterChannel, Nodes};
+use super::marks::BranchMarks;
+use super::nodes::{ClusterChannel, NodeConnections};
 use crate::LONG_DEADLINE;
 use crate::backoff::Backoff;
-use crate::error::{Error, Reason, Refusal};
-use crate::metrics::Metrics;
+use crate::error::{Error, Refusal, RefusalReason};
+use crate::metrics::ClientMetrics;
 use crate::refusal::error_of_status;
 
-pub(crate) struct Leader {
-    pub nodes: Arc<Nodes>,
+pub(crate) struct LeaderTracker {
+    pub nodes: Arc<NodeConnections>,
     pub id: JournalId,
     pub attempt_timeout: Duration,
     pub leader_timeout: Duration,
-    pub metrics: Metrics,
-    pub marks: Marks,
+    pub metrics: ClientMetrics,
+    pub marks: BranchMarks,
     state: Mutex<State>,
     searching: tokio::sync::Mutex<()>,
     newest_term: watch::Sender<u64>,
@@ -57,11 +57,11 @@ struct State {
     unready: Option<(String, Instant)>,
     /// When the member list was last requested. `None` if a refresh is due now.
     refreshed: Option<Instant>,
-    /// The rate limit of [`Leader::ask_others`]. `None` before the first question.
+    /// The rate limit of [`LeaderTracker::ask_others`]. `None` before the first question.
     asking: Option<Asking>,
     /// The last leader that a node has named for the newest term, and that term.
     named: Option<(u64, String)>,
-    /// The calls of [`Leader::describe`], by address. A closed channel belongs to a finished call.
+    /// The calls of [`LeaderTracker::describe`], by address. A closed channel belongs to a finished call.
     describing: BTreeMap<String, Describing>,
 }
 
@@ -114,21 +114,21 @@ const UNREADY_MAX: Duration = Duration::from_millis(500);
 /// may name any address as the leader.
 const FAILED_MAX: usize = 64;
 
-impl Leader {
+impl LeaderTracker {
     pub fn new(
-        nodes: Arc<Nodes>,
+        nodes: Arc<NodeConnections>,
         id: JournalId,
-        metrics: Metrics,
+        metrics: ClientMetrics,
         attempt_timeout: Duration,
         leader_timeout: Duration,
     ) -> Self {
-        Leader {
+        LeaderTracker {
             nodes,
             id,
             attempt_timeout,
             leader_timeout,
             metrics,
-            marks: Marks::default(),
+            marks: BranchMarks::default(),
             state: Mutex::default(),
             searching: tokio::sync::Mutex::default(),
             newest_term: watch::Sender::new(0),
@@ -339,11 +339,11 @@ impl Leader {
     /// leader. Returns true if the client adopts that node as the leader. It never adopts a node
     /// that is marked as failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
-        if refusal.reason == Reason::Syncing {
+        if refusal.reason == RefusalReason::Syncing {
             // A majority has just confirmed this leader.
             return false;
         }
-        if refusal.reason == Reason::NotReady
+        if refusal.reason == RefusalReason::NotReady
             && refusal.leader.is_none()
             && self.may_become_ready(address)
         {
@@ -504,7 +504,7 @@ impl Leader {
         describing
     }
 
-    /// Like [`Leader::describe`], with a call of its own.
+    /// Like [`LeaderTracker::describe`], with a call of its own.
     pub async fn describe_within(
         &self,
         address: &str,
@@ -576,16 +576,16 @@ impl Leader {
     pub async fn ask_once<T, F>(
         self: &Arc<Self>,
         call: &(impl Fn(JournalClient<ClusterChannel>) -> F + Send),
-    ) -> Result<(String, T), Failure>
+    ) -> Result<(String, T), FailedAttempt>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
-        let address = self.find().await.map_err(Failure::later)?;
-        let client = self.nodes.writing(&address).map_err(Failure::later)?;
+        let address = self.find().await.map_err(FailedAttempt::later)?;
+        let client = self.nodes.writing(&address).map_err(FailedAttempt::later)?;
         match self
             .unless_replaced(&address, answer_of(call(client)))
             .await
-            .ok_or_else(Failure::replaced)?
+            .ok_or_else(FailedAttempt::replaced)?
         {
             Ok(answer) => Ok((address, answer)),
             Err(error) => Err(self.classify(&address, error)),
@@ -594,7 +594,7 @@ impl Leader {
 
     /// Updates what is known about the leader after a failed call to it, and decides whether to
     /// retry at once.
-    pub fn classify(&self, address: &str, error: Error) -> Failure {
+    pub fn classify(&self, address: &str, error: Error) -> FailedAttempt {
         let retry_at_once = match &error {
             Error::Refused(refusal) if refusal.reason.is_node_specific() => {
                 self.refused(address, refusal)
@@ -608,7 +608,7 @@ impl Leader {
                 false
             }
         };
-        Failure {
+        FailedAttempt {
             error,
             retry_at_once,
         }
@@ -636,22 +636,22 @@ pub(super) fn no_answer(limit: Duration) -> Error {
 
 /// A failed attempt.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct FailedAttempt {
     pub error: Error,
     /// True if another node is known to lead, so that the next attempt need not wait.
     pub retry_at_once: bool,
 }
 
-impl Failure {
+impl FailedAttempt {
     fn later(error: Error) -> Self {
-        Failure {
+        FailedAttempt {
             error,
             retry_at_once: false,
         }
     }
 
     pub fn replaced() -> Self {
-        Failure {
+        FailedAttempt {
             error: Error::Unavailable("the leader was replaced before it answered".into()),
             retry_at_once: true,
         }
@@ -670,7 +670,7 @@ impl Failure {
     pub fn into_refusal(self) -> Refusal {
         match self.error {
             Error::Refused(refusal) => refusal,
-            other => Refusal::new(Reason::NotLeader, other.to_string()),
+            other => Refusal::new(RefusalReason::NotLeader, other.to_string()),
         }
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use proto::{BranchMark, journal as wire};
 
 #[derive(Default)]
-pub(crate) struct Marks(Mutex<State>);
+pub(crate) struct BranchMarks(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -20,7 +20,7 @@ struct State {
     confirmed: Option<BranchMark>,
 }
 
-impl Marks {
+impl BranchMarks {
     pub fn last(&self) -> Option<wire::Mark> {
         self.0.lock().read.map(Into::into)
     }
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn two_streams_cannot_splice_two_branches() {
-        let marks = Marks::default();
+        let marks = BranchMarks::default();
         assert!(marks.on_run(mark(1, 150, 7)) && marks.on_run(mark(1, 90, 7)));
         assert!(
             !marks.on_run(mark(101, 200, 8)),
@@ -100,9 +100,9 @@ mod tests {
     fn a_tail_and_a_run_of_two_branches_answer_no_read() {
         let run = mark(1, 150, 7);
         let tail = mark(101, 120, 8);
-        let marks = Marks::default();
+        let marks = BranchMarks::default();
         assert!(marks.on_run(run) && !marks.on_tail(tail));
-        let marks = Marks::default();
+        let marks = BranchMarks::default();
         assert!(marks.on_tail(tail) && !marks.on_run(run));
     }
 }

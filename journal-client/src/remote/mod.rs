@@ -35,33 +35,34 @@ use proto::{BranchMark, JournalId, JournalName, Position};
 
 use admin::journal_info;
 pub use admin::{
-    Admin, ArchiveReport, Change, JournalInfo, NewJournal, NodeStatus, RecordedChange, Stage,
+    AdminClient, ArchiveReport, JournalInfo, JournalStage, MembershipChange, NewJournal,
+    NodeStatus, RecordedChange,
 };
-use appender::{Bounds, OwnAppender, SharedAppender};
-use check_tail::CheckTail;
+use appender::{AppenderBounds, OwnAppender, SharedAppender};
+use check_tail::TailChecker;
 use describe::first_to_describe;
-pub use filling::{Filling, FillingKind, NewFilling, Published};
-pub use history::WithHistory;
-use leader::Leader;
-use nodes::Nodes;
+pub use filling::{FillingJournal, FillingKind, NewFillingJournal, PublishedJournal};
+pub use history::JournalWithHistory;
+use leader::LeaderTracker;
+use nodes::NodeConnections;
 pub use own::OwnNode;
 pub use retired::{RetiredJournal, RetiredLogs};
 pub use run::RunReader;
-pub use survey::Survey;
+pub use survey::NodeSurvey;
 pub use tail::TailFrom;
 
 use crate::backoff::Backoff;
-use crate::checkpoint::{Checkpoint, Registered};
-use crate::error::{AppendError, Error, Reason};
+use crate::checkpoint::{Checkpoint, RegisteredCheckpoint};
+use crate::error::{AppendError, Error, RefusalReason};
 use crate::journal::{
-    Appender, Description, Entry, Journal, ReadJournal, Tail, TailStream, TrimPolicy,
+    Appender, CheckedTail, Entry, Journal, JournalDescription, ReadJournal, TailStream, TrimPolicy,
 };
-use crate::metrics::Metrics;
+use crate::metrics::ClientMetrics;
 use crate::transport::{ChannelOptions, Connector, InvalidAddress};
 
 /// Client settings. The defaults are for a cluster within one region.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct ClientSettings {
     /// How long to keep retrying after transient refusals, or while nodes do not answer. An unsent
     /// entry or an unanswered tail check then fails. Other calls first finish their
     /// attempt, which may take [`LONG_DEADLINE`](crate::LONG_DEADLINE).
@@ -81,9 +82,9 @@ pub struct Settings {
     pub channel: ChannelOptions,
 }
 
-impl Default for Settings {
+impl Default for ClientSettings {
     fn default() -> Self {
-        Settings {
+        ClientSettings {
             leader_timeout: Duration::from_secs(5),
             attempt_timeout: Duration::from_secs(1),
             admin_timeout: Duration::from_secs(10),
@@ -98,8 +99,8 @@ impl Default for Settings {
 /// A cluster of journal nodes. Connections are opened on first use.
 #[derive(Clone)]
 pub struct Cluster {
-    nodes: Arc<Nodes>,
-    settings: Settings,
+    nodes: Arc<NodeConnections>,
+    settings: ClientSettings,
 }
 
 impl Cluster {
@@ -107,10 +108,14 @@ impl Cluster {
     pub fn new(
         endpoints: impl IntoIterator<Item = impl Into<String>>,
         connector: Arc<dyn Connector>,
-        settings: Settings,
+        settings: ClientSettings,
     ) -> Result<Self, InvalidAddress> {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        let nodes = Arc::new(Nodes::new(endpoints, connector, settings.channel.clone())?);
+        let nodes = Arc::new(NodeConnections::new(
+            endpoints,
+            connector,
+            settings.channel.clone(),
+        )?);
         Ok(Cluster { nodes, settings })
     }
 
@@ -186,7 +191,7 @@ impl Cluster {
         quota_bytes: u64,
     ) -> Result<RemoteJournal, Error> {
         match self.journal(name).await {
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::NoSuchJournal => {}
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::NoSuchJournal => {}
             other => return other,
         }
         let (journal, _) = self.admin().create(name, policy, quota_bytes).await?;
@@ -200,24 +205,24 @@ impl Cluster {
 
     fn open(&self, id: JournalId, metrics_label: String) -> RemoteJournal {
         let settings = self.settings.clone();
-        let metrics = Metrics::of(metrics_label);
+        let metrics = ClientMetrics::of(metrics_label);
         let attempt = settings.attempt_timeout;
         let leader = settings.leader_timeout;
-        let leader = Arc::new(Leader::new(
+        let leader = Arc::new(LeaderTracker::new(
             self.nodes.clone(),
             id,
             metrics,
             attempt,
             leader,
         ));
-        let bounds = Bounds {
+        let bounds = AppenderBounds {
             message: settings.message_bytes_max,
             unanswered: settings.unanswered_bytes_max,
         };
-        let near = near::Near::default();
+        let near = near::SharedNearNode::default();
         RemoteJournal {
             shared: SharedAppender::start(leader.clone(), bounds),
-            check_tail: CheckTail::new(leader.clone(), near.clone()),
+            check_tail: TailChecker::new(leader.clone(), near.clone()),
             near,
             leader,
             settings,
@@ -226,19 +231,19 @@ impl Cluster {
     }
 
     /// The operator's calls.
-    pub fn admin(&self) -> Admin {
-        Admin::new(self.nodes.clone(), self.settings.clone())
+    pub fn admin(&self) -> AdminClient {
+        AdminClient::new(self.nodes.clone(), self.settings.clone())
     }
 }
 
 /// A journal of a cluster.
 pub struct RemoteJournal {
-    leader: Arc<Leader>,
+    leader: Arc<LeaderTracker>,
     shared: SharedAppender,
-    check_tail: Arc<CheckTail>,
-    near: near::Near,
-    settings: Settings,
-    bounds: Bounds,
+    check_tail: Arc<TailChecker>,
+    near: near::SharedNearNode,
+    settings: ClientSettings,
+    bounds: AppenderBounds,
 }
 
 impl RemoteJournal {
@@ -255,7 +260,7 @@ impl RemoteJournal {
     }
 
     /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of
-    /// [`Settings::tail_from`].
+    /// [`ClientSettings::tail_from`].
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
         let leader = self.leader.clone();
         match prefer {
@@ -272,11 +277,11 @@ impl ReadJournal for RemoteJournal {
         self.tail_at(from, self.settings.tail_from.clone()).await
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.check_tail.ask().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         let which = Which::Id(self.leader.id.0);
         let reply = first_to_describe(&self.leader.nodes, which, &self.settings).await?;
         description(reply)
@@ -337,7 +342,11 @@ impl Journal for RemoteJournal {
             .await
     }
 
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+    async fn finish_checkpoint(
+        &self,
+        id: JournalId,
+        checkpoint: RegisteredCheckpoint,
+    ) -> Result<(), Error> {
         self.cluster()
             .admin()
             .finish_checkpoint(self.id(), id, checkpoint)
@@ -361,7 +370,7 @@ fn is_being_replaced(reply: &wire::DescribeReply) -> bool {
 }
 
 /// Converts a description from the wire and checks it.
-fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
+fn description(reply: wire::DescribeReply) -> Result<JournalDescription, Error> {
     let journal = journal_info(reply.journal)?;
     if reply.start > reply.tail {
         let start = reply.start;
@@ -370,7 +379,7 @@ fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
             "the journal's start {start} is above its tail {tail}"
         )));
     }
-    Ok(Description {
+    Ok(JournalDescription {
         id: journal.id,
         name: journal.name,
         policy: journal.policy,

@@ -20,12 +20,12 @@ use proto::journal::tail_reply::Kind;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::leader::Leader;
-use super::own::{Offload, OwnNode};
+use super::leader::LeaderTracker;
+use super::own::{LeaderOffload, OwnNode};
 use super::run::RunReader;
 use super::tail::{self, TailFrom};
 use crate::error::{Error, TailError};
-use crate::journal::{Run, TailStream};
+use crate::journal::{EntryRun, TailStream};
 
 /// Interval between two measurements. A new leader causes one, too.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
@@ -48,12 +48,12 @@ pub(super) struct NearNode {
 }
 
 /// The near node of one journal, while a reader follows the journal's end. Tail checks use it, too.
-pub(super) type Near = Arc<watch::Sender<Option<NearNode>>>;
+pub(super) type SharedNearNode = Arc<watch::Sender<Option<NearNode>>>;
 
 /// Opens a tail that reads from the leader and, once it has caught up, also from the near node.
 pub(super) async fn tail(
-    leader: Arc<Leader>,
-    near: Near,
+    leader: Arc<LeaderTracker>,
+    near: SharedNearNode,
     own: Option<OwnNode>,
     from: Position,
 ) -> Result<TailStream, Error> {
@@ -63,7 +63,7 @@ pub(super) async fn tail(
         address: None,
         changes: near.subscribe(),
         measuring: None,
-        offload: own.map(|node| Offload::new(node, Instant::now())),
+        offload: own.map(|node| LeaderOffload::new(node, Instant::now())),
         reader: RunReader::new(from),
         leader,
         near,
@@ -78,15 +78,15 @@ pub(super) async fn tail(
 }
 
 struct Both {
-    leader: Arc<Leader>,
-    near: Near,
+    leader: Arc<LeaderTracker>,
+    near: SharedNearNode,
     changes: watch::Receiver<Option<NearNode>>,
     measuring: Option<Measuring>,
-    offload: Option<Offload>,
+    offload: Option<LeaderOffload>,
     /// Delivers nothing while the reader is with its own node alone.
     from_leader: TailStream,
     /// Ends if the near node fails.
-    from_near: BoxStream<'static, Run>,
+    from_near: BoxStream<'static, EntryRun>,
     /// The node that `from_near` reads.
     address: Option<String>,
     /// What the caller has received.
@@ -94,9 +94,9 @@ struct Both {
 }
 
 impl Both {
-    async fn next(&mut self) -> Option<Result<Run, TailError>> {
+    async fn next(&mut self) -> Option<Result<EntryRun, TailError>> {
         loop {
-            let check_at = self.offload.as_ref().and_then(Offload::check_at);
+            let check_at = self.offload.as_ref().and_then(LeaderOffload::check_at);
             let run = tokio::select! {
                 biased;
                 run = self.from_leader.next() => match run? {
@@ -113,7 +113,7 @@ impl Both {
                     Some(run) => run,
                     None => {
                         if self.alone().is_some() {
-                            self.decide(Offload::on_failure);
+                            self.decide(LeaderOffload::on_failure);
                         }
                         self.open_near(SETTLE);
                         continue;
@@ -152,7 +152,7 @@ impl Both {
     }
 
     /// Reports an event to `offload`, and then opens or closes streams as it says.
-    fn decide(&mut self, report: impl FnOnce(&mut Offload, Instant)) {
+    fn decide(&mut self, report: impl FnOnce(&mut LeaderOffload, Instant)) {
         let Some(offload) = &mut self.offload else {
             return;
         };
@@ -194,7 +194,7 @@ impl Both {
 }
 
 /// The part of the run that the caller has not received yet.
-fn unseen(reader: &mut RunReader, mut run: Run) -> Option<Run> {
+fn unseen(reader: &mut RunReader, mut run: EntryRun) -> Option<EntryRun> {
     crate::assert_promise!(
         run.from <= reader.next,
         "each stream begins at or before the caller's position, and has no gaps"
@@ -217,11 +217,11 @@ fn unseen(reader: &mut RunReader, mut run: Run) -> Option<Run> {
 /// The valid runs of one node. Ends at anything else, because only the leader's stream reports
 /// errors.
 fn runs_of(
-    leader: Arc<Leader>,
+    leader: Arc<LeaderTracker>,
     address: String,
     from: Position,
     pause: Duration,
-) -> BoxStream<'static, Run> {
+) -> BoxStream<'static, EntryRun> {
     let open = async move {
         sleep(pause).await;
         let request = wire::TailRequest {
@@ -258,7 +258,7 @@ fn runs_of(
 /// The task that finds the near node. It ends with its reader.
 struct Measuring {
     task: tokio::task::JoinHandle<()>,
-    near: Near,
+    near: SharedNearNode,
 }
 
 impl Drop for Measuring {
@@ -268,7 +268,7 @@ impl Drop for Measuring {
     }
 }
 
-async fn measure(leader: Arc<Leader>, near: Near) {
+async fn measure(leader: Arc<LeaderTracker>, near: SharedNearNode) {
     let mut history = BTreeMap::new();
     loop {
         let term = leader.newest_term();
@@ -293,7 +293,7 @@ async fn measure(leader: Arc<Leader>, near: Near) {
 
 /// `history` has the last measurements of each node.
 async fn find(
-    leader: &Arc<Leader>,
+    leader: &Arc<LeaderTracker>,
     history: &mut BTreeMap<String, VecDeque<Duration>>,
 ) -> Option<NearNode> {
     let leaders_address = leader.find().await.ok()?;
@@ -326,7 +326,7 @@ async fn find(
     })
 }
 
-async fn round_trip(leader: &Leader, address: &str) -> Option<Duration> {
+async fn round_trip(leader: &LeaderTracker, address: &str) -> Option<Duration> {
     let mut fastest = Duration::MAX;
     for _ in 0..CALLS {
         let began = Instant::now();
@@ -340,7 +340,7 @@ async fn round_trip(leader: &Leader, address: &str) -> Option<Duration> {
 
 /// Asks a node for the linearizable tail, whether or not it leads.
 pub(super) async fn check_tail(
-    leader: &Leader,
+    leader: &LeaderTracker,
     address: &str,
 ) -> Result<wire::CheckTailReply, Error> {
     let request = wire::CheckTailRequest {
@@ -359,14 +359,14 @@ mod tests {
     use super::*;
     use crate::journal::TailEntry;
 
-    fn run(from: u64, to: u64) -> Run {
+    fn run(from: u64, to: u64) -> EntryRun {
         let entries = (from..to)
             .map(|at| TailEntry {
                 position: Position(at),
                 ..TailEntry::default()
             })
             .collect();
-        Run {
+        EntryRun {
             from: Position(from),
             to: Position(to),
             entries,

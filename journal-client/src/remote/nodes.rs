@@ -17,7 +17,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
-use crate::error::{Error, Reason, Refusal};
+use crate::error::{Error, Refusal, RefusalReason};
 use crate::transport::{
     Channel, ChannelOptions, Connector, InvalidAddress, channel, check_address,
 };
@@ -30,7 +30,7 @@ const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// configured ones.
 const DISCOVERED_MAX: usize = 64;
 
-pub(crate) struct Nodes {
+pub(crate) struct NodeConnections {
     connector: Arc<dyn Connector>,
     options: ChannelOptions,
     /// The configured addresses. Their order is kept, because the user may have put the nearest
@@ -72,7 +72,7 @@ impl Interceptor for ClusterIdInterceptor {
     }
 }
 
-impl Nodes {
+impl NodeConnections {
     pub fn new(
         configured: Vec<String>,
         connector: Arc<dyn Connector>,
@@ -84,7 +84,7 @@ impl Nodes {
         configured
             .iter()
             .try_for_each(|address| check_address(address))?;
-        Ok(Nodes {
+        Ok(NodeConnections {
             connector,
             options,
             configured,
@@ -94,8 +94,8 @@ impl Nodes {
 
     /// The same configuration without connections, and without anything that was learned from the
     /// nodes.
-    pub fn fresh(&self) -> Nodes {
-        Nodes {
+    pub fn fresh(&self) -> NodeConnections {
+        NodeConnections {
             connector: self.connector.clone(),
             options: self.options.clone(),
             configured: self.configured.clone(),
@@ -131,7 +131,10 @@ impl Nodes {
         let message = format!(
             "the node belongs to cluster {id}, but this client first reached another cluster"
         );
-        Err(Error::Refused(Refusal::new(Reason::WrongCluster, message)))
+        Err(Error::Refused(Refusal::new(
+            RefusalReason::WrongCluster,
+            message,
+        )))
     }
 
     /// Replaces the member list with the one that a node sent, and closes channels to nodes that
@@ -195,8 +198,9 @@ impl Nodes {
         if let Some(channel) = state.channels.get(&(address.to_owned(), purpose)) {
             return Ok(InterceptedService::new(channel.clone(), interceptor));
         }
-        let channel = channel(address, self.connector.clone(), &self.options)
-            .map_err(|error| Error::Refused(Refusal::new(Reason::Invalid, error.to_string())))?;
+        let channel = channel(address, self.connector.clone(), &self.options).map_err(|error| {
+            Error::Refused(Refusal::new(RefusalReason::Invalid, error.to_string()))
+        })?;
         // Start over when the map is full. It could otherwise grow without bound, because nodes may
         // name any address as the leader, and each address that is tried gets a channel.
         if state.channels.len() >= 4 * DISCOVERED_MAX {

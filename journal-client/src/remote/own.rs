@@ -12,7 +12,7 @@ use std::time::Duration;
 use proto::Position;
 use tokio::time::Instant;
 
-use crate::journal::Run;
+use crate::journal::EntryRun;
 
 /// The default for [`OwnNode::busy_bytes_per_second`]. It is about a tenth of what a leader's
 /// thread can pass on. Below that, the second copy costs little, and hides every stall of the node.
@@ -44,7 +44,7 @@ impl OwnNode {
 }
 
 /// Decides whether one reader needs the leader's stream.
-pub(super) struct Offload {
+pub(super) struct LeaderOffload {
     node: OwnNode,
     state: State,
     /// The payload bytes that the reader has received since `counted_since`.
@@ -64,9 +64,9 @@ enum State {
     },
 }
 
-impl Offload {
-    pub fn new(node: OwnNode, now: Instant) -> Offload {
-        Offload {
+impl LeaderOffload {
+    pub fn new(node: OwnNode, now: Instant) -> LeaderOffload {
+        LeaderOffload {
             node,
             state: State::WithLeader {
                 at_least_until: now,
@@ -81,7 +81,7 @@ impl Offload {
         self.check_at().map(|_| self.node.address.as_str())
     }
 
-    /// When to call [`Offload::check`].
+    /// When to call [`LeaderOffload::check`].
     pub fn check_at(&self) -> Option<Instant> {
         match self.state {
             State::WithLeader { .. } => None,
@@ -90,7 +90,12 @@ impl Offload {
     }
 
     /// Counts a run that the reader's caller gets. `leader` returns the leader's address.
-    pub fn on_run(&mut self, run: &Run, leader: impl FnOnce() -> Option<String>, now: Instant) {
+    pub fn on_run(
+        &mut self,
+        run: &EntryRun,
+        leader: impl FnOnce() -> Option<String>,
+        now: Instant,
+    ) {
         let bytes: usize = run.entries.iter().map(|entry| entry.payload.len()).sum();
         self.bytes += bytes as u64;
         let State::WithLeader { at_least_until } = self.state else {

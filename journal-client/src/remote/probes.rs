@@ -10,9 +10,9 @@ use futures::{FutureExt, StreamExt};
 use proto::journal as wire;
 use tokio::time::timeout;
 
-use super::Settings;
+use super::ClientSettings;
 use super::leader::within;
-use super::nodes::Nodes;
+use super::nodes::NodeConnections;
 use crate::error::Error;
 
 /// Yields a node's address and its answer.
@@ -20,17 +20,17 @@ type Probe = BoxFuture<'static, (String, Result<wire::DescribeReply, Error>)>;
 
 /// The probes of one call. They outlive its attempts, so that a slow leader gets the call although
 /// other nodes always answer sooner.
-pub(super) struct Probes<'a> {
-    nodes: &'a Nodes,
-    settings: &'a Settings,
+pub(super) struct LeaderProbes<'a> {
+    nodes: &'a NodeConnections,
+    settings: &'a ClientSettings,
     under_way: FuturesUnordered<Probe>,
     /// The addresses of `under_way`.
     asked: BTreeSet<String>,
 }
 
-impl<'a> Probes<'a> {
-    pub fn new(nodes: &'a Nodes, settings: &'a Settings) -> Self {
-        Probes {
+impl<'a> LeaderProbes<'a> {
+    pub fn new(nodes: &'a NodeConnections, settings: &'a ClientSettings) -> Self {
+        LeaderProbes {
             nodes,
             settings,
             under_way: FuturesUnordered::new(),

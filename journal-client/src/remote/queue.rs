@@ -26,8 +26,8 @@ use proto::{ENTRY_OVERHEAD_BYTES, JournalId, Position};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Duration, Instant};
 
-use crate::error::{AppendError, Reason, Refusal};
-use crate::journal::{Entry, Ticket};
+use crate::error::{AppendError, Refusal, RefusalReason};
+use crate::journal::{AppendTicket, Entry};
 
 /// While fewer messages than this are unanswered, the next message is sent at once, however small
 /// it is.
@@ -40,7 +40,7 @@ const RECOUNTED_MAX: usize = 32;
 
 /// Who owns the entries, which decides whether rejected entries are sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum QueueOwner {
     /// One caller's entries, in order. An entry is sent again only if the leader rejected it
     /// because leadership moved, and also rejected all entries after it. The first entry that fails
     /// in any other way ends the appender.
@@ -53,7 +53,7 @@ pub(super) enum Kind {
 
 /// How one append stream ended.
 #[derive(Debug)]
-pub(super) enum End {
+pub(super) enum StreamEnd {
     /// The server ended the stream with a refusal, so all entries that are still unanswered count
     /// as rejected.
     Refused(Refusal),
@@ -63,7 +63,7 @@ pub(super) enum End {
 
 /// An answer that no correct server gives on an append stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Violation {
+pub(super) enum ProtocolViolation {
     #[error("position {first} was acknowledged after position {previous}")]
     OutOfOrder { first: u64, previous: Position },
     #[error("an answer for {count} entries while {sent} are unanswered")]
@@ -78,13 +78,13 @@ pub(super) enum Violation {
 
 /// Whether the appender can continue with another stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum AfterStream {
     Another,
     Nothing,
 }
 
-pub(super) struct Queue {
-    kind: Kind,
+pub(super) struct AppendQueue {
+    kind: QueueOwner,
     journal: JournalId,
     message_bytes_max: usize,
     /// One permit per byte. An entry holds its permits from being queued until it is answered.
@@ -97,7 +97,7 @@ pub(super) struct Queue {
 
 struct State {
     phase: Phase,
-    /// Number of the current stream. The connection may still poll the [`Requests`] of an older
+    /// Number of the current stream. The connection may still poll the [`AppendRequests`] of an older
     /// stream, which must not get entries.
     stream: u64,
     /// Entries that a leader rejected and that will be sent again on the next stream.
@@ -115,14 +115,14 @@ struct State {
     /// The reason for which new entries are refused, once the appender has ended.
     ended: Option<Refusal>,
     /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the
-    /// queue will not send it again. An appender of `Kind::Own` must end then, because continuing
+    /// queue will not send it again. An appender of `QueueOwner::Own` must end then, because continuing
     /// would skip that entry.
     broken: bool,
     /// Whether the first entry rejected on this stream was urgent. [`applies_to_later_entry`] needs
     /// to know that.
     rejects_urgent: Option<bool>,
     last_position: Position,
-    /// Wakes the connection task that polls [`Requests`] for the next message.
+    /// Wakes the connection task that polls [`AppendRequests`] for the next message.
     request_waker: Option<Waker>,
 }
 
@@ -167,15 +167,15 @@ fn cost(entry: &Entry) -> usize {
         + ENTRY_OVERHEAD_BYTES
 }
 
-impl Queue {
+impl AppendQueue {
     pub fn new(
-        kind: Kind,
+        kind: QueueOwner,
         journal: JournalId,
         message_bytes_max: usize,
         budget_bytes: usize,
     ) -> Arc<Self> {
         let budget_bytes = budget_bytes.clamp(1, u32::MAX as usize);
-        Arc::new(Queue {
+        Arc::new(AppendQueue {
             kind,
             journal,
             message_bytes_max,
@@ -205,9 +205,9 @@ impl Queue {
     // ---- the callers' side -----------------------------------------------------------------
 
     /// Queues one entry, waiting until enough budget is free.
-    pub async fn push(&self, entry: Entry) -> Ticket {
+    pub async fn push(&self, entry: Entry) -> AppendTicket {
         let charged = self.reserve(cost(&entry)).await;
-        let (answer, ticket) = Ticket::new();
+        let (answer, ticket) = AppendTicket::new();
         self.enqueue(
             [Pending {
                 entry,
@@ -222,13 +222,13 @@ impl Queue {
     }
 
     /// Queues entries together and in order, waiting until enough budget is free.
-    pub async fn push_all(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+    pub async fn push_all(&self, entries: Vec<Entry>) -> Vec<AppendTicket> {
         let mut reserved = self.reserve(entries.iter().map(cost).sum()).await;
         let since = Instant::now();
         let mut tickets = Vec::with_capacity(entries.len());
         let mut pending = Vec::with_capacity(entries.len());
         for entry in entries {
-            let (answer, ticket) = Ticket::new();
+            let (answer, ticket) = AppendTicket::new();
             tickets.push(ticket);
             let charged = cost(&entry).min(reserved);
             reserved -= charged;
@@ -292,12 +292,12 @@ impl Queue {
 
     // ---- the stream's side -----------------------------------------------------------------
 
-    /// Begins a stream and returns its number. The stream gets entries only after [`Queue::open`].
+    /// Begins a stream and returns its number. The stream gets entries only after [`AppendQueue::open`].
     pub fn begin(&self) -> u64 {
         let mut state = self.state.lock();
         assert!(state.sent.is_empty(), "the last stream was not finished");
         debug_assert!(
-            self.kind == Kind::Shared || !state.broken,
+            self.kind == QueueOwner::Shared || !state.broken,
             "another stream would skip an entry that has failed"
         );
         state.assert_invariants();
@@ -374,16 +374,16 @@ impl Queue {
     }
 
     /// The server reports that the oldest sent entries are in the journal.
-    pub fn committed(&self, first: u64, last: u64) -> Result<(), Violation> {
+    pub fn committed(&self, first: u64, last: u64) -> Result<(), ProtocolViolation> {
         let count = last.checked_sub(first).and_then(|n| n.checked_add(1));
         let mut state = self.state.lock();
         if first <= state.last_position.0 {
-            return Err(Violation::OutOfOrder {
+            return Err(ProtocolViolation::OutOfOrder {
                 first,
                 previous: state.last_position,
             });
         }
-        let count = count.ok_or(Violation::InvalidRange { first, last })?;
+        let count = count.ok_or(ProtocolViolation::InvalidRange { first, last })?;
         let entries = state.answered(count)?;
         state.last_position = Position(last);
         // Entries in `returned` were rejected, but come before the ones just committed. Sending
@@ -409,7 +409,7 @@ impl Queue {
 
     /// The server reports that the oldest sent entries are not in the journal and never will be.
     /// The stream sends nothing more.
-    pub fn rejected(&self, count: u64, why: Refusal) -> Result<(), Violation> {
+    pub fn rejected(&self, count: u64, why: Refusal) -> Result<(), ProtocolViolation> {
         let mut state = self.state.lock();
         let entries = if count == 0 {
             Vec::new()
@@ -425,7 +425,7 @@ impl Queue {
     }
 
     /// The server reports that the outcome of the oldest sent entries is unknown.
-    pub fn unknown(&self, count: u64, why: String) -> Result<(), Violation> {
+    pub fn unknown(&self, count: u64, why: String) -> Result<(), ProtocolViolation> {
         let mut state = self.state.lock();
         let entries = state.answered(count)?;
         state.broken = true;
@@ -438,14 +438,14 @@ impl Queue {
 
     /// Ends the current stream: answers the entries left unanswered, and returns whether the
     /// appender can continue with another stream.
-    pub fn finish(&self, end: End) -> Next {
+    pub fn finish(&self, end: StreamEnd) -> AfterStream {
         let mut state = self.state.lock();
         let unanswered: Vec<Pending> = state.sent.drain(..).collect();
         state.sent_bytes = 0;
         state.messages.clear();
         let mut answers = match end {
-            End::Refused(why) => state.reject(self.kind, unanswered, why),
-            End::Lost(why) => {
+            StreamEnd::Refused(why) => state.reject(self.kind, unanswered, why),
+            StreamEnd::Lost(why) => {
                 state.broken |= !unanswered.is_empty();
                 unknown(unanswered, why)
             }
@@ -454,16 +454,16 @@ impl Queue {
         state.stream += 1;
         let request_waker = state.request_waker.take();
         let next = match self.kind {
-            Kind::Shared => {
+            QueueOwner::Shared => {
                 let returned = std::mem::take(&mut state.returned);
                 state.waiting.put_before(returned);
-                Next::Another
+                AfterStream::Another
             }
-            Kind::Own if state.broken => {
+            QueueOwner::Own if state.broken => {
                 answers.extend(state.end(stream_ended()));
-                Next::Nothing
+                AfterStream::Nothing
             }
-            Kind::Own => Next::Another,
+            QueueOwner::Own => AfterStream::Another,
         };
         drop(state);
         self.answer(answers);
@@ -475,15 +475,15 @@ impl Queue {
 
     /// Waits until there are entries that need a stream, or until the appender is closed or has
     /// ended.
-    pub async fn wanted(&self) -> Wanted {
+    pub async fn wanted(&self) -> DriverStep {
         loop {
             {
                 let state = self.state.lock();
                 if !state.waiting.is_empty() || !state.returned.is_empty() {
-                    return Wanted::Stream;
+                    return DriverStep::Stream;
                 }
                 if state.closed || state.ended.is_some() {
-                    return Wanted::Nothing;
+                    return DriverStep::Nothing;
                 }
             }
             self.wanted.notified().await;
@@ -552,7 +552,7 @@ impl Queue {
 
 /// What the driver of a queue should do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum DriverStep {
     Stream,
     Nothing,
 }
@@ -638,7 +638,7 @@ impl State {
 
     fn poll_take(
         &mut self,
-        queue: &Queue,
+        queue: &AppendQueue,
         stream: u64,
         cx: &mut Context<'_>,
         answers: &mut Answers,
@@ -663,7 +663,7 @@ impl State {
         let mut bytes = 0;
         let may_take = self.phase != Phase::Idle && !self.is_held();
         while may_take && let Some(first) = self.waiting.first() {
-            if queue.kind == Kind::Shared && first.answer.is_closed() {
+            if queue.kind == QueueOwner::Shared && first.answer.is_closed() {
                 let first = self.waiting.pop_front().expect("the queue is not empty");
                 answers.push((first, AppendError::Unknown(String::new())));
                 continue;
@@ -678,7 +678,7 @@ impl State {
                 let first = self.waiting.pop_front().expect("the queue is not empty");
                 let why = too_large(first.entry.payload.len(), entry_bytes_max);
                 answers.push((first, AppendError::Rejected(why)));
-                if queue.kind == Kind::Own {
+                if queue.kind == QueueOwner::Own {
                     self.broken = true;
                     self.phase = Phase::Leaving;
                     return Poll::Ready(None);
@@ -710,7 +710,7 @@ impl State {
         if !entries.is_empty() {
             self.messages.push_back(entries.len());
             self.assert_invariants();
-            // The id is 0 here, because `Requests` has already named the journal in the stream's
+            // The id is 0 here, because `AppendRequests` has already named the journal in the stream's
             // first message.
             return Poll::Ready(Some(wire::AppendRequest {
                 entries,
@@ -725,10 +725,10 @@ impl State {
     }
 
     /// Removes and returns the oldest `count` sent entries.
-    fn answered(&mut self, count: u64) -> Result<Vec<Pending>, Violation> {
+    fn answered(&mut self, count: u64) -> Result<Vec<Pending>, ProtocolViolation> {
         let sent = self.sent.len();
         if count == 0 || count > sent as u64 {
-            return Err(Violation::WrongCount { count, sent });
+            return Err(ProtocolViolation::WrongCount { count, sent });
         }
         let count = count as usize;
         let entries: Vec<Pending> = self.sent.drain(..count).collect();
@@ -748,11 +748,11 @@ impl State {
 
     /// Moves the rejected entries that will be sent again to `returned`. Returns the errors for the
     /// other entries.
-    fn reject(&mut self, kind: Kind, entries: Vec<Pending>, why: Refusal) -> Answers {
+    fn reject(&mut self, kind: QueueOwner, entries: Vec<Pending>, why: Refusal) -> Answers {
         if why.reason.is_node_specific() {
             let resend = match kind {
-                Kind::Own => why.reason == Reason::Moved,
-                Kind::Shared => true,
+                QueueOwner::Own => why.reason == RefusalReason::Moved,
+                QueueOwner::Shared => true,
             };
             if resend {
                 self.returned.extend(entries);
@@ -770,7 +770,7 @@ impl State {
             if is_first || applies_to_later_entry(why.reason, first_is_urgent, pending.entry.urgent)
             {
                 answers.push((pending, AppendError::Rejected(why.clone())));
-            } else if kind == Kind::Shared {
+            } else if kind == QueueOwner::Shared {
                 self.returned.push_back(pending);
             } else {
                 answers.push((pending, AppendError::Rejected(stream_ended())));
@@ -797,15 +797,15 @@ impl State {
 
 /// The requests of one append stream: first the journal's id, then the waiting entries, message by
 /// message.
-pub(super) struct Requests {
-    queue: Arc<Queue>,
+pub(super) struct AppendRequests {
+    queue: Arc<AppendQueue>,
     stream: u64,
     first: Option<wire::AppendRequest>,
 }
 
-impl Requests {
+impl AppendRequests {
     pub fn new(
-        queue: Arc<Queue>,
+        queue: Arc<AppendQueue>,
         stream: u64,
         mark: Option<wire::Mark>,
         at: Option<Position>,
@@ -816,7 +816,7 @@ impl Requests {
             mark,
             at: at.map(|at| at.0),
         };
-        Requests {
+        AppendRequests {
             queue,
             stream,
             first: Some(first),
@@ -824,7 +824,7 @@ impl Requests {
     }
 }
 
-impl futures::Stream for Requests {
+impl futures::Stream for AppendRequests {
     type Item = wire::AppendRequest;
 
     fn poll_next(
@@ -861,27 +861,27 @@ fn unknown(entries: Vec<Pending>, why: String) -> Answers {
 /// When the server rejects an entry, it also rejects all entries that follow it, even acceptable
 /// ones. Returns whether `reason`, which the server gave for the first entry, also holds for one of
 /// those later entries.
-fn applies_to_later_entry(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
+fn applies_to_later_entry(reason: RefusalReason, first_is_urgent: bool, is_urgent: bool) -> bool {
     match reason {
-        Reason::TooLarge | Reason::BadChecksum => false,
+        RefusalReason::TooLarge | RefusalReason::BadChecksum => false,
         // Space runs out for ordinary entries first, so an urgent entry may still fit after an
         // ordinary one did not.
-        Reason::OutOfSpace | Reason::Quota => first_is_urgent || !is_urgent,
-        Reason::Rate => first_is_urgent == is_urgent,
+        RefusalReason::OutOfSpace | RefusalReason::Quota => first_is_urgent || !is_urgent,
+        RefusalReason::Rate => first_is_urgent == is_urgent,
         _ => true,
     }
 }
 
 fn stream_ended() -> Refusal {
     Refusal::new(
-        Reason::StreamEnded,
+        RefusalReason::StreamEnded,
         "an earlier entry of this stream was not appended",
     )
 }
 
 fn too_large(bytes: usize, max: usize) -> Refusal {
     Refusal::new(
-        Reason::TooLarge,
+        RefusalReason::TooLarge,
         format!("an entry of {bytes} bytes; the limit is {max}"),
     )
 }

@@ -9,33 +9,33 @@ use futures::{StreamExt, future, stream};
 use proto::journal::{self as wire, tail_reply};
 use proto::{BranchMark, JournalId, JournalName, Position};
 
-use super::admin::Repeat;
-use super::{Admin, RunReader, Settings, description};
+use super::admin::RepeatPolicy;
+use super::{AdminClient, ClientSettings, RunReader, description};
 use crate::error::{Error, TailError};
-use crate::journal::{Description, ReadJournal, Run, Tail, TailStream};
+use crate::journal::{CheckedTail, EntryRun, JournalDescription, ReadJournal, TailStream};
 
 /// Longest wait for an answer about a retired journal. It is long, because the node may first have
 /// to read and verify the whole log. Keep-alives detect a dead node much earlier.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
-impl Admin {
+impl AdminClient {
     /// Makes the node at this address set its data of this cluster aside, and waits until it has
-    /// restarted empty. May be repeated. The node refuses with [`Reason::NotReady`](crate::Reason)
-    /// unless its own [`Survey`](super::Survey) shows that the quorum is lost. Takes about
-    /// [`Settings::admin_timeout`] at most.
+    /// restarted empty. May be repeated. The node refuses with [`RefusalReason::NotReady`](crate::RefusalReason)
+    /// unless its own [`NodeSurvey`](super::NodeSurvey) shows that the quorum is lost. Takes about
+    /// [`ClientSettings::admin_timeout`] at most.
     pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
         self.retire_without(address, cluster_id, &[]).await
     }
 
-    /// Like [`Admin::retire`], but the silent nodes in `gone` count as lost: see
-    /// [`Survey::gone`](super::Survey::gone).
+    /// Like [`AdminClient::retire`], but the silent nodes in `gone` count as lost: see
+    /// [`NodeSurvey::gone`](super::NodeSurvey::gone).
     pub async fn retire_without(
         &self,
         address: &str,
         cluster_id: &str,
         gone: &[String],
     ) -> Result<(), Error> {
-        let settings = Settings {
+        let settings = ClientSettings {
             leader_timeout: self.settings.admin_timeout,
             ..self.settings.clone()
         };
@@ -47,25 +47,25 @@ impl Admin {
             };
             Ok(async move { node.retire(request).await })
         };
-        Admin::new(self.nodes.clone(), settings)
-            .ask(Some(address), Repeat::Always, retire)
+        AdminClient::new(self.nodes.clone(), settings)
+            .ask(Some(address), RepeatPolicy::Always, retire)
             .await
             .map(drop)
     }
 
     /// Opens a journal in a retired directory of the node at this address, or in the data that the
     /// node runs on, if `directory` is the name that this data would get. Refused with
-    /// [`Reason::NoSuchJournal`](crate::Reason) if the directory has no such journal, and with
-    /// [`Reason::Invalid`](crate::Reason) if the log is damaged or missing.
+    /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason) if the directory has no such journal, and with
+    /// [`RefusalReason::Invalid`](crate::RefusalReason) if the log is damaged or missing.
     pub async fn retired_journal(
         &self,
         address: &str,
         directory: &str,
         name: &JournalName,
     ) -> Result<RetiredJournal, Error> {
-        let admin = Admin::new(
+        let admin = AdminClient::new(
             self.nodes.clone(),
-            Settings {
+            ClientSettings {
                 admin_timeout: OPEN_TIMEOUT,
                 ..self.settings.clone()
             },
@@ -78,7 +78,9 @@ impl Admin {
             };
             Ok(async move { node.describe_retired(request).await })
         };
-        let reply = admin.ask(Some(address), Repeat::Always, describe).await?;
+        let reply = admin
+            .ask(Some(address), RepeatPolicy::Always, describe)
+            .await?;
         RetiredJournal::new(
             reply,
             Arc::new(OnNode {
@@ -98,7 +100,7 @@ pub trait RetiredLogs: Send + Sync {
 }
 
 struct OnNode {
-    admin: Admin,
+    admin: AdminClient,
     address: String,
     directory: String,
 }
@@ -116,7 +118,7 @@ impl RetiredLogs for OnNode {
             Ok(async move { node.read_retired(request).await })
         };
         self.admin
-            .ask(Some(&self.address), Repeat::Always, read)
+            .ask(Some(&self.address), RepeatPolicy::Always, read)
             .await
     }
 }
@@ -126,7 +128,7 @@ impl RetiredLogs for OnNode {
 #[derive(Clone)]
 pub struct RetiredJournal {
     logs: Arc<dyn RetiredLogs>,
-    description: Description,
+    description: JournalDescription,
     committed: Position,
     marks: Vec<BranchMark>,
     others: Vec<String>,
@@ -160,7 +162,7 @@ impl RetiredJournal {
 
     /// Has the ids of the old cluster, the term of the last entry, and only the checkpoints that
     /// can be read.
-    pub fn description(&self) -> &Description {
+    pub fn description(&self) -> &JournalDescription {
         &self.description
     }
 
@@ -187,7 +189,7 @@ impl RetiredJournal {
         self.retention
     }
 
-    async fn read(&self, reader: &mut RunReader) -> Result<Run, TailError> {
+    async fn read(&self, reader: &mut RunReader) -> Result<EntryRun, TailError> {
         let from = reader.next.0;
         match self.logs.read(self.description.id.0, from).await?.kind {
             Some(tail_reply::Kind::Run(run)) if run.to > from => reader.take(run),
@@ -219,14 +221,14 @@ impl ReadJournal for RetiredJournal {
         Ok(runs.boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
-        let Description {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
+        let JournalDescription {
             start, tail, term, ..
         } = self.description;
-        Ok(Tail { start, tail, term })
+        Ok(CheckedTail { start, tail, term })
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         Ok(self.description.clone())
     }
 
@@ -239,7 +241,7 @@ impl ReadJournal for RetiredJournal {
             .and_then(|it| it.registered);
         // For an unknown id, let the node answer the first read with an error.
         let tail = registered.map_or(Position(u64::MAX), |it| it.end);
-        let description = Description {
+        let description = JournalDescription {
             id,
             start: Position(1),
             tail,

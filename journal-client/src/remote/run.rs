@@ -6,10 +6,10 @@ use proto::Position;
 use proto::journal as wire;
 
 use crate::error::TailError;
-use crate::journal::{Run, TailEntry};
+use crate::journal::{EntryRun, TailEntry};
 
-impl From<Run> for wire::TailRun {
-    fn from(run: Run) -> wire::TailRun {
+impl From<EntryRun> for wire::TailRun {
+    fn from(run: EntryRun) -> wire::TailRun {
         let mut writers: Vec<String> = Vec::new();
         let entry = |entry: TailEntry| {
             let writer = match writers.iter().position(|known| **known == *entry.writer) {
@@ -67,7 +67,7 @@ impl RunReader {
 
     /// Accepts a run if it begins where the last one ended, its entries lie in order within its
     /// range, and their checksums and writers are valid. Anything else is an error.
-    pub fn take(&mut self, run: wire::TailRun) -> Result<Run, TailError> {
+    pub fn take(&mut self, run: wire::TailRun) -> Result<EntryRun, TailError> {
         let broken = |at: u64, why: String| {
             Err(TailError::Broken {
                 at: Position(at),
@@ -134,7 +134,7 @@ impl RunReader {
             .max(Position(run.watermark))
             .max(self.tail_lower_bound(&entries));
         self.term = self.term.max(run.term);
-        Ok(Run {
+        Ok(EntryRun {
             from: Position(run.from),
             to: self.next,
             entries,
@@ -206,7 +206,7 @@ mod tests {
         })
     }
 
-    fn read(runs: &[wire::TailRun]) -> Result<Vec<Run>, TailError> {
+    fn read(runs: &[wire::TailRun]) -> Result<Vec<EntryRun>, TailError> {
         let mut reader = RunReader::new(Position(runs[0].from));
         runs.iter().map(|run| reader.take(run.clone())).collect()
     }

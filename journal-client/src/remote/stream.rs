@@ -13,9 +13,9 @@ use proto::journal::append_reply::Outcome;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Streaming;
 
-use super::leader::{Failure, Leader, SILENT};
-use super::queue::{End, Next, Queue, Requests, Violation};
-use crate::error::{Error, Reason, Refusal};
+use super::leader::{FailedAttempt, LeaderTracker, SILENT};
+use super::queue::{AfterStream, AppendQueue, AppendRequests, ProtocolViolation, StreamEnd};
+use crate::error::{Error, Refusal, RefusalReason};
 use crate::refusal::error_of_status;
 
 /// After the client learns of a newer term, it waits this long for the remaining answers of the old
@@ -26,9 +26,9 @@ use crate::refusal::error_of_status;
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
-pub(super) struct AppendStream {
-    queue: Arc<Queue>,
-    leader: Arc<Leader>,
+pub(super) struct OpenAppendStream {
+    queue: Arc<AppendQueue>,
+    leader: Arc<LeaderTracker>,
     address: String,
     replies: Streaming<wire::AppendReply>,
     term: u64,
@@ -37,7 +37,7 @@ pub(super) struct AppendStream {
 /// Guards a stream while it is being opened. If the guard is dropped before the server has opened
 /// the stream, the guard closes the request side, so that the server is not left with an abandoned
 /// stream.
-struct OpeningGuard<'a>(&'a Queue);
+struct OpeningGuard<'a>(&'a AppendQueue);
 
 impl Drop for OpeningGuard<'_> {
     fn drop(&mut self) {
@@ -48,14 +48,14 @@ impl Drop for OpeningGuard<'_> {
 /// Opens a stream for the queue at the current leader, in one attempt. `at` makes the stream
 /// conditional.
 pub(super) async fn open(
-    queue: &Arc<Queue>,
-    leader: &Arc<Leader>,
+    queue: &Arc<AppendQueue>,
+    leader: &Arc<LeaderTracker>,
     at: Option<Position>,
-) -> Result<AppendStream, Failure> {
+) -> Result<OpenAppendStream, FailedAttempt> {
     let address = match leader.find().await {
         Ok(address) => address,
         Err(error) => {
-            return Err(Failure {
+            return Err(FailedAttempt {
                 error,
                 retry_at_once: false,
             });
@@ -63,7 +63,7 @@ pub(super) async fn open(
     };
     let stream = queue.begin();
     let _begun = OpeningGuard(queue);
-    let requests = Requests::new(queue.clone(), stream, leader.marks.last(), at);
+    let requests = AppendRequests::new(queue.clone(), stream, leader.marks.last(), at);
     let opening = async {
         let mut client = leader.nodes.writing(&address)?;
         let status = |status| error_of_status(&status);
@@ -82,16 +82,16 @@ pub(super) async fn open(
         }
     };
     let opened = leader.unless_replaced(&address, opening).await;
-    let opened = opened.ok_or_else(Failure::replaced)?;
+    let opened = opened.ok_or_else(FailedAttempt::replaced)?;
     let (replies, term, opened) = opened.map_err(|error| leader.classify(&address, error))?;
     if term < leader.newest_term() {
         // The node does not know yet that there is a newer leader.
         leader.failed(&address);
         let why = Refusal::new(
-            Reason::NotLeader,
+            RefusalReason::NotLeader,
             format!("{address} is the leader of an old term"),
         );
-        return Err(Failure {
+        return Err(FailedAttempt {
             error: Error::Refused(why),
             retry_at_once: false,
         });
@@ -99,14 +99,14 @@ pub(super) async fn open(
     leader.leads(&address, term);
     if at.is_some() && !opened.conditional {
         let why = format!("{address} does not know conditional appends: upgrade the nodes");
-        return Err(Failure {
+        return Err(FailedAttempt {
             error: Error::Protocol(why),
             retry_at_once: false,
         });
     }
     queue.open(opened.entry_bytes_max, opened.inflight_bytes_max);
     leader.metrics.streams.increment(1);
-    Ok(AppendStream {
+    Ok(OpenAppendStream {
         queue: queue.clone(),
         leader: leader.clone(),
         address,
@@ -115,18 +115,18 @@ pub(super) async fn open(
     })
 }
 
-impl AppendStream {
+impl OpenAppendStream {
     pub fn term(&self) -> u64 {
         self.term
     }
 
     /// Forwards answers to the queue until the client or the server ends the stream.
-    pub async fn run(mut self) -> Next {
+    pub async fn run(mut self) -> AfterStream {
         let end = self.read().await;
         let metrics = &self.leader.metrics;
         let unanswered = self.queue.in_flight().0 as u64;
         match &end {
-            End::Refused(refusal) => {
+            StreamEnd::Refused(refusal) => {
                 metrics.rejected.increment(unanswered);
                 // Forget the leader only if the refusal concerns the node, such as `NotLeader`. If
                 // it concerns the entry, such as `TooLarge`, the node is still the leader.
@@ -134,7 +134,7 @@ impl AppendStream {
                     self.leader.refused(&self.address, refusal);
                 }
             }
-            End::Lost(why) => {
+            StreamEnd::Lost(why) => {
                 metrics.unknown.increment(unanswered);
                 metrics.streams_lost.increment(1);
                 tracing::debug!(node = %self.address, term = self.term, why, "append stream lost");
@@ -149,7 +149,7 @@ impl AppendStream {
         next
     }
 
-    async fn read(&mut self) -> End {
+    async fn read(&mut self) -> StreamEnd {
         let leader = self.leader.clone();
         let newer = leader.newer_than(self.term).fuse();
         tokio::pin!(newer);
@@ -171,13 +171,13 @@ impl AppendStream {
             last_rejection = rejection(&reply);  silent_since =  None;
                                     if let Err(violation) = self.on_reply(reply) {
                                         tracing::error!(node = %self.address, %violation, "append protocol violated");
-                                        return End::Lost(format!("{} violates the protocol: {violation}", self.address));
+                                        return StreamEnd::Lost(format!("{} violates the protocol: {violation}", self.address));
                                     }
                                     self.leader.metrics.unanswered_bytes.set(self.queue.in_flight().1 as f64);
                                 }
                                 Ok(None) => return match last_rejection {
-                                    Some(refusal) => End::Refused(refusal),
-                                    None => End::Lost(format!("{} ended the append stream", self.address)),
+                                    Some(refusal) => StreamEnd::Refused(refusal),
+                                    None => StreamEnd::Lost(format!("{} ended the append stream", self.address)),
                                 },
                                 // Even if the gRPC status carries a refusal, it does not show which entries the
                                 // node had accepted. So the stream counts as lost, which makes the outcome of
@@ -185,7 +185,7 @@ impl AppendStream {
                                 Err(status) => {
                                     let address = &self.address;
                                     let why = status.message();
-                                    return End::Lost(format!("the append stream to {address} broke: {why}"));
+                                    return StreamEnd::Lost(format!("the append stream to {address} broke: {why}"));
                                 }
                             },
                             () = &mut newer => {
@@ -199,14 +199,14 @@ impl AppendStream {
                                 check.as_mut().reset(next);
                             }
                             () = &mut leave_timeout => {
-                                return End::Lost(format!(
+                                return StreamEnd::Lost(format!(
                                     "{}, leader of term {}, did not answer after a newer leader was elected",
                                     self.address, self.term,
                                 ));
                             }
                         }
             if self.leader.newest_term() > self.term && !self.queue.unanswered() {
-                return End::Lost(format!(
+                return StreamEnd::Lost(format!(
                     "{} is no longer the leader of term {}",
                     self.address, self.term
                 ));
@@ -214,7 +214,7 @@ impl AppendStream {
         }
     }
 
-    fn on_reply(&mut self, reply: wire::AppendReply) -> Result<(), Violation> {
+    fn on_reply(&mut self, reply: wire::AppendReply) -> Result<(), ProtocolViolation> {
         match reply.outcome {
             Some(Outcome::Committed(wire::Committed { first, last })) => {
                 self.leader.saw_tail(Position(last.saturating_add(1)));
@@ -234,8 +234,8 @@ impl AppendStream {
                 self.leader.metrics.unknown.increment(count);
                 Ok(())
             }
-            Some(Outcome::Opened(_)) => Err(Violation::OpenedTwice),
-            None => Err(Violation::NoOutcome),
+            Some(Outcome::Opened(_)) => Err(ProtocolViolation::OpenedTwice),
+            None => Err(ProtocolViolation::NoOutcome),
         }
     }
 }

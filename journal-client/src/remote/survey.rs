@@ -12,7 +12,7 @@ use futures::future::join_all;
 use proto::NodeKind;
 use proto::journal::{Members, NamedNode, RetiredDirectory};
 
-use super::{Admin, NodeStatus};
+use super::{AdminClient, NodeStatus};
 use crate::error::Error;
 
 /// Limit on the addresses that one survey asks, because answers may name any number of them.
@@ -20,18 +20,18 @@ const ADDRESSES_MAX: usize = 256;
 
 /// The answers of all nodes by address, whatever cluster they belong to.
 #[derive(Debug, Clone, Default)]
-pub struct Survey {
+pub struct NodeSurvey {
     pub nodes: BTreeMap<String, Result<NodeStatus, Error>>,
     /// The names or addresses of the machines that the operator has given up. This counts only
     /// while they are silent.
     pub gone: Vec<String>,
 }
 
-impl Admin {
+impl AdminClient {
     /// Asks the nodes that this client knows, and then every address that an answer names.
-    pub async fn survey(&self) -> Survey {
+    pub async fn survey(&self) -> NodeSurvey {
         let admin = self.cluster().fresh().admin();
-        let mut survey = Survey::default();
+        let mut survey = NodeSurvey::default();
         let mut to_ask = self.nodes.addresses();
         while !to_ask.is_empty() {
             let replies = join_all(to_ask.iter().map(|address| admin.status(address))).await;
@@ -42,7 +42,7 @@ impl Admin {
     }
 }
 
-impl Survey {
+impl NodeSurvey {
     /// The clusters that answering nodes belong to.
     pub fn clusters(&self) -> BTreeSet<&str> {
         self.answers()
@@ -376,8 +376,8 @@ mod tests {
         }
     }
 
-    fn survey(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
-        Survey {
+    fn survey(nodes: impl IntoIterator<Item = NodeStatus>) -> NodeSurvey {
+        NodeSurvey {
             nodes: nodes
                 .into_iter()
                 .map(|node| (node.address.clone(), Ok(node)))
@@ -465,7 +465,7 @@ mod tests {
     fn silent_voters_are_lost_only_if_the_operator_gives_them_up() {
         let lost = |gone: &[&str], nodes: Vec<NodeStatus>| {
             let gone = gone.iter().map(|it| it.to_string()).collect();
-            Survey {
+            NodeSurvey {
                 gone,
                 ..survey(nodes)
             }

@@ -13,12 +13,12 @@ use proto::journal::tail_reply::Kind;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::leader::{Failure, Leader, answer_of, no_answer};
+use super::leader::{FailedAttempt, LeaderTracker, answer_of, no_answer};
 use super::own::OwnNode;
 use super::run::RunReader;
 use crate::backoff::Backoff;
-use crate::error::{Error, Reason, TailError};
-use crate::journal::{Run, TailStream};
+use crate::error::{Error, RefusalReason, TailError};
+use crate::journal::{EntryRun, TailStream};
 use crate::refusal::error_of_status;
 
 /// Which node a tail is read from.
@@ -46,7 +46,7 @@ const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Opens a tail. Returns once a node serves it. Fails on a permanent refusal, or after
 /// `leader_timeout`.
 pub(super) async fn tail(
-    leader: Arc<Leader>,
+    leader: Arc<LeaderTracker>,
     prefer: TailFrom,
     from: Position,
 ) -> Result<TailStream, Error> {
@@ -69,12 +69,12 @@ pub(super) async fn tail(
 }
 
 /// Continues a tail at the leader. Like any open tail, it waits as long as no node serves it.
-pub(super) fn resume(leader: Arc<Leader>, from: Position) -> TailStream {
+pub(super) fn resume(leader: Arc<LeaderTracker>, from: Position) -> TailStream {
     RemoteTail::new(leader, TailFrom::Leader, from).into_stream()
 }
 
 struct RemoteTail {
-    leader: Arc<Leader>,
+    leader: Arc<LeaderTracker>,
     prefer: TailFrom,
     reader: RunReader,
     source: Option<Source>,
@@ -119,7 +119,7 @@ enum Chosen {
 
 /// What happened on a source.
 enum Event {
-    Run(Run),
+    Run(EntryRun),
     /// The stream ends for its reader.
     End(TailError),
     /// The node sent an invalid run.
@@ -131,7 +131,7 @@ enum Event {
 }
 
 impl RemoteTail {
-    fn new(leader: Arc<Leader>, prefer: TailFrom, from: Position) -> RemoteTail {
+    fn new(leader: Arc<LeaderTracker>, prefer: TailFrom, from: Position) -> RemoteTail {
         RemoteTail {
             leader,
             prefer,
@@ -154,7 +154,7 @@ impl RemoteTail {
         runs.boxed()
     }
 
-    async fn next(&mut self) -> Option<Result<Run, TailError>> {
+    async fn next(&mut self) -> Option<Result<EntryRun, TailError>> {
         if self.ended {
             return None;
         }
@@ -232,7 +232,7 @@ impl RemoteTail {
         tokio::time::sleep(self.backoff.next_delay()).await;
     }
 
-    fn end(&mut self, error: TailError) -> Option<Result<Run, TailError>> {
+    fn end(&mut self, error: TailError) -> Option<Result<EntryRun, TailError>> {
         self.ended = true;
         self.source = None;
         Some(Err(error))
@@ -250,7 +250,7 @@ impl RemoteTail {
                     .await;
                 (
                     address,
-                    opened.unwrap_or_else(|| Err(Failure::replaced().error)),
+                    opened.unwrap_or_else(|| Err(FailedAttempt::replaced().error)),
                 )
             }
             Chosen::Other(address) => {
@@ -279,7 +279,7 @@ impl RemoteTail {
             Err(error) => {
                 let not_the_leader = match &error {
                     Error::Unavailable(_) => true,
-                    Error::Refused(refusal) => refusal.reason == Reason::WrongCluster,
+                    Error::Refused(refusal) => refusal.reason == RefusalReason::WrongCluster,
                     Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => false,
                 };
                 if self.prefer == TailFrom::Leader && not_the_leader {
@@ -326,7 +326,7 @@ impl RemoteTail {
 }
 
 async fn open(
-    leader: &Leader,
+    leader: &LeaderTracker,
     address: &str,
     from: Position,
 ) -> Result<Streaming<wire::TailReply>, Error> {
@@ -339,7 +339,7 @@ async fn open(
 }
 
 /// Searches for the leader until one is known, beginning after `delay`.
-fn search(leader: Arc<Leader>, delay: Duration) -> BoxFuture<'static, String> {
+fn search(leader: Arc<LeaderTracker>, delay: Duration) -> BoxFuture<'static, String> {
     async move {
         tokio::time::sleep(delay).await;
         let mut backoff = Backoff::LEADER;
@@ -356,7 +356,7 @@ fn search(leader: Arc<Leader>, delay: Duration) -> BoxFuture<'static, String> {
 impl Source {
     async fn next(
         &mut self,
-        leader: &Arc<Leader>,
+        leader: &Arc<LeaderTracker>,
         reader: &mut RunReader,
         stall_timeout: &mut Duration,
     ) -> Event {
@@ -405,7 +405,7 @@ impl Source {
     fn on_reply(
         &mut self,
         reply: Result<Option<wire::TailReply>, tonic::Status>,
-        leader: &Leader,
+        leader: &LeaderTracker,
         reader: &mut RunReader,
     ) -> Event {
         let reply = match reply {

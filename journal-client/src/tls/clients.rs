@@ -14,13 +14,13 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::roles::{self, Role};
-use super::trust::Trust;
-use super::{Identity, TlsError, read_certificates, signatures};
+use super::roles::{self, CertificateRole};
+use super::trust::TrustedAuthorities;
+use super::{TlsError, TlsIdentity, read_certificates, signatures};
 
 /// What a server requires of a client's certificate.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Clients {
+pub struct ClientRequirements {
     /// Certificates (PEM) of the authorities that must have issued the client's certificate.
     pub ca: PathBuf,
     /// A file with the revocation lists of those authorities. It holds one or more lists in PEM, or
@@ -35,13 +35,13 @@ pub struct Clients {
     /// usage must allow server authentication.
     pub servers_only: bool,
     /// The role that the certificate must have. `None` turns this check off.
-    pub role: Option<Role>,
+    pub role: Option<CertificateRole>,
 }
 
-impl Clients {
+impl ClientRequirements {
     /// Admits every client with a certificate of these authorities.
-    pub fn of(ca: PathBuf) -> Clients {
-        Clients {
+    pub fn of(ca: PathBuf) -> ClientRequirements {
+        ClientRequirements {
             ca,
             revoked: None,
             names: Vec::new(),
@@ -87,18 +87,21 @@ fn is_for_servers(der: &[u8]) -> bool {
         .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
-/// Checks the other end's certificate against everything that [`Clients`] requires.
+/// Checks the other end's certificate against everything that [`ClientRequirements`] requires.
 #[derive(Debug)]
-pub(super) struct Verifier {
-    pub trust: Trust,
-    clients: Clients,
+pub(super) struct CertificateVerifier {
+    pub trust: TrustedAuthorities,
+    clients: ClientRequirements,
     /// The names in this end's certificate.
     own: Vec<String>,
 }
 
-impl Verifier {
-    pub fn new(clients: &Clients, own: Option<&Identity>) -> Result<Verifier, TlsError> {
-        let trust = Trust::read(&clients.ca, clients.revoked.as_deref())?;
+impl CertificateVerifier {
+    pub fn new(
+        clients: &ClientRequirements,
+        own: Option<&TlsIdentity>,
+    ) -> Result<CertificateVerifier, TlsError> {
+        let trust = TrustedAuthorities::read(&clients.ca, clients.revoked.as_deref())?;
         let chain = own
             .map(|own| read_certificates(&own.cert))
             .transpose()?
@@ -107,7 +110,7 @@ impl Verifier {
             .first()
             .and_then(|own| roles::names(own).ok())
             .unwrap_or_default();
-        Ok(Verifier {
+        Ok(CertificateVerifier {
             trust,
             clients: clients.clone(),
             own,
@@ -115,7 +118,7 @@ impl Verifier {
     }
 
     pub fn check_names(&self, other: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let Clients {
+        let ClientRequirements {
             names,
             common_names,
             role,
@@ -138,7 +141,7 @@ impl Verifier {
     }
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for CertificateVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.trust.subjects
     }
@@ -204,10 +207,10 @@ mod tests {
             let certificate = params
                 .signed_by(&KeyPair::generate().unwrap(), &issuer)
                 .unwrap();
-            let verifier = Verifier::new(
-                &Clients {
+            let verifier = CertificateVerifier::new(
+                &ClientRequirements {
                     servers_only,
-                    ..Clients::of(ca.clone())
+                    ..ClientRequirements::of(ca.clone())
                 },
                 None,
             )

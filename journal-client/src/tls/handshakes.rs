@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 /// The handshakes under way.
 #[derive(Debug)]
-pub struct Handshakes {
+pub struct PendingHandshakes {
     limit: usize,
     pending: Mutex<Pending>,
 }
@@ -36,9 +36,9 @@ struct Pending {
     ranks: BTreeSet<(usize, Reverse<u64>, Source)>,
 }
 
-impl Handshakes {
-    pub fn new(limit: usize) -> Handshakes {
-        Handshakes {
+impl PendingHandshakes {
+    pub fn new(limit: usize) -> PendingHandshakes {
+        PendingHandshakes {
             limit,
             pending: Mutex::default(),
         }
@@ -107,7 +107,7 @@ impl Pending {
 
 /// Counts a handshake until this is dropped.
 struct Slot<'a> {
-    handshakes: &'a Handshakes,
+    handshakes: &'a PendingHandshakes,
     source: Source,
     number: u64,
 }
@@ -130,7 +130,7 @@ mod tests {
     /// Begins a silent handshake for each address, with a limit of three. Returns the indexes of
     /// the evicted ones.
     fn evicted(addresses: &[&str]) -> Vec<usize> {
-        let handshakes = Handshakes::new(3);
+        let handshakes = PendingHandshakes::new(3);
         let begin = |address: &&str| {
             let mut silent =
                 Box::pin(handshakes.run(address.parse().ok(), std::future::pending::<()>()));

@@ -33,23 +33,23 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use x509_parser::certificate::{Validity, X509Certificate};
 use x509_parser::prelude::{FromDer, X509Version};
 
-use clients::Verifier;
-pub use clients::{Clients, common_name, is_valid_for};
-pub use handshakes::Handshakes;
+use clients::CertificateVerifier;
+pub use clients::{ClientRequirements, common_name, is_valid_for};
+pub use handshakes::PendingHandshakes;
 pub use read_ahead::ReadAhead;
 pub use refused::log_refused;
-pub use roles::{Role, matches, names};
+pub use roles::{CertificateRole, matches, names};
 pub use signatures::signing_key;
 use trust::ServerVerifier;
 
 /// Certificate files of a node or a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
+pub struct TlsFiles {
     /// Certificates (PEM) of the authorities that must have issued the peer's certificate.
     pub ca: PathBuf,
     /// This side's certificate chain (PEM) and key (PEM). Optional for a client, required for a
     /// server.
-    pub identity: Option<Identity>,
+    pub identity: Option<TlsIdentity>,
     /// The name or IP address that the server's certificate must contain. `None`: the host part of
     /// the server's address.
     pub server_name: Option<String>,
@@ -57,7 +57,7 @@ pub struct Tls {
 
 /// A certificate chain and its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
+pub struct TlsIdentity {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
@@ -93,7 +93,7 @@ pub enum TlsError {
     NoCommonVersion(String),
 }
 
-impl Tls {
+impl TlsFiles {
     /// The name that the certificate of the server at `host` must contain.
     pub fn server_name_of(&self, host: &str) -> Result<ServerName<'static>, TlsError> {
         let name = self.server_name.as_deref().unwrap_or(host);
@@ -101,10 +101,10 @@ impl Tls {
     }
 
     /// The configuration for connecting to a server with this role.
-    pub fn client_config(&self, role: Role) -> Result<ClientConfig, TlsError> {
-        let servers = Clients {
+    pub fn client_config(&self, role: CertificateRole) -> Result<ClientConfig, TlsError> {
+        let servers = ClientRequirements {
             role: Some(role),
-            ..Clients::of(self.ca.clone())
+            ..ClientRequirements::of(self.ca.clone())
         };
         client_config(Some(&servers), self.identity.as_ref())
     }
@@ -124,17 +124,17 @@ impl Tls {
                 cert: identity.cert,
             });
         }
-        let front = FrontTls {
+        let front = ServerTlsFiles {
             identity,
-            clients: Some(Clients::of(self.ca.clone())),
+            clients: Some(ClientRequirements::of(self.ca.clone())),
             options: TlsOptions::default(),
         };
         front.server_config(alpn)
     }
 }
 
-impl CertificateSource for Tls {
-    fn identity(&self) -> Option<&Identity> {
+impl CertificateSource for TlsFiles {
+    fn identity(&self) -> Option<&TlsIdentity> {
         self.identity.as_ref()
     }
 
@@ -148,23 +148,25 @@ impl CertificateSource for Tls {
     }
 }
 
-/// Certificate files and TLS options of a server. Unlike [`Tls`], it can also admit clients that
+/// Certificate files and TLS options of a server. Unlike [`TlsFiles`], it can also admit clients that
 /// have no certificate.
 #[derive(Debug, Clone, PartialEq)]
-pub struct FrontTls {
-    pub identity: Identity,
+pub struct ServerTlsFiles {
+    pub identity: TlsIdentity,
     /// Which clients are admitted. `None`: clients are not asked for a certificate.
-    pub clients: Option<Clients>,
+    pub clients: Option<ClientRequirements>,
     pub options: TlsOptions,
 }
 
-impl FrontTls {
+impl ServerTlsFiles {
     pub fn server_config(&self, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
         let identity = self.identity.read()?;
         let builder = self.options.server()?;
         let builder = match &self.clients {
-            Some(clients) => builder
-                .with_client_cert_verifier(Arc::new(Verifier::new(clients, Some(&self.identity))?)),
+            Some(clients) => builder.with_client_cert_verifier(Arc::new(CertificateVerifier::new(
+                clients,
+                Some(&self.identity),
+            )?)),
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(identity);
@@ -187,11 +189,11 @@ impl FrontTls {
 }
 
 fn client_config(
-    servers: Option<&Clients>,
-    identity: Option<&Identity>,
+    servers: Option<&ClientRequirements>,
+    identity: Option<&TlsIdentity>,
 ) -> Result<ClientConfig, TlsError> {
     let verifier = servers
-        .map(|servers| Verifier::new(servers, identity))
+        .map(|servers| CertificateVerifier::new(servers, identity))
         .transpose()?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -236,15 +238,15 @@ impl TlsOptions {
     }
 }
 
-impl CertificateSource for FrontTls {
-    fn identity(&self) -> Option<&Identity> {
+impl CertificateSource for ServerTlsFiles {
+    fn identity(&self) -> Option<&TlsIdentity> {
         Some(&self.identity)
     }
 
     fn files(&self) -> Vec<&Path> {
         let own = [self.identity.cert.as_path(), self.identity.key.as_path()];
         own.into_iter()
-            .chain(self.clients.iter().flat_map(Clients::files))
+            .chain(self.clients.iter().flat_map(ClientRequirements::files))
             .collect()
     }
 }
@@ -252,7 +254,7 @@ impl CertificateSource for FrontTls {
 /// A set of certificate files that belong together.
 pub trait CertificateSource: Send + Sync {
     /// The certificate that this side presents.
-    fn identity(&self) -> Option<&Identity>;
+    fn identity(&self) -> Option<&TlsIdentity>;
     fn files(&self) -> Vec<&Path>;
 }
 
@@ -268,7 +270,7 @@ type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
 
 /// A value, such as a TLS configuration, that is built from certificate files and rebuilt when they
 /// change.
-pub struct Reloading<T, P = Tls> {
+pub struct Reloading<T, P = TlsFiles> {
     tls: P,
     make: Make<T, P>,
     /// Locked while the files are read.
@@ -440,7 +442,7 @@ impl<T, P: CertificateSource> Reloading<T, P> {
     }
 }
 
-impl Identity {
+impl TlsIdentity {
     fn read(&self) -> Result<Arc<SingleCertAndKey>, TlsError> {
         let unreadable = |path: &Path, why: &str| TlsError::Unreadable {
             path: path.to_owned(),

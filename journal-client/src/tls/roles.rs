@@ -25,7 +25,7 @@ const OTHERS: &[&str] = &[
 /// Certificates from other sources, such as kubeadm, carry no roles. So `Node` and `Adapter` demand
 /// nothing if neither end's certificate has a role.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Role {
+pub enum CertificateRole {
     Node,
     Adapter,
     /// A name in its certificate must match one of a node's `tls-peer-names`.
@@ -40,7 +40,7 @@ pub(super) struct WrongRole {
     expected: String,
 }
 
-impl Role {
+impl CertificateRole {
     /// Checks the names in the other end's certificate. `own` are the names in this end's.
     pub(super) fn check(&self, own: &[String], other: &[String]) -> Result<(), WrongRole> {
         let has_role = |names| {
@@ -49,15 +49,23 @@ impl Role {
                 .any(|role| is_named(names, role))
         };
         let expected = match self {
-            Role::Node | Role::Adapter if !has_role(own) && !has_role(other) => return Ok(()),
-            Role::Node if !is_named(other, NODES) => format!("a node, named {}", NODES[0]),
-            Role::Adapter if !is_named(other, ADAPTERS) => {
+            CertificateRole::Node | CertificateRole::Adapter
+                if !has_role(own) && !has_role(other) =>
+            {
+                return Ok(());
+            }
+            CertificateRole::Node if !is_named(other, NODES) => {
+                format!("a node, named {}", NODES[0])
+            }
+            CertificateRole::Adapter if !is_named(other, ADAPTERS) => {
                 format!("an adapter, named {}", ADAPTERS.join(" or "))
             }
-            Role::Listed(patterns) if !is_named(other, patterns) => {
+            CertificateRole::Listed(patterns) if !is_named(other, patterns) => {
                 "a node, named in tls-peer-names".to_owned()
             }
-            Role::Node | Role::Adapter | Role::Listed(_) => return Ok(()),
+            CertificateRole::Node | CertificateRole::Adapter | CertificateRole::Listed(_) => {
+                return Ok(());
+            }
         };
         Err(WrongRole {
             holder: other.first().cloned().unwrap_or_default(),
@@ -135,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_role_is_demanded_if_either_certificate_has_one() {
-        let accepts = |role: &Role, own: &str, other: &str| {
+        let accepts = |role: &CertificateRole, own: &str, other: &str| {
             role.check(&[own.into()], &[other.into()]).is_ok()
         };
         for own in [
@@ -146,19 +154,19 @@ mod tests {
             "audit-writer",
         ] {
             assert!(
-                accepts(&Role::Node, own, "journal:node:a")
-                    && !accepts(&Role::Node, own, "journal:adapter:a")
+                accepts(&CertificateRole::Node, own, "journal:node:a")
+                    && !accepts(&CertificateRole::Node, own, "journal:adapter:a")
             );
             assert!(
-                accepts(&Role::Adapter, own, "etcd:adapter:a")
-                    && !accepts(&Role::Adapter, own, "journal:node:a")
+                accepts(&CertificateRole::Adapter, own, "etcd:adapter:a")
+                    && !accepts(&CertificateRole::Adapter, own, "journal:node:a")
             );
             assert_eq!(
-                accepts(&Role::Node, own, "host.example"),
+                accepts(&CertificateRole::Node, own, "host.example"),
                 own == "audit-writer"
             );
         }
-        let listed = Role::Listed(vec!["n*".into()]);
+        let listed = CertificateRole::Listed(vec!["n*".into()]);
         assert!(accepts(&listed, "n1", "n2") && !accepts(&listed, "n1", "host.example"));
     }
 }

@@ -26,7 +26,7 @@ use rustls::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 
-use super::clients::Verifier;
+use super::clients::CertificateVerifier;
 use super::{TlsError, parse, provider, read_certificates, signatures};
 
 /// Maximum number of certificates that the other side may present after its own. It limits the time
@@ -37,7 +37,7 @@ const INTERMEDIATES_MAX: usize = 10;
 const SECURITY_LEVEL: i32 = 1;
 
 /// The authorities of one file, and their revocation lists.
-pub(super) struct Trust {
+pub(super) struct TrustedAuthorities {
     /// The authorities for rustls. It would let any of them issue certificates, so only those with
     /// `CA:TRUE` are here.
     roots: Arc<RootCertStore>,
@@ -51,7 +51,7 @@ pub(super) struct Trust {
     revoked: Vec<X509Crl>,
 }
 
-impl fmt::Debug for Trust {
+impl fmt::Debug for TrustedAuthorities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Trust")
             .field("subjects", &self.subjects)
@@ -59,8 +59,8 @@ impl fmt::Debug for Trust {
     }
 }
 
-impl Trust {
-    pub fn read(ca: &Path, revoked: Option<&Path>) -> Result<Trust, TlsError> {
+impl TrustedAuthorities {
+    pub fn read(ca: &Path, revoked: Option<&Path>) -> Result<TrustedAuthorities, TlsError> {
         let unusable = |why: &dyn fmt::Display| TlsError::Authority {
             ca: ca.to_owned(),
             why: why.to_string(),
@@ -82,7 +82,7 @@ impl Trust {
             .build()
             .ok();
         let revoked = revoked.map(read_revoked).transpose()?.unwrap_or_default();
-        Ok(Trust {
+        Ok(TrustedAuthorities {
             roots,
             clients,
             stores,
@@ -293,7 +293,7 @@ fn read_revoked(path: &Path) -> Result<Vec<X509Crl>, TlsError> {
 /// Checks a server's certificate. Without authorities, it accepts every certificate, so that the
 /// connection is encrypted but not authenticated.
 #[derive(Debug)]
-pub(super) struct ServerVerifier(pub Option<Verifier>);
+pub(super) struct ServerVerifier(pub Option<CertificateVerifier>);
 
 impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(

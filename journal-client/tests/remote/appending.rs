@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{AppendError, Entry, Journal, ReadJournal, Reason};
+use journal_client::{AppendError, Entry, Journal, ReadJournal, RefusalReason};
 use tokio::time::{Instant, timeout};
 
 use crate::world::{
@@ -243,7 +243,7 @@ async fn a_missing_journal_is_reported_at_once() {
     let begun = Instant::now();
     assert_rejected(
         &journal.append(entry("where?")).await,
-        Reason::NoSuchJournal,
+        RefusalReason::NoSuchJournal,
     );
     assert!(journal.appender().await.is_err());
     assert!(journal.tail(proto::Position(1)).await.is_err());
@@ -267,14 +267,14 @@ async fn a_full_disk_rejects_ordinary_entries_only() {
         0,
         [OnAppend::Reject {
             commit: 0,
-            reason: Reason::OutOfSpace,
+            reason: RefusalReason::OutOfSpace,
         }],
     );
     let ordinary = join_all((0..5).map(|n| journal.append(entry(format!("ordinary {n}")))));
     let urgent = join_all((0..3).map(|n| journal.append(Entry::urgent(format!("urgent {n}")))));
     let (ordinary, urgent) = tokio::join!(biased; ordinary, urgent);
     for outcome in &ordinary {
-        assert_rejected(outcome, Reason::OutOfSpace);
+        assert_rejected(outcome, RefusalReason::OutOfSpace);
     }
     assert!(urgent.iter().all(Result::is_ok), "{urgent:?}");
     assert_eq!(
@@ -299,10 +299,13 @@ async fn a_leader_that_refuses_an_entry_is_not_searched_again() {
         0,
         [OnAppend::Reject {
             commit: 0,
-            reason: Reason::OutOfSpace,
+            reason: RefusalReason::OutOfSpace,
         }],
     );
-    assert_rejected(&journal.append(entry("refused")).await, Reason::OutOfSpace);
+    assert_rejected(
+        &journal.append(entry("refused")).await,
+        RefusalReason::OutOfSpace,
+    );
     journal.append(entry("after")).await.unwrap();
     journal.check_tail().await.unwrap();
     assert_eq!(world.texts(), ["before", "after"]);
@@ -328,7 +331,7 @@ async fn an_own_appender_ends_before_breaking_the_order() {
         0,
         [OnAppend::Reject {
             commit: 2,
-            reason: Reason::NotLeader,
+            reason: RefusalReason::NotLeader,
         }],
     );
     let entries = (0..5).map(|n| entry(n.to_string())).collect();
@@ -345,7 +348,7 @@ async fn an_own_appender_ends_before_breaking_the_order() {
         .pop()
         .unwrap()
         .await;
-    assert_rejected(&late, Reason::StreamEnded);
+    assert_rejected(&late, RefusalReason::StreamEnded);
     assert_eq!(world.texts(), ["0", "1"]);
 }
 
@@ -442,7 +445,7 @@ async fn bytes_in_flight_stay_within_the_limit_of_the_node() {
 #[tokio::test(start_paused = true)]
 async fn callers_wait_while_too_many_bytes_are_unanswered() {
     let world = World::new(1);
-    let settings = journal_client::Settings {
+    let settings = journal_client::ClientSettings {
         unanswered_bytes_max: 100_000,
         ..test_settings()
     };
@@ -555,7 +558,7 @@ async fn a_conditional_appender_keeps_its_condition_at_the_next_leader() {
     journal.append(entry("successor")).await.unwrap();
     assert_rejected(
         &appender.append(vec![entry("late")]).await.remove(0).await,
-        Reason::Conflict,
+        RefusalReason::Conflict,
     );
     assert_eq!(world.texts(), ["old leader", "new leader", "successor"]);
 }

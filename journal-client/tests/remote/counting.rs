@@ -1,6 +1,6 @@
 //! The metrics of the library.
 
-use journal_client::{Journal, Reason};
+use journal_client::{Journal, RefusalReason};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::world::{OnAppend, World, assert_rejected, entry};
@@ -23,10 +23,10 @@ async fn entries_streams_and_connections_are_counted() {
         2,
         [OnAppend::Reject {
             commit: 0,
-            reason: Reason::OutOfSpace,
+            reason: RefusalReason::OutOfSpace,
         }],
     );
-    assert_rejected(&journal.append(entry("d")).await, Reason::OutOfSpace);
+    assert_rejected(&journal.append(entry("d")).await, RefusalReason::OutOfSpace);
 
     let text = page.render();
     for line in [

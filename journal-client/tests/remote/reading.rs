@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use journal_client::{
-    Journal, OwnNode, ReadJournal, RemoteJournal, Settings, TailError, TailFrom, TailStream,
+    ClientSettings, Journal, OwnNode, ReadJournal, RemoteJournal, TailError, TailFrom, TailStream,
 };
 use proto::Position;
 use proto::journal as wire;
@@ -202,7 +202,7 @@ async fn a_tail_can_be_read_from_the_nearest_node() {
     let world = World::new(3);
     fill(&world, 2).await;
     world.kill(0);
-    let settings = Settings {
+    let settings = ClientSettings {
         tail_from: TailFrom::Nearest,
         ..test_settings()
     };

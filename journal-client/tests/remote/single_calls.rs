@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Error, Journal, ReadJournal, Reason, TrimPolicy};
+use journal_client::{Error, Journal, ReadJournal, RefusalReason, TrimPolicy};
 use proto::{JournalName, Position};
 use tokio::time::Instant;
 
@@ -189,7 +189,7 @@ async fn names_are_resolved_and_created() {
         TrimPolicy::Checkpointed
     );
     let absent = cluster.journal(&name("absent")).await.err().unwrap();
-    assert!(matches!(absent, Error::Refused(why) if why.reason == Reason::NoSuchJournal));
+    assert!(matches!(absent, Error::Refused(why) if why.reason == RefusalReason::NoSuchJournal));
     let made = cluster
         .journal_or_create(&name("absent"), TrimPolicy::Free, 0)
         .await

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Error, Journal, ReadJournal, Reason, TailFrom, TrimPolicy};
+use journal_client::{Error, Journal, ReadJournal, RefusalReason, TailFrom, TrimPolicy};
 use proto::Position;
 use tokio::time::{Instant, sleep};
 
@@ -142,7 +142,7 @@ async fn a_leader_that_waits_for_syncs_is_kept_but_gives_no_tail() {
     world.script(0, |script| script.syncing = true);
     journal.check_leader().await.unwrap();
     let refused = journal.check_tail().await;
-    assert!(matches!(refused, Err(Error::Refused(why)) if why.reason == Reason::Syncing));
+    assert!(matches!(refused, Err(Error::Refused(why)) if why.reason == RefusalReason::Syncing));
     assert!(
         read(&world.counts(1).describes) <= 1,
         "it was searched again"

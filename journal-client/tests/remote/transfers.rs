@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Journal, ReadJournal, Reason};
+use journal_client::{Journal, ReadJournal, RefusalReason};
 use tokio::time::Instant;
 
 use crate::world::{
@@ -146,7 +146,7 @@ async fn without_a_next_leader_the_entries_are_rejected() {
         0,
         [OnAppend::Reject {
             commit: 1,
-            reason: Reason::Moved,
+            reason: RefusalReason::Moved,
         }],
     );
     world.script(0, |script| script.hint = Some("gone:1".into()));
@@ -159,15 +159,15 @@ async fn without_a_next_leader_the_entries_are_rejected() {
     world.elect(None);
     let outcomes = join_all(moving).await;
     outcomes[0].as_ref().unwrap();
-    assert_rejected(&outcomes[1], Reason::Moved);
-    assert_rejected(&outcomes[2], Reason::Moved);
+    assert_rejected(&outcomes[1], RefusalReason::Moved);
+    assert_rejected(&outcomes[2], RefusalReason::Moved);
     let late = appender
         .append(vec![entry("late")])
         .await
         .pop()
         .unwrap()
         .await;
-    assert_rejected(&late, Reason::StreamEnded);
+    assert_rejected(&late, RefusalReason::StreamEnded);
     assert_eq!(world.texts(), ["0"]);
 }
 
@@ -181,7 +181,7 @@ async fn an_entry_sent_again_after_a_transfer_may_be_unknown() {
         [
             OnAppend::Reject {
                 commit: 0,
-                reason: Reason::Moved,
+                reason: RefusalReason::Moved,
             },
             OnAppend::Cut,
         ],

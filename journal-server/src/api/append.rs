@@ -15,7 +15,7 @@ use crate::api::rules::Permission;
 use crate::journal::{AppendStream, Group, OfferedEntry};
 use crate::process::metrics;
 use crate::raft::outcomes::Outcomes;
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 use journal_log::Stamp;
 
 /// The size of tonic's receive buffers, in bytes. Shorter messages share a buffer, so their
@@ -165,11 +165,11 @@ impl Session {
         }
         if !self.may_copy && request.entries.iter().any(|entry| entry.origin.is_some()) {
             let why = "only an administrator may set the time and writer of an entry, and only in a filling";
-            return self.stream.end(Refusal::new(Reason::Forbidden, why));
+            return self.stream.end(Refusal::new(RefusalReason::Forbidden, why));
         }
         if request.at.is_some() {
             let why = "only the first message of a stream may set `at`: open a new stream for another condition";
-            return self.stream.end(Refusal::new(Reason::Invalid, why));
+            return self.stream.end(Refusal::new(RefusalReason::Invalid, why));
         }
         let offered = |entry: wire::Entry| {
             let stamp = entry

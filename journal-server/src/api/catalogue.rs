@@ -12,7 +12,7 @@ use crate::api::rules::Action;
 use crate::identity::ClusterId;
 use crate::node::catalogue::Groups;
 use crate::node::retention;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
     Command, FilledFrom, JournalRecord, Registered, Retention, Stage, Superseded, TrimPolicy,
 };
@@ -61,7 +61,7 @@ impl catalogue_server::Catalogue for CatalogueService {
                 "a journal replaces at most {} lineages",
                 Lineage::REPLACED_MAX
             );
-            return Err(Refusal::new(Reason::Invalid, message).into());
+            return Err(Refusal::new(RefusalReason::Invalid, message).into());
         }
         let context = self.0.open()?;
         let filled_from = filled_from.map(|from| FilledFrom {
@@ -247,7 +247,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let groups = self.groups_for_checkpoint(&extensions, journal_id)?;
         if bytes_max == 0 {
             return Err(Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 "the maximum size of the checkpoint is missing",
             )
             .into());
@@ -270,7 +270,7 @@ impl catalogue_server::Catalogue for CatalogueService {
             checkpoint,
         } = request;
         let groups = self.groups_for_checkpoint(&extensions, journal_id)?;
-        let invalid = |why: &str| Refusal::new(Reason::Invalid, why);
+        let invalid = |why: &str| Refusal::new(RefusalReason::Invalid, why);
         let wire::RegisteredCheckpoint {
             position,
             end,
@@ -310,7 +310,7 @@ impl CatalogueService {
             // stricter one.
             Err(_) => {
                 let message = format!("this node does not know the trim policy {}", request.policy);
-                return Err(Refusal::new(Reason::Invalid, message));
+                return Err(Refusal::new(RefusalReason::Invalid, message));
             }
         };
         let name: JournalName = request.name.parse().map_err(invalid)?;
@@ -412,7 +412,7 @@ impl CatalogueService {
             }
             _ => return Ok(Retention { age_seconds, bytes }),
         };
-        Err(Refusal::new(Reason::Invalid, why))
+        Err(Refusal::new(RefusalReason::Invalid, why))
     }
 
     /// The smallest quota is two segments, because a trim removes whole segments and never the one
@@ -425,7 +425,7 @@ impl CatalogueService {
         let message = format!(
             "a quota of {bytes} bytes is too small: the minimum is two segments, {least} bytes"
         );
-        Err(Refusal::new(Reason::Invalid, message))
+        Err(Refusal::new(RefusalReason::Invalid, message))
     }
 }
 
@@ -439,7 +439,7 @@ fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, R
     let is_short = |node: &wire::NamedNode| node.name.len() + node.address.len() <= NODE_BYTES_MAX;
     if !clusters.iter().all(is_other) {
         return Err(Refusal::new(
-            Reason::Invalid,
+            RefusalReason::Invalid,
             "a superseded cluster needs a valid id, other than this cluster's",
         ));
     }
@@ -448,7 +448,7 @@ fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, R
         || !nodes.iter().all(is_short)
     {
         return Err(Refusal::new(
-            Reason::Invalid,
+            RefusalReason::Invalid,
             "the list of superseded clusters or of their nodes is too long",
         ));
     }
@@ -462,7 +462,7 @@ fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, R
 }
 
 fn invalid(error: proto::InvalidName) -> Refusal {
-    Refusal::new(Reason::Invalid, error.to_string())
+    Refusal::new(RefusalReason::Invalid, error.to_string())
 }
 
 #[cfg(test)]

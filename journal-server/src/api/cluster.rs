@@ -24,7 +24,7 @@ use crate::node::catalogue::Groups;
 use crate::node::checkpoints::{Trim, trim_of};
 use crate::node::peer_disks::SILENCE;
 use crate::raft::{CommandError, Role};
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{Catalogue, Command, Member, MemberChange, Outcome};
 
 #[derive(Clone)]
@@ -249,7 +249,12 @@ fn node_name(group: &Arc<Group>, node: u64) -> String {
 /// so it catches up and looks again. Only the catalogue's leader can do that; other nodes refuse.
 async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusal> {
     match context.groups.get(id) {
-        Err(refusal) if matches!(refusal.reason, Reason::NoSuchJournal | Reason::NotReady) => {
+        Err(refusal)
+            if matches!(
+                refusal.reason,
+                RefusalReason::NoSuchJournal | RefusalReason::NotReady
+            ) =>
+        {
             context.groups.caught_up().await?;
             context.groups.get(id)
         }
@@ -312,7 +317,7 @@ impl ClusterService {
         let why = format!(
             "this would also remove {name}, which the node was to replace: to keep {name}, use {back}"
         );
-        Err(Refusal::new(Reason::Invalid, why))
+        Err(Refusal::new(RefusalReason::Invalid, why))
     }
 
     /// Allows the removal of a voter only if a majority of the remaining voters answers, because
@@ -369,7 +374,7 @@ impl ClusterService {
                 let why = format!(
                     "too few voters would answer after this removal: first bring back or replace {silent}"
                 );
-                return Err(Refusal::new(Reason::Invalid, why));
+                return Err(Refusal::new(RefusalReason::Invalid, why));
             };
             answered.extend(answer);
         }
@@ -381,7 +386,7 @@ impl ClusterService {
         request: wire::ChangeMembersRequest,
     ) -> Result<MemberChange, Refusal> {
         use change_members_request::Change;
-        let invalid = |text: &str| Refusal::new(Reason::Invalid, text);
+        let invalid = |text: &str| Refusal::new(RefusalReason::Invalid, text);
         Ok(
             match request
                 .change
@@ -527,7 +532,7 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
             .collect(),
         voters: voters.into_iter().collect(),
         voter_sets: status.configs.iter().map(wire::Voters::from).collect(),
-        lacks_quorum: matches!(group.leadership(), Leadership::Not(why) if why.reason == Reason::NoQuorum),
+        lacks_quorum: matches!(group.leadership(), Leadership::Not(why) if why.reason == RefusalReason::NoQuorum),
         ..wire::GroupStatus::default()
     }
 }

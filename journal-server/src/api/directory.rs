@@ -23,7 +23,7 @@ use crate::identity::{ClusterId, DirLock};
 use crate::journal::Run;
 use crate::node::catalogue::Groups;
 use crate::raft::terms;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, Catalogue, GroupState, Stage};
 use crate::stopped::{StoppedNode, Unreadable, WINDOW_BYTES, committed_of, end_of, state_of};
 
@@ -251,7 +251,7 @@ impl From<Refusal> for Unreadable {
 
 fn unreadable(error: Unreadable) -> Status {
     match error {
-        Unreadable::Lasting(why) => Refusal::new(Reason::Invalid, why).into(),
+        Unreadable::Lasting(why) => Refusal::new(RefusalReason::Invalid, why).into(),
         Unreadable::Transient(why) => Status::unavailable(why),
     }
 }

@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use journal_client::LONG_DEADLINE;
-use journal_client::tls::{Handshakes, ReadAhead, Reloading, log_refused};
+use journal_client::tls::{PendingHandshakes, ReadAhead, Reloading, log_refused};
 use journal_client::transport::FRAME_BYTES;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
@@ -71,7 +71,7 @@ pub struct Front {
     pub pages: Pages,
     pub tls: Option<Arc<Reloading<rustls::ServerConfig>>>,
     pub clients: Arc<Clients>,
-    pub handshakes: Arc<Handshakes>,
+    pub handshakes: Arc<PendingHandshakes>,
     /// The clients whose TLS handshake is under way. A client has no name before its certificate is
     /// verified, so these clients take turns by address.
     pub unverified: Arc<Clients>,
@@ -94,7 +94,7 @@ impl Front {
         let probes = self
             .routes
             .is_none()
-            .then(|| Arc::new(Handshakes::new(PROBES_MAX)));
+            .then(|| Arc::new(PendingHandshakes::new(PROBES_MAX)));
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -505,8 +505,8 @@ where
 #[cfg(test)]
 mod tests {
     use http_body_util::{BodyExt, Full};
-    use journal_client::tls::{Identity, Tls};
-    use journal_client::{Cluster, Settings, TcpConnector};
+    use journal_client::tls::{TlsFiles, TlsIdentity};
+    use journal_client::{ClientSettings, Cluster, TcpConnector};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
@@ -517,7 +517,7 @@ mod tests {
     /// A front that serves only pages, and allows four handshakes at once.
     fn front(tls: Option<Arc<Reloading<rustls::ServerConfig>>>) -> Front {
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-        let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
+        let cluster = Cluster::new(["127.0.0.1:1"], connector, ClientSettings::default()).unwrap();
         Front {
             routes: None,
             pages: Pages {
@@ -530,7 +530,7 @@ mod tests {
             },
             tls,
             clients: Arc::default(),
-            handshakes: Arc::new(Handshakes::new(4)),
+            handshakes: Arc::new(PendingHandshakes::new(4)),
             unverified: Arc::default(),
             rules: Rules::open(Some(Vec::new())),
         }
@@ -603,9 +603,9 @@ mod tests {
             .unwrap();
         std::fs::write(&cert, certificate.pem()).unwrap();
         std::fs::write(&key, signer.serialize_pem()).unwrap();
-        let tls = Tls {
+        let tls = TlsFiles {
             ca: cert.clone(),
-            identity: Some(Identity { cert, key }),
+            identity: Some(TlsIdentity { cert, key }),
             server_name: None,
         };
         let tls = Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap();

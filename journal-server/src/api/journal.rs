@@ -16,7 +16,7 @@ use crate::api::readers::Reader;
 use crate::api::rules::{Action, Permission};
 use crate::journal::{Group, Run, TailCursor, TailEnd};
 use crate::raft::{ConfirmedTail, writers_out};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{JournalRecord, TrimPolicy};
 use journal_log::{LogEntry, WriterTable};
 
@@ -40,7 +40,7 @@ impl journal_server::Journal for JournalService {
         let id = first.journal_id;
         if id == JournalId::SYSTEM.0 {
             let message = "the first message must give a journal's id; 0 is the catalogue, which takes no entries";
-            return Err(Refusal::new(Reason::Invalid, message).into());
+            return Err(Refusal::new(RefusalReason::Invalid, message).into());
         }
         let (group, permission) =
             self.0
@@ -138,7 +138,7 @@ impl journal_server::Journal for JournalService {
         // `record` is `None` for `system`, because the catalogue does not list its own group. That
         // group trims itself.
         if let Some(why) = record.and_then(|record| why_not_trimmable(&record)) {
-            return Err(Refusal::new(Reason::Invalid, why).into());
+            return Err(Refusal::new(RefusalReason::Invalid, why).into());
         }
         let start = group.trim(request.before).await.map_err(status_of)?;
         Ok(Response::new(wire::TrimReply { start }))
@@ -158,7 +158,7 @@ impl journal_server::Journal for JournalService {
             .with_catalogue(|catalogue| catalogue.journals.get(&group.id()).is_some_and(is_named))
         {
             return Err(Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 "neither the catalogue nor a checkpoint can be closed",
             )
             .into());
@@ -187,7 +187,9 @@ impl journal_server::Journal for JournalService {
                 id.ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?
             }
             None => {
-                return Err(Refusal::new(Reason::Invalid, "name a journal, or give its id").into());
+                return Err(
+                    Refusal::new(RefusalReason::Invalid, "name a journal, or give its id").into(),
+                );
             }
         };
         // Any permission is enough, because clients open journals with this call, including clients

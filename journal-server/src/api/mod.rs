@@ -48,7 +48,7 @@ use crate::journal::Group;
 use crate::node::catalogue::Groups;
 use crate::process::metrics;
 use crate::raft::CommandError;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{Checkpoint, JournalRecord, Registered, Stage, TrimPolicy, stem};
 
 /// Replaces the reason of a trouble for a caller that may not see all journals, because a reason
@@ -84,7 +84,7 @@ impl ServiceGate {
     fn open_to_nodes(&self) -> Result<ServiceContext, Refusal> {
         let not_yet = || {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 "this node is still starting, or waits to be added to a cluster",
             )
         };
@@ -144,7 +144,7 @@ fn caller(extensions: &Extensions) -> &Caller {
 /// Counts a denial, and turns it into the refusal that the caller gets.
 fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
     metrics::journal_denied_total.series([]).increment(1);
-    Refusal::new(Reason::Forbidden, denied.to_string())
+    Refusal::new(RefusalReason::Forbidden, denied.to_string())
 }
 
 /// Keeps in a status only the journals for which `shows` returns true. The catalogue's group

@@ -178,14 +178,14 @@ mod tests {
     use std::sync::Arc;
 
     use http_body_util::BodyExt;
-    use journal_client::{Cluster, Settings, TcpConnector};
+    use journal_client::{ClientSettings, Cluster, TcpConnector};
     use proto::Trouble;
 
     use super::*;
 
     fn pages() -> Pages {
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-        let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
+        let cluster = Cluster::new(["127.0.0.1:1"], connector, ClientSettings::default()).unwrap();
         let health = Health::default();
         let metrics = crate::process::metrics::handle();
         Pages {

@@ -23,7 +23,7 @@ use crate::node::retirement::Retirement;
 use crate::process::disk::DiskHealth;
 use crate::process::offload::Offload;
 use crate::raft::{Malformed, RequestError, log_entry_out, writers_out};
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::state;
 use journal_log::WriterTable;
 
@@ -82,8 +82,12 @@ impl peer_server::Peer for PeerService {
             .get("journal-group")
             .and_then(|value| value.to_str().ok());
         let group = group.and_then(|text| text.parse().ok());
-        let group = group
-            .ok_or_else(|| Refusal::new(Reason::Invalid, "`journal-group` is missing or wrong"))?;
+        let group = group.ok_or_else(|| {
+            Refusal::new(
+                RefusalReason::Invalid,
+                "`journal-group` is missing or wrong",
+            )
+        })?;
         let replica = context.groups.get(group)?.replica().clone();
         let replies = replica.replicate(request.into_inner(), Arc::new(self.node.disk.clone()));
         Ok(Response::new(replies.map(Ok).boxed()))

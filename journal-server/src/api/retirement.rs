@@ -21,7 +21,7 @@ use crate::api::rules::{Action, Rules};
 use crate::identity::retired;
 use crate::node::retirement::Retirement;
 use crate::process::env::{Drive, Env};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::stopped::WINDOW_BYTES;
 
 /// The node closes retired logs that were not read for this long, so that an operator can restore
@@ -61,7 +61,7 @@ impl RetirementService {
         let groups = self
             .retirement
             .groups()
-            .ok_or_else(|| Refusal::new(Reason::Invalid, "its logs are not open"))?;
+            .ok_or_else(|| Refusal::new(RefusalReason::Invalid, "its logs are not open"))?;
         self.logs
             .env
             .blocking(move || work(&mut Directory::running(groups)))
@@ -81,7 +81,11 @@ impl retirement_server::Retirement for RetirementService {
             .map_err(denied)?;
         if self.retirement.belongs_to(&cluster_id) {
             self.retirement.on_request(&cluster_id, gone).await?;
-            Err(Refusal::new(Reason::NotReady, "this node has retired, and is restarting").into())
+            Err(Refusal::new(
+                RefusalReason::NotReady,
+                "this node has retired, and is restarting",
+            )
+            .into())
         } else if self
             .logs
             .listed()
@@ -90,7 +94,11 @@ impl retirement_server::Retirement for RetirementService {
         {
             Ok(Response::new(wire::RetireReply {}))
         } else {
-            Err(Refusal::new(Reason::Invalid, "this node has no data of that cluster").into())
+            Err(Refusal::new(
+                RefusalReason::Invalid,
+                "this node has no data of that cluster",
+            )
+            .into())
         }
     }
 
@@ -203,7 +211,7 @@ impl RetiredLogs {
         // This also keeps a name such as `..` from reaching the logs of the running node.
         if !is_own && !self.listed().iter().any(|directory| directory.name == name) {
             return Err(Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 "this node has no retired directory of that name",
             )
             .into());

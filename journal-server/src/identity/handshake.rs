@@ -7,7 +7,7 @@
 //!
 //! Clients send only the cluster id, as soon as they know it.
 
-use journal_client::{Reason, Refusal};
+use journal_client::{Refusal, RefusalReason};
 use proto::NodeId;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
@@ -52,7 +52,7 @@ impl Handshake {
             let message = format!(
                 "{from} knows feature level {level}; node {here} needs {LEVEL_MIN}: upgrade {from}"
             );
-            return Err(Refusal::new(Reason::Invalid, message));
+            return Err(Refusal::new(RefusalReason::Invalid, message));
         }
         match identity.cluster_id() {
             None => Err(refuse(format!(
@@ -116,7 +116,7 @@ fn read<T: std::str::FromStr>(metadata: &MetadataMap, key: &'static str) -> Resu
 
 fn refuse(message: String) -> Refusal {
     Refusal {
-        reason: Reason::WrongCluster,
+        reason: RefusalReason::WrongCluster,
         message,
         leader: None,
     }

@@ -31,7 +31,7 @@ use super::condition::Condition;
 use super::{Group, Leadership, NODE_INFLIGHT_BYTES};
 use crate::process::metrics::{self, Histogram};
 use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use journal_log::{Kind, Stamp};
 
 /// New entries must wait while a journal's log has more than this many bytes left to write. The
@@ -356,11 +356,11 @@ impl AppendStream {
                 "an entry of {} bytes is over the limit of {limit}",
                 entry.payload.len()
             );
-            return Err(Refusal::new(Reason::TooLarge, message));
+            return Err(Refusal::new(RefusalReason::TooLarge, message));
         }
         if crc32fast::hash(&entry.payload) != entry.crc {
             return Err(Refusal::new(
-                Reason::BadChecksum,
+                RefusalReason::BadChecksum,
                 "the payload does not match its checksum",
             ));
         }
@@ -529,7 +529,10 @@ mod tests {
             });
             group.append(Arc::default()).err().map(|why| why.reason)
         };
-        assert_eq!(refusal_with(TrimPolicy::Free), Some(Reason::NotReady));
+        assert_eq!(
+            refusal_with(TrimPolicy::Free),
+            Some(RefusalReason::NotReady)
+        );
         assert_eq!(refusal_with(TrimPolicy::Checkpointed), None);
     }
 }

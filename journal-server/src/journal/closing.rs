@@ -23,7 +23,7 @@ use tokio::sync::RwLockReadGuard;
 use super::{Group, Leadership};
 use crate::raft::CommandError;
 use crate::raft::outcomes::{AppendOutcomes, Outcomes};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, Command};
 
 impl Group {
@@ -105,7 +105,7 @@ impl Group {
             return Err(refusal::closed());
         }
         // The reason is not `Closed`, because the closing may still fail.
-        guard.map_err(|_| Refusal::new(Reason::NotReady, "the journal is being closed"))
+        guard.map_err(|_| Refusal::new(RefusalReason::NotReady, "the journal is being closed"))
     }
 }
 

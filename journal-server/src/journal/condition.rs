@@ -29,7 +29,7 @@ use journal_log::Kind;
 use super::Group;
 use crate::raft::outcomes::{AppendOutcomes, Settled};
 use crate::raft::{Proposal, is_planted, reading};
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 
 /// Limits the positions that one check reads. The check ends at the first client entry, so only
 /// trims, elections and changes of members count. A journal that is trimmed every minute collects
@@ -114,7 +114,7 @@ impl Condition {
             let why = format!(
                 "position {at} is beyond the journal's tail, {tail}: pass a position that you have read"
             );
-            return Err(Refusal::new(Reason::Invalid, why));
+            return Err(Refusal::new(RefusalReason::Invalid, why));
         }
         if is_planted!(UncommittedIgnored) {
             end = group.progress().tail;
@@ -142,7 +142,7 @@ impl Condition {
             untrimmed()?;
             let unreadable = |why: String| {
                 Refusal::new(
-                    Reason::NotReady,
+                    RefusalReason::NotReady,
                     format!("cannot read position {next}: {why}"),
                 )
             };
@@ -213,7 +213,7 @@ impl Condition {
 
 fn conflict(what: &str, read_from: u64) -> Refusal {
     Refusal::new(
-        Reason::Conflict,
+        RefusalReason::Conflict,
         format!("{what}: read from position {read_from}, then try again"),
     )
 }
@@ -246,7 +246,7 @@ mod tests {
         group.append(Arc::default()).unwrap().conditional(at)
     }
 
-    async fn refusal_at(group: &Arc<Group>, at: u64) -> Option<Reason> {
+    async fn refusal_at(group: &Arc<Group>, at: u64) -> Option<RefusalReason> {
         let mut stream = open(group, Some(at));
         stream.offer(entries(1)).await;
         stream.ended().map(|(why, _)| why.reason)
@@ -262,7 +262,7 @@ mod tests {
             at,
             "the entry must still be in the queue"
         );
-        assert_eq!(refusal_at(&group, at).await, Some(Reason::Conflict));
+        assert_eq!(refusal_at(&group, at).await, Some(RefusalReason::Conflict));
     }
 
     #[tokio::test]
@@ -308,7 +308,7 @@ mod tests {
         };
         assert_eq!(
             (last + 1, last - first + count, why.reason),
-            (ordinary, LONG as u64, Reason::Conflict)
+            (ordinary, LONG as u64, RefusalReason::Conflict)
         );
         group.replica.flush_proposals().await.unwrap();
         assert_eq!(group.replica.log().last().unwrap().position, ordinary);
@@ -322,7 +322,7 @@ mod tests {
         assert!(poll!(&mut stalled).is_pending());
         group.replica.flush_proposals().await.unwrap();
         let end = group.replica.log().last().unwrap().position + 1;
-        assert_eq!(refusal_at(&group, end).await, Some(Reason::Conflict));
+        assert_eq!(refusal_at(&group, end).await, Some(RefusalReason::Conflict));
         drop(stalled);
         assert_eq!(refusal_at(&group, end).await, None);
     }
@@ -344,7 +344,7 @@ mod tests {
                 .scan(&group)
                 .await
                 .map_err(|why| why.reason),
-            Err(Reason::Conflict)
+            Err(RefusalReason::Conflict)
         );
         assert_eq!(
             Condition::new(end - SCAN_POSITIONS_MAX).scan(&group).await,

@@ -14,7 +14,7 @@
 use super::Admission;
 use super::append::OfferedEntry;
 use crate::process::env::WallClock;
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{JournalRecord, TrimPolicy};
 
 /// Disk space that a checkpoint's log may use in addition to its pieces: frame headers, a few bytes
@@ -66,7 +66,7 @@ impl Intake {
     pub fn time_ms(self, clock: &WallClock, admission: &dyn Admission) -> Result<u64, Refusal> {
         let unknown = || {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 "the leader has not heard the clocks of a majority yet",
             )
         };
@@ -115,7 +115,7 @@ impl Intake {
             Intake::Entries { .. } => {
                 admission.admit(false, bytes)?;
                 Err(Refusal::new(
-                    Reason::Quota,
+                    RefusalReason::Quota,
                     "the journal's quota of disk space is used up: trim the journal or raise its quota",
                 ))
             }
@@ -128,12 +128,12 @@ impl Intake {
                     let why = format!(
                         "the checkpoint is larger than the {bytes_max} bytes that were announced for it"
                     );
-                    return Err(Refusal::new(Reason::Quota, why));
+                    return Err(Refusal::new(RefusalReason::Quota, why));
                 }
                 admission.admit_piece()
             }
             Intake::Closed => Err(Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 "the checkpoint is registered, and takes no more entries",
             )),
         }
@@ -158,12 +158,12 @@ mod tests {
             if urgent {
                 self.admit_urgent(bytes)
             } else {
-                Err(Refusal::new(Reason::OutOfSpace, "low"))
+                Err(Refusal::new(RefusalReason::OutOfSpace, "low"))
             }
         }
 
         fn admit_urgent(&self, _: usize) -> Result<(), Refusal> {
-            Err(Refusal::new(Reason::Rate, "too many"))
+            Err(Refusal::new(RefusalReason::Rate, "too many"))
         }
 
         fn admit_piece(&self) -> Result<(), Refusal> {
@@ -197,15 +197,20 @@ mod tests {
             ..JournalRecord::default()
         });
         let table = [
-            (journal, false, 0, Err(Reason::OutOfSpace)),
-            (journal, true, 0, Err(Reason::Rate)),
-            (journal, false, 100, Err(Reason::OutOfSpace)),
+            (journal, false, 0, Err(RefusalReason::OutOfSpace)),
+            (journal, true, 0, Err(RefusalReason::Rate)),
+            (journal, false, 100, Err(RefusalReason::OutOfSpace)),
             (checkpoint(None), false, 0, Ok(())),
             (checkpoint(None), true, 0, Ok(())),
             // The last piece of a checkpoint that is as large as was announced.
             (checkpoint(None), false, 64 << 20, Ok(())),
-            (checkpoint(None), false, 66 << 20, Err(Reason::Quota)),
-            (checkpoint(Some(registered)), false, 0, Err(Reason::Invalid)),
+            (checkpoint(None), false, 66 << 20, Err(RefusalReason::Quota)),
+            (
+                checkpoint(Some(registered)),
+                false,
+                0,
+                Err(RefusalReason::Invalid),
+            ),
         ];
         for (intake, urgent, written_bytes, expected) in table {
             let entry = OfferedEntry {
@@ -234,8 +239,8 @@ mod tests {
             stamp: None,
         };
         for (policy, expected) in [
-            (TrimPolicy::Checkpointed, Reason::Rate),
-            (TrimPolicy::Free, Reason::OutOfSpace),
+            (TrimPolicy::Checkpointed, RefusalReason::Rate),
+            (TrimPolicy::Free, RefusalReason::OutOfSpace),
         ] {
             let intake = Intake::Entries {
                 quota_bytes: 100,

@@ -180,7 +180,7 @@ fn decide(
         // An entry above this node's feature level has frozen the replicated state here. All that
         // this leader can do is transfer its leadership, because a successor may support that
         // level.
-        let not_ready = || Leadership::Not(Refusal::new(refusal::Reason::NotReady, frozen));
+        let not_ready = || Leadership::Not(Refusal::new(refusal::RefusalReason::NotReady, frozen));
         return transfer.map_or_else(not_ready, Leadership::Transferring);
     }
     let quorum_age_ms = status.quorum_age_ms.unwrap_or(u64::MAX);
@@ -230,7 +230,7 @@ mod tests {
         );
         assert_eq!(decide(None, None), Leadership::Leading { term: 3 });
         assert!(
-            matches!(decide(frozen.clone(), None), Leadership::Not(why) if why.reason == refusal::Reason::NotReady)
+            matches!(decide(frozen.clone(), None), Leadership::Not(why) if why.reason == refusal::RefusalReason::NotReady)
         );
         assert_eq!(
             decide(frozen, Some(moved.clone())),

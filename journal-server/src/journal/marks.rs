@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::Group;
 use crate::raft::{ConfirmedTail, Role, terms};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 
 /// Longest pause before a node that is behind a reader checks again whether it has become the
 /// leader.
@@ -44,7 +44,7 @@ impl Group {
             match (self.check_tail().await, differs) {
                 (Ok(_), Some(position)) => return Err(forked(position)),
                 (Ok(confirmed), None) => self.check_mark(mark, confirmed)?,
-                (Err(refusal), _) if refusal.reason == Reason::Closed => {}
+                (Err(refusal), _) if refusal.reason == RefusalReason::Closed => {}
                 (Err(_), None)
                     if may_wait && began.elapsed() < WAIT_MAX && !self.stop.is_cancelled() =>
                 {
@@ -101,7 +101,7 @@ impl Group {
 
 fn forked(position: u64) -> Refusal {
     Refusal::new(
-        Reason::Forked,
+        RefusalReason::Forked,
         format!(
             "the journal has lost or replaced the entries that were read from position {position} on"
         ),

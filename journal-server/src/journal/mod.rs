@@ -47,7 +47,7 @@ use crate::journal::successor::Candidates;
 use crate::process::fatal::{ExitReason, Failure};
 use crate::raft::progress::{Progress, ProgressTracker};
 use crate::raft::{self, CommandError, ConfirmedTail, Parts, Replica, ReplicaStatus, Role};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{Command, GroupState, Member, Outcome};
 use journal_log::{self, Ids, Keeper, Log, Opened, Options, Writer};
 
@@ -405,7 +405,7 @@ impl Group {
     /// majority.
     pub async fn check_tail_anywhere(&self) -> Result<ConfirmedTail, Refusal> {
         match self.check_tail().await {
-            Err(refusal) if refusal.reason == Reason::NotLeader => {
+            Err(refusal) if refusal.reason == RefusalReason::NotLeader => {
                 self.follower_checks.check_tail().await
             }
             answer => answer,
@@ -438,7 +438,7 @@ impl Group {
             let message = format!(
                 "this needs feature level {needed}, and the cluster is at {level}: upgrade all nodes"
             );
-            return Err(Refusal::new(Reason::NotReady, message).into());
+            return Err(Refusal::new(RefusalReason::NotReady, message).into());
         }
         let outcome = self.replica.command(command).await?;
         if let (Outcome::Refused(_), Some(frozen)) = (&outcome, self.replica.frozen()) {
@@ -450,15 +450,15 @@ impl Group {
         match outcome {
             Outcome::Refused(refused) => {
                 let reason = match &refused {
-                    crate::state::Refused::NoSuchJournal => Reason::NoSuchJournal,
+                    crate::state::Refused::NoSuchJournal => RefusalReason::NoSuchJournal,
                     crate::state::Refused::Exists | crate::state::Refused::OtherHolder => {
-                        Reason::Exists
+                        RefusalReason::Exists
                     }
-                    crate::state::Refused::Closed => Reason::Closed,
+                    crate::state::Refused::Closed => RefusalReason::Closed,
                     crate::state::Refused::ChangeUnderWay(_)
-                    | crate::state::Refused::OtherCheckpoint(_) => Reason::ChangeUnderWay,
-                    crate::state::Refused::OtherMembers => Reason::NotReady,
-                    crate::state::Refused::Invalid(_) => Reason::Invalid,
+                    | crate::state::Refused::OtherCheckpoint(_) => RefusalReason::ChangeUnderWay,
+                    crate::state::Refused::OtherMembers => RefusalReason::NotReady,
+                    crate::state::Refused::Invalid(_) => RefusalReason::Invalid,
                 };
                 Err(Refusal::new(reason, refused.to_string()).into())
             }
@@ -477,7 +477,7 @@ impl Group {
         let ConfirmedTail { start, tail, .. } = self.check_tail().await?;
         if before > tail {
             let message = format!("cannot trim before {before}: the tail is {tail}");
-            return Err(Refusal::new(Reason::Invalid, message).into());
+            return Err(Refusal::new(RefusalReason::Invalid, message).into());
         }
         // A trim must work on a full journal, so it needs no admission. But each one is an entry,
         // so trims that delete nothing would pass the quota and fill the disk.
@@ -529,7 +529,7 @@ impl Group {
 
         let Some(_transfer) = self.leadership.begin_transfer(refusal::moved(address)) else {
             return Err(Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 "another transfer of this leadership is under way",
             ));
         };
@@ -590,7 +590,7 @@ impl Group {
         tokio::select! {
             biased;
             Some(leader) = moved => Ok(leader),
-            () = ask_all => Err(Refusal::new(Reason::NotReady, "no other node took over in time")),
+            () = ask_all => Err(Refusal::new(RefusalReason::NotReady, "no other node took over in time")),
         }
     }
 

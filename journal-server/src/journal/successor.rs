@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 
 /// Positions by which a successor may lag behind the leader's log. A follower that lags further
 /// would need longer to catch up than an election would take.
@@ -33,7 +33,7 @@ impl Candidates {
         requested: Option<u64>,
         is_healthy: impl Fn(u64) -> bool,
     ) -> Result<u64, Refusal> {
-        let refuse = |why: String| Err(Refusal::new(Reason::Invalid, why));
+        let refuse = |why: String| Err(Refusal::new(RefusalReason::Invalid, why));
         if let Some(node) = requested {
             return match () {
                 () if !self.voters.contains(&node) => {

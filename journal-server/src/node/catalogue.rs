@@ -27,7 +27,7 @@ use crate::node::synced_catalogue::CatalogueSyncs;
 use crate::process::fatal::{ExitReason, Failure};
 use crate::process::health::Check;
 use crate::raft::CommandError;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
     Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage, TrimPolicy,
 };
@@ -252,10 +252,10 @@ impl Groups {
         }
         let open = self.journals.read().get(&id).cloned();
         open.ok_or_else(|| match self.closed.read().get(&id) {
-            Some(why) => Refusal::new(Reason::NotReady, why.clone()),
+            Some(why) => Refusal::new(RefusalReason::NotReady, why.clone()),
             None if self.with_catalogue(|catalogue| catalogue.journals.contains_key(&id)) => {
                 Refusal::new(
-                    Reason::NotReady,
+                    RefusalReason::NotReady,
                     format!("journal {id} is being opened on this node"),
                 )
             }
@@ -274,7 +274,7 @@ impl Groups {
             refusal::no_such_journal(id)
         } else {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 format!("this node does not know of a journal {id} yet"),
             )
         }
@@ -395,7 +395,7 @@ impl Groups {
         };
         let late = |_| {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 "the journal is created, but has no leader yet",
             )
             .into()

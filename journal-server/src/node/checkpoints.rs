@@ -24,7 +24,7 @@ use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::process::disk::CheckpointSizes;
 use crate::raft::CommandError;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{BeginCheckpoint, Catalogue, Command, Outcome, Registered};
 
 /// Interval at which the journals that this node leads are trimmed as far as possible.
@@ -155,7 +155,7 @@ impl Groups {
     async fn check_last_piece(&self, id: u64, end: u64) -> Result<(), Refusal> {
         let no_piece = || {
             Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 format!("checkpoint {id} has no piece right below {end}"),
             )
         };
@@ -165,7 +165,7 @@ impl Groups {
             .ok_or_else(no_piece)?;
         let unreadable = |why| {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 format!("this node cannot read checkpoint {id}: {why:?}"),
             )
         };
@@ -191,7 +191,7 @@ impl Groups {
         };
         let late = |_| {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 format!("this node lacks journal {journal} up to {tail}"),
             )
         };

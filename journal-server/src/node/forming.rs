@@ -17,7 +17,7 @@ use crate::identity::{Cluster, ClusterId, Identity, Member, Origin, handshake};
 use crate::process::env::Rng;
 use crate::process::health::Check;
 use crate::raft::Dial;
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
@@ -89,8 +89,12 @@ impl Forming {
     ) -> Result<wire::OfferReply, Refusal> {
         let from = handshake::read_from(metadata)?;
         let cluster = request.cluster_id.parse::<ClusterId>();
-        let cluster = cluster
-            .map_err(|_| Refusal::new(Reason::Invalid, "the offer's cluster id cannot be read"))?;
+        let cluster = cluster.map_err(|_| {
+            Refusal::new(
+                RefusalReason::Invalid,
+                "the offer's cluster id cannot be read",
+            )
+        })?;
         let member = |m: wire::Member| Member {
             node_id: NodeId(m.node_id),
             kind: m.kind(),
@@ -154,14 +158,15 @@ impl Forming {
         members: Vec<Member>,
         level: u32,
     ) -> Result<ProbeAnswer, Refusal> {
-        let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("{address}: {why}"));
+        let not_ready =
+            |why: String| Refusal::new(RefusalReason::NotReady, format!("{address}: {why}"));
         let probed = self.ask(address).await.map_err(not_ready)?;
         let ours = self.0.identity.cluster_id();
         if probed.cluster.is_some() && probed.cluster != ours {
             let message = format!(
                 "{address} belongs to another cluster; a joining node needs an empty data directory"
             );
-            return Err(Refusal::new(Reason::Invalid, message));
+            return Err(Refusal::new(RefusalReason::Invalid, message));
         }
         let cluster = ours
             .ok_or_else(|| not_ready("the node that was asked to add it has no cluster".into()))?;
@@ -175,7 +180,7 @@ impl Forming {
             Ok(probed)
         } else {
             Err(Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 format!("{address}: {}", reply.why),
             ))
         }

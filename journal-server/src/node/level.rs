@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::journal::Leadership;
 use crate::node::Node;
 use crate::node::catalogue::Groups;
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{Catalogue, Command};
 
 impl Node {
@@ -80,7 +80,7 @@ impl Node {
                 catalogue.level,
                 obstacles.join(", ")
             );
-            Err(Refusal::new(Reason::Invalid, why))
+            Err(Refusal::new(RefusalReason::Invalid, why))
         })
     }
 }

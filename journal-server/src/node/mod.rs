@@ -51,7 +51,7 @@ use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::env::WallClock;
 use crate::process::health::{Check, Health};
 use crate::process::metrics::{self, Counter};
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{Stage, TrimPolicy};
 
 pub struct Node {
@@ -318,7 +318,7 @@ impl Node {
             self.handover.wanted.notify_one();
             return Some(refusal::moved(None));
         }
-        let out_of_space = |why| Some(Refusal::new(Reason::OutOfSpace, why));
+        let out_of_space = |why| Some(Refusal::new(RefusalReason::OutOfSpace, why));
         if !own.admits(urgent) {
             return out_of_space(format!(
                 "the leader's disk is short of space (level: {own})"
@@ -451,7 +451,7 @@ impl Node {
         let answer = self.forming.ask(address).await;
         let silent = |why| {
             Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 format!("no node answers at {address} ({why}): {advice}"),
             )
         };
@@ -463,7 +463,7 @@ impl Node {
             "another node, {} ({}), answers at {address}: {advice}",
             there.name, there.node_id
         );
-        Err(Refusal::new(Reason::Invalid, why))
+        Err(Refusal::new(RefusalReason::Invalid, why))
     }
 
     /// The status of this node, without its groups and the members of the cluster.
@@ -598,7 +598,7 @@ impl Admission for Node {
             let message = format!(
                 "disk space is low, and urgent entries reached their rate limit: try again in {wait:.1?}"
             );
-            return refuse(Refusal::new(Reason::Rate, message));
+            return refuse(Refusal::new(RefusalReason::Rate, message));
         }
         self.urgent.admitted.increment(1);
         Ok(())

@@ -15,7 +15,7 @@ use crate::journal::{Group, Leadership};
 use crate::node::catalogue::Groups;
 use crate::process::health::{Check, Health};
 use crate::raft::{ReplicaStatus, Role};
-use crate::refusal::{self, Reason};
+use crate::refusal::{self, RefusalReason};
 use crate::state::{Catalogue, JournalRecord};
 
 /// A node counts as starting for at most this long after it becomes unready. While it is starting,
@@ -235,7 +235,7 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
         ));
     }
     match group.leadership() {
-        Leadership::Not(why) if leads && why.reason == Reason::NoQuorum => {
+        Leadership::Not(why) if leads && why.reason == RefusalReason::NoQuorum => {
             let why = "its leader, this node, cannot reach a quorum of its nodes";
             Some((Trouble::NO_QUORUM, why.to_owned()))
         }

@@ -2,7 +2,7 @@
 //! [`crate::identity::retired`]) for one of three reasons:
 //!
 //! - **It is quarantined or forked**, and [`super::forks`] finds that its data may be set aside.
-//! - **An administrator asks**, and the node's own [`Survey`] shows that the quorum is lost. The
+//! - **An administrator asks**, and the node's own [`NodeSurvey`] shows that the quorum is lost. The
 //!   check does not rely on the caller, because a mistaken or slow caller must not end a cluster
 //!   that works, or that has recovered.
 //! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions,
@@ -21,7 +21,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Admin, Survey};
+use journal_client::{AdminClient, NodeSurvey};
 use parking_lot::Mutex;
 use proto::peer::{Generation, ProbeReply, ProbeRequest, Supersession, peer_client::PeerClient};
 use proto::{NodeId, NodeKind, Trouble, journal as wire};
@@ -36,7 +36,7 @@ use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::process::fatal::{ExitReason, FatalError};
 use crate::raft::{Dial, Role, lease};
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{Catalogue, Command, MemberChange, Stage};
 
 /// A node retires on request only after this many leases without a leader, so never during an
@@ -54,7 +54,7 @@ pub struct Retirement {
     pub(super) config: Config,
     pub(super) identity: Identity,
     /// A client whose endpoint is this node.
-    pub(super) admin: Admin,
+    pub(super) admin: AdminClient,
     pub(super) fatal_error: FatalError,
     groups: watch::Receiver<Option<Arc<Groups>>>,
     /// When this node last saw each node lead: see `SeenLeader` in `journal.proto`.
@@ -67,7 +67,7 @@ impl Retirement {
     pub fn new(
         config: Config,
         identity: Identity,
-        admin: Admin,
+        admin: AdminClient,
         fatal_error: FatalError,
         groups: watch::Receiver<Option<Arc<Groups>>>,
     ) -> Arc<Retirement> {
@@ -107,7 +107,7 @@ impl Retirement {
         ))
     }
 
-    /// Adds what a [`Survey`] needs to this node's status.
+    /// Adds what a [`NodeSurvey`] needs to this node's status.
     pub fn describe(&self, status: &mut wire::StatusReply) {
         if let Start::Form(list) = &self.config.start {
             let named = |(name, address)| wire::NamedNode {
@@ -167,7 +167,7 @@ impl Retirement {
     pub async fn on_request(&self, cluster_id: &str, gone: Vec<String>) -> Result<(), Refusal> {
         if self.config.kind == NodeKind::Managed {
             return Err(Refusal::new(
-                Reason::Invalid,
+                RefusalReason::Invalid,
                 "this node is managed by another program, and never retires",
             ));
         }
@@ -176,13 +176,13 @@ impl Retirement {
             self.retire("an administrator has decided its fork").await;
             return Ok(());
         }
-        let survey = Survey {
+        let survey = NodeSurvey {
             gone,
             ..self.admin.survey().await
         };
         let not_ready = |why: String| {
             Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 format!("this node does not retire: {why}"),
             )
         };

@@ -220,7 +220,7 @@ mod tests {
             self.others[id - 2].promise(peer::ConfirmReply { term, last: None });
         }
 
-        async fn confirm(&self) -> Result<(), refusal::Reason> {
+        async fn confirm(&self) -> Result<(), refusal::RefusalReason> {
             let timeout = Duration::from_millis(300);
             let claim = LeaderClaim {
                 group: 1,
@@ -241,7 +241,7 @@ mod tests {
         let scene = Scene::new(2, &[&[1, 2, 3]]).await;
         assert_eq!(
             scene.confirm().await,
-            Err(refusal::Reason::NoQuorum),
+            Err(refusal::RefusalReason::NoQuorum),
             "no node answers"
         );
         scene.promised(2, TERM);
@@ -250,7 +250,10 @@ mod tests {
         scene.promised(2, TERM - 2);
         assert_eq!(scene.confirm().await, Ok(()));
         scene.promised(2, TERM + 1);
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NotLeader));
+        assert_eq!(
+            scene.confirm().await,
+            Err(refusal::RefusalReason::NotLeader)
+        );
     }
 
     #[tokio::test]
@@ -259,7 +262,7 @@ mod tests {
         scene.promised(2, TERM);
         assert_eq!(scene.confirm().await, Ok(()));
         scene.others[0].fall_silent();
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum));
+        assert_eq!(scene.confirm().await, Err(refusal::RefusalReason::NoQuorum));
     }
 
     #[tokio::test]
@@ -294,7 +297,7 @@ mod tests {
         let scene = Scene::new(4, &[&[1, 2, 3], &[1, 4, 5]]).await;
         scene.promised(2, TERM);
         scene.promised(3, TERM);
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum));
+        assert_eq!(scene.confirm().await, Err(refusal::RefusalReason::NoQuorum));
         scene.promised(5, TERM);
         assert_eq!(scene.confirm().await, Ok(()));
     }
@@ -308,7 +311,7 @@ mod tests {
             .matched(2, TERM, journal_log::LogId::new(TERM, 10));
         assert_eq!(
             scene.confirm().await,
-            Err(refusal::Reason::NoQuorum),
+            Err(refusal::RefusalReason::NoQuorum),
             "node 2 reports an empty log"
         );
         assert!(
@@ -324,7 +327,7 @@ mod tests {
         });
         assert_eq!(scene.confirm().await, Ok(()));
         assert!(scene.acknowledged.quarantine(2, TERM));
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum));
+        assert_eq!(scene.confirm().await, Err(refusal::RefusalReason::NoQuorum));
     }
 
     #[tokio::test]

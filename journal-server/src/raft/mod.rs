@@ -91,7 +91,7 @@ use crate::process::offload::Offload;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::outcomes::AppendOutcomes;
 use crate::raft::progress::ProgressTracker;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, Command, GroupState, GroupView, Member, MemberStep, Outcome};
 use journal_log::{Kind, Log, LogEntry, Stamp, Version};
 
@@ -342,7 +342,7 @@ impl Replica {
         // does not promise that.
         if self.log.last() < last.map_err(|_| refusal::shutting_down())? {
             return Err(Refusal::new(
-                Reason::NotReady,
+                RefusalReason::NotReady,
                 "the log has not received the newest entries yet",
             ));
         }
@@ -402,7 +402,7 @@ impl Replica {
                 .settled(status.term, announced_tail, &self.progress);
             let why = "no follower has synced the newest entries, and one that is silent may have delivered them";
             let settled = tokio::time::timeout(sync_wait, settled).await;
-            settled.map_err(|_| Refusal::new(Reason::Syncing, why))?;
+            settled.map_err(|_| Refusal::new(RefusalReason::Syncing, why))?;
         }
         // Read the tail only after the confirmation. More entries may have been committed
         // meanwhile, and a follower may already have reported that higher tail to a client, who
@@ -613,7 +613,7 @@ impl Replica {
         configs.push(voters);
         let nodes = now.membership().nodes().map(|(id, it)| (*id, it.clone()));
         let joint = types::Membership::new(configs, nodes.collect::<BTreeMap<_, _>>())
-            .map_err(|error| Refusal::new(Reason::ChangeUnderWay, error.to_string()))?;
+            .map_err(|error| Refusal::new(RefusalReason::ChangeUnderWay, error.to_string()))?;
         let is_unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id: *now.log_id(),
         };
@@ -765,10 +765,10 @@ fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
             forwarded(&forward).into()
         }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-            Refusal::new(Reason::ChangeUnderWay, error.to_string()).into()
+            Refusal::new(RefusalReason::ChangeUnderWay, error.to_string()).into()
         }
         RaftError::APIError(ClientWriteError::PreconditionFailed(error)) => {
-            Refusal::new(Reason::ChangeUnderWay, error.to_string()).into()
+            Refusal::new(RefusalReason::ChangeUnderWay, error.to_string()).into()
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(why)) => {
             CommandError::Unknown(why.to_string())

@@ -37,7 +37,7 @@ use tokio::sync::watch;
 use super::ReplicaStatus;
 use super::progress::ProgressTracker;
 use super::types::{self, ServerMetrics, is_majority};
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 
 /// What one group's replica needs in order to send notices.
 #[derive(Default)]
@@ -102,7 +102,10 @@ impl Notices {
         let is_unpublished =
             |at: LogId| at.term == status.term && Some(at.position) > status.members_at;
         if self.memberships.lock().previous.is_some_and(is_unpublished) {
-            return Err(Refusal::new(Reason::NotReady, "the members are changing"));
+            return Err(Refusal::new(
+                RefusalReason::NotReady,
+                "the members are changing",
+            ));
         }
         Ok(())
     }

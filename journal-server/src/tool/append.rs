@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use journal_client::{
-    AppendError, Appender, Entry, Error, Journal, Reason, Refusal, RemoteJournal,
+    AppendError, Appender, Entry, Error, Journal, Refusal, RefusalReason, RemoteJournal,
 };
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep};
@@ -255,7 +255,7 @@ impl Sender {
                     // No stream is open, so no entry was sent. Report a temporary rejection, which
                     // `send` retries.
                     Err(Error::Unavailable(why)) if self.resend => {
-                        let refusal = Refusal::new(Reason::NotReady, why);
+                        let refusal = Refusal::new(RefusalReason::NotReady, why);
                         return Ok((Vec::new(), Some(AppendError::Rejected(refusal))));
                     }
                     Err(error) => return Err(error).context("cannot open an append stream"),

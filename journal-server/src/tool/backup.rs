@@ -22,8 +22,8 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use journal_client::{
-    JournalIdentity, ReadJournal, RemoteJournal, Retention, Run, RunReader, Stage, TailError,
-    TrimPolicy,
+    EntryRun, JournalIdentity, JournalStage, ReadJournal, RemoteJournal, Retention, RunReader,
+    TailError, TrimPolicy,
 };
 use prost::Message;
 use proto::journal::TailRun;
@@ -91,7 +91,7 @@ pub async fn backup(
     let cluster = connection.cluster()?;
     let info = find(&cluster.admin(), &name).await?;
     ensure!(
-        info.stage != Stage::Filling,
+        info.stage != JournalStage::Filling,
         "{name} is incomplete, and cannot be copied"
     );
     let journal = cluster.journal_with_id(info.id);
@@ -182,7 +182,7 @@ async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow:
         run.entries.retain(|entry| entry.position < tail);
         (next, entries) = (run.to.min(tail), entries + run.entries.len());
         record(
-            TailRun::from(Run {
+            TailRun::from(EntryRun {
                 to: next,
                 mark: None,
                 ..run
@@ -292,7 +292,7 @@ mod tests {
     use crate::journal::Limits;
 
     /// Reads the only run of a file with right checksums, which has this many empty positions.
-    async fn read_gap(positions: u64) -> anyhow::Result<Run> {
+    async fn read_gap(positions: u64) -> anyhow::Result<EntryRun> {
         let header = Header {
             name: "audit".into(),
             key: 1,

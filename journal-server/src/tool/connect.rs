@@ -8,8 +8,10 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use journal_client::tls::Identity;
-use journal_client::{Admin, Cluster, RemoteJournal, Settings, TailFrom, TcpConnector, Tls};
+use journal_client::tls::TlsIdentity;
+use journal_client::{
+    AdminClient, ClientSettings, Cluster, RemoteJournal, TailFrom, TcpConnector, TlsFiles,
+};
 use journal_service::values::duration;
 use proto::JournalName;
 
@@ -90,10 +92,10 @@ impl Connection {
 
     /// A client that reads tails from `tail_from`.
     pub fn cluster_read_from(&self, tail_from: TailFrom) -> anyhow::Result<Cluster> {
-        let settings = Settings {
+        let settings = ClientSettings {
             leader_timeout: self.timeout,
             tail_from,
-            ..Settings::default()
+            ..ClientSettings::default()
         };
         let connector =
             TcpConnector::new(self.tls()?, self.allow_plaintext).context("cannot set up TLS")?;
@@ -102,7 +104,7 @@ impl Connection {
         Ok(cluster.map_err(|error| Usage(format!("--journal-endpoints: {error}")))?)
     }
 
-    pub fn admin(&self) -> anyhow::Result<Admin> {
+    pub fn admin(&self) -> anyhow::Result<AdminClient> {
         Ok(self.cluster()?.admin())
     }
 
@@ -128,9 +130,9 @@ impl Connection {
         }
     }
 
-    fn tls(&self) -> anyhow::Result<Option<Tls>> {
+    fn tls(&self) -> anyhow::Result<Option<TlsFiles>> {
         let identity = match (&self.cert_file, &self.key_file) {
-            (Some(cert), Some(key)) => Some(Identity {
+            (Some(cert), Some(key)) => Some(TlsIdentity {
                 cert: cert.clone(),
                 key: key.clone(),
             }),
@@ -143,7 +145,7 @@ impl Connection {
             }
         };
         match &self.ca_file {
-            Some(ca) => Ok(Some(Tls {
+            Some(ca) => Ok(Some(TlsFiles {
                 ca: ca.clone(),
                 identity,
                 server_name: self.server_name.clone(),

@@ -3,7 +3,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use journal_client::{AppendError, Error, Reason, TailError};
+use journal_client::{AppendError, Error, RefusalReason, TailError};
 use proto::tool::JOURNAL_TOOL;
 
 /// Shown under the help of the whole program.
@@ -81,7 +81,7 @@ fn number(error: &anyhow::Error) -> u8 {
         }
         match cause.downcast_ref() {
             Some(AppendError::Unknown(_)) => return 4,
-            Some(AppendError::Rejected(why)) if why.reason == Reason::Conflict => return 5,
+            Some(AppendError::Rejected(why)) if why.reason == RefusalReason::Conflict => return 5,
             _ => {}
         }
         match cause.downcast_ref() {
@@ -121,7 +121,10 @@ mod tests {
         let unconfirmed = anyhow::Error::from(Error::Unconfirmed("no answer in 10s".into()))
             .context("look first");
         assert_eq!(number(&unconfirmed), 4);
-        let refused = Error::Refused(Refusal::new(Reason::Invalid, "that node is not a member"));
+        let refused = Error::Refused(Refusal::new(
+            RefusalReason::Invalid,
+            "that node is not a member",
+        ));
         assert_eq!(number(&refused.into()), 1);
         assert_eq!(number(&Damage("2 frames".into()).into()), 1);
         assert_eq!(number(&Usage("no such node".into()).into()), 2);

@@ -5,7 +5,7 @@ use std::io::Write;
 use crate::view::{Journal, JournalState, View};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use journal_client::{Admin, JournalInfo, NewJournal, Retention, Stage, TrimPolicy};
+use journal_client::{AdminClient, JournalInfo, JournalStage, NewJournal, Retention, TrimPolicy};
 use journal_service::values::size;
 use proto::JournalName;
 use proto::tool::JOURNAL_TOOL;
@@ -224,7 +224,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
     }
     for JournalInfo { name, .. } in journals
         .iter()
-        .filter(|journal| journal.stage == Stage::Filling)
+        .filter(|journal| journal.stage == JournalStage::Filling)
     {
         eprintln!(
             "{name} is incomplete: run its import or restore again, or `{JOURNAL_TOOL} delete {name}`"
@@ -254,7 +254,7 @@ pub async fn quota(connection: &Connection, args: Quota) -> anyhow::Result<()> {
 }
 
 /// The journal that is listed under this name.
-pub async fn find(admin: &Admin, name: &JournalName) -> anyhow::Result<JournalInfo> {
+pub async fn find(admin: &AdminClient, name: &JournalName) -> anyhow::Result<JournalInfo> {
     let found = admin
         .list()
         .await?
@@ -282,9 +282,9 @@ fn json(journal: &JournalInfo) -> serde_json::Value {
         "generation": journal.generation,
         "replaces": journal.replaces.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "stage": match journal.stage {
-            Stage::Published => "published",
-            Stage::Filling => "filling",
-            Stage::Replaced => "replaced",
+            JournalStage::Published => "published",
+            JournalStage::Filling => "filling",
+            JournalStage::Replaced => "replaced",
         },
         "parent": journal.parent.map(|parent| parent.0),
     })

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Subcommand;
-use journal_client::{Admin, Change, Error, RecordedChange};
+use journal_client::{AdminClient, Error, MembershipChange, RecordedChange};
 use journal_service::values::duration;
 use proto::NodeId;
 use proto::tool::JOURNAL_TOOL;
@@ -108,10 +108,10 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     };
     let (change, wait) = match command {
         Command::List { json } => return list(&admin, json).await,
-        Command::Add { address, wait } => (Change::AddLearner { address }, Some(wait)),
+        Command::Add { address, wait } => (MembershipChange::AddLearner { address }, Some(wait)),
         Command::Promote { node, wait } => {
             let node = find(&admin, &node).await?;
-            (Change::Promote { node }, Some(wait))
+            (MembershipChange::Promote { node }, Some(wait))
         }
         Command::Remove { node, yes, wait } => {
             let id = find(&admin, &node).await?;
@@ -122,17 +122,17 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
                 );
                 return Err(needs_yes(&what));
             }
-            (Change::Remove { node: id }, Some(wait))
+            (MembershipChange::Remove { node: id }, Some(wait))
         }
         Command::Replace { old, new, wait } => (
-            Change::Replace {
+            MembershipChange::Replace {
                 old: find_old(&admin, &old).await?,
                 new_address: new,
             },
             Some(wait),
         ),
         Command::SetAddress { node, address } => (
-            Change::SetAddress {
+            MembershipChange::SetAddress {
                 node: find(&admin, &node).await?,
                 address,
             },
@@ -161,10 +161,14 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
 
 /// Checks that `node` has the role that the change asked for. `watch` only shows that the change is
 /// no longer in progress, which is also true if another change has undone it.
-async fn check_outcome(admin: &Admin, change: &Change, node: NodeId) -> anyhow::Result<()> {
+async fn check_outcome(
+    admin: &AdminClient,
+    change: &MembershipChange,
+    node: NodeId,
+) -> anyhow::Result<()> {
     let expected: &[&str] = match change {
-        Change::Promote { .. } => &["voter"],
-        Change::Remove { .. } => &[NOT_A_MEMBER],
+        MembershipChange::Promote { .. } => &["voter"],
+        MembershipChange::Remove { .. } => &[NOT_A_MEMBER],
         _ => &["voter", "learner"],
     };
     let begun = Instant::now();
@@ -185,7 +189,7 @@ async fn check_outcome(admin: &Admin, change: &Change, node: NodeId) -> anyhow::
 
 /// Refuses to remove a managed node while only such nodes vote, because its program would remove
 /// its own member with it.
-async fn check_keeps_member(admin: &Admin, id: NodeId) -> anyhow::Result<()> {
+async fn check_keeps_member(admin: &AdminClient, id: NodeId) -> anyhow::Result<()> {
     let view = View::take(admin).await?;
     let is_managed = view
         .nodes
@@ -205,7 +209,7 @@ async fn check_keeps_member(admin: &Admin, id: NodeId) -> anyhow::Result<()> {
 }
 
 /// Finds a node's id by name, address, id or prefix.
-pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
+pub async fn find(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
     let view = View::take(admin).await?;
     if let Some(id) = view.node(query).and_then(|node| node.node_id()) {
         return Ok(id);
@@ -227,7 +231,7 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
 
 /// Finds the node to be replaced. Once the cluster has admitted a node's successor, two members
 /// have its name, and the name means the one that does not answer.
-async fn find_old(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
+async fn find_old(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
     let view = View::take(admin).await?;
     let silent = view
         .nodes
@@ -239,7 +243,7 @@ async fn find_old(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     }
 }
 
-async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
+async fn list(admin: &AdminClient, json: bool) -> anyhow::Result<()> {
     let view = View::take(admin).await?;
     let mut out = std::io::stdout().lock();
     if json {
@@ -287,7 +291,11 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
 }
 
 /// Waits until the change is over, and prints what remains to be done whenever that changes.
-async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> anyhow::Result<()> {
+async fn watch(
+    admin: &AdminClient,
+    change: &RecordedChange,
+    timeout: Duration,
+) -> anyhow::Result<()> {
     let begun = Instant::now();
     let mut printed = String::new();
     let mut error = None;

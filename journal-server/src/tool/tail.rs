@@ -7,7 +7,9 @@ use std::time::SystemTime;
 use anyhow::{Context, bail};
 use clap::ArgGroup;
 use futures::StreamExt;
-use journal_client::{Error, Journal, ReadJournal, Reason, Tail, TailEntry, TailError, TailFrom};
+use journal_client::{
+    CheckedTail, Error, Journal, ReadJournal, RefusalReason, TailEntry, TailError, TailFrom,
+};
 use proto::{JournalName, Position};
 
 use crate::journal::ReadFrom;
@@ -138,20 +140,22 @@ async fn first_if_before(
 }
 
 /// The start and the tail of a journal, which may be closed.
-pub async fn bounds(journal: &dyn Journal) -> anyhow::Result<Tail> {
+pub async fn bounds(journal: &dyn Journal) -> anyhow::Result<CheckedTail> {
     let bounds = match journal.check_tail().await {
-        Err(Error::Refused(why)) if why.reason == Reason::Closed => closed_bounds(journal).await,
+        Err(Error::Refused(why)) if why.reason == RefusalReason::Closed => {
+            closed_bounds(journal).await
+        }
         bounds => bounds,
     };
     bounds.context("cannot read the journal's tail")
 }
 
 /// The start and the final tail of a closed journal.
-async fn closed_bounds(journal: &dyn Journal) -> Result<Tail, Error> {
+async fn closed_bounds(journal: &dyn Journal) -> Result<CheckedTail, Error> {
     for _ in 0..50 {
         let description = journal.describe().await?;
         if description.closed {
-            return Ok(Tail {
+            return Ok(CheckedTail {
                 start: description.start,
                 tail: description.tail,
                 term: description.term,

@@ -1,14 +1,14 @@
 //! `journal backup` and `journal restore` on real nodes.
 
 use futures::StreamExt;
-use journal_client::{Entry, ReadJournal, Tail, TailEntry, TrimPolicy};
+use journal_client::{CheckedTail, Entry, ReadJournal, TailEntry, TrimPolicy};
 
 use crate::Node;
 
 /// All entries, including empty ones.
 async fn all(node: &Node, name: &str) -> Vec<TailEntry> {
     let journal = node.client.journal(&name.parse().unwrap()).await.unwrap();
-    let Tail { start, tail, .. } = journal.check_tail().await.unwrap();
+    let CheckedTail { start, tail, .. } = journal.check_tail().await.unwrap();
     let mut runs = journal.tail(start).await.unwrap();
     let mut next = start;
     let mut entries = Vec::new();

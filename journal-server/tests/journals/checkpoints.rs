@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Entry, Error, Journal, NewJournal, NodeStatus, ReadJournal, Reason, RetiredJournal,
-    Settings, TcpConnector, TrimPolicy, conformance,
+    ClientSettings, Cluster, Entry, Error, Journal, NewJournal, NodeStatus, ReadJournal,
+    RefusalReason, RetiredJournal, TcpConnector, TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
 use journal_server::api::stopped_journal;
@@ -34,7 +34,7 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
     let by_hand = journal.trim(Position(2)).await;
     assert!(
-        matches!(&by_hand, Err(Error::Refused(why)) if why.reason == Reason::Invalid),
+        matches!(&by_hand, Err(Error::Refused(why)) if why.reason == RefusalReason::Invalid),
         "{by_hand:?}"
     );
     let id = journal.describe().await.unwrap().id;
@@ -121,7 +121,7 @@ async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
         .await
         .unwrap()
         .id;
-    let impatient = Settings {
+    let impatient = ClientSettings {
         leader_timeout: Duration::from_millis(1),
         ..Timers::Calm.client_settings()
     };
@@ -134,7 +134,7 @@ async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
         .finish_checkpoint(checkpoint, registered(Position(u64::MAX), Position(1)))
         .await;
     assert!(
-        matches!(&refused, Err(Error::Refused(why)) if why.reason == Reason::NotReady),
+        matches!(&refused, Err(Error::Refused(why)) if why.reason == RefusalReason::NotReady),
         "{refused:?}"
     );
 }
@@ -169,7 +169,7 @@ async fn a_checkpoint_without_pieces_is_refused() {
             .finish_checkpoint(id, registered(position, Position(end)))
             .await;
         assert!(
-            matches!(&refused, Err(Error::Refused(why)) if why.reason == Reason::Invalid),
+            matches!(&refused, Err(Error::Refused(why)) if why.reason == RefusalReason::Invalid),
             "{end}: {refused:?}"
         );
     }
@@ -214,7 +214,7 @@ async fn a_trimmed_journal_of_a_stopped_node_has_its_checkpoints() {
 
     let journal = stopped(&lost);
     let new = journal.describe().await.unwrap();
-    let positions = |it: &journal_client::Description| -> Vec<_> {
+    let positions = |it: &journal_client::JournalDescription| -> Vec<_> {
         it.checkpoints
             .iter()
             .map(|it| it.registered.map(|it| (it.position, it.hash)))

@@ -7,8 +7,9 @@ use std::task::Poll;
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
-    AppendError, Cluster, Description, Entry, Error, Filling, FillingKind, Journal, NewFilling,
-    Origin, ReadJournal, Reason, TailEntry, TcpConnector, TrimPolicy, conformance,
+    AppendError, Cluster, Entry, EntryOrigin, Error, FillingJournal, FillingKind, Journal,
+    JournalDescription, NewFillingJournal, ReadJournal, RefusalReason, TailEntry, TcpConnector,
+    TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
 use journal_server::restore::{Source, restore};
@@ -23,8 +24,8 @@ pub fn name() -> JournalName {
     "audit".parse().unwrap()
 }
 
-pub fn replacement() -> NewFilling {
-    NewFilling {
+pub fn replacement() -> NewFillingJournal {
+    NewFillingJournal {
         name: name(),
         policy: TrimPolicy::Free,
         first: Position(1),
@@ -37,7 +38,7 @@ pub fn replacement() -> NewFilling {
     }
 }
 
-pub fn reason<T>(result: Result<T, Error>) -> Option<Reason> {
+pub fn reason<T>(result: Result<T, Error>) -> Option<RefusalReason> {
     match result {
         Err(Error::Refused(refusal)) => Some(refusal.reason),
         _ => None,
@@ -49,7 +50,7 @@ pub fn connector() -> Arc<TcpConnector> {
 }
 
 pub async fn entries(journal: &dyn ReadJournal) -> Vec<TailEntry> {
-    let Description { start, tail, .. } = journal.describe().await.unwrap();
+    let JournalDescription { start, tail, .. } = journal.describe().await.unwrap();
     let mut runs = journal.tail(start).await.unwrap();
     let mut entries = Vec::new();
     loop {
@@ -68,7 +69,7 @@ impl Node {
         node
     }
 
-    pub async fn begin(&self) -> Filling {
+    pub async fn begin(&self) -> FillingJournal {
         self.client
             .admin()
             .begin_filling(replacement())
@@ -85,7 +86,7 @@ impl Node {
             .collect()
     }
 
-    pub async fn described(&self) -> Description {
+    pub async fn described(&self) -> JournalDescription {
         self.client.latest(&name(), None).await.unwrap().1
     }
 
@@ -106,7 +107,7 @@ impl Node {
 async fn lost_node() -> (Node, Vec<TailEntry>) {
     let mut lost = Node::ready().await;
     let filling = lost.begin().await;
-    let origin = Some(Box::new(Origin {
+    let origin = Some(Box::new(EntryOrigin {
         time_ms: 77,
         writer: "alice".into(),
     }));
@@ -119,7 +120,7 @@ async fn lost_node() -> (Node, Vec<TailEntry>) {
     let journal = lost.journal("audit", TrimPolicy::Free).await;
     let forged = journal.append(stamped).await;
     assert!(
-        matches!(&forged, Err(AppendError::Rejected(why)) if why.reason == Reason::Forbidden),
+        matches!(&forged, Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Forbidden),
         "{forged:?}"
     );
     journal.append(Entry::new("later")).await.unwrap();
@@ -150,7 +151,7 @@ async fn an_interrupted_restore_is_invisible_and_can_be_repeated() {
     for name in [name(), filling.parse().unwrap()] {
         assert_eq!(
             reason(new.client.journal(&name).await),
-            Some(Reason::NoSuchJournal),
+            Some(RefusalReason::NoSuchJournal),
             "{name}"
         );
     }
@@ -308,13 +309,13 @@ async fn two_restores_of_one_directory_have_different_identities() {
 async fn publishing_a_replacement_closes_the_journal() {
     let node = Node::ready().await;
     let old = node.journal("audit", TrimPolicy::Checkpointed).await;
-    let copy = NewFilling {
+    let copy = NewFillingJournal {
         kind: FillingKind::Copy,
         ..replacement()
     };
     assert_eq!(
         reason(node.client.admin().begin_filling(copy).await),
-        Some(Reason::Exists)
+        Some(RefusalReason::Exists)
     );
     let filling = node.begin().await;
     let mut published = None;
@@ -347,14 +348,14 @@ async fn a_publication_is_refused_if_the_name_has_changed_hands() {
     let first = node.journal("audit", TrimPolicy::Free).await;
     assert_eq!(
         reason(before_creation.publish().await),
-        Some(Reason::Exists)
+        Some(RefusalReason::Exists)
     );
 
     let displaced = node.begin().await;
     let before_deletion = node.begin().await;
     assert_eq!(
         reason(displaced.publish().await),
-        Some(Reason::NoSuchJournal)
+        Some(RefusalReason::NoSuchJournal)
     );
     first
         .append(Entry::new("a displaced filling must close nothing"))
@@ -365,7 +366,7 @@ async fn a_publication_is_refused_if_the_name_has_changed_hands() {
     let second = node.journal("audit", TrimPolicy::Free).await;
     assert_eq!(
         reason(before_deletion.publish().await),
-        Some(Reason::Exists)
+        Some(RefusalReason::Exists)
     );
     second.append(Entry::new("still open")).await.unwrap();
 }

@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 use futures::{StreamExt, stream};
 use journal_client::{
-    Cluster, ContentHash, Entry, Journal, NodeStatus, Registered, TcpConnector, TrimPolicy,
+    Cluster, ContentHash, Entry, Journal, NodeStatus, RegisteredCheckpoint, TcpConnector,
+    TrimPolicy,
 };
 use local_cluster::{Timers, eventually};
 use proto::{JournalId, Position};
@@ -148,8 +149,8 @@ async fn fill_and_checkpoint(journal: &dyn Journal, state: &str) -> JournalId {
     id
 }
 
-fn registered(position: Position, end: Position) -> Registered {
-    Registered {
+fn registered(position: Position, end: Position) -> RegisteredCheckpoint {
+    RegisteredCheckpoint {
         position,
         end,
         bytes: 9,

@@ -6,8 +6,8 @@ use std::process::{Child, Command};
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
-    Change, Cluster, Entry, Journal, NodeStatus, ReadJournal, Reason, Refusal, Superseded,
-    TrimPolicy,
+    Cluster, Entry, Journal, MembershipChange, NodeStatus, ReadJournal, Refusal, RefusalReason,
+    Superseded, TrimPolicy,
 };
 use local_cluster::{Timers, eventually};
 use proto::journal::retirement_client::RetirementClient;
@@ -147,7 +147,7 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     nodes.status(3, |_| true).await;
     let add = async || {
         admin
-            .change_members(Change::AddLearner {
+            .change_members(MembershipChange::AddLearner {
                 address: spare.clone(),
             })
             .await
@@ -243,7 +243,7 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     assert_eq!(pieces.entries[0].payload, "state");
     assert_eq!(
         reason(admin.retired_journal(&survivor, "..", &name()).await),
-        Some(Reason::Invalid)
+        Some(RefusalReason::Invalid)
     );
     let mut tool = Command::new(env!("CARGO_BIN_EXE_journal"));
     let shown = String::from_utf8(
@@ -276,11 +276,11 @@ async fn a_lost_cluster_retires_and_cannot_return() {
             })
             .await
     };
-    assert_eq!(reason(publish(&new).await), Some(Reason::Invalid));
+    assert_eq!(reason(publish(&new).await), Some(RefusalReason::Invalid));
     publish(&old).await.unwrap();
     assert_eq!(
         reason(publish(&old).await),
-        Some(Reason::Exists),
+        Some(RefusalReason::Exists),
         "a second recovery must not close the first"
     );
 
@@ -328,7 +328,7 @@ async fn retiring_and_retired_logs_obey_the_access_rules() {
     let refused = node.describe_retired(request).await.unwrap_err();
     assert_eq!(
         Refusal::of_status(&refused).map(|it| it.reason),
-        Some(Reason::Forbidden)
+        Some(RefusalReason::Forbidden)
     );
 }
 

@@ -14,7 +14,7 @@ mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use journal_client::{Admin, Error, NodeStatus};
+use journal_client::{AdminClient, Error, NodeStatus};
 use proto::journal::Stage;
 use proto::tool::JOURNAL_TOOL;
 use proto::{HistoryReach, JournalId, Lineage, MemberRole, NodeId, NodeKind, Position, Trouble};
@@ -214,13 +214,13 @@ pub struct Peer {
 pub type Answers = BTreeMap<String, Result<NodeStatus, String>>;
 
 impl View {
-    pub async fn take(admin: &Admin) -> anyhow::Result<View> {
+    pub async fn take(admin: &AdminClient) -> anyhow::Result<View> {
         View::ask(admin).await.map(View::of)
     }
 
     /// Asks the configured nodes for their status, and then all other members that their answers
     /// list.
-    pub async fn ask(admin: &Admin) -> anyhow::Result<Answers> {
+    pub async fn ask(admin: &AdminClient) -> anyhow::Result<Answers> {
         let answers = admin.status_of_all().await;
         // No node answered: report one of the errors.
         if answers.values().all(Result::is_err) {

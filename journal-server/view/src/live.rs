@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::{Admin, NodeStatus};
+use journal_client::{AdminClient, NodeStatus};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::Mutex;
@@ -45,12 +45,12 @@ pub type Answer = Result<Answers, String>;
 /// Asks the nodes of the cluster for their status. Clones share the answers.
 #[derive(Clone)]
 pub struct LiveView {
-    admin: Admin,
+    admin: AdminClient,
     last: Arc<Mutex<Option<(Instant, Answer)>>>,
 }
 
 impl LiveView {
-    pub fn new(admin: Admin) -> LiveView {
+    pub fn new(admin: AdminClient) -> LiveView {
         LiveView {
             admin,
             last: Arc::default(),

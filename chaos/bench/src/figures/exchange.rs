@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use journal_client::Change;
+use journal_client::MembershipChange;
 use journal_server::view::View;
 use local_cluster::{Cluster, Deployment, Options, Recorder, Timers, Workload};
 use proto::NodeId;
@@ -44,7 +44,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     cluster
         .client()?
         .admin()
-        .change_members(Change::AddLearner { address })
+        .change_members(MembershipChange::AddLearner { address })
         .await?;
     let workload = Workload {
         clients: CLIENTS,

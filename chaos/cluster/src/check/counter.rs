@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures::StreamExt;
-use journal_client::{AppendError, Entry, Journal, Reason, TailError, TailStream};
+use journal_client::{AppendError, Entry, Journal, RefusalReason, TailError, TailStream};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::task::JoinSet;
@@ -286,8 +286,8 @@ impl Writer {
                 }
                 Err(AppendError::Rejected(why)) => {
                     match why.reason {
-                        Reason::Conflict => self.record.lock().conflicts += 1,
-                        Reason::Invalid => self.record.lock().invalid = Some(why.message),
+                        RefusalReason::Conflict => self.record.lock().conflicts += 1,
+                        RefusalReason::Invalid => self.record.lock().invalid = Some(why.message),
                         _ => {}
                     }
                     return;

@@ -1,11 +1,11 @@
 //! Checks that a cluster has healed, by the status that its nodes report.
 
 use anyhow::{Context, ensure};
-use journal_client::Admin;
+use journal_client::AdminClient;
 
 /// Succeeds if the nodes at `addresses` are ready and are exactly the members of one cluster, which
 /// has `voters` voters and no pending change. The error says what is missing.
-pub async fn check(admin: &Admin, addresses: &[String], voters: usize) -> anyhow::Result<()> {
+pub async fn check(admin: &AdminClient, addresses: &[String], voters: usize) -> anyhow::Result<()> {
     let mut statuses = Vec::new();
     for address in addresses {
         statuses.push(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use journal_client::Description;
+use journal_client::JournalDescription;
 use parking_lot::Mutex;
 use proto::Position;
 use proto::mvccpb::KeyValue;
@@ -171,7 +171,7 @@ struct Inner {
     /// Leases that a client keeps alive all the time.
     kept: Vec<i64>,
     /// The journals that each adapter has opened, in order.
-    opened: BTreeMap<String, Vec<Description>>,
+    opened: BTreeMap<String, Vec<JournalDescription>>,
     /// The newest revision in any answer.
     newest: i64,
     /// The exit reasons that the scenario allows. Any other exit of an adapter is a violation.
@@ -266,7 +266,7 @@ impl CallHistory {
     }
 
     /// Records the journal that an adapter has opened.
-    pub fn record_journal(&self, adapter: &str, journal: &Description) {
+    pub fn record_journal(&self, adapter: &str, journal: &JournalDescription) {
         let mut inner = self.inner.lock();
         let opened = inner.opened.entry(adapter.to_owned()).or_default();
         if opened
@@ -278,7 +278,7 @@ impl CallHistory {
     }
 
     /// The journals that an adapter has opened, in order.
-    pub fn opened(&self, adapter: &str) -> Vec<Description> {
+    pub fn opened(&self, adapter: &str) -> Vec<JournalDescription> {
         self.inner
             .lock()
             .opened

@@ -17,8 +17,8 @@ use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{self, Command};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, ReadJournal, Registered, Run, Tail,
-    TailEntry, TailStream, Ticket,
+    AppendError, AppendTicket, Appender, CheckedTail, Entry, EntryRun, Error, Journal,
+    JournalDescription, ReadJournal, RegisteredCheckpoint, TailEntry, TailStream,
 };
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
@@ -81,7 +81,7 @@ struct State {
     renumbered: BTreeMap<Position, u64>,
     /// For `PlantedBug::UnaskedTail`: the tail up to which this process has received the journal.
     /// `None` until it has received an entry of its own.
-    received_to: Option<Tail>,
+    received_to: Option<CheckedTail>,
     /// For `PlantedBug::LostEntry`: counts down the received entries. The entry that brings it to 0
     /// is dropped.
     until_lost: u32,
@@ -153,7 +153,7 @@ impl ReadJournal for JournalProbe {
             .boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         if self.bug == Some(PlantedBug::UnaskedTail) {
             // The planted bug: treat the entries that this process has received as the whole
             // journal.
@@ -167,7 +167,7 @@ impl ReadJournal for JournalProbe {
         self.journal.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         let description = self.journal.describe().await?;
         self.checks
             .history
@@ -219,7 +219,11 @@ impl Journal for JournalProbe {
         begun
     }
 
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+    async fn finish_checkpoint(
+        &self,
+        id: JournalId,
+        checkpoint: RegisteredCheckpoint,
+    ) -> Result<(), Error> {
         self.uploads.pass(self.adapter(), Step::Register).await;
         let registered = self.journal.finish_checkpoint(id, checkpoint).await;
         if registered.is_ok() {
@@ -243,11 +247,11 @@ impl ReadJournal for PiecesProbe {
         self.journal.tail(from).await
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.journal.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         self.journal.describe().await
     }
 
@@ -290,7 +294,11 @@ impl Journal for PiecesProbe {
         self.journal.begin_checkpoint(replaces, bytes_max).await
     }
 
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+    async fn finish_checkpoint(
+        &self,
+        id: JournalId,
+        checkpoint: RegisteredCheckpoint,
+    ) -> Result<(), Error> {
         self.journal.finish_checkpoint(id, checkpoint).await
     }
 
@@ -301,7 +309,7 @@ impl Journal for PiecesProbe {
 
 #[async_trait]
 impl Appender for UploadProbe {
-    async fn append(&self, pieces: Vec<Entry>) -> Vec<Ticket> {
+    async fn append(&self, pieces: Vec<Entry>) -> Vec<AppendTicket> {
         let mut tickets = Vec::new();
         for piece in pieces {
             let is_last = Manifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
@@ -314,7 +322,7 @@ impl Appender for UploadProbe {
             tickets.extend(self.appender.append(vec![piece]).await);
             if let Some(last) = tickets.pop_if(|_| is_last) {
                 let appended = last.await;
-                let (answer, ticket) = Ticket::new();
+                let (answer, ticket) = AppendTicket::new();
                 if appended.is_ok() {
                     self.uploads.pass(&self.adapter, Step::Written).await;
                 }
@@ -337,7 +345,7 @@ struct AppendProbe {
 
 #[async_trait]
 impl Appender for AppendProbe {
-    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+    async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket> {
         let entries = entries
             .into_iter()
             .map(|entry| self.checks.check_sent(entry))
@@ -440,7 +448,7 @@ impl EntryChecks {
     }
 
     /// Records a run of entries that the adapter receives.
-    fn record_run(&self, mut run: Run) -> Run {
+    fn record_run(&self, mut run: EntryRun) -> EntryRun {
         let now = Instant::now();
         let mut state = self.state.lock();
         if run.term > state.term {
@@ -467,7 +475,7 @@ impl EntryChecks {
             }
         }
         if !state.own_received_at.is_empty() {
-            state.received_to = Some(Tail {
+            state.received_to = Some(CheckedTail {
                 start: Position(1),
                 tail: run.to,
                 term: run.term,

@@ -20,7 +20,9 @@ use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::{self, Config, Journal as JournalConfig, JournalFlags, Source};
 use futures::future::try_join_all;
-use journal_client::{Cluster, Error, ReadJournal, Reason, Settings, TcpConnector, TrimPolicy};
+use journal_client::{
+    ClientSettings, Cluster, Error, ReadJournal, RefusalReason, TcpConnector, TrimPolicy,
+};
 use journal_service::log::Log;
 use journal_service::{stderr, values};
 use proto::JournalName;
@@ -169,9 +171,9 @@ fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
         journal.tls.clone(),
         journal.allow_plaintext,
     )?);
-    let settings = Settings {
+    let settings = ClientSettings {
         leader_timeout: LEADER_TIMEOUT,
-        ..Settings::default()
+        ..ClientSettings::default()
     };
     Ok(Cluster::new(
         journal.endpoints.clone(),
@@ -205,7 +207,9 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
     let grows = journals.iter().map(|info| async move {
         let journal = cluster.journal_with_id(info.id);
         let before = match journal.check_tail().await {
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => return Ok(false),
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Closed => {
+                return Ok(false);
+            }
             answer => answer?.tail,
         };
         sleep(WATCHED).await;

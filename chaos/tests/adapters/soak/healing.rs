@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use journal_client::Change;
+use journal_client::MembershipChange;
 use local_cluster::check::health;
 use local_cluster::{
     Cluster, Deployment, Fault, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
@@ -146,7 +146,7 @@ async fn install(cluster: &Cluster) {
     }
     let admin = cluster.client().unwrap().admin();
     for spare in &cluster.nodes()[VOTERS..] {
-        let add = Change::AddLearner {
+        let add = MembershipChange::AddLearner {
             address: spare.endpoint().to_string(),
         };
         eventually("a spare is added", async || {

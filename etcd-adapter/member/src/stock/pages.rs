@@ -12,7 +12,7 @@ use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use journal_client::tls::Handshakes;
+use journal_client::tls::PendingHandshakes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -66,7 +66,7 @@ impl Pages {
 
 async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, shown: Shown) {
     let mut connections = JoinSet::new();
-    let limit = Arc::new(Handshakes::new(CONNECTIONS_MAX));
+    let limit = Arc::new(PendingHandshakes::new(CONNECTIONS_MAX));
     loop {
         let stream = listener.next().await;
         while connections.try_join_next().is_some() {}

@@ -18,7 +18,7 @@ use etcd_server::config::Config;
 use etcd_state::command::{decode, decoded_len};
 use etcd_state::mvcc::{Revision, Version, apply};
 use futures::StreamExt;
-use journal_client::{Backoff, Journal, ReadJournal, Run, TailError};
+use journal_client::{Backoff, EntryRun, Journal, ReadJournal, TailError};
 use proto::Position;
 use tokio::time::sleep;
 
@@ -169,7 +169,7 @@ impl LocalCopy {
 
     /// Returns the bytes of the decoded entries. A refused command needs no check here, because it
     /// spoils the sum.
-    fn apply_run(&mut self, run: Run) -> anyhow::Result<u64> {
+    fn apply_run(&mut self, run: EntryRun) -> anyhow::Result<u64> {
         let OpenStore {
             store,
             origin,

@@ -172,7 +172,7 @@ pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterP
         connect_timeout: PATIENCE,
         ..Default::default()
     };
-    let patient = journal_client::Settings {
+    let patient = journal_client::ClientSettings {
         leader_timeout: PATIENCE,
         attempt_timeout: PATIENCE / 6,
         channel,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use etcd_state::mvcc::Row;
 use futures::StreamExt;
-use journal_client::{Description, Error, ReadJournal, Tail, TailStream};
+use journal_client::{CheckedTail, Error, JournalDescription, ReadJournal, TailStream};
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::time::sleep;
@@ -125,11 +125,11 @@ impl ReadJournal for Paced {
         Ok(runs.boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.journal.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         self.journal.describe().await
     }
 

@@ -20,7 +20,7 @@ use etcd_state::mvcc::{
     etcd_row,
 };
 use futures::StreamExt;
-use journal_client::{Entry, Fate, Journal, MemoryJournal, ReadJournal};
+use journal_client::{Entry, Journal, MemoryJournal, PlannedOutcome, ReadJournal};
 use proto::Position;
 use tempfile::TempDir;
 
@@ -212,7 +212,7 @@ impl Attempt {
         journal.begin_at(FIRST);
         content.write(&journal, &mut progress).await.unwrap();
         // The feeder's `Hello` is in the journal twice.
-        journal.next(Fate::UnknownAndThere);
+        journal.next(PlannedOutcome::UnknownAndThere);
         let feeder = Feeder::begin(Arc::new(journal.clone()), content.state()).await;
         let feeder = feeder.unwrap();
         Attempt { journal, feeder }
@@ -304,8 +304,8 @@ async fn a_followed_copy_equals_an_offline_import() {
     etcd.put("long", 5);
     etcd.put_many("new");
     etcd.run(Command::DeleteRange(delete("old1", "old4")));
-    attempt.journal.next(Fate::UnknownAndGone);
-    attempt.journal.next(Fate::UnknownAndThere);
+    attempt.journal.next(PlannedOutcome::UnknownAndGone);
+    attempt.journal.next(PlannedOutcome::UnknownAndThere);
     attempt.round(&etcd).await.unwrap();
     etcd.compact(etcd.state.revision());
     etcd.put("leased2", 0);

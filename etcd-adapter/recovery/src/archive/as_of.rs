@@ -9,8 +9,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason,
-    Refusal, Registered, Tail, TailStream,
+    AppendError, Appender, CheckedTail, Entry, Error, Journal, JournalDescription, MemoryJournal,
+    ReadJournal, Refusal, RefusalReason, RegisteredCheckpoint, TailStream,
 };
 use proto::{JournalId, Position};
 
@@ -53,7 +53,7 @@ impl AsOf {
 
 fn read_only() -> Refusal {
     Refusal::new(
-        Reason::Forbidden,
+        RefusalReason::Forbidden,
         "a journal of an earlier moment is read-only",
     )
 }
@@ -70,21 +70,21 @@ impl ReadJournal for AsOf {
         Ok(past.chain(later).boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         let start = bounds(&*self.past).await?.start;
-        Ok(Tail {
+        Ok(CheckedTail {
             start,
             ..self.future.check_tail().await?
         })
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         let mut past = self.past.describe().await?;
         past.checkpoints.retain(|it| {
             it.registered
                 .is_some_and(|checkpoint| checkpoint.position < self.checkpoints_until)
         });
-        Ok(Description {
+        Ok(JournalDescription {
             tail: self.future.check_tail().await?.tail,
             closed: false,
             ..past
@@ -118,7 +118,7 @@ impl Journal for AsOf {
         Err(read_only().into())
     }
 
-    async fn finish_checkpoint(&self, _: JournalId, _: Registered) -> Result<(), Error> {
+    async fn finish_checkpoint(&self, _: JournalId, _: RegisteredCheckpoint) -> Result<(), Error> {
         Err(read_only().into())
     }
 

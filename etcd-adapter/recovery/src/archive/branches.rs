@@ -230,7 +230,9 @@ pub fn describe(branches: &[Branch]) -> String {
 #[cfg(test)]
 pub mod tests {
     use futures::StreamExt;
-    use journal_client::{Description, Entry, FilledFrom, Journal, MemoryJournal, ReadJournal};
+    use journal_client::{
+        Entry, FilledFrom, Journal, JournalDescription, MemoryJournal, ReadJournal,
+    };
     use proto::{JournalId, Position};
 
     use super::*;
@@ -258,7 +260,7 @@ pub mod tests {
         source: Option<Timeline>,
     ) -> Timeline {
         let journal = MemoryJournal::new("prod");
-        let description = Description {
+        let description = JournalDescription {
             filled_from: source.map(|it| FilledFrom {
                 key: it.key,
                 position: Position(1),
@@ -372,7 +374,7 @@ pub mod tests {
     async fn a_journal_of_another_name_does_not_replace_a_timeline() {
         let archive = Archive::open("memory:///shared").unwrap();
         let prod = MemoryJournal::new("prod").describe().await.unwrap();
-        let staging = Description {
+        let staging = JournalDescription {
             name: "staging".into(),
             generation: prod.generation + 1,
             ..prod.clone()

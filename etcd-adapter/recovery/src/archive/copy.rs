@@ -33,8 +33,8 @@ use etcd_replica::record::Forked;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use journal_client::{
-    Admin, ArchiveReport, Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail,
-    TailError,
+    AdminClient, ArchiveReport, CheckedTail, Cluster, EntryRun, Error, JournalDescription,
+    ReadJournal, RefusalReason, RegisteredCheckpoint, TailError,
 };
 use object_store::path::Path;
 use proto::tool::TOOL;
@@ -84,7 +84,7 @@ pub type Open = Arc<
 
 pub struct Found {
     pub journal: Arc<dyn ReadJournal>,
-    pub description: Description,
+    pub description: JournalDescription,
     /// The journal on the same nodes that has the id of the archived journal. It may not exist, or
     /// be another journal.
     pub earlier: Option<Arc<dyn ReadJournal>>,
@@ -123,7 +123,7 @@ pub struct Copier {
 #[derive(Default)]
 struct Received {
     timeline: Option<Timeline>,
-    runs: Vec<Run>,
+    runs: Vec<EntryRun>,
     bytes: usize,
 }
 
@@ -277,7 +277,7 @@ impl Copier {
 
     /// Tells the nodes again and again how far the archive reaches, because `status` shows the
     /// archive's age without access to the archive. Never returns.
-    pub async fn keep_reporting(&self, nodes: Admin) {
+    pub async fn keep_reporting(&self, nodes: AdminClient) {
         loop {
             // Wait first, because a copier that has just started has not listed the archive yet.
             sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
@@ -347,8 +347,8 @@ impl Copier {
     }
 
     /// The archive records the name in use, because a journal is renamed when it is replaced.
-    fn with_own_name(&self, description: Description) -> Description {
-        Description {
+    fn with_own_name(&self, description: JournalDescription) -> JournalDescription {
+        JournalDescription {
             name: self.name.to_string(),
             ..description
         }
@@ -471,7 +471,7 @@ impl Copier {
         &self,
         parts: &[Part],
         journal: &dyn ReadJournal,
-        bounds: Tail,
+        bounds: CheckedTail,
     ) -> Result<(), CopyError> {
         let end = parts.iter().map(|part| part.to).max().unwrap_or_default();
         let tail = bounds.tail;
@@ -570,7 +570,7 @@ impl Copier {
             if let Ok(run) = next {
                 let run = match run.context("the stream of the journal's entries ended early")? {
                     Err(TailError::Failed(Error::Refused(refusal)))
-                        if refusal.reason == Reason::Closed =>
+                        if refusal.reason == RefusalReason::Closed =>
                     {
                         return Ok(self.write_received(received).await?);
                     }
@@ -605,7 +605,7 @@ impl Copier {
         Ok(())
     }
 
-    async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
+    async fn write(&self, directory: &Path, runs: Vec<EntryRun>) -> anyhow::Result<Part> {
         let part = self.archive.write(directory, runs).await?;
         self.metrics.bytes.fetch_add(part.bytes, Ordering::Relaxed);
         Ok(part)
@@ -735,7 +735,11 @@ impl Copier {
     }
 
     /// Whether to copy this checkpoint, if the archive has the `last` one.
-    fn is_due(&self, checkpoint: &Registered, last: Option<Registered>) -> bool {
+    fn is_due(
+        &self,
+        checkpoint: &RegisteredCheckpoint,
+        last: Option<RegisteredCheckpoint>,
+    ) -> bool {
         last.is_none_or(|last| {
             // Use the absolute difference, because different nodes may have stamped the two
             // checkpoints, so the newer checkpoint may have the earlier time.
@@ -748,7 +752,7 @@ impl Copier {
     async fn until_checkpoint_is_due(
         &self,
         journal: &dyn ReadJournal,
-        last: Option<Registered>,
+        last: Option<RegisteredCheckpoint>,
     ) -> Result<(), CopyError> {
         loop {
             sleep(POLL_INTERVAL.min(self.checkpoint_every)).await;
@@ -829,7 +833,7 @@ impl Copier {
         &self,
         timeline: Timeline,
         journal: &dyn ReadJournal,
-        checkpoints: &[(JournalId, Registered)],
+        checkpoints: &[(JournalId, RegisteredCheckpoint)],
     ) -> Result<(), CopyError> {
         for &(id, checkpoint) in checkpoints {
             let pieces = journal.read_checkpoint(id);
@@ -848,7 +852,7 @@ impl Copier {
         &self,
         timeline: Timeline,
         pieces: &dyn ReadJournal,
-        it: Registered,
+        it: RegisteredCheckpoint,
     ) -> Result<(), CopyError> {
         let directory = self.archive.checkpoint(timeline, it.position);
         // An earlier attempt or another copier may have written some pieces.
@@ -888,12 +892,12 @@ impl Copier {
 }
 
 /// The complete checkpoints of a journal with their ids, oldest first.
-fn registered(journal: &Description) -> Vec<(JournalId, Registered)> {
+fn registered(journal: &JournalDescription) -> Vec<(JournalId, RegisteredCheckpoint)> {
     let checkpoints = journal.checkpoints.iter();
     Vec::from_iter(checkpoints.filter_map(|it| Some((it.id, it.registered?))))
 }
 
-fn bytes_of(run: &Run) -> usize {
+fn bytes_of(run: &EntryRun) -> usize {
     run.entries.iter().map(|entry| entry.payload.len()).sum()
 }
 
@@ -955,7 +959,7 @@ mod tests {
         let position = journal.append(Entry::new(state)).await.unwrap();
         let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
         let piece = journal.checkpoint(id).append(Entry::new(state)).await;
-        let checkpoint = Registered {
+        let checkpoint = RegisteredCheckpoint {
             position,
             end: piece.unwrap().next(),
             bytes: 6,

@@ -8,8 +8,8 @@ use anyhow::Context;
 use async_trait::async_trait;
 use futures::{StreamExt, future, stream};
 use journal_client::{
-    Checkpoint, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError,
-    TailStream, TrimPolicy,
+    CheckedTail, Checkpoint, EntryRun, Error, JournalDescription, ReadJournal, RefusalReason,
+    RegisteredCheckpoint, TailError, TailStream, TrimPolicy,
 };
 use object_store::path::Path;
 use proto::tool::TOOL;
@@ -31,20 +31,20 @@ pub struct ArchivedJournal {
     timeline: Timeline,
     /// The archive directory that holds this journal's entries.
     entries: Path,
-    description: Description,
+    description: JournalDescription,
 }
 
 impl ArchivedJournal {
     /// Opens a timeline for a replay up to `until`. The returned journal has the checkpoints from
     /// which a replay can reach `until`, and all entries after the oldest of these checkpoints. The
-    /// replay begins with the newest checkpoint that is not damaged. The returned `Description`
+    /// replay begins with the newest checkpoint that is not damaged. The returned `JournalDescription`
     /// lists all archived checkpoints, even those that the returned journal lacks. With that list,
     /// the replay can compare its state with each checkpoint that it passes.
     pub async fn open(
         archive: &Archive,
         timeline: Timeline,
         until: Position,
-    ) -> anyhow::Result<(ArchivedJournal, Description)> {
+    ) -> anyhow::Result<(ArchivedJournal, JournalDescription)> {
         let contents = archive.contents(timeline).await?;
         let oldest = contents.bases_before(until).next().with_context(|| {
             format!("the archive lacks entries or a checkpoint before {until}: see `{TOOL} archive list`")
@@ -60,10 +60,10 @@ impl ArchivedJournal {
         timeline: Timeline,
         bases: Range<Position>,
         until: Position,
-    ) -> anyhow::Result<(ArchivedJournal, Description)> {
+    ) -> anyhow::Result<(ArchivedJournal, JournalDescription)> {
         let record = archive.record(timeline).await?;
         let contents = archive.contents(timeline).await?;
-        let history = Description {
+        let history = JournalDescription {
             id: JournalId(record.id),
             name: record.name,
             policy: TrimPolicy::Checkpointed,
@@ -101,7 +101,7 @@ impl ArchivedJournal {
 
 /// Describes an archived checkpoint. The archive stores no checkpoint ids, so the position serves
 /// as the id.
-fn described(registered: &Registered) -> Checkpoint {
+fn described(registered: &RegisteredCheckpoint) -> Checkpoint {
     Checkpoint {
         id: JournalId(registered.position.0),
         bytes_max: registered.bytes,
@@ -111,15 +111,15 @@ fn described(registered: &Registered) -> Checkpoint {
 }
 
 /// The start and the tail of a journal, which may be closed.
-pub(crate) async fn bounds(journal: &dyn ReadJournal) -> Result<Tail, Error> {
+pub(crate) async fn bounds(journal: &dyn ReadJournal) -> Result<CheckedTail, Error> {
     match journal.check_tail().await {
-        Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => {}
+        Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Closed => {}
         other => return other,
     }
     // Any node may answer `describe`, and only one that has applied the closing entry knows the
     // final tail.
     for _ in 0..DESCRIBE_TRIES {
-        let Description {
+        let JournalDescription {
             start,
             tail,
             term,
@@ -127,7 +127,7 @@ pub(crate) async fn bounds(journal: &dyn ReadJournal) -> Result<Tail, Error> {
             ..
         } = journal.describe().await?;
         if closed {
-            return Ok(Tail { start, tail, term });
+            return Ok(CheckedTail { start, tail, term });
         }
         sleep(DESCRIBE_RETRY).await;
     }
@@ -138,7 +138,7 @@ pub(crate) async fn bounds(journal: &dyn ReadJournal) -> Result<Tail, Error> {
 
 /// Cuts a tail stream off before the position `until`.
 pub(crate) fn up_to(tail: TailStream, until: Position) -> TailStream {
-    let cut = move |ended: &mut bool, run: Result<Run, TailError>| {
+    let cut = move |ended: &mut bool, run: Result<EntryRun, TailError>| {
         run.map(|mut run| {
             // End the stream after the run that reaches `until`, because a running journal would
             // send more runs.
@@ -168,14 +168,14 @@ impl ReadJournal for ArchivedJournal {
         .boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
-        let Description {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
+        let JournalDescription {
             start, tail, term, ..
         } = self.description;
-        Ok(Tail { start, tail, term })
+        Ok(CheckedTail { start, tail, term })
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         Ok(self.description.clone())
     }
 
@@ -183,7 +183,7 @@ impl ReadJournal for ArchivedJournal {
         let entries = self.archive.checkpoint(self.timeline, Position(id.0));
         // A checkpoint is a journal of its own, whose entries (pieces) begin at position 1. Its
         // tail is left unbounded, because the reader knows the end from the checkpoint's metadata.
-        let description = Description {
+        let description = JournalDescription {
             start: Position(1),
             tail: Position(u64::MAX),
             ..self.description.clone()

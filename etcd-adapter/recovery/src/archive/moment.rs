@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt, future};
-use journal_client::{ReadJournal, Run, Tail};
+use journal_client::{CheckedTail, EntryRun, ReadJournal};
 use journal_service::moment;
 use proto::Position;
 
@@ -179,7 +179,7 @@ impl Search {
         }
     }
 
-    fn add_all(&mut self, run: &Run) {
+    fn add_all(&mut self, run: &EntryRun) {
         run.entries
             .iter()
             .for_each(|entry| self.add(entry.position, entry.time_ms));
@@ -235,7 +235,7 @@ pub async fn end_in_archive(
 
 /// Finds where a moment ends in a running or closed journal.
 pub async fn end_in_journal(journal: &dyn ReadJournal, moment: Moment) -> anyhow::Result<End> {
-    let Tail { start, tail, .. } = bounds(journal).await?;
+    let CheckedTail { start, tail, .. } = bounds(journal).await?;
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
         Moment::Time(_) => {
@@ -320,7 +320,7 @@ pub mod tests {
         for entries in all.entries.chunks(10) {
             let from = entries[0].position;
             let to = entries[entries.len() - 1].position.next();
-            let run = Run {
+            let run = EntryRun {
                 from,
                 to,
                 entries: entries.to_vec(),

@@ -98,7 +98,7 @@ async fn has_surely_ended(
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{ContentHash, ReadJournal, Registered};
+    use journal_client::{ContentHash, ReadJournal, RegisteredCheckpoint};
     use proto::Position;
 
     use super::*;
@@ -152,7 +152,7 @@ mod tests {
             let position = Position(hour);
             let registered_ms = hour * HOUR_MS;
             let hash = ContentHash(0);
-            let checkpoint = Registered {
+            let checkpoint = RegisteredCheckpoint {
                 position,
                 end: Position(1),
                 bytes: 0,

@@ -35,8 +35,8 @@ use bytes::{Buf, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{
-    ContentHash, Description, Error, JournalIdentity, Registered, Run, RunReader, TailError,
-    TailStream,
+    ContentHash, EntryRun, Error, JournalDescription, JournalIdentity, RegisteredCheckpoint,
+    RunReader, TailError, TailStream,
 };
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
@@ -98,7 +98,7 @@ impl From<JournalIdentity> for Timeline {
 }
 
 impl Timeline {
-    pub fn of(journal: &Description) -> Timeline {
+    pub fn of(journal: &JournalDescription) -> Timeline {
         journal.identity().into()
     }
 
@@ -139,7 +139,7 @@ pub struct JournalRecord {
 }
 
 impl JournalRecord {
-    pub(super) fn of(journal: &Description) -> JournalRecord {
+    pub(super) fn of(journal: &JournalDescription) -> JournalRecord {
         JournalRecord {
             format: FORMAT,
             name: journal.name.clone(),
@@ -381,7 +381,7 @@ impl Archive {
     }
 
     /// Creates the timeline of a journal. Idempotent.
-    pub async fn begin(&self, journal: &Description) -> anyhow::Result<Timeline> {
+    pub async fn begin(&self, journal: &JournalDescription) -> anyhow::Result<Timeline> {
         let timeline = Timeline::of(journal);
         let record = serde_json::to_vec(&JournalRecord::of(journal))?;
         self.put(&self.directory(timeline).join("journal"), record)
@@ -452,8 +452,8 @@ impl Archive {
         let records = stream::iter(registered)
             .map(|position| self.registered(timeline, position))
             .buffer_unordered(RECORDS_AT_ONCE);
-        let records: Vec<Option<Registered>> = records.try_collect().await?;
-        let is_complete = |it: &Registered| {
+        let records: Vec<Option<RegisteredCheckpoint>> = records.try_collect().await?;
+        let is_complete = |it: &RegisteredCheckpoint| {
             let pieces = pieces.get(&it.position).map_or(&[][..], Vec::as_slice);
             holes(pieces, Position(1)..it.end).is_empty()
         };
@@ -483,7 +483,7 @@ impl Archive {
         &self,
         timeline: Timeline,
         position: Position,
-    ) -> anyhow::Result<Option<Registered>> {
+    ) -> anyhow::Result<Option<RegisteredCheckpoint>> {
         let path = self.checkpoint(timeline, position).join(REGISTERED);
         let read = self.get(&path).await;
         match read.and_then(|record| read_record(position, &record).map_err(ReadError::Damaged)) {
@@ -503,8 +503,12 @@ impl Archive {
     }
 
     /// Records a checkpoint whose pieces are all archived.
-    pub async fn register(&self, timeline: Timeline, checkpoint: Registered) -> anyhow::Result<()> {
-        let Registered {
+    pub async fn register(
+        &self,
+        timeline: Timeline,
+        checkpoint: RegisteredCheckpoint,
+    ) -> anyhow::Result<()> {
+        let RegisteredCheckpoint {
             position,
             end,
             bytes,
@@ -580,7 +584,7 @@ impl Archive {
     }
 
     /// Writes a part. The runs must be consecutive.
-    pub async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
+    pub async fn write(&self, directory: &Path, runs: Vec<EntryRun>) -> anyhow::Result<Part> {
         let from = runs.first().map(|run| run.from);
         let to = runs.last().map(|run| run.to);
         let (from, to) = from.zip(to).context("a part must have at least one run")?;
@@ -608,7 +612,7 @@ impl Archive {
     }
 
     /// Reads a part, and checks that it is complete and undamaged.
-    pub async fn read(&self, part: &Part) -> Result<Vec<Run>, ReadError> {
+    pub async fn read(&self, part: &Part) -> Result<Vec<EntryRun>, ReadError> {
         let stored = async { self.stores.bulk.get(&part.path).await?.bytes().await };
         let compressed = self.decrypt(&part.path, transfer(part.bytes, stored).await)?;
         read_part(part, &compressed).map_err(ReadError::Damaged)
@@ -737,7 +741,7 @@ fn read_error(part: &Part, error: ReadError) -> TailError {
     }
 }
 
-fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<Run>> {
+fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<EntryRun>> {
     let damaged = || format!("{} is damaged", part.path);
     let mut plain = Vec::new();
     let decoder = zstd::Decoder::new(compressed)?;
@@ -766,7 +770,7 @@ fn read_journal_record(path: &Path, record: &[u8]) -> anyhow::Result<JournalReco
     Ok(record)
 }
 
-fn read_record(position: Position, record: &[u8]) -> anyhow::Result<Registered> {
+fn read_record(position: Position, record: &[u8]) -> anyhow::Result<RegisteredCheckpoint> {
     let CheckpointRecord {
         end,
         bytes,
@@ -774,7 +778,7 @@ fn read_record(position: Position, record: &[u8]) -> anyhow::Result<Registered> 
         registered_ms,
     } = serde_json::from_slice(record)?;
     let hash = ContentHash(u128::from_str_radix(&hash, 16)?);
-    Ok(Registered {
+    Ok(RegisteredCheckpoint {
         position,
         end: Position(end),
         bytes,
@@ -785,8 +789,8 @@ fn read_record(position: Position, record: &[u8]) -> anyhow::Result<Registered> 
 }
 
 struct PartReader {
-    parts: BoxStream<'static, Result<Vec<Run>, TailError>>,
-    runs: VecDeque<Run>,
+    parts: BoxStream<'static, Result<Vec<EntryRun>, TailError>>,
+    runs: VecDeque<EntryRun>,
     next: Position,
     /// The highest end of the damaged parts that were skipped.
     damaged_to: Position,
@@ -795,7 +799,7 @@ struct PartReader {
 }
 
 impl PartReader {
-    async fn next(mut self) -> Result<Option<(Run, PartReader)>, TailError> {
+    async fn next(mut self) -> Result<Option<(EntryRun, PartReader)>, TailError> {
         loop {
             let Some(mut run) = self.runs.pop_front() else {
                 match self.parts.next().await {
@@ -856,7 +860,7 @@ pub struct Stretch {
 #[derive(Debug)]
 pub struct Contents {
     /// In the order of their positions.
-    pub checkpoints: Vec<Registered>,
+    pub checkpoints: Vec<RegisteredCheckpoint>,
     /// In the order of their first positions.
     pub parts: Vec<Part>,
 }
@@ -962,7 +966,7 @@ mod tests {
         key: 9,
     };
 
-    fn run(from: u64, to: u64) -> Run {
+    fn run(from: u64, to: u64) -> EntryRun {
         let entry = |position: u64| {
             let Entry { payload, crc, .. } = Entry::new(position.to_string());
             TailEntry {
@@ -975,7 +979,7 @@ mod tests {
         };
         let watermark = Position(to);
         let entries = (from..to).step_by(2).map(entry).collect();
-        Run {
+        EntryRun {
             from: Position(from),
             to: Position(to),
             entries,
@@ -985,10 +989,10 @@ mod tests {
         }
     }
 
-    fn checkpoint(position: u64) -> Registered {
+    fn checkpoint(position: u64) -> RegisteredCheckpoint {
         let registered_ms = 1000 * position;
         let hash = ContentHash(u128::from(position));
-        Registered {
+        RegisteredCheckpoint {
             position: Position(position),
             end: Position(1),
             bytes: 1,
@@ -1020,7 +1024,7 @@ mod tests {
     #[tokio::test]
     async fn overlapping_parts_read_as_one_journal() {
         let archive = archive(&[(10, 20), (14, 30), (15, 18), (30, 34)], &[]).await;
-        let runs: Vec<Run> = archive
+        let runs: Vec<EntryRun> = archive
             .runs(archive.entries(TIMELINE), Position(12))
             .try_collect()
             .await
@@ -1113,7 +1117,7 @@ mod tests {
     async fn a_checkpoint_that_lacks_a_piece_is_no_base() {
         let archive = archive(&[(10, 30)], &[]).await;
         let directory = archive.checkpoint(TIMELINE, Position(12));
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             end: Position(9),
             ..checkpoint(12)
         };

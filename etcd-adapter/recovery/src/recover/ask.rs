@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use journal_client::transport::check_address;
 use journal_client::{
-    Description, Error, JournalIdentity, NodeStatus, ReadJournal, Reason, RemoteJournal,
-    RetiredJournal,
+    Error, JournalDescription, JournalIdentity, NodeStatus, ReadJournal, RefusalReason,
+    RemoteJournal, RetiredJournal,
 };
 use proto::journal::{Fork, Stage};
 use proto::{Lineage, Position};
@@ -78,7 +78,7 @@ impl Recoverer {
     pub(super) async fn serving(
         &self,
         may_work: impl Fn(&str) -> bool,
-    ) -> Option<(RemoteJournal, Description)> {
+    ) -> Option<(RemoteJournal, JournalDescription)> {
         let (journal, description) = self.cluster.latest(&self.name, None).await.ok()?;
         if !may_work(&description.cluster_id) {
             return None;
@@ -89,7 +89,7 @@ impl Recoverer {
             .ok()?;
         Some((
             journal,
-            Description {
+            JournalDescription {
                 start: tail.start,
                 tail: tail.tail,
                 ..description
@@ -114,7 +114,7 @@ impl Recoverer {
             self.ask_adapters(&mut survey, seen).await;
         }
         // Ask the nodes last, because a silent adapter takes long, and the evidence must be fresh.
-        survey.nodes = journal_client::Survey {
+        survey.nodes = journal_client::NodeSurvey {
             gone: self.gone.clone(),
             ..self.cluster.admin().survey().await
         };
@@ -125,7 +125,7 @@ impl Recoverer {
         survey.serving = serving.as_ref().map(|(_, description)| description.clone());
         // The forks of one journal say nothing about its replacement, which another instance may
         // have published.
-        if let Some(journal) = survey.serving.as_ref().map(Description::identity)
+        if let Some(journal) = survey.serving.as_ref().map(JournalDescription::identity)
             && seen.serving.replace(journal) != Some(journal)
         {
             seen.forget_forks();
@@ -168,7 +168,7 @@ impl Recoverer {
     /// each other. A comparison that fails proves nothing.
     async fn find_forks(
         &self,
-        serving: Option<(RemoteJournal, Description)>,
+        serving: Option<(RemoteJournal, JournalDescription)>,
         survey: &Survey,
         seen: &mut Seen,
     ) {
@@ -371,7 +371,10 @@ impl Recoverer {
                 };
                 match &log {
                     Err(Error::Refused(it))
-                        if matches!(it.reason, Reason::NoSuchJournal | Reason::Invalid) => {}
+                        if matches!(
+                            it.reason,
+                            RefusalReason::NoSuchJournal | RefusalReason::Invalid
+                        ) => {}
                     // Do not go on without it, because it may be the furthest copy.
                     Err(error) => {
                         return Err(
@@ -407,7 +410,7 @@ impl Recoverer {
                     });
                     seen.logs.insert(place, log);
                 }
-                Err(Error::Refused(it)) if it.reason == Reason::NoSuchJournal => {}
+                Err(Error::Refused(it)) if it.reason == RefusalReason::NoSuchJournal => {}
                 Err(error) => survey.damaged.push((place, error.to_string())),
             }
         }

@@ -11,7 +11,7 @@ use etcd_replica::env::{Env, Hashes};
 use etcd_replica::summary::{departed_adapters, known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
-    Description, Error, JournalIdentity, ReadJournal, Tail, TailEntry, TailStream,
+    CheckedTail, Error, JournalDescription, JournalIdentity, ReadJournal, TailEntry, TailStream,
 };
 use proto::{JournalId, Position};
 use tokio::sync::Notify;
@@ -227,7 +227,7 @@ impl Recoverer {
     pub(super) async fn compare(
         &self,
         journal: &dyn ReadJournal,
-        history: &Description,
+        history: &JournalDescription,
         survey: &Survey,
         seen: &Seen,
     ) -> anyhow::Result<Vec<Compared>> {
@@ -335,7 +335,7 @@ pub(super) async fn replay_through(
 /// read for ever.
 async fn replay(
     journal: Arc<dyn ReadJournal>,
-    history: &Description,
+    history: &JournalDescription,
     env: &Env,
     stall_max: Duration,
 ) -> anyhow::Result<Content> {
@@ -370,11 +370,11 @@ impl ReadJournal for Watched {
             .boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.journal.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         self.journal.describe().await
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 
 use etcd_replica::summary::Summary;
-use journal_client::{Description, JournalIdentity};
+use journal_client::{JournalDescription, JournalIdentity};
 use proto::Position;
 use proto::tool::JOURNAL_TOOL;
 
@@ -281,7 +281,7 @@ pub fn listing(
         lines.push(line(&place, it.journal(), end));
     }
     for log in &survey.logs {
-        let Description { tail, term, .. } = log.description;
+        let JournalDescription { tail, term, .. } = log.description;
         let mut end = format!("{tail} in term {term}, committed up to {}", log.committed);
         if log.is_retired
             && let Place::Log { directory, .. } = &log.place

@@ -6,7 +6,7 @@ use std::fmt;
 
 use etcd_replica::summary::Summary;
 use etcd_state::kind::Kind;
-use journal_client::{Description, JournalIdentity, NodeStatus};
+use journal_client::{JournalDescription, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
 use proto::{BranchMark, JournalId, Lineage, ListedName, NodeId, NodeKind, Position};
 
@@ -15,9 +15,9 @@ use crate::transfer::remote::Unheard;
 
 #[derive(Debug, Clone)]
 pub struct Survey {
-    pub nodes: journal_client::Survey,
+    pub nodes: journal_client::NodeSurvey,
     /// The journal of the name, if a majority has just confirmed its tail.
-    pub serving: Option<Description>,
+    pub serving: Option<JournalDescription>,
     /// By address.
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
     /// The addresses at which the adapter of another journal answers, each with that journal's
@@ -87,7 +87,7 @@ pub struct Log {
     /// Whether it lies in a retired directory of its node.
     pub is_retired: bool,
     /// `tail` is the end of the log, and `term` the term of its last entry.
-    pub description: Description,
+    pub description: JournalDescription,
     /// The entries from this position on may be those of a deposed leader.
     pub committed: Position,
     /// The last mark of each of its latest terms, committed or not.
@@ -188,7 +188,7 @@ impl fmt::Display for Place {
 }
 
 impl Known {
-    pub fn of(it: &Description) -> Known {
+    pub fn of(it: &JournalDescription) -> Known {
         Known {
             identity: it.identity(),
             cluster_id: it.cluster_id.clone(),

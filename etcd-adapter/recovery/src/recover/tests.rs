@@ -7,7 +7,7 @@ use std::sync::Arc;
 use etcd_replica::summary::{Summary, SummaryMark};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
 use journal_client::{
-    Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, ReadJournal,
+    Entry, Error, Journal, JournalDescription, MemoryJournal, NamedNode, NodeStatus, ReadJournal,
     RetiredDirectory,
 };
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
@@ -100,7 +100,7 @@ fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
         .map(|node| (node.address.clone(), Ok(node)))
         .collect();
     Survey {
-        nodes: journal_client::Survey {
+        nodes: journal_client::NodeSurvey {
             nodes,
             gone: Vec::new(),
         },
@@ -208,7 +208,7 @@ impl Survey {
         let cluster_id = "old".into();
         let start = Position(start);
         let tail = Position(tail);
-        let description = Description {
+        let description = JournalDescription {
             id,
             cluster_id,
             lineage: Lineage(1),

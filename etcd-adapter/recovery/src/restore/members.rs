@@ -10,7 +10,7 @@ use anyhow::{bail, ensure};
 use etcd_replica::boot::cluster_id;
 use etcd_state::mvcc::Member;
 use futures::future::select_ok;
-use journal_client::{Cluster, Description};
+use journal_client::{Cluster, JournalDescription};
 
 use super::Print;
 use crate::transfer::remote::Dialer;
@@ -20,7 +20,7 @@ use crate::transfer::remote::Dialer;
 /// again by their names.
 pub async fn members_to_keep(
     cluster: &Cluster,
-    replaced: &Description,
+    replaced: &JournalDescription,
     (address, dialer): (&str, Dialer),
     print: Print<'_>,
 ) -> anyhow::Result<Vec<Member>> {
@@ -62,7 +62,7 @@ pub async fn members_to_keep(
     Ok(members)
 }
 
-async fn has_members(cluster: &Cluster, journal: &Description) -> bool {
+async fn has_members(cluster: &Cluster, journal: &JournalDescription) -> bool {
     let admin = cluster.admin();
     let statuses: Vec<_> = journal
         .nodes

@@ -18,7 +18,7 @@ use anyhow::Context;
 use etcd_replica::config::ReplicaConfig;
 use etcd_replica::directory::Directory;
 use etcd_replica::env::Env;
-use journal_client::{Description, Published, ReadJournal};
+use journal_client::{JournalDescription, PublishedJournal, ReadJournal};
 use proto::tool::TOOL;
 
 pub use self::adapters::{read_adapter, read_store};
@@ -40,9 +40,9 @@ pub type Print<'a> = &'a dyn Fn(String);
 pub async fn run<Guard>(
     destination: &Destination,
     read: impl Future<Output = anyhow::Result<(Guard, Content)>>,
-    publish: impl AsyncFnOnce(&Destination, &mut Content) -> anyhow::Result<Published>,
+    publish: impl AsyncFnOnce(&Destination, &mut Content) -> anyhow::Result<PublishedJournal>,
     mut print: Print<'_>,
-) -> anyhow::Result<(Content, Published)> {
+) -> anyhow::Result<(Content, PublishedJournal)> {
     destination.check().await?;
     let (guard, mut content) = read.await?;
     destination.check_name(&content).await?;
@@ -95,7 +95,7 @@ pub async fn named_or_chosen(
 /// values are stored.
 pub async fn restore(
     journal: Arc<dyn ReadJournal>,
-    history: &Description,
+    history: &JournalDescription,
     env: &Env,
 ) -> anyhow::Result<Content> {
     Content::replay(&ReplicaConfig::for_replay(), env, journal, history).await

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use etcd_replica::env::Env;
-use journal_client::{Cluster, Description, Error, ReadJournal};
+use journal_client::{Cluster, Error, JournalDescription, ReadJournal};
 use proto::tool::TOOL;
 use proto::{JournalName, Position};
 
@@ -22,7 +22,7 @@ pub struct Past {
     pub end: End,
     /// The journal's description, with its checkpoints. Whenever a replay reaches the position of
     /// one of these checkpoints, the replayed state is compared with that checkpoint.
-    pub history: Description,
+    pub history: JournalDescription,
     /// The highest generation in the archive, or the journal's own.
     generation_max: u64,
 }

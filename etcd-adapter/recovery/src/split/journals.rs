@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_state::kind::Kind;
 use journal_client::{
-    Cluster, Description, Error, JournalIdentity, JournalInfo, ReadJournal, Reason, Stage,
-    TrimPolicy,
+    Cluster, Error, JournalDescription, JournalIdentity, JournalInfo, JournalStage, ReadJournal,
+    RefusalReason, TrimPolicy,
 };
 use proto::journal::DiskStatus;
 use proto::tool::TOOL;
@@ -41,13 +41,13 @@ impl Journals {
     }
 
     /// The main journal, open or closed.
-    pub async fn of_main(&self) -> anyhow::Result<Option<Description>> {
+    pub async fn of_main(&self) -> anyhow::Result<Option<JournalDescription>> {
         self.find(|it| it.name == self.main.as_str()).await
     }
 
     /// The journal of a kind, open or closed. One that was merely created has the generation 0, and
     /// does not count.
-    pub async fn of_kind(&self, kind: Kind) -> anyhow::Result<Option<Description>> {
+    pub async fn of_kind(&self, kind: Kind) -> anyhow::Result<Option<JournalDescription>> {
         let name = self.name_of(kind);
         self.find(|it| {
             it.name == name && it.generation > 0 && it.policy == TrimPolicy::Checkpointed
@@ -58,7 +58,7 @@ impl Journals {
     async fn find(
         &self,
         matches: impl Fn(&JournalInfo) -> bool,
-    ) -> anyhow::Result<Option<Description>> {
+    ) -> anyhow::Result<Option<JournalDescription>> {
         let Some(listed) = self.list().await?.into_iter().find(matches) else {
             return Ok(None);
         };
@@ -66,10 +66,10 @@ impl Journals {
         // Any node describes a journal, but only its leader knows that it is open.
         let closed = match journal.check_tail().await {
             Ok(_) => false,
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => true,
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Closed => true,
             Err(error) => return Err(error).context(format!("cannot reach `{}`", listed.name)),
         };
-        Ok(Some(Description {
+        Ok(Some(JournalDescription {
             closed,
             tail: bounds(&journal).await?.tail,
             ..journal.describe().await?
@@ -86,8 +86,9 @@ impl Journals {
     pub(super) async fn filling_of(&self, kind: Kind) -> anyhow::Result<Option<JournalInfo>> {
         let name = self.name_of(kind);
         let mut journals = self.list().await?.into_iter();
-        Ok(journals
-            .find(|it| it.stage == Stage::Filling && ListedName::parse(&it.name).stem == name))
+        Ok(journals.find(|it| {
+            it.stage == JournalStage::Filling && ListedName::parse(&it.name).stem == name
+        }))
     }
 
     /// The kinds whose journals take writes.

@@ -30,8 +30,8 @@ use anyhow::{Context, bail, ensure};
 use etcd_replica::summary::member_names;
 pub use etcd_state::kind::Kind;
 use journal_client::{
-    Description, FilledFrom, Filling, FillingKind, JournalIdentity, NewFilling, ReadJournal,
-    TrimPolicy,
+    FilledFrom, FillingJournal, FillingKind, JournalDescription, JournalIdentity,
+    NewFillingJournal, ReadJournal, TrimPolicy,
 };
 use proto::Position;
 use proto::tool::TOOL;
@@ -53,7 +53,7 @@ pub struct Held {
 pub struct Split<'a> {
     pub journals: &'a Journals,
     /// The main journal, as [`Journals::of_main`] has found it.
-    pub main: Description,
+    pub main: JournalDescription,
     pub work: Work,
     /// Gives the time, in milliseconds since 1970.
     pub now_ms: &'a dyn Fn() -> u64,
@@ -162,9 +162,9 @@ impl Split<'_> {
         })
     }
 
-    async fn begin(&self, kind: Kind) -> anyhow::Result<Filling> {
+    async fn begin(&self, kind: Kind) -> anyhow::Result<FillingJournal> {
         let name = self.journals.name_of(kind);
-        let new = NewFilling {
+        let new = NewFillingJournal {
             name: name.parse()?,
             policy: TrimPolicy::Checkpointed,
             first: FIRST,
@@ -178,7 +178,7 @@ impl Split<'_> {
         };
         let filling = self.journals.cluster.admin().begin_filling(new).await;
         let filling = filling.with_context(|| format!("cannot create the journal `{name}`"))?;
-        let is_newer = |holder: &Description| {
+        let is_newer = |holder: &JournalDescription| {
             !holder.closed || is_split_of(holder.filled_from, self.main.identity())
         };
         if filling.closes().is_some_and(is_newer) {
@@ -193,7 +193,7 @@ impl Split<'_> {
     async fn close_and_publish(
         &self,
         plan: &Plan,
-        fillings: Vec<(Kind, Filling)>,
+        fillings: Vec<(Kind, FillingJournal)>,
     ) -> anyhow::Result<()> {
         let Journals { main, cluster } = self.journals;
         cluster.journal_with_id(self.main.id).close().await?;
@@ -221,12 +221,12 @@ impl Split<'_> {
         self.publish(filling).await
     }
 
-    async fn publish(&self, filling: Filling) -> anyhow::Result<()> {
+    async fn publish(&self, filling: FillingJournal) -> anyhow::Result<()> {
         self.journals.check_is_main(self.main.identity()).await?;
         let published = filling.publish().await?;
         let name = published.description.name;
         (self.print)(format!("The journal `{name}` is published."));
-        if let Some(Description { name, .. }) = published.closed {
+        if let Some(JournalDescription { name, .. }) = published.closed {
             (self.print)(format!(
                 "The earlier one is kept as `{name}` until you delete it."
             ));

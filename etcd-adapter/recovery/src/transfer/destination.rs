@@ -7,8 +7,8 @@
 use anyhow::{Context, bail, ensure};
 use etcd_state::kind::Kind;
 use journal_client::{
-    Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage,
-    TrimPolicy,
+    Cluster, Error, FillingJournal, FillingKind, JournalDescription, JournalStage,
+    NewFillingJournal, PublishedJournal, ReadJournal, TrimPolicy,
 };
 use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{JournalName, Position};
@@ -38,7 +38,7 @@ impl Destination {
 
     /// Fails if a filling cannot succeed, so that the caller finds out before it reads a large
     /// source. Returns the journal that would be replaced. Changes nothing.
-    pub async fn check(&self) -> anyhow::Result<Option<Description>> {
+    pub async fn check(&self) -> anyhow::Result<Option<JournalDescription>> {
         let name = &self.name;
         let journals = self.cluster.admin().list().await.map_err(|error| {
             let advice = match error {
@@ -98,7 +98,7 @@ impl Destination {
         let journals = self.cluster.admin().list().await?;
         let related: Vec<&str> = journals
             .iter()
-            .filter(|it| it.stage == Stage::Published && it.parent.is_none())
+            .filter(|it| it.stage == JournalStage::Published && it.parent.is_none())
             .filter(|it| it.lineage == source.journal.lineage)
             .map(|it| it.name.as_str())
             .collect();
@@ -149,7 +149,7 @@ impl Destination {
         content: &mut Content,
         now_ms: u64,
         progress: Progress<'_>,
-    ) -> anyhow::Result<Published> {
+    ) -> anyhow::Result<PublishedJournal> {
         let name = &self.name;
         self.write(content, now_ms, progress).await?.publish().await.with_context(|| {
             format!(
@@ -164,10 +164,10 @@ impl Destination {
         content: &mut Content,
         now_ms: u64,
         progress: Progress<'_>,
-    ) -> anyhow::Result<Filling> {
+    ) -> anyhow::Result<FillingJournal> {
         self.check_kind(content)?;
         let name = &self.name;
-        let new = NewFilling {
+        let new = NewFillingJournal {
             name: name.clone(),
             policy: TrimPolicy::Checkpointed,
             first: FIRST,
@@ -202,7 +202,7 @@ impl Destination {
     pub async fn report_loss(
         &self,
         content: &Content,
-        replaced: Option<&Description>,
+        replaced: Option<&JournalDescription>,
         report: &mut dyn FnMut(String),
     ) {
         if matches!(self.kind, FillingKind::Replacement) {

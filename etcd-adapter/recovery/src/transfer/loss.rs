@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_state::command::{AuthCommand, Command, decode};
 use futures::StreamExt;
-use journal_client::{Cluster, Description, ReadJournal};
+use journal_client::{Cluster, JournalDescription, ReadJournal};
 use proto::{JournalName, Position};
 use tokio::time::timeout;
 
@@ -18,7 +18,7 @@ pub async fn report(
     cluster: &Cluster,
     name: &JournalName,
     source: Option<Source>,
-    replaced: Option<&Description>,
+    replaced: Option<&JournalDescription>,
     report: &mut dyn FnMut(String),
 ) {
     let not_closed = format!(
@@ -73,7 +73,11 @@ pub async fn report(
 
 /// Counts the writes of clients from `from` to the journal's end. `None` if some entries cannot be
 /// read.
-async fn count_writes(cluster: &Cluster, journal: &Description, from: Position) -> Option<usize> {
+async fn count_writes(
+    cluster: &Cluster,
+    journal: &JournalDescription,
+    from: Position,
+) -> Option<usize> {
     let mut next = from;
     let mut writes = 0;
     let mut runs = cluster.journal_with_id(journal.id).tail(from).await.ok()?;

@@ -41,7 +41,8 @@ use etcd_state::mvcc::{
     Restore, Revision, Row, State, apply, etcd_row,
 };
 use journal_client::{
-    CheckpointWriter, Description, Error, Journal, JournalIdentity, ReadJournal, Registered,
+    CheckpointWriter, Error, Journal, JournalDescription, JournalIdentity, ReadJournal,
+    RegisteredCheckpoint,
 };
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
@@ -356,7 +357,7 @@ impl Content {
         config: &ReplicaConfig,
         env: &Env,
         journal: Arc<dyn ReadJournal>,
-        history: &Description,
+        history: &JournalDescription,
     ) -> anyhow::Result<Content> {
         let (store, state, _) = replay_once(config, env, journal, history).await?;
         Ok(Content {
@@ -572,7 +573,7 @@ impl Content {
         let end = writer.finish().await?;
         let bytes = writer.written_bytes();
         let hash = journal_client::ContentHash(content_hash);
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             position,
             end,
             bytes,

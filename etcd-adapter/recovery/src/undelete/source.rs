@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use etcd_replica::env::Env;
 use futures::StreamExt;
-use journal_client::{Description, ReadJournal, TailError};
+use journal_client::{JournalDescription, ReadJournal, TailError};
 use proto::Position;
 
 use crate::archive::as_of::AsOf;
@@ -21,7 +21,7 @@ const OPEN_TRIES: u32 = 30;
 /// One journal's past, as it was when the source was opened.
 pub struct Source {
     kept: Kept,
-    pub description: Description,
+    pub description: JournalDescription,
     /// The positions after which a replay can begin and reach `end`, oldest first.
     bases: Vec<Position>,
     pub end: End,

@@ -7,8 +7,8 @@ use etcd_replica::env::{Change, Observer};
 use etcd_state::mvcc::{At, Row};
 use futures::StreamExt;
 use journal_client::{
-    ContentHash, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Registered, Run,
-    Tail, TailStream,
+    CheckedTail, ContentHash, Entry, EntryRun, Error, Journal, JournalDescription, MemoryJournal,
+    ReadJournal, RegisteredCheckpoint, TailStream,
 };
 use proto::{JournalId, Position};
 use serde_json::{Value, json};
@@ -862,11 +862,11 @@ impl ReadJournal for Damaged {
         self.0.tail(from).await
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.0.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         self.0.describe().await
     }
 
@@ -883,7 +883,7 @@ async fn damage_in_the_oldest_history_spares_later_moments() {
     }
     let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
     let piece = journal.checkpoint(id).append(Entry::new("x")).await;
-    let checkpoint = Registered {
+    let checkpoint = RegisteredCheckpoint {
         position: Position(2),
         end: piece.unwrap().next(),
         bytes: 1,
@@ -921,7 +921,7 @@ async fn a_moment_in_a_gap_or_after_the_end_is_refused() {
     for entries in [&all.entries[..5], &all.entries[5..10], &all.entries[20..]] {
         let from = entries[0].position;
         let to = entries[entries.len() - 1].position.next();
-        let run = Run {
+        let run = EntryRun {
             from,
             to,
             entries: entries.to_vec(),

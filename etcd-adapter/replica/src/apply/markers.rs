@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use journal_client::Description;
+use journal_client::JournalDescription;
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -67,7 +67,7 @@ impl Markers {
 
     /// Remembers the checkpoints that are registered now, so that the replayed state can be
     /// compared with each checkpoint at that checkpoint's position.
-    pub fn check_against(&mut self, journal: &Description) {
+    pub fn check_against(&mut self, journal: &JournalDescription) {
         let registered = journal
             .checkpoints
             .iter()

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use journal_client::{ReadJournal, Run, TailEntry, TailError, assert_promise};
+use journal_client::{EntryRun, ReadJournal, TailEntry, TailError, assert_promise};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use proto::{BranchMark, NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -452,7 +452,7 @@ impl Applier {
     }
 
     /// Applies the runs and publishes them, in as many batches as needed.
-    fn apply(&mut self, runs: Vec<Run>) -> Result<(), End> {
+    fn apply(&mut self, runs: Vec<EntryRun>) -> Result<(), End> {
         let mut pending = PendingBatch::begin(self.view.applied());
         for run in runs {
             pending.term = pending.term.max(run.term);
@@ -860,7 +860,7 @@ enum Stop {
     Fatal(End),
 }
 
-fn decoded_bytes(run: &Run) -> usize {
+fn decoded_bytes(run: &EntryRun) -> usize {
     let payloads = run.entries.iter().map(|entry| &entry.payload);
     payloads.map(|payload| command::decoded_len(payload)).sum()
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::StreamExt;
-use journal_client::{Description, Error, ReadJournal, Tail, TailStream};
+use journal_client::{CheckedTail, Error, JournalDescription, ReadJournal, TailStream};
 use proto::{JournalId, Position};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -57,11 +57,11 @@ impl ReadJournal for JournalSource {
         Ok(runs.boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.journal.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         self.journal.describe().await
     }
 

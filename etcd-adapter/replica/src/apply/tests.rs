@@ -1,6 +1,7 @@
 use bytes::Bytes;
 use journal_client::{
-    Checkpoint, Description, Entry, Fate, Journal, MemoryJournal, Reason, Registered, Tail,
+    CheckedTail, Checkpoint, Entry, Journal, JournalDescription, MemoryJournal, PlannedOutcome,
+    RefusalReason, RegisteredCheckpoint,
 };
 use proto::JournalId;
 
@@ -32,7 +33,7 @@ fn applier(memory: Arc<Memory>) -> Applier {
 
 /// The services of an adapter that begins with an empty store.
 fn subscribers(proposer: &Proposer) -> Subscribers {
-    let answer = Tail {
+    let answer = CheckedTail {
         start: Position(1),
         tail: Position(1),
         term: 1,
@@ -52,7 +53,7 @@ fn subscribers(proposer: &Proposer) -> Subscribers {
 }
 
 /// Reads all entries from a position on, once the journal's tail has reached `tail`.
-async fn read(journal: &MemoryJournal, from: Position, tail: Position) -> Run {
+async fn read(journal: &MemoryJournal, from: Position, tail: Position) -> EntryRun {
     while journal.check_tail().await.unwrap().tail < tail {
         sleep(Duration::from_millis(10)).await;
     }
@@ -93,7 +94,7 @@ fn payloads(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<Bytes> {
     bodies.map(|body| command::encode(&body)).collect()
 }
 
-fn run(from: Position, payloads: &[Bytes]) -> Run {
+fn run(from: Position, payloads: &[Bytes]) -> EntryRun {
     let entries = payloads.iter().zip(from.0..);
     let entries = entries.map(|(payload, n)| TailEntry {
         position: Position(n),
@@ -101,7 +102,7 @@ fn run(from: Position, payloads: &[Bytes]) -> Run {
         ..TailEntry::default()
     });
     let to = Position(from.0 + payloads.len() as u64);
-    Run {
+    EntryRun {
         from,
         to,
         entries: entries.collect(),
@@ -443,7 +444,7 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
         let from = applier.view.applied();
         let to = applier.view.applied().next();
         applier
-            .apply(vec![Run {
+            .apply(vec![EntryRun {
                 from,
                 to,
                 entries: Vec::new(),
@@ -715,7 +716,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
         ),
     ] {
         let hash = journal_client::ContentHash(hash);
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             position,
             end: Position(2),
             bytes: 1,
@@ -731,7 +732,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
         };
         let mut replica = applier(Arc::new(Memory::new()));
         let description = journal.describe().await.unwrap();
-        replica.markers.check_against(&Description {
+        replica.markers.check_against(&JournalDescription {
             checkpoints: vec![checkpoint],
             ..description
         });
@@ -842,7 +843,7 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
     sent(&proposer, 3).await;
     // The journal has no space for the next entry, a status report, so the proposer begins anew
     // with another `Hello`.
-    journal.next(Fate::Rejected(Reason::OutOfSpace));
+    journal.next(PlannedOutcome::Rejected(RefusalReason::OutOfSpace));
     let run = read(&journal, Position(2), Position(6)).await;
     assert_eq!(run.entries.len(), 4);
     applier.apply(vec![run]).unwrap();
@@ -921,7 +922,7 @@ async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     tokio::spawn(proposals.run(CancellationToken::new()));
     tokio::spawn(applier.run(journal.clone(), CancellationToken::new()));
     proposer.propose(put("before"), None).await.unwrap();
-    journal.next(Fate::Rejected(Reason::OutOfSpace));
+    journal.next(PlannedOutcome::Rejected(RefusalReason::OutOfSpace));
     assert_eq!(
         proposer.propose(put("refused"), None).await,
         Err(ProposeError::OutOfSpace)

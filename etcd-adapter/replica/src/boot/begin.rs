@@ -23,7 +23,9 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
-use journal_client::{Description, Error, ReadJournal, Registered, Tail, TailError};
+use journal_client::{
+    CheckedTail, Error, JournalDescription, ReadJournal, RegisteredCheckpoint, TailError,
+};
 use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
@@ -62,8 +64,8 @@ pub async fn newest(journal: &dyn ReadJournal) -> Result<Option<Position>, Error
 }
 
 pub(super) fn registered(
-    description: Description,
-) -> impl Iterator<Item = (JournalId, Registered)> {
+    description: JournalDescription,
+) -> impl Iterator<Item = (JournalId, RegisteredCheckpoint)> {
     description
         .checkpoints
         .into_iter()
@@ -73,7 +75,7 @@ pub(super) fn registered(
 /// What an adapter needs at a start to find and load its state.
 pub struct Sources<'a> {
     pub journal: &'a Arc<dyn ReadJournal>,
-    pub description: &'a Description,
+    pub description: &'a JournalDescription,
     pub data_directory: Arc<dyn DataDirectory>,
     pub drive: Drive,
     pub progress: &'a Progress,
@@ -316,10 +318,10 @@ impl Sources<'_> {
     async fn load(
         &self,
         id: JournalId,
-        checkpoint: Registered,
+        checkpoint: RegisteredCheckpoint,
         new: Store,
     ) -> Result<State, CheckpointError> {
-        let Registered {
+        let RegisteredCheckpoint {
             position, bytes, ..
         } = checkpoint;
         tracing::info!(%position, bytes, "loading a checkpoint");
@@ -346,7 +348,7 @@ impl Sources<'_> {
             return Err(Mismatch::Foreign);
         }
         let applied = state.applied();
-        let Tail { start, tail, .. } = tail_of(&**self.journal).await;
+        let CheckedTail { start, tail, .. } = tail_of(&**self.journal).await;
         if applied < start {
             return Err(Mismatch::Behind { applied, start });
         }
@@ -427,7 +429,7 @@ pub(super) async fn open<T: Send + 'static>(
 }
 
 /// Waits until the journal answers, and returns its tail.
-pub async fn tail_of(journal: &dyn ReadJournal) -> Tail {
+pub async fn tail_of(journal: &dyn ReadJournal) -> CheckedTail {
     ask("tail", || journal.check_tail()).await
 }
 

@@ -17,8 +17,8 @@ use etcd_state::kind::Kind;
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Description, Error, Journal, JournalIdentity, LONG_DEADLINE, MemoryJournal,
-    ReadJournal, Reason, Settings, TailError, TailFrom, TcpConnector,
+    ClientSettings, Cluster, Error, Journal, JournalDescription, JournalIdentity, LONG_DEADLINE,
+    MemoryJournal, ReadJournal, RefusalReason, TailError, TailFrom, TcpConnector,
 };
 use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{BranchMark, Position, Trouble};
@@ -73,7 +73,7 @@ pub enum Finder {
 /// A journal that the adapter may run on.
 pub struct Found {
     pub journal: Arc<dyn Journal>,
-    pub description: Description,
+    pub description: JournalDescription,
     /// The client that `journal` uses, unless the journal was given.
     pub cluster: Option<Cluster>,
 }
@@ -108,9 +108,9 @@ impl Finder {
             }
             _ => TailFrom::Nearest,
         };
-        let settings = Settings {
+        let settings = ClientSettings {
             tail_from,
-            ..Settings::default()
+            ..ClientSettings::default()
         };
         let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
         Ok(Finder::Cluster(Box::new((
@@ -152,7 +152,10 @@ impl Finder {
             // An adapter with a record stays up even then, because it can still hand out its store.
             Err(Error::Refused(refusal))
                 if !refusal.reason.is_transient()
-                    && !matches!(refusal.reason, Reason::NoSuchJournal | Reason::Closed)
+                    && !matches!(
+                        refusal.reason,
+                        RefusalReason::NoSuchJournal | RefusalReason::Closed
+                    )
                     && past.own().is_none() =>
             {
                 bail!("the journal `{}` cannot be opened: {refusal}", self.name())
@@ -233,7 +236,8 @@ impl Finder {
     /// The step in which the adapter waits after the nodes gave this answer.
     fn step_after(&self, past: &Past, error: &Error) -> Step {
         let name = self.name();
-        if matches!(error, Error::Refused(refusal) if refusal.reason == Reason::NoSuchJournal) {
+        if matches!(error, Error::Refused(refusal) if refusal.reason == RefusalReason::NoSuchJournal)
+        {
             let missing = format!("there is no journal `{name}`");
             // Only the marker in the main store shows whether the journal has existed. The split
             // reads it, and never replaces a lost journal by an empty one.
@@ -322,7 +326,7 @@ impl Finder {
             }
             // A look opens new connections, whose handshakes would slow starved machines further.
             // So it waits while the old connections show an open journal with a leader.
-            let is_led = |it: Description| !it.closed && it.leader.is_some();
+            let is_led = |it: JournalDescription| !it.closed && it.leader.is_some();
             if replica.reads.leaderless_for() < LONG_DEADLINE
                 && journal.describe().await.is_ok_and(is_led)
             {
@@ -401,7 +405,11 @@ impl Past {
 
     /// Checks that the journal is open, and that it continues the recorded journal, if there is
     /// one.
-    fn admits(&self, description: &Description, kind: Option<Kind>) -> Result<(), CannotContinue> {
+    fn admits(
+        &self,
+        description: &JournalDescription,
+        kind: Option<Kind>,
+    ) -> Result<(), CannotContinue> {
         if let Past::Recorded(record) = self {
             check_continues(record, description)?;
         }
@@ -426,7 +434,7 @@ impl Past {
 /// Checks that a journal is the recorded one, or a later replacement of it.
 pub(super) fn check_continues(
     record: &Record,
-    description: &Description,
+    description: &JournalDescription,
 ) -> Result<(), CannotContinue> {
     let name = &description.name;
     let own = &record.identity;
@@ -501,7 +509,10 @@ mod tests {
             ..Env::default()
         };
         let finder = Finder::new(&config, &env, Arc::default()).unwrap();
-        let missing = Error::Refused(Refusal::new(Reason::NoSuchJournal, "no such journal"));
+        let missing = Error::Refused(Refusal::new(
+            RefusalReason::NoSuchJournal,
+            "no such journal",
+        ));
         let past = Past::read(&config, &env).unwrap();
         let Step::Waiting(why) = finder.step_after(&past, &missing) else {
             panic!("the adapter does not wait for the split");

@@ -21,7 +21,9 @@ use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
 use etcd_state::command::wire::Malformed;
 use etcd_state::mvcc::{ContentHash, MetaKey, Restore, Row, State, Unusable};
 use futures::StreamExt;
-use journal_client::{Error, ReadJournal, Reason, Registered, TailError, TailStream};
+use journal_client::{
+    Error, ReadJournal, RefusalReason, RegisteredCheckpoint, TailError, TailStream,
+};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
@@ -79,7 +81,7 @@ pub enum Mismatch {
 /// which holds the checkpoint's pieces.
 pub async fn load(
     pieces: Arc<dyn ReadJournal>,
-    checkpoint: Registered,
+    checkpoint: RegisteredCheckpoint,
     store: Store,
     journal: u64,
     drive: Drive,
@@ -176,7 +178,7 @@ impl Pieces {
 }
 
 fn is_deleted(error: &TailError) -> bool {
-    matches!(error, TailError::Failed(Error::Refused(why)) if why.reason == Reason::NoSuchJournal)
+    matches!(error, TailError::Failed(Error::Refused(why)) if why.reason == RefusalReason::NoSuchJournal)
 }
 
 /// A store that is being filled.
@@ -251,7 +253,7 @@ impl NewStore {
     fn finish(
         self,
         journal: u64,
-        checkpoint: Registered,
+        checkpoint: RegisteredCheckpoint,
         manifest: Manifest,
     ) -> Result<(Origin, State), CheckpointError> {
         let NewStore {

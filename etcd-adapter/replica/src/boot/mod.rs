@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use journal_client::{Description, ReadJournal, TrimPolicy};
+use journal_client::{JournalDescription, ReadJournal, TrimPolicy};
 use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
@@ -61,7 +61,7 @@ pub struct Boot {
 /// Checks that the journal is trimmed only up to its checkpoints. Any other journal is unsafe,
 /// because its users may trim it or give it a limit by age or size at any time, and it could then
 /// not fill a new store. A journal's policy never changes, so one check is enough.
-pub fn check_policy(description: &Description) -> anyhow::Result<()> {
+pub fn check_policy(description: &JournalDescription) -> anyhow::Result<()> {
     let name = &description.name;
     if description.policy != TrimPolicy::Checkpointed {
         bail!(
@@ -115,7 +115,7 @@ pub async fn boot(
     config: &ReplicaConfig,
     env: &Env,
     journal: &Arc<dyn ReadJournal>,
-    description: &Description,
+    description: &JournalDescription,
     progress: &Progress,
 ) -> Result<Boot, End> {
     let bytes = config.limits.request_bytes;
@@ -184,7 +184,7 @@ pub fn stores_dropped() -> u64 {
 
 /// The cluster id that clients see: the journal's lineage. A restore keeps the lineage, so the
 /// cluster id and the member ids derived from it stay the same.
-pub fn cluster_id(description: &Description) -> u64 {
+pub fn cluster_id(description: &JournalDescription) -> u64 {
     // etcd reserves 0 for "no cluster".
     description.lineage.0.max(1)
 }
@@ -193,7 +193,7 @@ pub fn cluster_id(description: &Description) -> u64 {
 /// compare it to check that they belong to the same journal. A restored journal gets a different
 /// key, so adapters reject the stores of the old journal. Such a store may reflect entries that the
 /// restore lost.
-pub fn journal_key(description: &Description) -> u64 {
+pub fn journal_key(description: &JournalDescription) -> u64 {
     description.identity().key
 }
 
@@ -261,7 +261,11 @@ async fn delete(
 
 /// Records the journal that the adapter runs on. Call it before the adapter serves or proposes
 /// anything.
-pub fn record(config: &ReplicaConfig, env: &Env, description: &Description) -> anyhow::Result<()> {
+pub fn record(
+    config: &ReplicaConfig,
+    env: &Env,
+    description: &JournalDescription,
+) -> anyhow::Result<()> {
     data_directory(config, env)
         .keep_record(&Record::of(description))
         .context("cannot write the record")

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use journal_client::{Description, Journal, ReadJournal, Tail};
+use journal_client::{CheckedTail, Journal, JournalDescription, ReadJournal};
 use proto::{Position, Trouble};
 use tokio::time::{Instant, sleep};
 
@@ -41,11 +41,11 @@ const DISPUTED_LOG_EVERY: Duration = Duration::from_secs(60);
 /// A replica that has applied everything that the journal held when the replay began.
 pub struct ReplayedReplica {
     pub journal: Arc<dyn Journal>,
-    pub description: Description,
+    pub description: JournalDescription,
     pub applier: Applier,
     pub cluster_id: u64,
     pub store_space: Option<StoreSpace>,
-    pub tail: Tail,
+    pub tail: CheckedTail,
     /// The same journal, for apply to read. In production it is a [`JournalSource`], which passes
     /// the entries to apply's thread.
     pub entries: Arc<dyn ReadJournal>,
@@ -57,7 +57,7 @@ pub async fn replay(
     config: &ReplicaConfig,
     env: &Env,
     journal: Arc<dyn Journal>,
-    description: Description,
+    description: JournalDescription,
     metrics: Arc<Metrics>,
     progress: &Progress,
     worker: &Worker,
@@ -152,7 +152,7 @@ pub async fn replay_once(
     config: &ReplicaConfig,
     env: &Env,
     journal: Arc<dyn ReadJournal>,
-    history: &Description,
+    history: &JournalDescription,
 ) -> anyhow::Result<(Store, State, Findings)> {
     let description = journal.describe().await?;
     let booted = boot::boot(config, env, &journal, &description, &Progress::default()).await;
@@ -200,11 +200,11 @@ pub async fn replay_once(
 async fn enter_generation(
     generation: u64,
     clock: &WallClock,
-    (mut applier, mut tail): (Applier, Tail),
+    (mut applier, mut tail): (Applier, CheckedTail),
     journal: &Arc<dyn Journal>,
     entries: &Arc<dyn ReadJournal>,
     worker: &Worker,
-) -> Result<(Applier, Tail), End> {
+) -> Result<(Applier, CheckedTail), End> {
     while applier.view.with_state(State::generation) < generation {
         tracing::info!(
             generation,
@@ -229,7 +229,7 @@ async fn enter_generation(
 
 /// How one replay has ended.
 enum Replayed {
-    Undisputed(Box<Applier>, Tail),
+    Undisputed(Box<Applier>, CheckedTail),
     /// The caller should drop the store and replay again, because that may lead to a different
     /// state.
     Disputed(Dispute),

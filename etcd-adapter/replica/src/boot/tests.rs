@@ -91,7 +91,7 @@ async fn append(journal: &MemoryJournal, name: &str, entries: u64) {
 async fn begin(
     data_directory: Arc<dyn DataDirectory>,
     journal: &MemoryJournal,
-    description: &Description,
+    description: &JournalDescription,
 ) -> Result<(Store, State), End> {
     let journal: Arc<dyn ReadJournal> = Arc::new(journal.clone());
     let progress = Progress::default();
@@ -564,7 +564,7 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
         refused.contains("`journal create boot --policy checkpointed`"),
         "{refused}"
     );
-    check_policy(&Description {
+    check_policy(&JournalDescription {
         policy: TrimPolicy::Checkpointed,
         ..free
     })

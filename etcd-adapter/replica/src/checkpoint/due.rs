@@ -31,7 +31,7 @@
 
 use std::time::Duration;
 
-use journal_client::{Backoff, Checkpoint, Description};
+use journal_client::{Backoff, Checkpoint, JournalDescription};
 use proto::{JournalId, Position};
 use tokio::time::Instant;
 
@@ -85,7 +85,7 @@ pub struct SinceCheckpoint {
 }
 
 impl SinceCheckpoint {
-    pub fn of(journal: &Description, now_ms: u64) -> SinceCheckpoint {
+    pub fn of(journal: &JournalDescription, now_ms: u64) -> SinceCheckpoint {
         let newest = journal
             .checkpoints
             .iter()

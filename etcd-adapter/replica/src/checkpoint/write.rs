@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Description, Error, Journal, Reason, Registered, assert_promise};
+use journal_client::{
+    Error, Journal, JournalDescription, RefusalReason, RegisteredCheckpoint, assert_promise,
+};
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::time::{Instant, sleep, timeout};
@@ -159,7 +161,9 @@ impl Writer {
             .await
         {
             // Another adapter was faster.
-            Err(Error::Refused(refusal)) if refusal.reason == Reason::ChangeUnderWay => Ok(None),
+            Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::ChangeUnderWay => {
+                Ok(None)
+            }
             begun => begun.map(Some),
         }
     }
@@ -167,7 +171,7 @@ impl Writer {
     /// Estimates the size of a checkpoint of the present state, assuming that it compresses as well
     /// as the newest checkpoint did. Without a checkpoint, it assumes no compression. `None` if the
     /// manifest cannot be read.
-    async fn next_bytes(&self, journal: &Description) -> Option<u64> {
+    async fn next_bytes(&self, journal: &JournalDescription) -> Option<u64> {
         let Some((id, newest)) = journal
             .checkpoints
             .iter()
@@ -250,7 +254,7 @@ impl Writer {
         let hash = journal_client::ContentHash(hash);
         self.register(
             id,
-            Registered {
+            RegisteredCheckpoint {
                 position,
                 end,
                 bytes,
@@ -293,7 +297,7 @@ impl Writer {
 
     /// Registers the checkpoint. A call without an answer is repeated, which is safe because
     /// registering is idempotent.
-    async fn register(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+    async fn register(&self, id: JournalId, checkpoint: RegisteredCheckpoint) -> Result<(), Error> {
         let began = Instant::now();
         loop {
             let Err(error) = self.journal.finish_checkpoint(id, checkpoint).await else {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use journal_client::{AppendError, Appender, Backoff, Entry, Journal, Reason, Ticket};
+use journal_client::{AppendError, AppendTicket, Appender, Backoff, Entry, Journal, RefusalReason};
 use proto::{Position, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -80,7 +80,7 @@ struct InFlight {
     attempt: Attempt,
     sent: Instant,
     /// Resolves to the outcome.
-    ticket: Ticket,
+    ticket: AppendTicket,
 }
 
 type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
@@ -389,7 +389,10 @@ impl Proposals {
         self.metrics.appends_failed.add(1);
         match error {
             AppendError::Rejected(refusal)
-                if matches!(refusal.reason, Reason::OutOfSpace | Reason::Quota) =>
+                if matches!(
+                    refusal.reason,
+                    RefusalReason::OutOfSpace | RefusalReason::Quota
+                ) =>
             {
                 if self
                     .out_of_space_logged
@@ -403,7 +406,7 @@ impl Proposals {
                 }
                 Break::OutOfSpace
             }
-            AppendError::Rejected(refusal) if refusal.reason == Reason::TooLarge => {
+            AppendError::Rejected(refusal) if refusal.reason == RefusalReason::TooLarge => {
                 tracing::warn!(
                     "the journal's leader has a lower entry-max than other nodes: {refusal}"
                 );

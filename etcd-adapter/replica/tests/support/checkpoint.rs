@@ -8,7 +8,7 @@ use etcd_replica::env::Drive;
 use etcd_replica::store::{Memory, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::mvcc::{ContentHash, MetaKey, State};
-use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Registered};
+use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, RegisteredCheckpoint};
 use proto::Position;
 
 /// Applies a journal from its first entry on to a store of its own, and makes checkpoints from that
@@ -100,7 +100,7 @@ impl Checkpoints {
         }
         let end = own.check_tail().await.unwrap().tail;
         let hash = journal_client::ContentHash(content_hash);
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             position,
             end,
             bytes,

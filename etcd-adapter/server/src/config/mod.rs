@@ -36,7 +36,7 @@ pub use commands::JournalFlags;
 pub use etcd_replica::config::{AutoCompaction, Journal, Limits, OwnNode, Source};
 pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
-use journal_client::tls::{FrontTls, Identity};
+use journal_client::tls::{ServerTlsFiles, TlsIdentity};
 use journal_service::log::{Log, Output};
 pub use journal_service::settings::LoadError;
 use journal_service::settings::{GivenValues, environment};
@@ -93,7 +93,7 @@ pub struct Config {
     pub listen_client: Vec<Url>,
     pub listen_metrics: Vec<Url>,
     /// TLS of client connections.
-    pub tls: Option<FrontTls>,
+    pub tls: Option<ServerTlsFiles>,
     /// The certificate of `--auto-tls`.
     pub self_signed: Option<SelfSigned>,
     /// How clients log in, once authentication is enabled.
@@ -497,7 +497,7 @@ fn build_journal(g: &mut GivenValues, kind: Option<Kind>, otherwise: &str) -> Jo
     let cert = g.text("journal-cert-file").map(PathBuf::from);
     let key = g.text("journal-key-file").map(PathBuf::from);
     let identity = match (cert, key) {
-        (Some(cert), Some(key)) => Some(Identity { cert, key }),
+        (Some(cert), Some(key)) => Some(TlsIdentity { cert, key }),
         (None, None) => None,
         _ => {
             g.problems
@@ -515,7 +515,7 @@ fn build_journal(g: &mut GivenValues, kind: Option<Kind>, otherwise: &str) -> Jo
         main_name,
         kind,
         endpoints,
-        tls: ca.map(|ca| journal_client::Tls {
+        tls: ca.map(|ca| journal_client::TlsFiles {
             ca,
             identity,
             server_name,

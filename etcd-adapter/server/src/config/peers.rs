@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use journal_client::tls::{FrontTls, TlsOptions};
+use journal_client::tls::{ServerTlsFiles, TlsOptions};
 
 use super::tls::{self, SelfSigned};
 use super::values::{self, Reach};
@@ -19,7 +19,7 @@ pub struct Peers {
     /// reason.
     pub closed: Vec<(Url, Unsafe)>,
     /// TLS between adapters, in both directions. Without `clients`, it authenticates neither side.
-    pub tls: Option<FrontTls>,
+    pub tls: Option<ServerTlsFiles>,
     /// The certificate of `--peer-auto-tls`.
     pub self_signed: Option<SelfSigned>,
     /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use journal_client::tls::{Clients, FrontTls, Identity, Role, TlsOptions};
+use journal_client::tls::{
+    CertificateRole, ClientRequirements, ServerTlsFiles, TlsIdentity, TlsOptions,
+};
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
@@ -34,7 +36,7 @@ const WEAK: [&str; 16] = [
 /// A certificate that the adapter makes itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SelfSigned {
-    pub identity: Identity,
+    pub identity: TlsIdentity,
     pub hosts: Vec<ServerName<'static>>,
     pub years: u16,
 }
@@ -64,7 +66,7 @@ pub fn self_signed(
             .filter(|years| (1..=1000).contains(years))
             .ok_or("write 1 to 1000 years".to_owned())
     });
-    let identity = Identity {
+    let identity = TlsIdentity {
         cert: dir.join("cert.pem"),
         key: dir.join("key.pem"),
     };
@@ -79,14 +81,14 @@ pub fn build(
     g: &mut GivenValues,
     needed: bool,
     self_signed: Option<&SelfSigned>,
-) -> Option<FrontTls> {
+) -> Option<ServerTlsFiles> {
     let cert = g.text("cert-file").map(PathBuf::from);
     let key = g.text("key-file").map(PathBuf::from);
     let clients = build_clients(g, needed && self_signed.is_none());
     let options = build_tls_options(g);
     match (cert, key) {
-        (Some(cert), Some(key)) => Some(FrontTls {
-            identity: Identity { cert, key },
+        (Some(cert), Some(key)) => Some(ServerTlsFiles {
+            identity: TlsIdentity { cert, key },
             clients,
             options,
         }),
@@ -95,7 +97,7 @@ pub fn build(
                 g.problems
                     .push("cert-file: an https or unixs address needs cert-file and key-file, or auto-tls".into());
             }
-            self_signed.map(|made| FrontTls {
+            self_signed.map(|made| ServerTlsFiles {
                 identity: made.identity.clone(),
                 clients,
                 options,
@@ -116,7 +118,7 @@ pub fn build_peers(
     needed: bool,
     self_signed: Option<&SelfSigned>,
     options: TlsOptions,
-) -> Option<FrontTls> {
+) -> Option<ServerTlsFiles> {
     let (names, common_names) =
         build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
     let files = [
@@ -134,7 +136,7 @@ pub fn build_peers(
         }
         // No authority has issued a self-signed certificate, so peers with such certificates cannot
         // check each other.
-        return self_signed.map(|made| FrontTls {
+        return self_signed.map(|made| ServerTlsFiles {
             identity: made.identity.clone(),
             clients: None,
             options,
@@ -144,16 +146,16 @@ pub fn build_peers(
     // must stay out, even if their certificates come from the same CA as those of peers, because a
     // peer is trusted to name the user of each client that it forwards. Clients may have other
     // usages, too, so `StandbyService` also checks the peer's host.
-    let clients = ca.map(|ca| Clients {
+    let clients = ca.map(|ca| ClientRequirements {
         ca,
         revoked,
         names,
         common_names,
         servers_only: true,
-        role: Some(Role::Adapter),
+        role: Some(CertificateRole::Adapter),
     });
-    Some(FrontTls {
-        identity: Identity { cert, key },
+    Some(ServerTlsFiles {
+        identity: TlsIdentity { cert, key },
         clients,
         options,
     })
@@ -187,7 +189,7 @@ fn name(text: &str) -> Result<ServerName<'static>, String> {
 /// Without a CA, etcd ignores `client-cert-auth` unless it `serves_cert_file`. Then it trusts the
 /// system's authorities, which would admit the holder of any public certificate, so that is refused
 /// here.
-fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<Clients> {
+fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<ClientRequirements> {
     let ca = g.text("trusted-ca-file").map(PathBuf::from);
     let revoked = g.text("client-crl-file").map(PathBuf::from);
     let (names, common_names) =
@@ -202,7 +204,7 @@ fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<Clients>
             "client-cert-auth (without trusted-ca-file, no client needs a certificate)".into(),
         );
     }
-    ca.map(|ca| Clients {
+    ca.map(|ca| ClientRequirements {
         ca,
         revoked,
         names,

@@ -19,7 +19,9 @@ use etcd_replica::metrics::traffic::CountingIo;
 use futures::future::BoxFuture;
 use http::{Request, Response, header};
 use journal_client::LONG_DEADLINE;
-use journal_client::tls::{FrontTls, Handshakes, ReadAhead, Reloading, TlsError, log_refused};
+use journal_client::tls::{
+    PendingHandshakes, ReadAhead, Reloading, ServerTlsFiles, TlsError, log_refused,
+};
 use journal_client::transport::Io;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
@@ -50,13 +52,13 @@ const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 /// The TLS handshakes under way in this process. They may use half of the connections, so that
 /// sockets without a certificate never reach the connection limit, at which all further clients
 /// would wait.
-static HANDSHAKES: LazyLock<Handshakes> =
-    LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 2));
+static HANDSHAKES: LazyLock<PendingHandshakes> =
+    LazyLock::new(|| PendingHandshakes::new(super::listen::connections_max() / 2));
 /// The connections of the metrics listeners. The connection limit does not apply to them, so they
 /// have their own: a sixteenth of the file descriptors. They are evicted like handshakes, so that
 /// idle sockets keep no health check out.
-static PROBES: LazyLock<Handshakes> =
-    LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 12));
+static PROBES: LazyLock<PendingHandshakes> =
+    LazyLock::new(|| PendingHandshakes::new(super::listen::connections_max() / 12));
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 pub const TLS_FIRST_BYTE: u8 = 22;
 
@@ -78,10 +80,10 @@ pub struct Security {
     pub server_name: Option<String>,
 }
 
-pub type Certificates = Reloading<rustls::ServerConfig, FrontTls>;
+pub type Certificates = Reloading<rustls::ServerConfig, ServerTlsFiles>;
 
 /// Loads the certificates for the listeners that require TLS.
-pub fn certificates(tls: Option<&FrontTls>) -> Result<Option<Arc<Certificates>>, TlsError> {
+pub fn certificates(tls: Option<&ServerTlsFiles>) -> Result<Option<Arc<Certificates>>, TlsError> {
     let Some(tls) = tls else { return Ok(None) };
     let certificates = Reloading::new(tls.clone(), |tls| {
         tls.server_config(&[b"h2", b"http/1.1", &tunnel::GREETING])

@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::Context;
-use journal_client::tls::Identity;
+use journal_client::tls::TlsIdentity;
 use openssl::asn1::Asn1Time;
 use openssl::bn::{BigNum, MsbOption};
 use openssl::ec::{EcGroup, EcKey};
@@ -26,7 +26,7 @@ use crate::config::{Config, SelfSigned};
 /// Makes the certificates that the configuration asks for, unless valid ones are there.
 pub fn ensure(config: &Config) -> anyhow::Result<()> {
     for wanted in config.self_signed.iter().chain(&config.peers.self_signed) {
-        let Identity { cert, key } = &wanted.identity;
+        let TlsIdentity { cert, key } = &wanted.identity;
         if !is_usable(&wanted.identity).unwrap_or(false) {
             let (certificate, private) =
                 make(wanted).context("cannot make a self-signed certificate")?;
@@ -40,7 +40,7 @@ pub fn ensure(config: &Config) -> anyhow::Result<()> {
 
 /// Whether the certificate has not expired, and belongs to the key. A crash between the two writes
 /// leaves a pair that does not belong together.
-fn is_usable(files: &Identity) -> anyhow::Result<bool> {
+fn is_usable(files: &TlsIdentity) -> anyhow::Result<bool> {
     let certificate = X509::from_pem(&std::fs::read(&files.cert)?)?;
     let key = PKey::private_key_from_pem(&std::fs::read(&files.key)?)?;
     Ok(certificate.not_after() > Asn1Time::days_from_now(0)?

@@ -42,7 +42,7 @@ use etcd_state::command::{Command, Hello, HelloNode};
 use etcd_state::mvcc::{Member, Refusal, State};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use journal_client::{Change, Cluster, Error, Journal, ReadJournal, RemoteJournal};
+use journal_client::{Cluster, Error, Journal, MembershipChange, ReadJournal, RemoteJournal};
 use parking_lot::Mutex;
 use proto::{JournalId, NodeId, Position};
 use tokio::sync::{Notify, watch};
@@ -407,7 +407,9 @@ impl Nodes {
                     _ => {
                         late = NotPromoted::Timeout;
                         // The next roster shows whether this had an effect.
-                        let _ = self.take(Step::Ask(Change::Promote { node: id })).await;
+                        let _ = self
+                            .take(Step::Ask(MembershipChange::Promote { node: id }))
+                            .await;
                     }
                 }
                 sleep(STEP_EVERY).await;

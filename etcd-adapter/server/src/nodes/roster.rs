@@ -3,7 +3,7 @@
 
 use etcd_state::mvcc::Member;
 use journal_client::transport::check_address;
-use journal_client::{Change, NodeStatus};
+use journal_client::{MembershipChange, NodeStatus};
 use proto::{MemberRole, NodeId, NodeKind};
 
 /// The nodes that the catalogue lists.
@@ -32,7 +32,7 @@ pub enum Step {
     Done,
     /// Wait for the change that is under way.
     Wait,
-    Ask(Change),
+    Ask(MembershipChange),
 }
 
 impl Roster {
@@ -72,8 +72,8 @@ impl Roster {
             (Some(_), _) => Step::Done,
             (None, _) if self.is_changing => Step::Wait,
             // An earlier node at this address was added, and was wiped before it got its record.
-            (None, Some(earlier)) => Step::Ask(Change::Remove { node: earlier.id }),
-            (None, None) => Step::Ask(Change::AddLearner {
+            (None, Some(earlier)) => Step::Ask(MembershipChange::Remove { node: earlier.id }),
+            (None, None) => Step::Ask(MembershipChange::AddLearner {
                 address: address.to_owned(),
             }),
         }
@@ -93,12 +93,14 @@ impl Roster {
             .address()
             .filter(|address| has_moved && check_address(address).is_ok())
         {
-            Some(address) => Step::Ask(Change::SetAddress {
+            Some(address) => Step::Ask(MembershipChange::SetAddress {
                 node: node.id,
                 address: address.to_owned(),
             }),
             None if self.is_changing => Step::Wait,
-            None if !member.learner && !node.votes => Step::Ask(Change::Promote { node: node.id }),
+            None if !member.learner && !node.votes => {
+                Step::Ask(MembershipChange::Promote { node: node.id })
+            }
             None => Step::Done,
         }
     }
@@ -107,13 +109,13 @@ impl Roster {
     /// removed.
     pub fn to_remove(&self, member: &Member) -> Step {
         match member.node {
-            Some(node) if self.node(node).is_some() => Step::Ask(Change::Remove { node }),
+            Some(node) if self.node(node).is_some() => Step::Ask(MembershipChange::Remove { node }),
             Some(_) => self.unless_changing(),
             None => match member
                 .address()
                 .and_then(|address| self.learner_at(address))
             {
-                Some(joining) => Step::Ask(Change::Remove { node: joining.id }),
+                Some(joining) => Step::Ask(MembershipChange::Remove { node: joining.id }),
                 None => Step::Done,
             },
         }
@@ -159,7 +161,7 @@ impl Roster {
             node.is_of_member && !node.votes && members.iter().all(is_unrelated)
         };
         self.nodes.iter().find(is_stray).map_or(Step::Done, |node| {
-            Step::Ask(Change::Remove { node: node.id })
+            Step::Ask(MembershipChange::Remove { node: node.id })
         })
     }
 
@@ -235,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_node_joins_once_and_replaces_only_a_learner() {
-        let add = Step::Ask(Change::AddLearner {
+        let add = Step::Ask(MembershipChange::AddLearner {
             address: "b:1".into(),
         });
         let earlier = NodeId(9);
@@ -247,7 +249,7 @@ mod tests {
         );
         assert_eq!(
             roster(&[(earlier, false)], false).to_join(OWN, "b:1"),
-            Step::Ask(Change::Remove { node: earlier })
+            Step::Ask(MembershipChange::Remove { node: earlier })
         );
         assert_eq!(roster(&[(earlier, true)], false).to_join(OWN, "b:1"), add);
     }
@@ -262,7 +264,7 @@ mod tests {
         );
         assert_eq!(
             roster(&[(OWN, false)], false).to_match(&voter),
-            Step::Ask(Change::Promote { node: OWN })
+            Step::Ask(MembershipChange::Promote { node: OWN })
         );
         assert_eq!(roster(&[(OWN, true)], true).to_match(&voter), Step::Wait);
         assert_eq!(roster(&[(OWN, true)], false).to_match(&voter), Step::Done);
@@ -300,7 +302,7 @@ mod tests {
         let step = |urls| roster(&[(OWN, true)], false).to_match(&member(urls, false));
         assert_eq!(
             step(&["https://c:1"]),
-            Step::Ask(Change::SetAddress {
+            Step::Ask(MembershipChange::SetAddress {
                 node: OWN,
                 address: "c:1".into()
             })
@@ -312,7 +314,7 @@ mod tests {
     #[test]
     fn a_record_goes_only_after_its_node_has_left_every_group() {
         let voter = member(&["https://b:1"], false);
-        let remove = Step::Ask(Change::Remove { node: OWN });
+        let remove = Step::Ask(MembershipChange::Remove { node: OWN });
         assert_eq!(roster(&[(OWN, true)], true).to_remove(&voter), remove);
         assert_eq!(roster(&[], true).to_remove(&voter), Step::Wait);
         assert_eq!(roster(&[], false).to_remove(&voter), Step::Done);
@@ -368,7 +370,7 @@ mod tests {
         );
         assert_eq!(
             roster.to_remove_stray(&[first]),
-            Step::Ask(Change::Remove { node: OWN })
+            Step::Ask(MembershipChange::Remove { node: OWN })
         );
     }
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use etcd_replica::boot::progress::Step;
 use etcd_replica::end::End;
 use etcd_replica::{Prepared, Process, Started};
-use journal_client::{Description, Journal};
+use journal_client::{Journal, JournalDescription};
 
 use super::{Nodes, is_joining};
 
 /// Returns once the replica may serve clients.
 pub async fn start_replica(
     journal: Arc<dyn Journal>,
-    description: Description,
+    description: JournalDescription,
     nodes: Option<&Arc<Nodes>>,
     process: Process<'_>,
 ) -> Result<Started, End> {

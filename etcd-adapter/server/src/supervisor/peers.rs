@@ -11,7 +11,7 @@ use std::time::Duration;
 use etcd_replica::failover::served;
 use futures::future::join_all;
 use journal_client::TcpConnector;
-use journal_client::tls::{FrontTls, Reloading, TlsError};
+use journal_client::tls::{Reloading, ServerTlsFiles, TlsError};
 use journal_client::transport::Io;
 use parking_lot::Mutex;
 use proto::Trouble;
@@ -46,7 +46,7 @@ pub struct StandbyAdapters {
     peers: Peers,
     /// Whether authentication was enabled when the adapter process last reported it.
     has_users: AtomicBool,
-    tls: Option<Arc<Reloading<ClientConfig, FrontTls>>>,
+    tls: Option<Arc<Reloading<ClientConfig, ServerTlsFiles>>>,
     tcp: TcpConnector,
     known: Mutex<BTreeMap<String, StandbyState>>,
     needed: watch::Sender<bool>,
@@ -63,7 +63,7 @@ struct StandbyState {
 
 impl StandbyAdapters {
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
-        let for_tunnels = |tls: &FrontTls| {
+        let for_tunnels = |tls: &ServerTlsFiles| {
             let mut config = tls.client_config()?;
             config.alpn_protocols = vec![GREETING.to_vec()];
             Ok(config)

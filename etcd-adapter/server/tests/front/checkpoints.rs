@@ -16,7 +16,10 @@ use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
 use etcd_state::command::{Command, DeleteRange, Put};
 use etcd_state::mvcc::{At, ContentHash, HashKv, Restore, Row, State};
 use futures::StreamExt;
-use journal_client::{Checkpoint, Fate, Journal, MemoryJournal, ReadJournal, Reason, Registered};
+use journal_client::{
+    Checkpoint, Journal, MemoryJournal, PlannedOutcome, ReadJournal, RefusalReason,
+    RegisteredCheckpoint,
+};
 use local_cluster::eventually;
 use proto::Position;
 use proto::etcd::auth_client::AuthClient;
@@ -63,7 +66,7 @@ async fn checkpoints(journal: &MemoryJournal) -> Vec<Checkpoint> {
     journal.describe().await.unwrap().checkpoints
 }
 
-async fn registered(journal: &MemoryJournal) -> Vec<Registered> {
+async fn registered(journal: &MemoryJournal) -> Vec<RegisteredCheckpoint> {
     checkpoints(journal)
         .await
         .into_iter()
@@ -424,9 +427,9 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
 #[tokio::test(start_paused = true)]
 async fn an_upload_survives_an_election() {
     for fate in [
-        Fate::UnknownAndThere,
-        Fate::UnknownAndGone,
-        Fate::Rejected(Reason::NotLeader),
+        PlannedOutcome::UnknownAndThere,
+        PlannedOutcome::UnknownAndGone,
+        PlannedOutcome::Rejected(RefusalReason::NotLeader),
     ] {
         let journal = MemoryJournal::new("checkpoints");
         let one = simulated(&journal, "one", Arc::default()).await;
@@ -504,7 +507,7 @@ async fn a_full_journal_is_trimmed_once_data_is_deleted() {
     .unwrap();
     let checkpoints_after_refusals = async || {
         for _ in 0..5 {
-            journal.next(Fate::Rejected(Reason::OutOfSpace));
+            journal.next(PlannedOutcome::Rejected(RefusalReason::OutOfSpace));
             let put = Command::Put(Put {
                 key: "refused".into(),
                 ..Default::default()

@@ -11,8 +11,9 @@ use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{Command, decode, encode};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason,
-    Refusal, Registered, Run, Tail, TailStream, Ticket, TrimPolicy,
+    AppendError, AppendTicket, Appender, CheckedTail, Entry, EntryRun, Error, Journal,
+    JournalDescription, MemoryJournal, ReadJournal, Refusal, RefusalReason, RegisteredCheckpoint,
+    TailStream, TrimPolicy,
 };
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
@@ -168,7 +169,7 @@ impl FaultyJournal {
         let _ = self.held.subscribe().wait_for(|held| !held).await;
     }
 
-    fn corrupt_run(&self, mut run: Run) -> Run {
+    fn corrupt_run(&self, mut run: EntryRun) -> EntryRun {
         for entry in &mut run.entries {
             let Ok(mut body) = decode(entry.payload.clone()) else {
                 continue;
@@ -215,7 +216,7 @@ impl ReadJournal for FaultyJournal {
         Ok(runs.boxed())
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.wait_while_held().await;
         let _ = self.syncing.subscribe().wait_for(|syncing| !syncing).await;
         let actual = self.journal.check_tail().await?;
@@ -229,13 +230,13 @@ impl ReadJournal for FaultyJournal {
         }
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         let policy = if self.any_trim.load(Ordering::SeqCst) {
             TrimPolicy::Free
         } else {
             TrimPolicy::Checkpointed
         };
-        Ok(Description {
+        Ok(JournalDescription {
             policy,
             ..self.journal.describe().await?
         })
@@ -291,7 +292,11 @@ impl Journal for FaultyJournal {
         begun
     }
 
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+    async fn finish_checkpoint(
+        &self,
+        id: JournalId,
+        checkpoint: RegisteredCheckpoint,
+    ) -> Result<(), Error> {
         self.reach_step(Step::Register).await;
         self.journal.finish_checkpoint(id, checkpoint).await
     }
@@ -315,7 +320,7 @@ struct Pieces {
 
 #[async_trait]
 impl Appender for Pieces {
-    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+    async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket> {
         let mut tickets = Vec::new();
         for mut entry in entries {
             let is_manifest =
@@ -337,7 +342,7 @@ impl Appender for Pieces {
             *self.busy_until.lock() = written;
             let answered = written + *self.faulty.round_trip.lock();
             let outcome = self.inner.append(vec![entry]).await.remove(0);
-            let (answer, ticket) = Ticket::new();
+            let (answer, ticket) = AppendTicket::new();
             tokio::spawn(async move {
                 sleep_until(answered).await;
                 let _ = answer.send(outcome.await);
@@ -364,17 +369,21 @@ struct Stream {
 
 #[async_trait]
 impl Appender for Stream {
-    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+    async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket> {
         if self.faulty.holds_at_put.load(Ordering::SeqCst) && entries.iter().any(has_put) {
             self.faulty.holds_at_put.store(false, Ordering::SeqCst);
             self.faulty.hold(true);
         }
         self.faulty.wait_while_held().await;
         if self.faulty.full.load(Ordering::SeqCst) {
-            let refused =
-                || AppendError::Rejected(Refusal::new(Reason::OutOfSpace, "the disks are full"));
+            let refused = || {
+                AppendError::Rejected(Refusal::new(
+                    RefusalReason::OutOfSpace,
+                    "the disks are full",
+                ))
+            };
             let answered = entries.iter().map(|_| {
-                let (answer, ticket) = Ticket::new();
+                let (answer, ticket) = AppendTicket::new();
                 answer.send(Err(refused())).unwrap();
                 ticket
             });

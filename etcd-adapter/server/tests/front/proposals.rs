@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
-use journal_client::{Fate, Journal, MemoryJournal, Reason};
+use journal_client::{Journal, MemoryJournal, PlannedOutcome, RefusalReason};
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
@@ -125,16 +125,16 @@ async fn every_write_once(seed: u64) {
         )]
         tokio::time::sleep(Duration::from_millis(rng.random_range(10..120))).await;
         match rng.random_range(0..5) {
-            0 => journal.next(Fate::Rejected(Reason::NoQuorum)),
-            1 => journal.next(Fate::UnknownAndThere),
-            2 => journal.next(Fate::UnknownAndGone),
+            0 => journal.next(PlannedOutcome::Rejected(RefusalReason::NoQuorum)),
+            1 => journal.next(PlannedOutcome::UnknownAndThere),
+            2 => journal.next(PlannedOutcome::UnknownAndGone),
             3 => journal.change_leader(),
             _ => {
                 // Several unknown outcomes in a row: some entries are in the journal, and some are
                 // not.
-                journal.next(Fate::UnknownAndThere);
-                journal.next(Fate::UnknownAndGone);
-                journal.next(Fate::UnknownAndThere);
+                journal.next(PlannedOutcome::UnknownAndThere);
+                journal.next(PlannedOutcome::UnknownAndGone);
+                journal.next(PlannedOutcome::UnknownAndThere);
             }
         }
     }
@@ -297,7 +297,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     kv.put(put.clone()).await.unwrap();
     // The journal rejects only the next entry, which may be a status report instead of a put. So
     // the loop below repeats the put until the adapter refuses it.
-    journal.next(Fate::Rejected(Reason::OutOfSpace));
+    journal.next(PlannedOutcome::Rejected(RefusalReason::OutOfSpace));
     use proto::etcd::request_op::Request;
     let op = |request| proto::etcd::RequestOp {
         request: Some(request),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use etcd_replica::process::store_space::Space;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
-use journal_client::{Fate, MemoryJournal, Reason};
+use journal_client::{MemoryJournal, PlannedOutcome, RefusalReason};
 use local_cluster::eventually;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
@@ -358,7 +358,7 @@ async fn a_full_journal_refuses_commands_as_a_whole() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &[]).await;
     one.put("a", "v").await.unwrap();
-    journal.next(Fate::Rejected(Reason::OutOfSpace));
+    journal.next(PlannedOutcome::Rejected(RefusalReason::OutOfSpace));
     let mut writers = Vec::new();
     for number in 0..20 {
         let channel = one.channel();

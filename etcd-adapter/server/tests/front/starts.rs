@@ -10,7 +10,7 @@ use etcd_replica::store::{Store, StoreError};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use futures::StreamExt;
-use journal_client::{Journal, MemoryJournal, ReadJournal, Registered};
+use journal_client::{Journal, MemoryJournal, ReadJournal, RegisteredCheckpoint};
 use local_cluster::{PATIENCE, eventually};
 use proto::Position;
 use proto::etcd::PutRequest;
@@ -236,7 +236,7 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(faulty.clone()))));
     let page = async |path: &str| ask(connect(&socket).await, path).await;
     let checkpoint = journal.describe().await.unwrap().checkpoints.remove(0);
-    let Registered { bytes, end, .. } = checkpoint.registered.unwrap();
+    let RegisteredCheckpoint { bytes, end, .. } = checkpoint.registered.unwrap();
     let mut runs = journal
         .checkpoint(checkpoint.id)
         .tail(Position(1))

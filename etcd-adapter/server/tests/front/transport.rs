@@ -9,8 +9,11 @@ use etcd_server::adapter::Adapter;
 use etcd_server::auth::CommonName;
 use etcd_server::front::connection::{Stream, admitted, certificates};
 use hyper_util::rt::TokioIo;
-use journal_client::Tls;
-use journal_client::tls::{Clients, FrontTls, Identity, PresentsCertificate, Role, TlsOptions};
+use journal_client::TlsFiles;
+use journal_client::tls::{
+    CertificateRole, ClientRequirements, PresentsCertificate, ServerTlsFiles, TlsIdentity,
+    TlsOptions,
+};
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
@@ -182,17 +185,17 @@ async fn a_connection_has_the_common_name_that_its_client_proved() {
     authority.issue("client", "client.example");
     let ca = authority.path("ca.pem");
     let options = TlsOptions::default();
-    let server = FrontTls {
+    let server = ServerTlsFiles {
         identity: authority.identity("server"),
-        clients: Some(Clients::of(ca.clone())),
+        clients: Some(ClientRequirements::of(ca.clone())),
         options,
     };
-    let client = Tls {
+    let client = TlsFiles {
         ca,
         identity: Some(authority.identity("client")),
         server_name: None,
     }
-    .client_config(Role::Adapter)
+    .client_config(CertificateRole::Adapter)
     .unwrap();
     let (near, far) = tokio::io::duplex(64 << 10);
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(client))
@@ -233,8 +236,8 @@ impl Authority {
         self.dir.path().join(name)
     }
 
-    fn identity(&self, file: &str) -> Identity {
-        Identity {
+    fn identity(&self, file: &str) -> TlsIdentity {
+        TlsIdentity {
             cert: self.path(&format!("{file}.pem")),
             key: self.path(&format!("{file}.key")),
         }
@@ -300,13 +303,13 @@ pub async fn secured(
     name: &str,
     cert_and_key: Option<(PathBuf, PathBuf)>,
 ) -> Result<Channel, String> {
-    let tls = journal_client::Tls {
+    let tls = journal_client::TlsFiles {
         ca: ca.to_owned(),
-        identity: cert_and_key.map(|(cert, key)| Identity { cert, key }),
+        identity: cert_and_key.map(|(cert, key)| TlsIdentity { cert, key }),
         server_name: Some(name.to_owned()),
     };
     let config = std::sync::Arc::new(
-        tls.client_config(Role::Adapter)
+        tls.client_config(CertificateRole::Adapter)
             .map_err(|error| error.to_string())?,
     );
     let server = tls
@@ -403,7 +406,7 @@ async fn certificate_expiry_and_tls_failures_are_reported() {
         page.lines()
             .find_map(|line| line.strip_prefix(metric)?.trim().parse::<f64>().ok())
     };
-    let server = FrontTls {
+    let server = ServerTlsFiles {
         identity: authority.identity("server"),
         clients: None,
         options: TlsOptions::default(),
@@ -486,7 +489,7 @@ async fn negotiated(
     version: &'static SupportedProtocolVersion,
     suites: &[CipherSuite],
 ) -> Option<CipherSuite> {
-    let identity = Identity {
+    let identity = TlsIdentity {
         cert: authority.path("client.pem"),
         key: authority.path("client.key"),
     };

@@ -16,11 +16,11 @@ enum Step {
     Open,
     Take,
     Commit(usize),
-    Reject(usize, Reason),
+    Reject(usize, RefusalReason),
     Unknown(usize),
     Leave,
     /// The stream ends with a refusal as its final message.
-    EndRefused(Reason),
+    EndRefused(RefusalReason),
     /// The server commits up to this many of the entries in flight, and the connection breaks
     /// before it answers.
     Lose(usize),
@@ -28,13 +28,13 @@ enum Step {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let reason = prop::sample::select(vec![
-        Reason::Moved,
-        Reason::NotLeader,
-        Reason::OutOfSpace,
-        Reason::Rate,
-        Reason::BadChecksum,
-        Reason::StreamEnded,
-        Reason::Forbidden,
+        RefusalReason::Moved,
+        RefusalReason::NotLeader,
+        RefusalReason::OutOfSpace,
+        RefusalReason::Rate,
+        RefusalReason::BadChecksum,
+        RefusalReason::StreamEnded,
+        RefusalReason::Forbidden,
     ]);
     prop_oneof![
         3 => (1..5usize, any::<bool>(), prop::bool::weighted(0.1))
@@ -52,21 +52,21 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 /// The queue under test, a model of the server's journal, and the tickets of all callers.
 struct World {
-    queue: Arc<Queue>,
+    queue: Arc<AppendQueue>,
     stream: Option<u64>,
     wire: VecDeque<u32>,
     journal: BTreeMap<u64, u32>,
     next_position: u64,
-    tickets: Vec<Ticket>,
+    tickets: Vec<AppendTicket>,
     alive: bool,
 }
 
 const LIMIT: usize = 100;
 
 impl World {
-    fn new(kind: Kind) -> Self {
+    fn new(kind: QueueOwner) -> Self {
         World {
-            queue: Queue::new(kind, JournalId(1), 200, 1 << 20),
+            queue: AppendQueue::new(kind, JournalId(1), 200, 1 << 20),
             stream: None,
             wire: VecDeque::new(),
             journal: BTreeMap::new(),
@@ -86,10 +86,10 @@ impl World {
         (count > 0).then(|| (first, self.next_position - 1))
     }
 
-    fn finish(&mut self, end: End) {
+    fn finish(&mut self, end: StreamEnd) {
         self.wire.clear();
         self.stream = None;
-        self.alive = self.queue.finish(end) == Next::Another;
+        self.alive = self.queue.finish(end) == AfterStream::Another;
     }
 
     fn step(&mut self, step: Step) {
@@ -151,11 +151,11 @@ impl World {
             }
             Step::Leave if self.stream.is_some() => self.queue.leave(),
             Step::EndRefused(reason) if self.stream.is_some() => {
-                self.finish(End::Refused(Refusal::new(reason, "")));
+                self.finish(StreamEnd::Refused(Refusal::new(reason, "")));
             }
             Step::Lose(taken) if self.stream.is_some() => {
                 self.commit(taken);
-                self.finish(End::Lost("".into()));
+                self.finish(StreamEnd::Lost("".into()));
             }
             _ => {}
         }
@@ -165,7 +165,7 @@ impl World {
     /// new stream.
     fn settle(&mut self) {
         if self.stream.is_some() {
-            self.finish(End::Refused(Refusal::new(Reason::Moved, "")));
+            self.finish(StreamEnd::Refused(Refusal::new(RefusalReason::Moved, "")));
         }
         if self.alive {
             self.step(Step::Open);
@@ -173,12 +173,12 @@ impl World {
                 self.step(Step::Take);
                 self.step(Step::Commit(1000));
             }
-            self.finish(End::Lost("".into()));
+            self.finish(StreamEnd::Lost("".into()));
         }
     }
 }
 
-fn check(kind: Kind, steps: Vec<Step>) {
+fn check(kind: QueueOwner, steps: Vec<Step>) {
     let mut world = World::new(kind);
     steps.into_iter().for_each(|step| world.step(step));
     world.settle();
@@ -191,7 +191,7 @@ fn check(kind: Kind, steps: Vec<Step>) {
         ids.len(),
         "an entry is in the journal twice: {ids:?}"
     );
-    if kind == Kind::Own {
+    if kind == QueueOwner::Own {
         assert_eq!(once, ids, "out of order");
     }
     for (id, ticket) in world.tickets.into_iter().enumerate() {
@@ -223,21 +223,21 @@ proptest! {
     fn own_entries_get_true_answers_and_keep_their_order(
         steps in prop::collection::vec(any_step(), 1..60),
     ) {
-        check(Kind::Own, steps);
+        check(QueueOwner::Own, steps);
     }
 
     #[test]
     fn shared_entries_get_true_answers(
         steps in prop::collection::vec(any_step(), 1..60),
     ) {
-        check(Kind::Shared, steps);
+        check(QueueOwner::Shared, steps);
     }
 
     #[test]
     fn impossible_answers_are_refused(
         first in any::<u64>(), last in any::<u64>(), count in any::<u64>(),
     ) {
-        let mut world = World::new(Kind::Shared);
+        let mut world = World::new(QueueOwner::Shared);
         world.step(Step::Push { count: 2, urgent: false, large: false });
         world.step(Step::Open);
         world.step(Step::Take);
@@ -250,10 +250,10 @@ proptest! {
 
 #[test]
 fn an_old_stream_takes_no_entries() {
-    let mut world = World::new(Kind::Shared);
+    let mut world = World::new(QueueOwner::Shared);
     world.step(Step::Open);
     let old = world.stream.expect("it is open");
-    world.finish(End::Lost("".into()));
+    world.finish(StreamEnd::Lost("".into()));
     world.step(Step::Open);
     world.step(Step::Push {
         count: 1,
@@ -275,7 +275,7 @@ fn an_old_stream_takes_no_entries() {
 #[test]
 fn messages_respect_the_server_limit() {
     let entry_bytes_max = 1000;
-    let queue = Queue::new(Kind::Shared, JournalId(1), 256 << 10, 1 << 20);
+    let queue = AppendQueue::new(QueueOwner::Shared, JournalId(1), 256 << 10, 1 << 20);
     let stream = queue.begin();
     let entries = (0..100).map(|_| Entry::new(vec![0; 300])).collect();
     let tickets = queue

@@ -13,7 +13,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
 use journal_client::transport::Io;
-use journal_client::{AppendError, Cluster, Connector, Entry, Reason, RemoteJournal, Settings};
+use journal_client::{
+    AppendError, ClientSettings, Cluster, Connector, Entry, RefusalReason, RemoteJournal,
+};
 use parking_lot::Mutex;
 use proto::journal as wire;
 use proto::{JournalId, Position};
@@ -110,7 +112,10 @@ pub struct Script {
 #[derive(Debug, Clone)]
 pub enum OnAppend {
     /// Commits the first `commit` entries and rejects the rest.
-    Reject { commit: usize, reason: Reason },
+    Reject {
+        commit: usize,
+        reason: RefusalReason,
+    },
     /// Commits the entries, and closes the connection before it answers.
     TakeAndCut,
     /// Closes the connection without committing anything.
@@ -218,7 +223,7 @@ impl World {
         world
     }
 
-    pub fn cluster(&self, settings: Settings) -> Cluster {
+    pub fn cluster(&self, settings: ClientSettings) -> Cluster {
         let endpoints = self.0.nodes.iter().map(|node| node.address.clone());
         Cluster::new(endpoints, Arc::new(self.clone()), settings).unwrap()
     }
@@ -227,7 +232,7 @@ impl World {
         self.journal_with(test_settings())
     }
 
-    pub fn journal_with(&self, settings: Settings) -> RemoteJournal {
+    pub fn journal_with(&self, settings: ClientSettings) -> RemoteJournal {
         self.cluster(settings).journal_with_id(JOURNAL)
     }
 
@@ -324,15 +329,15 @@ impl World {
 }
 
 /// The settings of most tests.
-pub fn test_settings() -> Settings {
-    Settings {
+pub fn test_settings() -> ClientSettings {
+    ClientSettings {
         leader_timeout: Duration::from_secs(5),
-        ..Settings::default()
+        ..ClientSettings::default()
     }
 }
 
-pub fn with_leader_timeout(leader_timeout: Duration) -> Settings {
-    Settings {
+pub fn with_leader_timeout(leader_timeout: Duration) -> ClientSettings {
+    ClientSettings {
         leader_timeout,
         ..test_settings()
     }
@@ -351,7 +356,7 @@ pub fn assert_unknown(outcome: &Result<Position, AppendError>) {
 }
 
 #[track_caller]
-pub fn assert_rejected(outcome: &Result<Position, AppendError>, reason: Reason) {
+pub fn assert_rejected(outcome: &Result<Position, AppendError>, reason: RefusalReason) {
     match outcome {
         Err(AppendError::Rejected(refusal)) if refusal.reason == reason => {}
         other => panic!("expected {reason:?}, got {other:?}"),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use journal_client::{Reason, Refusal};
+use journal_client::{Refusal, RefusalReason};
 use proto::journal::{self as wire, append_reply::Outcome, tail_reply};
 use tokio::sync::{mpsc, watch};
 use tonic::service::Interceptor;
@@ -40,23 +40,23 @@ impl Service {
         }
         let hint = self.script(|script| script.hint.clone());
         let hint = hint.or(leader.map(|leader| self.world.address(leader)));
-        Err(Refusal::new(Reason::NotLeader, "not the leader").with_leader(hint))
+        Err(Refusal::new(RefusalReason::NotLeader, "not the leader").with_leader(hint))
     }
 
     fn moved(&self, term: u64) -> Option<Refusal> {
         let to = self.script(|script| script.moved.get(&term).copied())?;
         let to = self.world.address(to);
-        Some(Refusal::new(Reason::Moved, "moving").with_leader(Some(to)))
+        Some(Refusal::new(RefusalReason::Moved, "moving").with_leader(Some(to)))
     }
 
     fn exists(&self, id: u64) -> Result<(), Status> {
         if self.script(|script| script.unready) {
-            return Err(Refusal::new(Reason::NotReady, "the journal is damaged").into());
+            return Err(Refusal::new(RefusalReason::NotReady, "the journal is damaged").into());
         }
         if id == JOURNAL.0 {
             Ok(())
         } else {
-            Err(Refusal::new(Reason::NoSuchJournal, format!("no journal {id}")).into())
+            Err(Refusal::new(RefusalReason::NoSuchJournal, format!("no journal {id}")).into())
         }
     }
 
@@ -98,7 +98,7 @@ impl Interceptor for Service {
             Some(meant)
                 if meant != self.cluster() && !self.script(|script| script.ignores_cluster) =>
             {
-                Err(Refusal::new(Reason::WrongCluster, "another cluster").into())
+                Err(Refusal::new(RefusalReason::WrongCluster, "another cluster").into())
             }
             _ => Ok(request),
         }
@@ -133,7 +133,8 @@ impl Session {
             }
             if service.leads() != Ok(self.term) {
                 let refusal = service.leads().err();
-                let refusal = refusal.unwrap_or(Refusal::new(Reason::NotLeader, "another term"));
+                let refusal =
+                    refusal.unwrap_or(Refusal::new(RefusalReason::NotLeader, "another term"));
                 break Done::Ended(refusal);
             }
             let request = tokio::select! {
@@ -209,7 +210,10 @@ impl Session {
                     why: "a test".into(),
                 }))
                 .await;
-                return Err(Done::Ended(Refusal::new(Reason::ShuttingDown, "a test")));
+                return Err(Done::Ended(Refusal::new(
+                    RefusalReason::ShuttingDown,
+                    "a test",
+                )));
             }
             Some(OnAppend::Overanswer) => {
                 let mut committed = service.commit(entries);
@@ -249,9 +253,9 @@ impl Session {
         };
         let too_large = entries[bad].payload.len() as u64 > max;
         let reason = if too_large {
-            Reason::TooLarge
+            RefusalReason::TooLarge
         } else {
-            Reason::BadChecksum
+            RefusalReason::BadChecksum
         };
         let rest = entries.split_off(bad);
         self.answer(entries).await;
@@ -294,11 +298,11 @@ impl Session {
     }
 }
 
-fn why_not_at(log: &super::Log, at: u64) -> Option<Reason> {
+fn why_not_at(log: &super::Log, at: u64) -> Option<RefusalReason> {
     if at > log.tail {
-        return Some(Reason::Invalid);
+        return Some(RefusalReason::Invalid);
     }
-    (at < log.start || log.entries.range(at..).next().is_some()).then_some(Reason::Conflict)
+    (at < log.start || log.entries.range(at..).next().is_some()).then_some(RefusalReason::Conflict)
 }
 
 #[tonic::async_trait]
@@ -373,7 +377,7 @@ impl wire::journal_server::Journal for Service {
         self.exists(request.into_inner().journal_id)?;
         let term = self.leads()?;
         if self.script(|script| script.syncing) {
-            return Err(Refusal::new(Reason::Syncing, "no follower has synced").into());
+            return Err(Refusal::new(RefusalReason::Syncing, "no follower has synced").into());
         }
         add(&self.node().counts.checks, 1);
         self.take_time().await;
@@ -402,7 +406,7 @@ impl wire::journal_server::Journal for Service {
         self.leads()?;
         let start = self.world.change(|log| {
             if request.before > log.tail {
-                return Err(Refusal::new(Reason::Invalid, "above the tail"));
+                return Err(Refusal::new(RefusalReason::Invalid, "above the tail"));
             }
             log.start = log.start.max(request.before);
             log.entries = log.entries.split_off(&log.start);
@@ -443,10 +447,10 @@ impl wire::journal_server::Journal for Service {
             Some(Which::Id(id)) => self.exists(id)?,
             Some(Which::Name(name)) => {
                 if !self.world.with_log(|log| log.created.contains(&name)) {
-                    return Err(Refusal::new(Reason::NoSuchJournal, name).into());
+                    return Err(Refusal::new(RefusalReason::NoSuchJournal, name).into());
                 }
             }
-            None => return Err(Refusal::new(Reason::Invalid, "which?").into()),
+            None => return Err(Refusal::new(RefusalReason::Invalid, "which?").into()),
         }
         let address = |number: usize| wire::NodeAddress {
             node_id: number as u64 + 1,

@@ -7,7 +7,7 @@ use proto::journal as wire;
 use serde::Serialize;
 use tonic::body::Body;
 
-use crate::refusal::{Reason, Refusal};
+use crate::refusal::{Refusal, RefusalReason};
 
 #[derive(Debug, Serialize)]
 pub(super) struct Failure {
@@ -31,15 +31,17 @@ impl From<Refusal> for Failure {
         }: Refusal,
     ) -> Failure {
         let status = match reason {
-            Reason::NotLeader | Reason::Moved if leader.is_some() => StatusCode::TEMPORARY_REDIRECT,
-            Reason::Invalid | Reason::BadChecksum => StatusCode::BAD_REQUEST,
-            Reason::Forbidden => StatusCode::FORBIDDEN,
-            Reason::NoSuchJournal => StatusCode::NOT_FOUND,
-            Reason::Conflict => StatusCode::PRECONDITION_FAILED,
-            Reason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Reason::Rate => StatusCode::TOO_MANY_REQUESTS,
-            Reason::OutOfSpace | Reason::Quota => StatusCode::INSUFFICIENT_STORAGE,
-            Reason::Closed => StatusCode::CONFLICT,
+            RefusalReason::NotLeader | RefusalReason::Moved if leader.is_some() => {
+                StatusCode::TEMPORARY_REDIRECT
+            }
+            RefusalReason::Invalid | RefusalReason::BadChecksum => StatusCode::BAD_REQUEST,
+            RefusalReason::Forbidden => StatusCode::FORBIDDEN,
+            RefusalReason::NoSuchJournal => StatusCode::NOT_FOUND,
+            RefusalReason::Conflict => StatusCode::PRECONDITION_FAILED,
+            RefusalReason::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            RefusalReason::Rate => StatusCode::TOO_MANY_REQUESTS,
+            RefusalReason::OutOfSpace | RefusalReason::Quota => StatusCode::INSUFFICIENT_STORAGE,
+            RefusalReason::Closed => StatusCode::CONFLICT,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         let reason = wire::Reason::from(reason).as_str_name().to_lowercase();
@@ -58,7 +60,7 @@ impl Failure {
     pub fn invalid(status: StatusCode, message: impl Into<String>) -> Failure {
         Failure {
             status,
-            ..Refusal::new(Reason::Invalid, message).into()
+            ..Refusal::new(RefusalReason::Invalid, message).into()
         }
     }
 
@@ -139,7 +141,7 @@ mod tests {
     /// Tests with real nodes cause the other answers.
     #[test]
     fn a_full_disk_is_a_rejection_with_507() {
-        let failure = Failure::from(Refusal::new(Reason::OutOfSpace, "full"));
+        let failure = Failure::from(Refusal::new(RefusalReason::OutOfSpace, "full"));
         assert_eq!(failure.status, 507);
         assert_eq!(
             failure.line(),

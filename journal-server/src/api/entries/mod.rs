@@ -35,7 +35,7 @@ use super::{ServiceContext, ServiceGate, append, caller};
 use crate::journal::{Group, OfferedEntry};
 use crate::process::metrics;
 use crate::raft::outcomes::Outcomes;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::TrimPolicy;
 
 /// What precedes a journal's name in a URL.
@@ -117,7 +117,7 @@ where
 /// Without TLS, only `Host` shows it. Without TLS, a browser also sends no mark with the GET for a
 /// picture, but the page cannot read that answer.
 fn refuse_web_pages(request: &Parts, has_tls: bool) -> Result<(), Refusal> {
-    let forbidden = |why| Err(Refusal::new(Reason::Forbidden, why));
+    let forbidden = |why| Err(Refusal::new(RefusalReason::Forbidden, why));
     let is_from_page = request
         .headers
         .get("sec-fetch-site")
@@ -167,7 +167,7 @@ where
                 > bytes_max as u64
             {
                 return Err(Refusal::new(
-                    Reason::TooLarge,
+                    RefusalReason::TooLarge,
                     format!("an entry has at most {bytes_max} bytes"),
                 )
                 .into());
@@ -178,7 +178,9 @@ where
                 }
                 Some(Err(error)) => {
                     return Err(match error.downcast::<tonic::Status>() {
-                        Ok(over_budget) => Refusal::new(Reason::Rate, over_budget.message()).into(),
+                        Ok(over_budget) => {
+                            Refusal::new(RefusalReason::Rate, over_budget.message()).into()
+                        }
                         Err(error) => incomplete(StatusCode::BAD_REQUEST, &error.to_string()),
                     });
                 }
@@ -258,7 +260,7 @@ async fn find(
         metrics::journal_denied_total.series([]).increment(1);
         let why =
             format!("HTTP serves no journal with the policy `checkpointed`, such as `{name}`");
-        return Err(Refusal::new(Reason::Forbidden, why).into());
+        return Err(Refusal::new(RefusalReason::Forbidden, why).into());
     }
     if !is_meant(id) {
         return Err(Failure::replaced());
@@ -268,7 +270,7 @@ async fn find(
 
 fn too_slow() -> Refusal {
     Refusal::new(
-        Reason::NotReady,
+        RefusalReason::NotReady,
         format!("this node has no answer after {ANSWER_TIMEOUT:?}: try another one"),
     )
 }

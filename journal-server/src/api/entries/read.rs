@@ -30,7 +30,7 @@ use crate::journal::{Group, Leadership, ReadFrom, Run, TailCursor, TailEnd};
 use crate::node::retention::find_time;
 use crate::process::offload::Offload;
 use crate::raft::ConfirmedTail;
-use crate::refusal::{self, Reason, Refusal};
+use crate::refusal::{self, Refusal, RefusalReason};
 use crate::view::format::write_json_line;
 
 /// Interval at which a reader without new entries gets its position again. HTTP/1.1 has no
@@ -120,7 +120,7 @@ async fn up_to_tail(
         // Such a reader would skip the next entries without knowing it.
         let why =
             format!("position {position} is beyond the journal's tail, {tail}: was it restored?");
-        return Err(Refusal::new(Reason::Invalid, why).into());
+        return Err(Refusal::new(RefusalReason::Invalid, why).into());
     }
     Ok(position..tail)
 }
@@ -215,11 +215,11 @@ fn failure_of(end: TailEnd) -> Failure {
     Failure::from(match end {
         TailEnd::Gap { start } => return Failure::trimmed(start),
         TailEnd::Behind { holds_from } => Refusal::new(
-            Reason::NotReady,
+            RefusalReason::NotReady,
             format!("this node has no entries below {holds_from}"),
         ),
         TailEnd::Failed(why) => Refusal::new(
-            Reason::NotReady,
+            RefusalReason::NotReady,
             format!("this node cannot read its log: {why}"),
         ),
         TailEnd::Stopped => refusal::shutting_down(),

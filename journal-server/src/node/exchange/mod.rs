@@ -24,7 +24,7 @@ use self::rules::Answers;
 use crate::journal::Leadership;
 use crate::node::Node;
 use crate::node::catalogue::Groups;
-use crate::refusal::Reason;
+use crate::refusal::RefusalReason;
 use crate::state::{Catalogue, Command, ExchangeStep, Member, MemberChange};
 
 /// Longest time for one step, with its probes. A step that is given up is decided again.
@@ -195,7 +195,7 @@ async fn admit(node: &Node, groups: &Groups, id: u64, member: &Member) -> anyhow
     match node.admit_joining(&member.address, groups).await {
         Ok((admitted, _)) => anyhow::ensure!(admitted == id, "{member} has changed its id again"),
         Err(refusal) => {
-            if refusal.reason == Reason::Invalid {
+            if refusal.reason == RefusalReason::Invalid {
                 node.checks.lock().back_off(&member.name, Instant::now());
                 tracing::warn!(
                     node = member.name,

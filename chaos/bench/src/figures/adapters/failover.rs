@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use journal_client::transport::TcpConnector;
-use journal_client::{Cluster, ReadJournal, Settings};
+use journal_client::{ClientSettings, Cluster, ReadJournal};
 use local_cluster::{Deployment, Signal, Timers};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -214,7 +214,7 @@ async fn leader(scene: &Deployment, shape: Shape) -> anyhow::Result<usize> {
     let cluster = Cluster::new(
         &endpoints,
         Arc::new(TcpConnector::new(None, false)?),
-        Settings::default(),
+        ClientSettings::default(),
     )?;
     let journal = cluster.journal(&"kubernetes".parse()?).await?;
     let term = journal.check_tail().await?.term;

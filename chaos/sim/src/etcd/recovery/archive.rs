@@ -6,7 +6,7 @@ use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::recover::Work;
 use etcd_recovery::rehearsal::verify;
 use etcd_state::command::{self, Command, Put};
-use journal_client::{Run, TailEntry};
+use journal_client::{EntryRun, TailEntry};
 use proto::Position;
 use tokio::time::timeout;
 
@@ -124,7 +124,7 @@ async fn splice(archive: &Archive, timeline: Timeline) -> anyhow::Result<()> {
     archive
         .write(
             &directory,
-            vec![Run {
+            vec![EntryRun {
                 from: part.to,
                 to,
                 entries: vec![entry],

@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::blocked::Cause;
 use etcd_replica::env::DataDirectory;
-use journal_client::{Description, ReadJournal};
+use journal_client::{JournalDescription, ReadJournal};
 use journal_log::disk::fault::FaultDisk;
 use proto::Position;
 use rand::Rng;
@@ -39,7 +39,7 @@ const MAYBE: Wait = Wait {
 
 /// The processes that hold the first branch.
 struct Holders {
-    journal: Description,
+    journal: JournalDescription,
     adapters: Vec<usize>,
     /// The slot of the node that has kept its disk.
     node: Option<usize>,
@@ -205,7 +205,7 @@ impl Recovery {
         })
     }
 
-    async fn archive_end(&self, journal: &Description) -> Option<Position> {
+    async fn archive_end(&self, journal: &JournalDescription) -> Option<Position> {
         self.surroundings
             .archive
             .contents(Timeline::of(journal))

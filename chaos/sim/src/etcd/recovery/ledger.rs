@@ -22,7 +22,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use etcd_recovery::recover::{self, Place, Report};
 use etcd_recovery::transfer::Source;
-use journal_client::{Description, JournalIdentity};
+use journal_client::{JournalDescription, JournalIdentity};
 use local_cluster::check::Verdict;
 use local_cluster::check::history::Counts;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ const END: Position = Position(u64::MAX);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Excuse {
     /// The reader's journal comes from a restore that is later than the write's journal. The write
-    /// is beyond the source of that restore (`Description::filled_from`), and the restore reported
+    /// is beyond the source of that restore (`JournalDescription::filled_from`), and the restore reported
     /// that such writes may be lost. If it counted them, the excuse holds for no more than that
     /// number.
     RestoreReported,
@@ -108,7 +108,7 @@ struct Inner {
     is_suspended: bool,
     allowed: BTreeSet<Excuse>,
     /// By their keys.
-    journals: BTreeMap<u64, Description>,
+    journals: BTreeMap<u64, JournalDescription>,
     /// The key of the journal with which the world began.
     first_journal: Option<u64>,
     states: States,
@@ -179,7 +179,7 @@ impl Ledger {
     }
 
     /// Records a journal. The first one must be the one with which the world begins.
-    pub fn saw(&self, journal: &Description) {
+    pub fn saw(&self, journal: &JournalDescription) {
         let mut inner = self.inner.lock();
         let key = journal.identity().key;
         inner.first_journal.get_or_insert(key);
@@ -205,7 +205,7 @@ impl Ledger {
     pub fn answered(
         &self,
         adapter: &str,
-        journal: &Description,
+        journal: &JournalDescription,
         called: u64,
         header: &ResponseHeader,
     ) -> Call {
@@ -616,8 +616,9 @@ impl Inner {
         if first.cluster_id == second.cluster_id && second.id <= first.id {
             return None;
         }
-        let is_mistake =
-            |it: &Description| it.generation == 0 && Some(it.identity().key) != self.first_journal;
+        let is_mistake = |it: &JournalDescription| {
+            it.generation == 0 && Some(it.identity().key) != self.first_journal
+        };
         let excuse = if is_mistake(first) || is_mistake(second) {
             Excuse::EmptyJournal
         } else if first.cluster_id == second.cluster_id {
@@ -666,7 +667,7 @@ impl Inner {
     }
 }
 
-fn describe(journal: &Description) -> String {
+fn describe(journal: &JournalDescription) -> String {
     format!(
         "journal {} of the nodes {:.6} (generation {})",
         journal.id, journal.cluster_id, journal.generation

@@ -55,7 +55,7 @@ use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::restore::choose;
-use journal_client::{Change, Description, ReadJournal, TrimPolicy};
+use journal_client::{JournalDescription, MembershipChange, ReadJournal, TrimPolicy};
 use journal_log::disk::fault::FaultDisk;
 use local_cluster::check::{Verdict, health};
 use proto::JournalName;
@@ -272,7 +272,7 @@ impl Recovery {
         let admin = self.client(OPERATOR).admin();
         let spares = self.slots[self.world.profile.nodes..].iter();
         for spare in spares.filter(|_| story != Story::Resizing) {
-            let add = Change::AddLearner {
+            let add = MembershipChange::AddLearner {
                 address: spare.address.address(),
             };
             HEALS
@@ -316,7 +316,7 @@ impl Recovery {
     }
 
     /// Runs `journal create kubernetes --policy checkpointed`.
-    async fn create_journal(&self) -> anyhow::Result<Description> {
+    async fn create_journal(&self) -> anyhow::Result<JournalDescription> {
         let cluster = self.client(OPERATOR);
         let creating = async {
             let (created, _) = cluster

@@ -11,7 +11,7 @@ use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::recover::Outcome;
 use etcd_replica::boot::find;
-use journal_client::{Description, FillingKind};
+use journal_client::{FillingKind, JournalDescription};
 use tokio::time::timeout;
 
 use super::adapters::Adapter;
@@ -25,7 +25,7 @@ use crate::etcd::machine::End;
 const ATTEMPTS: u32 = 12;
 
 impl Adapter {
-    fn may_run_on(&self, journal: &Description) -> bool {
+    fn may_run_on(&self, journal: &JournalDescription) -> bool {
         self.recorded()
             .is_none_or(|own| own == journal.identity() || journal.is_replacement_of(&own))
     }

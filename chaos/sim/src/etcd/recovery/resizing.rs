@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::{Admin, Change, NodeStatus, RecordedChange, TrimPolicy};
+use journal_client::{AdminClient, MembershipChange, NodeStatus, RecordedChange, TrimPolicy};
 use journal_server::config::{Config, InitialCluster, Start};
 use journal_server::journal::Group;
 use journal_server::node::catalogue::Groups;
@@ -144,12 +144,12 @@ impl Recovery {
         };
         let address = |slot: usize| self.slots[slot].address.address();
         let change = match resize {
-            Resize::Add(slot) => Change::AddLearner {
+            Resize::Add(slot) => MembershipChange::AddLearner {
                 address: address(slot),
             },
-            Resize::Promote(slot) => Change::Promote { node: id(slot) },
-            Resize::Remove(slot) => Change::Remove { node: id(slot) },
-            Resize::Replace { old, new } => Change::Replace {
+            Resize::Promote(slot) => MembershipChange::Promote { node: id(slot) },
+            Resize::Remove(slot) => MembershipChange::Remove { node: id(slot) },
+            Resize::Replace { old, new } => MembershipChange::Replace {
                 old: id(old),
                 new_address: address(new),
             },
@@ -320,11 +320,11 @@ impl Recovery {
                 "the lost member cannot be removed: {:?}",
                 catalogue.change
             );
-            let mut change = Change::Remove { node: lost.node };
+            let mut change = MembershipChange::Remove { node: lost.node };
             is_replaced |= self.rng.random_bool(0.3);
             if is_replaced {
                 self.power_on(lost.slot);
-                change = Change::Replace {
+                change = MembershipChange::Replace {
                     old: lost.node,
                     new_address: self.slots[lost.slot].address.address(),
                 };
@@ -377,7 +377,7 @@ impl Recovery {
 }
 
 /// Creates and deletes a journal, again and again. The checkpoints alone would found few groups.
-async fn create_and_delete(admin: Admin, mut rng: StdRng) {
+async fn create_and_delete(admin: AdminClient, mut rng: StdRng) {
     let name = "passing".parse().expect("a valid name");
     loop {
         let _ = timeout(COMMAND_TIMEOUT, admin.create(&name, TrimPolicy::Free, 0)).await;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::Change;
+use journal_client::MembershipChange;
 use proto::NodeId;
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -82,7 +82,7 @@ impl Recovery {
         let admin = self.client(OPERATOR).admin();
         let answer = timeout(
             Duration::from_secs(2),
-            admin.change_members(Change::SetAddress { node, address }),
+            admin.change_members(MembershipChange::SetAddress { node, address }),
         )
         .await;
         self.world

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_recovery::transfer::remote::Dialer;
-use journal_client::{Cluster, Settings};
+use journal_client::{ClientSettings, Cluster};
 use journal_log::disk::fault::FaultDisk;
 use journal_server::config::Config;
 use parking_lot::Mutex;
@@ -83,7 +83,7 @@ pub fn draw_zones(voters: usize, rng: &mut StdRng) -> Vec<usize> {
 /// Starts a program on this host. Returns how it reaches the nodes and the adapters.
 pub fn connect(world: &World, host: Host, endpoints: Vec<String>) -> (Cluster, Dialer) {
     let net = Arc::new(world.wire.boot(host));
-    let cluster = Cluster::new(endpoints, net.clone(), Settings::default())
+    let cluster = Cluster::new(endpoints, net.clone(), ClientSettings::default())
         .expect("simulated addresses are valid");
     (
         cluster,

@@ -20,7 +20,7 @@ use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::env::{DataDirectory, InMemory};
 use etcd_replica::store::Store;
-use journal_client::{Cluster, Description, FillingKind, ReadJournal, Stage};
+use journal_client::{Cluster, FillingKind, JournalDescription, JournalStage, ReadJournal};
 use proto::Position;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -127,7 +127,7 @@ impl Recovery {
                 journals.retain(|it| {
                     it.name.starts_with("kubernetes")
                         && it.parent.is_none()
-                        && it.stage != Stage::Filling
+                        && it.stage != JournalStage::Filling
                 });
                 let journal = journals.choose(&mut self.rng)?;
                 let end = cluster
@@ -152,7 +152,7 @@ impl Recovery {
     }
 
     /// The journal that has the name at the site that is in use.
-    pub(super) async fn look_at_journal(&self) -> Option<Description> {
+    pub(super) async fn look_at_journal(&self) -> Option<JournalDescription> {
         let (_, journal) = self.client(OPERATOR).latest(&name(), None).await.ok()?;
         self.ledger.saw(&journal);
         Some(journal)

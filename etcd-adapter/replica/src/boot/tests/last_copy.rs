@@ -1,6 +1,6 @@
 //! Which stores a start keeps, and which journals it follows.
 
-use journal_client::{Error, FilledFrom, Tail, TailStream};
+use journal_client::{CheckedTail, Error, FilledFrom, TailStream};
 use proto::{JournalId, Lineage};
 
 use super::*;
@@ -36,12 +36,12 @@ fn applied_in(dir: &Path) -> u64 {
 }
 
 /// A replacement of `old` that holds everything below `position`.
-fn replacement(old: &Description, position: u64) -> Description {
+fn replacement(old: &JournalDescription, position: u64) -> JournalDescription {
     let filled_from = Some(FilledFrom {
         key: journal_key(old),
         position: Position(position),
     });
-    Description {
+    JournalDescription {
         id: JournalId(2),
         generation: 7,
         filled_from,
@@ -52,7 +52,7 @@ fn replacement(old: &Description, position: u64) -> Description {
 async fn refusal(
     directory: Arc<dyn DataDirectory>,
     journal: &MemoryJournal,
-    description: &Description,
+    description: &JournalDescription,
 ) -> String {
     let error = begin(directory, journal, description)
         .await
@@ -83,19 +83,19 @@ async fn a_replaced_store_is_kept_while_there_is_room() {
 #[tokio::test]
 async fn no_created_journal_copy_or_older_generation_is_followed() {
     let journal = journal("a", 3).await;
-    let own = Description {
+    let own = JournalDescription {
         generation: 5,
         ..journal.describe().await.unwrap()
     };
     let (dir, directory) = served(&journal).await;
     directory.keep_record(&Record::of(&own)).unwrap();
-    let other = Description {
+    let other = JournalDescription {
         id: JournalId(2),
         ..own.clone()
     };
     for (description, reason) in [
         (
-            Description {
+            JournalDescription {
                 lineage: Lineage(1),
                 generation: 0,
                 ..other.clone()
@@ -103,7 +103,7 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
             "is not a replacement",
         ),
         (
-            Description {
+            JournalDescription {
                 lineage: Lineage(1),
                 generation: 9,
                 ..other.clone()
@@ -111,7 +111,7 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
             "is not a replacement",
         ),
         (
-            Description {
+            JournalDescription {
                 generation: 4,
                 ..other
             },
@@ -213,11 +213,11 @@ impl ReadJournal for Beside {
         self.journal.tail(from).await
     }
 
-    async fn check_tail(&self) -> Result<Tail, Error> {
+    async fn check_tail(&self) -> Result<CheckedTail, Error> {
         self.journal.check_tail().await
     }
 
-    async fn describe(&self) -> Result<Description, Error> {
+    async fn describe(&self) -> Result<JournalDescription, Error> {
         self.journal.describe().await
     }
 
@@ -227,7 +227,12 @@ impl ReadJournal for Beside {
 }
 
 /// Starts on a replacement, whose nodes also have the journal `other`.
-async fn follow(dir: &Path, description: &Description, other: MemoryJournal, measure: Measure) {
+async fn follow(
+    dir: &Path,
+    description: &JournalDescription,
+    other: MemoryJournal,
+    measure: Measure,
+) {
     let journal = journal("a", 3).await;
     let journal: Arc<dyn ReadJournal> = Arc::new(Beside { journal, other });
     let sources = Sources {
@@ -253,7 +258,7 @@ async fn a_kept_store_stays_once_its_replacement_is_lost() {
     let old = journal("a", 9).await;
     let (dir, _) = served(&old).await;
     let whole = replacement(&old.describe().await.unwrap(), 10);
-    let from_old_backup = Description {
+    let from_old_backup = JournalDescription {
         id: JournalId(3),
         generation: 8,
         filled_from: None,

@@ -23,7 +23,7 @@ use etcd_recovery::split::{Journals, Kind, Split};
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::env::WallClock;
 use futures::future::select_all;
-use journal_client::{FillingKind, Stage, TrimPolicy};
+use journal_client::{FillingKind, JournalStage, TrimPolicy};
 use local_cluster::check::Verdict;
 use local_cluster::check::history::Counts;
 use proto::JournalName;
@@ -244,7 +244,7 @@ impl Scene {
         ensure!(
             !journals
                 .iter()
-                .any(|it| it.stage == Stage::Published && has_name(&it.name)),
+                .any(|it| it.stage == JournalStage::Published && has_name(&it.name)),
             "a lost journal was made again"
         );
         Ok(())

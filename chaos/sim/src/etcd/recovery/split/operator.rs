@@ -13,7 +13,7 @@ use etcd_recovery::restore::{Past, Print};
 use etcd_recovery::split::merge::Beside;
 use etcd_recovery::split::{Held, Journals, Kind};
 use etcd_recovery::transfer::Content;
-use journal_client::{Description, Stage};
+use journal_client::{JournalDescription, JournalStage};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -192,7 +192,7 @@ impl Operator<'_> {
     async fn delete_replaced(&self) -> anyhow::Result<()> {
         let admin = self.journals.cluster.admin();
         for journal in admin.list().await? {
-            if journal.stage == Stage::Replaced {
+            if journal.stage == JournalStage::Replaced {
                 admin.delete(&journal.name.parse()?).await?;
             }
         }
@@ -287,14 +287,14 @@ impl Operator<'_> {
         }
     }
 
-    async fn journal(&self, part: Part) -> anyhow::Result<Option<Description>> {
+    async fn journal(&self, part: Part) -> anyhow::Result<Option<JournalDescription>> {
         match part {
             Part::Main => self.journals.of_main().await,
             Part::Pods => self.journals.of_kind(Kind::Pods).await,
         }
     }
 
-    async fn replay(&self, journal: &Description) -> anyhow::Result<Content> {
+    async fn replay(&self, journal: &JournalDescription) -> anyhow::Result<Content> {
         let name = journal.name.parse()?;
         let replay = async || {
             let past = Past::of_journal(&self.journals.cluster, &name, Moment::Newest).await?;
