@@ -13,7 +13,7 @@ use etcd_recovery::restore::env;
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::undelete::history::{self, Deletions, Event};
 use etcd_recovery::undelete::{Selection, Source, Window, printable};
-use etcd_server::config::LoadError;
+use etcd_server::config::ConfigLoadError;
 use proto::Position;
 use proto::tool::TOOL;
 use tokio::sync::mpsc;
@@ -87,7 +87,7 @@ pub struct Scope {
 }
 
 pub fn usage(problem: impl ToString) -> anyhow::Error {
-    LoadError::Invalid(vec![problem.to_string()]).into()
+    ConfigLoadError::Invalid(vec![problem.to_string()]).into()
 }
 
 impl Scope {

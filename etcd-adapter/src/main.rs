@@ -33,11 +33,11 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{FromArgMatches, Subcommand};
-use etcd_server::config::{self, LoadError};
+use etcd_server::config::{self, ConfigLoadError};
 use etcd_server::program::{self, USAGE};
 use etcd_server::supervisor::CHILD;
 use journal_service::command_line::{completions, print_completions, with_installed_names};
-use journal_service::log::Log;
+use journal_service::log::LoggingConfig;
 use journal_service::stderr;
 use proto::tool::TOOL;
 
@@ -166,7 +166,7 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             eprintln!("{TOOL} {name}: {error:#}");
-            if error.is::<LoadError>() {
+            if error.is::<ConfigLoadError>() {
                 ExitCode::from(USAGE)
             } else {
                 ExitCode::FAILURE
@@ -187,7 +187,7 @@ fn start(command: Command) -> anyhow::Result<Conclusion> {
         Command::Archive(archive::Command::Run(run)) => ("etcd-archiver", run.is_log_json),
         _ => ("etcd-adapter", false),
     };
-    Log {
+    LoggingConfig {
         level,
         json,
         outputs: Vec::new(),

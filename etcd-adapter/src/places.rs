@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_recovery::archive::archive_of;
-use etcd_server::config::{Journal as JournalConfig, LoadError};
+use etcd_server::config::{ConfigLoadError, Journal as JournalConfig};
 use etcd_state::kind::Kind;
 use journal_client::{ClientSettings, Cluster, TcpConnector};
 
@@ -23,7 +23,7 @@ pub fn place_of(main: &str, kind: Option<Kind>) -> String {
 
 /// What an archive or `journal:NAME` means with `--kind`. A name other than that of the main journal
 /// stays, so that the operator can name a closed journal.
-pub fn source_of(from: &str, flags: &JournalFlags) -> Result<String, LoadError> {
+pub fn source_of(from: &str, flags: &JournalFlags) -> Result<String, ConfigLoadError> {
     let kind = flags.kind()?;
     let Some(name) = from.strip_prefix(JOURNAL_PREFIX) else {
         return Ok(place_of(from, kind));

@@ -16,7 +16,7 @@ use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recovere
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::summary::address_of;
-use etcd_server::config::{Journal, LoadError, kind};
+use etcd_server::config::{ConfigLoadError, Journal, kind};
 use etcd_state::kind::Kind;
 use futures::future::try_join_all;
 use journal_client::transport::check_address;
@@ -320,7 +320,7 @@ impl Flags {
         for adapter in &self.endpoints {
             let address = address_of(adapter);
             check_address(address)
-                .map_err(|error| LoadError::Invalid(vec![format!("--endpoints: {error}")]))?;
+                .map_err(|error| ConfigLoadError::Invalid(vec![format!("--endpoints: {error}")]))?;
             // Refuses an https URL without --cacert.
             self.access.certificates.address(adapter)?;
             addresses.push(address.to_owned());

@@ -10,7 +10,7 @@ use etcd_recovery::rehearsal;
 use etcd_recovery::restore::{env, named_or_chosen};
 use etcd_recovery::transfer::unless_stopped;
 use etcd_replica::boot::replay::Findings;
-use journal_service::metrics::Process;
+use journal_service::metrics::ProcessMetrics;
 use tokio::time::Instant;
 
 use crate::flags::{JournalFlags, Work};
@@ -64,7 +64,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<()> {
         evidence.differed
     );
     println!("Slowest entry: {took:.1?}, at position {position}.");
-    if let Some(process) = Process::read() {
+    if let Some(process) = ProcessMetrics::read() {
         println!(
             "Peak memory: {} MiB, with the mapped files of the store.",
             process.peak_bytes >> 20

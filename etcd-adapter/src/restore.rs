@@ -24,7 +24,7 @@ use etcd_replica::directory::{Directory, is_data_directory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::summary::{Summary, reported_ms};
-use etcd_server::config::{Journal, LoadError};
+use etcd_server::config::{ConfigLoadError, Journal};
 use journal_client::{FillingKind, JournalDescription};
 use proto::tool::TOOL;
 use proto::{JournalName, ListedName};
@@ -323,7 +323,7 @@ impl Args {
     /// Finds out what `--from` names, and checks that the other flags suit it.
     fn check_flags(&self) -> anyhow::Result<Form> {
         let from = &self.from;
-        let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
+        let usage = |problem: &str| ConfigLoadError::Invalid(vec![problem.into()]);
         ensure!(
             !from
                 .split_once(',')

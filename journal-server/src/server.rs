@@ -41,7 +41,7 @@ use crate::node::retirement::Retirement;
 use crate::node::{self, Node};
 use crate::process::disk::history::HistoryFiles;
 use crate::process::disk::{self, Disk};
-use crate::process::env::{Drive, Env, Listener};
+use crate::process::env::{BlockingMode, Env, Listener};
 use crate::process::fatal::{ExitReason, Failure, FatalError};
 use crate::process::health::Health;
 use crate::process::offload::Offload;
@@ -293,15 +293,15 @@ impl DataDir {
     /// Locks the directory, and checks that this node may run it.
     async fn open(config: &Config, env: &Env) -> Result<DataDir, Failure> {
         let data_dir = &config.data_dir;
-        let lock = match env.drive {
-            Drive::Threads => {
+        let lock = match env.blocking_mode {
+            BlockingMode::Threads => {
                 env.fs.create_dir(data_dir).map_err(unusable)?;
                 if let Some(why) = disk::mounts::warning(data_dir) {
                     tracing::warn!("unsuitable file system for the data directory: {why}");
                 }
                 Some(DirLock::take(data_dir).map_err(unusable)?)
             }
-            Drive::Tasks => None,
+            BlockingMode::Tasks => None,
         };
         let identity = {
             let env = env.clone();
@@ -437,7 +437,7 @@ impl Parts {
             node: self.node.clone(),
             repairs: self.repairs.clone(),
             retirement: self.retirement.clone(),
-            offload: Offload::of(self.env.drive),
+            offload: Offload::of(self.env.blocking_mode),
         };
         let peers = PeerServer::new(peers)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use journal_log::disk::fault::{FaultDisk, Loss};
 use journal_server::config::{Config, InitialCluster, Start};
-use journal_server::process::env::{Drive, Env, Pace, Rng, WallClock};
+use journal_server::process::env::{BlockingMode, Env, Pace, Rng, WallClock};
 use journal_server::process::fatal::{ExitReason, FatalError};
 use journal_server::server::Server;
 use journal_server::state::LEVEL;
@@ -314,7 +314,7 @@ impl SimNode {
             fs: self.foundings.watch(planted_bugs::fs(self.bug, fs)),
             net: Arc::new(net.clone()),
             rng: Rng::from_seed(seed),
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             pace: Pace::new(move |group| {
                 let stall = stalled_until.lock().duration_since(Instant::now());
                 speed.lock().next().max(stall) + log_delays.lock().of(group)

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use etcd_replica::process::store_space::FileSystem;
-use etcd_server::config::{self, Config, ETCD_FLAGS, FLAGS, LoadError, Place, Source, Url};
+use etcd_server::config::{self, Config, ConfigLoadError, ETCD_FLAGS, FLAGS, Place, Source, Url};
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
 use journal_service::values::{boolean, duration};
@@ -216,7 +216,7 @@ impl Given {
     pub fn collect(
         matches: &ArgMatches,
         environment: &BTreeMap<String, String>,
-    ) -> Result<Given, LoadError> {
+    ) -> Result<Given, ConfigLoadError> {
         let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
         let by_variable = |name: &str| {
             environment
@@ -233,8 +233,8 @@ impl Given {
             let unreadable = |error| vec![format!("{FILE}: {path} cannot be read: {error}")];
             let text = std::fs::read_to_string(&path)
                 .map_err(unreadable)
-                .map_err(LoadError::Invalid)?;
-            values = config::parse_file(&text).map_err(LoadError::Invalid)?;
+                .map_err(ConfigLoadError::Invalid)?;
+            values = config::parse_file(&text).map_err(ConfigLoadError::Invalid)?;
             values.insert(FILE.to_owned(), text);
             values.retain(|name, _| !OWN.contains(&name.as_str()));
         } else {
@@ -264,7 +264,7 @@ impl Given {
         if problems.is_empty() {
             Ok(Given(values))
         } else {
-            Err(LoadError::Invalid(problems))
+            Err(ConfigLoadError::Invalid(problems))
         }
     }
 
@@ -322,14 +322,14 @@ impl Given {
 }
 
 impl Settings {
-    pub fn of(given: Given) -> Result<Settings, LoadError> {
+    pub fn of(given: Given) -> Result<Settings, ConfigLoadError> {
         let invalid = |name: &str, why: String| {
             let shown = if OWN.contains(&name) {
                 variable("ETCD_", name)
             } else {
                 name.to_owned()
             };
-            LoadError::Invalid(vec![format!(
+            ConfigLoadError::Invalid(vec![format!(
                 "{shown}: `{}`: {why}",
                 given.text(name).unwrap_or_default()
             )])
@@ -446,7 +446,7 @@ pub fn address_of(url: &Url) -> Result<String, String> {
 pub mod tests {
     use super::*;
 
-    pub fn load(flags: &str, variables: &[(&str, &str)]) -> Result<Settings, LoadError> {
+    pub fn load(flags: &str, variables: &[(&str, &str)]) -> Result<Settings, ConfigLoadError> {
         let args = ["etcd"]
             .into_iter()
             .chain(flags.split_whitespace())
@@ -456,7 +456,7 @@ pub mod tests {
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
         Settings::of(Given::collect(
-            &parse(args).map_err(LoadError::Usage)?,
+            &parse(args).map_err(ConfigLoadError::Usage)?,
             &environment,
         )?)
     }
@@ -489,7 +489,7 @@ pub mod tests {
     fn the_flags_are_exactly_etcds() {
         for flag in ["--ephemeral", "--journal-endpoints=a:1", "--engine=etcd"] {
             assert!(
-                matches!(load(flag, &[]), Err(LoadError::Usage(_))),
+                matches!(load(flag, &[]), Err(ConfigLoadError::Usage(_))),
                 "{flag}"
             );
         }
@@ -511,7 +511,10 @@ pub mod tests {
 
     #[test]
     fn a_member_refuses_a_kind() {
-        assert!(matches!(load("--kind=pods", &[]), Err(LoadError::Usage(_))));
+        assert!(matches!(
+            load("--kind=pods", &[]),
+            Err(ConfigLoadError::Usage(_))
+        ));
         let refused = load("", &[("ETCD_KIND", "pods")]).unwrap_err().to_string();
         assert!(refused.contains("dedicated/grow.md"), "{refused}");
     }

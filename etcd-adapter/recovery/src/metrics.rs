@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use journal_client::tls::PendingHandshakes;
-use journal_service::metrics::{Page, Process};
+use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
@@ -69,7 +69,7 @@ impl Metrics {
 
     pub fn page(&self) -> String {
         let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         let restorable_ms = self.restorable.lock().time_ms().unwrap_or(0);
         page.one(archive_last_entry_timestamp_seconds, restorable_ms / 1000);
         page.one(
@@ -94,7 +94,7 @@ impl Metrics {
         page.one(archive_verify_failures_total, get(&self.verify_failures));
         page.one(archive_gaps_total, get(&self.gaps));
         page.one(archive_written_bytes_total, get(&self.bytes));
-        if let Some(process) = Process::read() {
+        if let Some(process) = ProcessMetrics::read() {
             process.write(&mut page);
         }
         page.into_text()

@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_replica::env::{Drive, Env, InMemory};
+use etcd_replica::env::{BlockingMode, Env, InMemory};
 use tempfile::TempDir;
 
 const PREFIX: &str = "etcd-adapter-work-";
@@ -38,7 +38,7 @@ impl Work {
     pub fn in_memory() -> Work {
         let env = Env {
             data_directory: Some(Arc::new(InMemory::default())),
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             ..Env::default()
         };
         Work {

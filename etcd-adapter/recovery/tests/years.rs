@@ -21,7 +21,7 @@ use etcd_recovery::archive::copy::{Copier, Found};
 use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::rehearsal::verify;
 use etcd_recovery::work::Work;
-use etcd_replica::env::{Drive, Env, WallClock};
+use etcd_replica::env::{BlockingMode, Env, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
@@ -144,7 +144,7 @@ impl Cluster {
             ..config
         };
         let env = Env {
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             wall_clock: self.clock.clone(),
             ..Env::default()
         };

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use etcd_state::mvcc::{Revision, Row, State};
 use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
-pub use journal_service::env::{Drive, WallClock};
+pub use journal_service::env::{BlockingMode, WallClock};
 use parking_lot::Mutex;
 use proto::{BranchMark, Position};
 use tokio::runtime::{Builder, Runtime};
@@ -45,7 +45,7 @@ pub struct Env {
     /// users' tokens, and the amount by which a restore raises the revision. Nothing else depends
     /// on it.
     pub wall_clock: WallClock,
-    pub drive: Drive,
+    pub blocking_mode: BlockingMode,
     pub replays: Replays,
     pub hashes: Hashes,
     pub observer: Option<Arc<dyn Observer>>,
@@ -384,8 +384,8 @@ pub struct Change<'a> {
 pub struct Worker(Option<Runtime>);
 
 impl Worker {
-    pub fn begin(drive: Drive, name: &str) -> io::Result<Worker> {
-        if drive == Drive::Tasks {
+    pub fn begin(blocking_mode: BlockingMode, name: &str) -> io::Result<Worker> {
+        if blocking_mode == BlockingMode::Tasks {
             return Ok(Worker(None));
         }
         let runtime = Builder::new_multi_thread()

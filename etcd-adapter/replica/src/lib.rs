@@ -60,7 +60,7 @@ use crate::process::liveness::Work;
 use crate::process::store_space::{Space, StoreSpace};
 use crate::summary::{Summary, departed_adapters, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
-use env::{DataDirectory, Drive};
+use env::{BlockingMode, DataDirectory};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
@@ -226,9 +226,9 @@ impl Replica {
     }
 
     /// Flushes the store, so that it keeps all applied entries if the process is killed.
-    pub async fn flush(&self, drive: Drive) {
+    pub async fn flush(&self, blocking_mode: BlockingMode) {
         let store = self.view.store().clone();
-        let Some(flushed) = drive
+        let Some(flushed) = blocking_mode
             .run(move || store.flush().and_then(|()| store.flushed()))
             .await
         else {

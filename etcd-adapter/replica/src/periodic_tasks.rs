@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::Journal;
-use journal_service::level::Support;
+use journal_service::level::LevelSupport;
 use proto::Trouble;
 use tokio::time::Instant;
 
 use super::Replica;
 use crate::auto_compaction::Schedule;
 use crate::config::AutoCompaction;
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
 /// Time between two rounds of a periodic task, and between two attempts to take over the leadership
@@ -94,7 +94,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
 /// Raises the feature level once all members have supported a higher one for a day. Only the
 /// adapter that leads proposes it.
 pub async fn raise_level(replica: Arc<Replica>) {
-    let mut support = Support::default();
+    let mut support = LevelSupport::default();
     loop {
         tokio::time::sleep(TICK).await;
         let (in_force, common) = replica
@@ -229,13 +229,13 @@ pub async fn watch_journal(replica: Arc<Replica>) {
 
 /// Flushes the store when the journal is lost, because the store may then be the only copy of the
 /// last writes.
-pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
+pub async fn flush_without_journal(replica: Arc<Replica>, blocking_mode: BlockingMode) {
     let mut flushed = None;
     loop {
         tokio::time::sleep(TICK / 2).await;
         let applied = Some(replica.view.applied());
         if replica.has_lost_journal() && applied != flushed {
-            replica.flush(drive).await;
+            replica.flush(blocking_mode).await;
             flushed = applied;
         }
     }

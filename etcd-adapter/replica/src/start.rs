@@ -20,7 +20,7 @@ use super::boot::progress::Progress;
 use super::boot::replay::{self, ReplayedReplica};
 use super::checkpoint::due::{ENTRIES_PER_SECOND, Schedule};
 use super::checkpoint::write::Writer;
-use super::env::{Drive, Env, Worker};
+use super::env::{BlockingMode, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
@@ -106,8 +106,8 @@ impl Prepared {
         }
         let background = Background {
             tasks: Tasks::new(stop.clone()),
-            applying: Worker::begin(env.drive, "apply")?,
-            reading: Worker::begin(env.drive, "catch-up")?,
+            applying: Worker::begin(env.blocking_mode, "apply")?,
+            reading: Worker::begin(env.blocking_mode, "catch-up")?,
             journal: journal.clone(),
         };
         let mut replayed = replay::replay(
@@ -190,7 +190,7 @@ impl Prepared {
         background.write_checkpoints(&replica, &replayed, process);
         let has_joined = replica.subscribe(&mut replayed.applier);
         background.follow_journal(&replica, replayed, proposals, process);
-        background.run_periodic_tasks(&replica, env.drive);
+        background.run_periodic_tasks(&replica, env.blocking_mode);
         background.tasks.until_stop(refresh.run());
         Ok(Started {
             replica,
@@ -249,7 +249,7 @@ impl Replica {
             },
             entries: journal.clone(),
             journal,
-            applier: Applier::new(state, store, record.identity.key, env.drive),
+            applier: Applier::new(state, store, record.identity.key, env.blocking_mode),
             cluster_id,
             store_space: None,
         };
@@ -488,7 +488,7 @@ impl Background {
                 let apply_status = replica.apply_status.clone();
                 Box::new(move || apply_status.lock().disagrees.is_none())
             },
-            drive: env.drive,
+            blocking_mode: env.blocking_mode,
             random: env.random.clone(),
             wall_clock: env.wall_clock.clone(),
             piece_bytes_max: usize::try_from(replayed.description.entry_bytes_max)
@@ -539,9 +539,9 @@ impl Background {
         self.tasks.spawn(proposals.run(stop));
     }
 
-    fn run_periodic_tasks(&mut self, replica: &Arc<Replica>, drive: Drive) {
+    fn run_periodic_tasks(&mut self, replica: &Arc<Replica>, blocking_mode: BlockingMode) {
         self.tasks
-            .until_stop(flush_without_journal(replica.clone(), drive));
+            .until_stop(flush_without_journal(replica.clone(), blocking_mode));
         self.tasks.until_stop(run_lease_clock(replica.clone()));
         self.tasks.until_stop(auto_compact(replica.clone()));
         self.tasks.until_stop(raise_level(replica.clone()));

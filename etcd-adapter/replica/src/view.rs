@@ -26,7 +26,7 @@ use proto::{Position, mvccpb};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use crate::process::liveness;
 use crate::store::{Store, StoreError};
 use etcd_state::command::{AlarmKind, Compare, Op, Range, SortOrder, SortTarget, Txn};
@@ -735,7 +735,7 @@ impl View {
         if let Ok(permit) = self.0.fetchers.clone().try_acquire_owned() {
             let store = self.0.store.clone();
             let part = part.to_vec();
-            let read = Drive::Threads.run(move || {
+            let read = BlockingMode::Threads.run(move || {
                 let _permit = permit;
                 read_part(&store, &part)
             });

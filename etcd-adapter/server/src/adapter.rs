@@ -370,9 +370,9 @@ impl Adapter {
     /// Stops at once, and flushes the store, because it may be the only copy of the last writes.
     async fn abandon_and_flush(self) {
         let replica = self.shared.replica.clone();
-        let drive = self.env.drive;
+        let blocking_mode = self.env.blocking_mode;
         self.abandon().await;
-        replica.flush(drive).await;
+        replica.flush(blocking_mode).await;
     }
 
     /// Stops at once, because further answers might be wrong.

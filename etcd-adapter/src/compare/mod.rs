@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_server::config::LoadError;
+use etcd_server::config::ConfigLoadError;
 use futures::future::join_all;
 use journal_service::values::duration;
 use tokio::time::{Instant, sleep};
@@ -84,7 +84,7 @@ pub async fn run(
     let certificates = &access.certificates;
     let addresses = [&canary].into_iter().chain(&baseline).map(url);
     let addresses: Vec<String> = addresses.collect();
-    let invalid = |error: anyhow::Error| LoadError::Invalid(vec![format!("{error:#}")]);
+    let invalid = |error: anyhow::Error| ConfigLoadError::Invalid(vec![format!("{error:#}")]);
     for address in addresses.iter().chain(&client) {
         certificates.address(address).map_err(invalid)?;
     }

@@ -51,7 +51,7 @@ pub async fn keep_blocking_thread() {
 
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Drive {
+pub enum BlockingMode {
     /// On threads of its own, in production.
     #[default]
     Threads,
@@ -59,23 +59,23 @@ pub enum Drive {
     Tasks,
 }
 
-impl Drive {
+impl BlockingMode {
     /// Runs blocking work and waits for it. Returns `None` if the runtime ends or the work panics.
     pub async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         match self {
-            Drive::Threads => tokio::task::spawn_blocking(work).await.ok(),
-            Drive::Tasks => Some(work()),
+            BlockingMode::Threads => tokio::task::spawn_blocking(work).await.ok(),
+            BlockingMode::Tasks => Some(work()),
         }
     }
 
     /// Starts blocking work and does not wait for it.
     pub fn begin(self, work: impl FnOnce() + Send + 'static) {
         match self {
-            Drive::Threads => drop(tokio::task::spawn_blocking(work)),
-            Drive::Tasks => drop(tokio::spawn(async move { work() })),
+            BlockingMode::Threads => drop(tokio::task::spawn_blocking(work)),
+            BlockingMode::Tasks => drop(tokio::spawn(async move { work() })),
         }
     }
 }

@@ -9,19 +9,19 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, Tee};
 
 use crate::command_line::RELEASE;
 use crate::log_format::JsonLines;
-use crate::stderr::{IS_JSON, Lines};
+use crate::stderr::{IS_JSON, StderrWriter};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Log {
+pub struct LoggingConfig {
     /// `info`, or directives such as `info,journal_server::raft=debug`.
     pub level: String,
     pub json: bool,
     /// Each line goes to all of these, or to stderr if there are none.
-    pub outputs: Vec<Output>,
+    pub outputs: Vec<LogOutput>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub enum LogOutput {
     Stderr,
     Stdout,
     File(PathBuf),
@@ -36,7 +36,7 @@ pub fn is_json(format: &str) -> Result<bool, String> {
     }
 }
 
-impl Log {
+impl LoggingConfig {
     /// Begins the log, in plain text or as JSON. The first line names the `process` and the
     /// release. The process must call [`crate::stderr::flush`] before it exits.
     pub fn begin(&self, process: &str) -> io::Result<()> {
@@ -48,7 +48,7 @@ impl Log {
         let all = writers
             .into_iter()
             .reduce(|one, other| BoxMakeWriter::new(Tee::new(one, other)));
-        let all = all.map_or_else(|| writer(&Output::Stderr), Ok)?;
+        let all = all.map_or_else(|| writer(&LogOutput::Stderr), Ok)?;
         // rustls warns about harmless details of handshakes, so any client could fill the log.
         let filter = format!("rustls=error,{}", self.level);
         let builder = tracing_subscriber::fmt()
@@ -69,14 +69,14 @@ impl Log {
     }
 }
 
-fn writer(output: &Output) -> io::Result<BoxMakeWriter> {
+fn writer(output: &LogOutput) -> io::Result<BoxMakeWriter> {
     Ok(match output {
-        Output::Stderr => {
-            let lines = Lines::to_stderr()?;
+        LogOutput::Stderr => {
+            let lines = StderrWriter::to_stderr()?;
             BoxMakeWriter::new(move || lines.clone())
         }
-        Output::Stdout => BoxMakeWriter::new(io::stdout),
-        Output::File(path) => {
+        LogOutput::Stdout => BoxMakeWriter::new(io::stdout),
+        LogOutput::File(path) => {
             // Open in append mode, because log rotation may truncate the file. The next line then
             // goes to the file's new end, and not to the old offset.
             let file = File::options().create(true).append(true).open(path);

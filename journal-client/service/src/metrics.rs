@@ -1,7 +1,7 @@
 //! Writes `/metrics` pages with `metrics-exporter-prometheus`, from values that are read at scrape
 //! time.
 //!
-//! A [`Page`] accepts only declared metrics (see [`proto::metric`]), and gives each its `# HELP`
+//! A [`MetricsPage`] accepts only declared metrics (see [`proto::metric`]), and gives each its `# HELP`
 //! and `# TYPE` line. It calls the exporter's `formatting` functions directly. The exporter's
 //! recorder cannot take the bucket counts of a [`Histogram`], only every single sample, so a scrape
 //! would cost more the more requests were served (ADR 26).
@@ -29,9 +29,9 @@ pub const SYNC_BOUNDS: &[f64] = &[
 
 /// A metrics page that is being written. Each metric may be written at most once.
 #[derive(Default)]
-pub struct Page(String);
+pub struct MetricsPage(String);
 
-impl Page {
+impl MetricsPage {
     /// Writes a metric without labels.
     pub fn one<K>(&mut self, family: MetricFamily<K, 0>, value: impl Value<K>) {
         self.head(&family.metric);
@@ -103,23 +103,23 @@ fn label_set(metric: &MetricDeclaration, values: &[&str]) -> LabelSet {
 
 /// The value of a series of kind `K`: a number, or a [`Histogram`].
 pub trait Value<K> {
-    fn write(&self, page: &mut Page, name: &str, labels: &LabelSet);
+    fn write(&self, page: &mut MetricsPage, name: &str, labels: &LabelSet);
 }
 
 impl<T: Display> Value<metric::Counter> for T {
-    fn write(&self, page: &mut Page, name: &str, labels: &LabelSet) {
+    fn write(&self, page: &mut MetricsPage, name: &str, labels: &LabelSet) {
         page.line(name, None, labels, self);
     }
 }
 
 impl<T: Display> Value<metric::Gauge> for T {
-    fn write(&self, page: &mut Page, name: &str, labels: &LabelSet) {
+    fn write(&self, page: &mut MetricsPage, name: &str, labels: &LabelSet) {
         page.line(name, None, labels, self);
     }
 }
 
 impl Value<metric::Histogram> for &Histogram {
-    fn write(&self, page: &mut Page, name: &str, labels: &LabelSet) {
+    fn write(&self, page: &mut MetricsPage, name: &str, labels: &LabelSet) {
         let mut count = 0;
         for (place, bucket) in self.buckets.iter().enumerate() {
             count += bucket.load(Ordering::Relaxed);
@@ -210,7 +210,7 @@ proto::declare_metrics! {
 }
 
 /// What the kernel reports about this process.
-pub struct Process {
+pub struct ProcessMetrics {
     cpu_seconds: f64,
     start_time_seconds: f64,
     virtual_bytes: u64,
@@ -224,9 +224,9 @@ pub struct Process {
     pub max_fds: u64,
 }
 
-impl Process {
+impl ProcessMetrics {
     /// `None` if `/proc` cannot be read.
-    pub fn read() -> Option<Process> {
+    pub fn read() -> Option<ProcessMetrics> {
         /// Clock ticks per second, on every Linux that this runs on.
         const TICKS: f64 = 100.0;
         let read = |path: &str| std::fs::read_to_string(path).ok();
@@ -238,7 +238,7 @@ impl Process {
         let (_, fields) = stat.rsplit_once(") ")?;
         let ticks = |field: usize| fields.split(' ').nth(field - 3)?.parse::<f64>().ok();
         let resident_kib = number_after(&status, "VmRSS:")?;
-        Some(Process {
+        Some(ProcessMetrics {
             cpu_seconds: (ticks(14)? + ticks(15)?) / TICKS,
             start_time_seconds: number_after(&read("/proc/stat")?, "btime ")? as f64
                 + ticks(22)? / TICKS,
@@ -251,7 +251,7 @@ impl Process {
         })
     }
 
-    /// The sum of [`Process::own_bytes`] over this process's parent and the parent's other
+    /// The sum of [`ProcessMetrics::own_bytes`] over this process's parent and the parent's other
     /// children. A process that cannot be read counts as 0.
     pub fn bytes_of_relatives() -> u64 {
         let own = std::process::id().to_string();
@@ -266,7 +266,7 @@ impl Process {
             .sum()
     }
 
-    pub fn write(&self, page: &mut Page) {
+    pub fn write(&self, page: &mut MetricsPage) {
         page.one(process_cpu_seconds_total, self.cpu_seconds);
         page.one(process_resident_memory_bytes, self.resident_bytes);
         page.one(process_virtual_memory_bytes, self.virtual_bytes);
@@ -276,7 +276,7 @@ impl Process {
     }
 }
 
-/// [`Process::own_bytes`], from the text of a process's file `status`.
+/// [`ProcessMetrics::own_bytes`], from the text of a process's file `status`.
 fn own_bytes(status: &str) -> Option<u64> {
     let kib = number_after(status, "RssAnon:").or_else(|| number_after(status, "VmRSS:"))?;
     Some(kib << 10)
@@ -301,7 +301,7 @@ mod tests {
         for micros in [500, 1000, 1001, 50_000] {
             histogram.observe(Duration::from_micros(micros));
         }
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         page.each(t, [(["b"], &histogram)]);
         let lines = [
             "# HELP t Help",
@@ -318,19 +318,19 @@ mod tests {
     /// This program's own code is a mapped file.
     #[test]
     fn mapped_files_are_not_own_memory() {
-        let Process {
+        let ProcessMetrics {
             own_bytes,
             resident_bytes,
             peak_bytes,
             ..
-        } = Process::read().unwrap();
+        } = ProcessMetrics::read().unwrap();
         assert!(0 < own_bytes && own_bytes < resident_bytes && resident_bytes <= peak_bytes);
     }
 
     #[test]
     fn different_label_values_stay_different_series() {
         proto::declare_metrics! { _LIST: Gauge t(a) "Help"; }
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         page.each(
             t,
             ["\"", "\\\"", "\\", "\\\\", "\\\n"].map(|value| ([value], 1)),

@@ -14,7 +14,7 @@ use clap::Arg;
 const DEFAULT: &str = "the default";
 
 /// One row of a server's table of settings.
-pub struct Flag {
+pub struct FlagDefinition {
     pub heading: &'static str,
     pub name: &'static str,
     /// The placeholder for the value in the help text; empty for booleans.
@@ -30,8 +30,8 @@ pub const fn flag(
     value: &'static str,
     default: &'static str,
     help: &'static str,
-) -> Flag {
-    Flag {
+) -> FlagDefinition {
+    FlagDefinition {
         heading,
         name,
         value,
@@ -40,7 +40,7 @@ pub const fn flag(
     }
 }
 
-impl Flag {
+impl FlagDefinition {
     /// The flag for clap. Its help names `variable`, if there is one.
     pub fn arg(&self, variable: Option<String>) -> Arg {
         let mut help = self.help.to_owned();
@@ -97,7 +97,7 @@ pub struct GivenValues {
 impl GivenValues {
     /// Stores the value unless the flag already has one. So read the sources from the highest
     /// precedence to the lowest.
-    pub fn set(&mut self, flag: &Flag, text: String, place: String) {
+    pub fn set(&mut self, flag: &FlagDefinition, text: String, place: String) {
         self.values.entry(flag.name).or_insert((text, place));
     }
 
@@ -109,7 +109,7 @@ impl GivenValues {
     }
 
     /// Gives each flag that has no value its default.
-    pub fn set_defaults(&mut self, flags: &[Flag]) {
+    pub fn set_defaults(&mut self, flags: &[FlagDefinition]) {
         for flag in flags.iter().filter(|flag| !flag.default.is_empty()) {
             self.set(flag, flag.default.into(), DEFAULT.into());
         }
@@ -172,29 +172,29 @@ impl GivenValues {
     }
 
     /// Returns `config`, unless a problem was found.
-    pub fn finish<T>(self, config: T) -> Result<T, LoadError> {
+    pub fn finish<T>(self, config: T) -> Result<T, ConfigLoadError> {
         if self.problems.is_empty() {
             Ok(config)
         } else {
-            Err(LoadError::Invalid(self.problems))
+            Err(ConfigLoadError::Invalid(self.problems))
         }
     }
 }
 
 /// Why no configuration could be loaded.
 #[derive(Debug)]
-pub enum LoadError {
+pub enum ConfigLoadError {
     /// The command line asked for help or the version, or cannot be read at all.
     Usage(clap::Error),
     /// All problems that were found, each with advice on how to fix it.
     Invalid(Vec<String>),
 }
 
-impl fmt::Display for LoadError {
+impl fmt::Display for ConfigLoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LoadError::Usage(usage) => usage.fmt(f),
-            LoadError::Invalid(problems) => {
+            ConfigLoadError::Usage(usage) => usage.fmt(f),
+            ConfigLoadError::Invalid(problems) => {
                 write!(f, "the configuration has {} problem(s)", problems.len())?;
                 problems
                     .iter()
@@ -204,4 +204,4 @@ impl fmt::Display for LoadError {
     }
 }
 
-impl std::error::Error for LoadError {}
+impl std::error::Error for ConfigLoadError {}

@@ -21,13 +21,13 @@ const WAITING_BYTES_MAX: usize = 1 << 20;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log queue of this process, if one was created.
-static LINES: OnceLock<Lines> = OnceLock::new();
+static LINES: OnceLock<StderrWriter> = OnceLock::new();
 /// Whether the log of this process is JSON.
 pub(crate) static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// A log writer that expects one whole line per write, and never blocks.
 #[derive(Debug, Clone)]
-pub struct Lines {
+pub struct StderrWriter {
     queue: Sender<Vec<u8>>,
     waiting: Arc<Waiting>,
 }
@@ -38,12 +38,12 @@ struct Waiting {
     dropped: AtomicU64,
 }
 
-impl Lines {
+impl StderrWriter {
     /// Creates the log queue of this process. Call it only once, because a process has only one
     /// queue.
-    pub fn to_stderr() -> io::Result<Lines> {
+    pub fn to_stderr() -> io::Result<StderrWriter> {
         let report = |dropped: u64| tracing::warn!(dropped, "log lines dropped: output blocked");
-        let lines = Lines::to(io::stderr(), report)?;
+        let lines = StderrWriter::to(io::stderr(), report)?;
         Ok(LINES.get_or_init(|| lines).clone())
     }
 
@@ -52,7 +52,7 @@ impl Lines {
     fn to(
         mut out: impl Write + Send + 'static,
         report: impl Fn(u64) + Send + 'static,
-    ) -> io::Result<Lines> {
+    ) -> io::Result<StderrWriter> {
         let (queue, lines) = mpsc::channel::<Vec<u8>>();
         let waiting = Arc::new(Waiting::default());
         let waits = waiting.clone();
@@ -72,11 +72,11 @@ impl Lines {
         std::thread::Builder::new()
             .name("log".to_owned())
             .spawn(write)?;
-        Ok(Lines { queue, waiting })
+        Ok(StderrWriter { queue, waiting })
     }
 }
 
-impl Write for Lines {
+impl Write for StderrWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let waiting = self.waiting.bytes.fetch_add(line.len(), Ordering::AcqRel) + line.len();
         if waiting > WAITING_BYTES_MAX || self.queue.send(line.to_vec()).is_err() {
@@ -94,7 +94,7 @@ impl Write for Lines {
 /// The log queue of this process, if stderr is a terminal and the log is plain text. A JSON log
 /// must contain nothing else, because a program reads it, even from a terminal such as a
 /// container's.
-pub fn terminal() -> Option<Lines> {
+pub fn terminal() -> Option<StderrWriter> {
     LINES
         .get()
         .filter(|_| !IS_JSON.load(Ordering::Relaxed) && io::stderr().is_terminal())
@@ -125,7 +125,8 @@ mod tests {
     fn unread_lines_do_not_block_and_are_counted() {
         let (mut reader, out) = UnixStream::pair().unwrap();
         let (report, reports) = mpsc::channel();
-        let mut lines = Lines::to(out, move |dropped| report.send(dropped).unwrap()).unwrap();
+        let mut lines =
+            StderrWriter::to(out, move |dropped| report.send(dropped).unwrap()).unwrap();
         let line = [b'x'; 1024];
         for _ in 0..3000 {
             lines.write_all(&line).unwrap();

@@ -20,7 +20,7 @@ use crate::api::clients::{Budget, Charges, Client};
 use crate::api::rules::{Action, Rules};
 use crate::identity::retired;
 use crate::node::retirement::Retirement;
-use crate::process::env::{Drive, Env};
+use crate::process::env::{BlockingMode, Env};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::stopped::WINDOW_BYTES;
 
@@ -223,7 +223,7 @@ impl RetiredLogs {
         };
         // This process holds the lock on its own directory already.
         let fs = self.env.fs.clone();
-        let locks = self.env.drive == Drive::Threads && !is_own;
+        let locks = self.env.blocking_mode == BlockingMode::Threads && !is_own;
         let mut open = self.open.clone().lock_owned().await;
         let work = move || {
             let (directory, used) = match open.entry(name) {

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::ArgMatches;
-use journal_service::log::Log;
-pub use journal_service::settings::LoadError;
+use journal_service::log::LoggingConfig;
+pub use journal_service::settings::ConfigLoadError;
 use journal_service::settings::{GivenValues, environment};
 use proto::NodeKind;
 pub use settings::command;
@@ -56,7 +56,7 @@ pub struct Config {
     pub start: Start,
     pub tls: Option<Tls>,
     pub rules: Option<PathBuf>,
-    pub log: Log,
+    pub log: LoggingConfig,
     pub limits: Limits,
     /// The free disk space below which ordinary entries are refused. The lower thresholds are
     /// shares of it.
@@ -172,7 +172,7 @@ pub struct Raft {
 
 impl Config {
     /// Loads the configuration from a parsed [`command`] and this process's environment.
-    pub fn from_matches(matches: &ArgMatches) -> Result<Config, LoadError> {
+    pub fn from_matches(matches: &ArgMatches) -> Result<Config, ConfigLoadError> {
         build(matches, &environment())
     }
 
@@ -181,11 +181,11 @@ impl Config {
     pub fn load<A: Into<OsString> + Clone>(
         args: impl IntoIterator<Item = A>,
         environment: BTreeMap<String, String>,
-    ) -> Result<Config, LoadError> {
+    ) -> Result<Config, ConfigLoadError> {
         build(
             &command()
                 .try_get_matches_from(args)
-                .map_err(LoadError::Usage)?,
+                .map_err(ConfigLoadError::Usage)?,
             &environment,
         )
     }
@@ -194,11 +194,11 @@ impl Config {
 fn build(
     matches: &ArgMatches,
     environment: &BTreeMap<String, String>,
-) -> Result<Config, LoadError> {
+) -> Result<Config, ConfigLoadError> {
     let mut given = settings::collect(matches, environment);
     // If the file is unusable, do not also report each setting that it would have given.
     if !given.problems.is_empty() {
-        return Err(LoadError::Invalid(given.problems));
+        return Err(ConfigLoadError::Invalid(given.problems));
     }
 
     let limits = Limits {
@@ -256,7 +256,7 @@ fn build(
             .collect(),
         metrics_listen: given.get("metrics-listen", values::socket),
         rules: given.path("rules"),
-        log: Log {
+        log: LoggingConfig {
             level: given
                 .get("log-level", values::log_level)
                 .unwrap_or_default(),
@@ -497,11 +497,11 @@ fn read_file(path: &Path) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn load(args: &[&str]) -> Result<Config, LoadError> {
+    fn load(args: &[&str]) -> Result<Config, ConfigLoadError> {
         load_with(args, &[])
     }
 
-    fn load_with(args: &[&str], environment: &[(&str, &str)]) -> Result<Config, LoadError> {
+    fn load_with(args: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigLoadError> {
         let environment = environment
             .iter()
             .map(|(k, v)| (k.to_string(), v.to_string()))
@@ -820,9 +820,9 @@ mod tests {
     fn unknown_flags_and_help_are_usage_errors() {
         assert!(matches!(
             load(&["--colour", "red"]),
-            Err(LoadError::Usage(_))
+            Err(ConfigLoadError::Usage(_))
         ));
-        let Err(LoadError::Usage(help)) = load(&["--help"]) else {
+        let Err(ConfigLoadError::Usage(help)) = load(&["--help"]) else {
             panic!("no help")
         };
         let help = help.to_string();

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::{ArgMatches, Command};
 use journal_service::command_line::{completions, version};
-use journal_service::settings::{self, Flag, GivenValues, flag};
+use journal_service::settings::{self, FlagDefinition, GivenValues, flag};
 
 const NODE: &str = "Node";
 const CLUSTER: &str = "Cluster (read only while the data directory is empty)";
@@ -17,7 +17,7 @@ const TIMES: &str = "Times";
 
 /// A setting named `data-dir`, for example, can be given as the flag `--data-dir`, as the variable
 /// `JOURNAL_DATA_DIR`, or as the key `data-dir` in the file.
-pub const SETTINGS: &[Flag] = &[
+pub const SETTINGS: &[FlagDefinition] = &[
     flag(
         NODE,
         "config",

@@ -159,7 +159,7 @@ mod tests {
 
     use super::*;
     use crate::identity::{Cluster, Origin};
-    use crate::process::env::Drive;
+    use crate::process::env::BlockingMode;
 
     const DIR: &str = "/data";
     const SEGMENT: &str = "groups/0/0000000000000001.seg";
@@ -167,7 +167,7 @@ mod tests {
     fn start(disk: &FaultDisk) -> Result<Identity, IdentityError> {
         Identity::open(
             Env {
-                drive: Drive::Tasks,
+                blocking_mode: BlockingMode::Tasks,
                 ..Env::production(disk.mount())
             },
             Path::new(DIR),

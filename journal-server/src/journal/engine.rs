@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 use super::Shared;
-use crate::process::env::{Drive, Env};
+use crate::process::env::{BlockingMode, Env};
 use journal_log::{self, Keeper, Log, WriteBatch, Writer};
 
 pub(super) struct Engine {
@@ -37,8 +37,8 @@ impl Engine {
             threads: Mutex::default(),
             drivers: TaskTracker::new(),
         };
-        match shared.env.drive {
-            Drive::Threads => {
+        match shared.env.blocking_mode {
+            BlockingMode::Threads => {
                 let started = journal_log::spawn_writer_thread(writer, format!("journal-{id}"))
                     .map(|writer| engine.threads.lock().push(writer))
                     .and_then(|()| journal_log::spawn_keeper_thread(keeper, format!("keeper-{id}")))
@@ -48,7 +48,7 @@ impl Engine {
                     return Err(error);
                 }
             }
-            Drive::Tasks => {
+            BlockingMode::Tasks => {
                 let pace = shared.env.pace.clone();
                 let pause = move |_: &WriteBatch| {
                     let pause: BoxFuture<'static, ()> = Box::pin(tokio::time::sleep(pace.next(id)));

@@ -74,7 +74,7 @@ impl Shared {
     }
 
     pub fn offload(&self) -> Offload {
-        Offload::of(self.env.drive)
+        Offload::of(self.env.blocking_mode)
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::identity::Identity;
 use crate::process::disk::history::HistoryFiles;
-use crate::process::env::{Drive, Env, WallClock};
+use crate::process::env::{BlockingMode, Env, WallClock};
 use crate::process::fatal::Failure;
 use crate::process::health::Health;
 use crate::raft::{Timing, fake_peer};
@@ -65,7 +65,7 @@ impl Admission for AdmitAll {
 /// `failed` receives the failures that only a new process can recover from.
 pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Member>) {
     let env = Env {
-        drive: Drive::Tasks,
+        blocking_mode: BlockingMode::Tasks,
         ..Env::production(FaultDisk::new(1).mount())
     };
     let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();

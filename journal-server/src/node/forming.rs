@@ -366,7 +366,7 @@ mod tests {
     use local_cluster::eventually;
 
     use super::*;
-    use crate::process::env::{Drive, Env};
+    use crate::process::env::{BlockingMode, Env};
     use crate::process::health::Health;
     use crate::raft::fake_peer::Plain;
 
@@ -376,7 +376,7 @@ mod tests {
     async fn the_first_node_is_ready_before_all_took_its_offer() {
         const NOWHERE: &str = "127.0.0.1:1";
         let env = Env {
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             ..Env::production(FaultDisk::new(1).mount())
         };
         let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();

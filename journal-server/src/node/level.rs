@@ -1,7 +1,7 @@
 //! Raises the cluster's feature level: after a day in which all members support it, or at an
 //! operator's command.
 
-use journal_service::level::Support;
+use journal_service::level::LevelSupport;
 use tokio::time::Instant;
 
 use crate::journal::Leadership;
@@ -39,7 +39,11 @@ impl Node {
 
     /// Counts for how long all members have supported a level. Returns the command that raises the
     /// level, once that is due and this node leads the catalogue.
-    pub(super) fn level_raise(&self, groups: &Groups, support: &mut Support) -> Option<Command> {
+    pub(super) fn level_raise(
+        &self,
+        groups: &Groups,
+        support: &mut LevelSupport,
+    ) -> Option<Command> {
         let leads = matches!(groups.system().leadership(), Leadership::Leading { .. });
         groups.with_catalogue(|catalogue| {
             // `None` is the minimum as soon as one member is silent.

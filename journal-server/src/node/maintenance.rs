@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::LONG_DEADLINE;
-use journal_service::level::Support;
+use journal_service::level::LevelSupport;
 use proto::peer::{control_reply, control_request};
 use proto::{NodeId, Trouble};
 use tokio::task::JoinHandle;
@@ -59,7 +59,7 @@ pub async fn run(
     let mut gauges = Gauges::default();
     let mut readiness = Readiness::new(&node.health, starting);
     let mut transfer_requested = false;
-    let mut support = Support::default();
+    let mut support = LevelSupport::default();
     let mut raising: Option<JoinHandle<()>> = None;
     let mut exchanges: BTreeMap<u64, Exchange> = BTreeMap::new();
     loop {

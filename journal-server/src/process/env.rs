@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-pub use journal_service::env::{Drive, WallClock};
+pub use journal_service::env::{BlockingMode, WallClock};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -29,7 +29,7 @@ pub struct Env {
     pub fs: Arc<dyn Fs>,
     pub net: Arc<dyn Net>,
     pub rng: Rng,
-    pub drive: Drive,
+    pub blocking_mode: BlockingMode,
     pub pace: Pace,
     /// The time of day that entries are stamped with. No decision may depend on it.
     pub wall_clock: WallClock,
@@ -47,7 +47,7 @@ impl Env {
             fs,
             net: Arc::new(Tcp),
             rng: Rng::from_system(),
-            drive: Drive::Threads,
+            blocking_mode: BlockingMode::Threads,
             pace: Pace::default(),
             wall_clock: WallClock::default(),
             level: LEVEL,
@@ -60,9 +60,9 @@ impl Env {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        match self.drive {
-            Drive::Tasks => work(),
-            Drive::Threads => match tokio::task::spawn_blocking(work).await {
+        match self.blocking_mode {
+            BlockingMode::Tasks => work(),
+            BlockingMode::Threads => match tokio::task::spawn_blocking(work).await {
                 Ok(value) => value,
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),

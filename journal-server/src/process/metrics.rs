@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 pub use journal_client::metrics::journal_reload_failures_total;
-use journal_service::metrics::{Page, Process};
+use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use proto::metric::MetricDeclaration;
 pub use proto::metric::{Counter, Gauge, Histogram};
@@ -42,8 +42,8 @@ pub fn handle() -> PrometheusHandle {
 
 /// All metrics, in Prometheus' text format.
 pub fn render(handle: &PrometheusHandle) -> String {
-    let mut page = Page::default();
-    if let Some(process) = Process::read() {
+    let mut page = MetricsPage::default();
+    if let Some(process) = ProcessMetrics::read() {
         process.write(&mut page);
     }
     handle.render() + &page.into_text()

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use crate::process::env::Drive;
+use crate::process::env::BlockingMode;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offload {
@@ -13,10 +13,10 @@ pub enum Offload {
 }
 
 impl Offload {
-    pub fn of(drive: Drive) -> Offload {
-        match drive {
-            Drive::Threads => Offload::Pool,
-            Drive::Tasks => Offload::Inline,
+    pub fn of(blocking_mode: BlockingMode) -> Offload {
+        match blocking_mode {
+            BlockingMode::Threads => Offload::Pool,
+            BlockingMode::Tasks => Offload::Inline,
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use etcd_replica::apply::SharedApplyStatus;
 use etcd_replica::end::End as AdapterEnd;
-use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
+use etcd_replica::env::{BlockingMode, DataDirectory, Env, InMemory, Random, WallClock};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::kind::journal_of;
@@ -457,7 +457,7 @@ impl Machine {
             wall_clock: self.clock.clone().unwrap_or_else(|| {
                 WallClock::new(move || WALL_CLOCK_MS + began.elapsed().as_millis() as u64)
             }),
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             ..Env::default()
         };
         Adapter::start_in(config, env, None, Some(listeners)).await

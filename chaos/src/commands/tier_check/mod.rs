@@ -23,7 +23,7 @@ use futures::future::try_join_all;
 use journal_client::{
     ClientSettings, Cluster, Error, ReadJournal, RefusalReason, TcpConnector, TrimPolicy,
 };
-use journal_service::log::Log;
+use journal_service::log::LoggingConfig;
 use journal_service::{stderr, values};
 use proto::JournalName;
 use tokio::time::sleep;
@@ -71,7 +71,7 @@ pub struct Args {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let level = std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into());
-    Log {
+    LoggingConfig {
         level,
         json: false,
         outputs: Vec::new(),

@@ -17,7 +17,7 @@ use etcd_server::api::Shared;
 use futures::StreamExt;
 use journal_client::TcpConnector;
 use journal_client::transport::Channel;
-use journal_service::metrics::Process;
+use journal_service::metrics::ProcessMetrics;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op};
 use tokio::time::{Instant, sleep, timeout};
@@ -325,7 +325,7 @@ impl Trial<'_> {
             let store = bytes_below(self.dir);
             // The resident size would count the store a second time, because its files are read
             // through mmap.
-            let process = Process::read().map_or(0, |process| process.own_bytes);
+            let process = ProcessMetrics::read().map_or(0, |process| process.own_bytes);
             measured.store_bytes = measured.store_bytes.max(store);
             measured.memory_bytes = measured.memory_bytes.max(store + process);
             sleep(Duration::from_secs(1)).await;

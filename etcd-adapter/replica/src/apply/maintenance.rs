@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Applier, ApplyOptions, STARVED_AFTER, SharedApplyStatus};
 use crate::end::End;
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use crate::metrics::Metrics;
 use crate::process::store_space::StoreSpace;
 use crate::snapshot::Snapshots;
@@ -101,15 +101,15 @@ impl Applier {
 
 /// Flushes the store in the background, one flush at a time, and merges small files after each.
 pub(super) struct Flusher {
-    drive: Drive,
+    blocking_mode: BlockingMode,
     last_flush: Instant,
     flushing: Arc<AtomicBool>,
 }
 
 impl Flusher {
-    pub(super) fn new(drive: Drive) -> Flusher {
+    pub(super) fn new(blocking_mode: BlockingMode) -> Flusher {
         Flusher {
-            drive,
+            blocking_mode,
             last_flush: Instant::now(),
             flushing: Arc::default(),
         }
@@ -131,7 +131,7 @@ impl Flusher {
             let view = view.clone();
             let metrics = metrics.clone();
             // Flush in the background, because apply must not wait for it.
-            self.drive.begin(move || {
+            self.blocking_mode.begin(move || {
                 let began = Instant::now();
                 let flushed = store.flush_slowly().and_then(|()| store.flushed());
                 metrics.flush.observe(began.elapsed());
@@ -175,7 +175,7 @@ impl Compaction {
 pub struct Collector {
     state: Arc<RwLock<State>>,
     view: View,
-    drive: Drive,
+    blocking_mode: BlockingMode,
     metrics: Arc<Metrics>,
     pub(super) forget_after: Duration,
     /// Compactions whose old versions are still in the index.
@@ -201,7 +201,7 @@ impl Collector {
     pub(super) fn new(
         state: Arc<RwLock<State>>,
         view: View,
-        drive: Drive,
+        blocking_mode: BlockingMode,
         options: &ApplyOptions,
     ) -> Collector {
         let mut compactions = VecDeque::new();
@@ -212,7 +212,7 @@ impl Collector {
             cleared: view.logical_bytes(),
             state,
             view,
-            drive,
+            blocking_mode,
             metrics: options.metrics.clone(),
             forget_after: options.forget_after,
             compactions,
@@ -249,7 +249,7 @@ impl Collector {
             Depth::Normal
         };
         self.view.will_forget(floor);
-        let cleared = self.drive.run(move || {
+        let cleared = self.blocking_mode.run(move || {
             // Flush first, so that the compaction is durable before its rows are deleted. Otherwise
             // a crash could undo the compaction, and leave revisions readable whose rows are gone.
             store.flush()?;
@@ -301,7 +301,7 @@ impl Collector {
                 depth,
                 flusher.flushing.clone(),
                 self.metrics.clone(),
-                self.drive,
+                self.blocking_mode,
             );
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
@@ -400,7 +400,7 @@ async fn sweep(
     depth: Depth,
     flushing: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
-    drive: Drive,
+    blocking_mode: BlockingMode,
 ) {
     loop {
         while flushing.load(Ordering::Acquire) {
@@ -408,7 +408,7 @@ async fn sweep(
         }
         let began = Instant::now();
         let piece = view.store().clone();
-        let swept = drive.run(move || piece.sweep(floor, depth)).await;
+        let swept = blocking_mode.run(move || piece.sweep(floor, depth)).await;
         metrics.compaction_pause.observe_millis(began.elapsed());
         match swept {
             // At least `REST_MIN`, because a sleep of zero would be no pause.

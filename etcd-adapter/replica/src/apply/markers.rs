@@ -19,7 +19,7 @@ use super::comparison::Comparison;
 use crate::checkpoint::note::Note;
 use crate::checkpoint::votes::Votes;
 use crate::end::End;
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use crate::process::liveness::Work;
 use crate::proposal::Proposer;
 use crate::snapshot::IndexHold;
@@ -43,7 +43,7 @@ pub(super) fn marker(body: &EntryBody, applied: &Applied) -> Option<JournalId> {
 /// The content hashes at the markers of checkpoints.
 pub struct Markers {
     view: View,
-    drive: Drive,
+    blocking_mode: BlockingMode,
     /// The content hashes that adapters report after the markers of checkpoints.
     pub votes: Arc<Mutex<Votes>>,
     /// The running computation of this adapter's own content hash. Dropping the guard cancels the
@@ -55,10 +55,10 @@ pub struct Markers {
 }
 
 impl Markers {
-    pub(super) fn new(view: View, drive: Drive) -> Markers {
+    pub(super) fn new(view: View, blocking_mode: BlockingMode) -> Markers {
         Markers {
             view,
-            drive,
+            blocking_mode,
             votes: Arc::default(),
             hashing: None,
             registered: BTreeMap::new(),
@@ -115,7 +115,7 @@ impl Markers {
         // Replacing the guard cancels the hash computation for an earlier marker, if it is still
         // running. That hash is no longer needed, because this checkpoint replaces the earlier one.
         self.hashing = Some(stop.clone().drop_guard());
-        self.drive.begin(move || {
+        self.blocking_mode.begin(move || {
             let _walk = walk;
             while !stop.is_cancelled() {
                 match view.with_state(|state| hash.step(state.index(), STEP_KEYS)) {

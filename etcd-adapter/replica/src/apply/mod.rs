@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::FORGET_AFTER;
 use crate::divergence::history::Dispute;
 use crate::end::End;
-use crate::env::{DataDirectory, Drive, Observer, Replays};
+use crate::env::{BlockingMode, DataDirectory, Observer, Replays};
 use crate::failover::served::ServedPosition;
 use crate::lease_clock::LeaseClock;
 use crate::linearizable::ReadConfirmation;
@@ -219,15 +219,21 @@ pub struct Applier {
 }
 
 impl Applier {
-    pub fn new(state: State, store: Store, journal: u64, drive: Drive) -> Applier {
-        Applier::with_options(state, store, journal, drive, ApplyOptions::default())
+    pub fn new(state: State, store: Store, journal: u64, blocking_mode: BlockingMode) -> Applier {
+        Applier::with_options(
+            state,
+            store,
+            journal,
+            blocking_mode,
+            ApplyOptions::default(),
+        )
     }
 
     pub fn with_options(
         state: State,
         store: Store,
         journal: u64,
-        drive: Drive,
+        blocking_mode: BlockingMode,
         options: ApplyOptions,
     ) -> Applier {
         let applied = state.applied();
@@ -252,10 +258,10 @@ impl Applier {
         let apply_status = Arc::new(Mutex::new(apply_status));
         let view = View::new(state.clone(), store.clone());
         Applier {
-            flusher: Flusher::new(drive),
-            garbage: Collector::new(state.clone(), view.clone(), drive, &options),
+            flusher: Flusher::new(blocking_mode),
+            garbage: Collector::new(state.clone(), view.clone(), blocking_mode, &options),
             comparison: Comparison::new(view.clone(), apply_status.clone(), options.replays),
-            markers: Markers::new(view.clone(), drive),
+            markers: Markers::new(view.clone(), blocking_mode),
             state,
             store,
             view,

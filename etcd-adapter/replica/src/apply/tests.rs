@@ -28,7 +28,7 @@ fn put(key: &'static str) -> Command {
 }
 
 fn applier(memory: Arc<Memory>) -> Applier {
-    Applier::new(State::new(1), Store::memory(memory), 1, Drive::Tasks)
+    Applier::new(State::new(1), Store::memory(memory), 1, BlockingMode::Tasks)
 }
 
 /// The services of an adapter that begins with an empty store.
@@ -361,7 +361,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
     let rocks = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
     for store in [Store::memory(Arc::new(Memory::new())), rocks] {
         let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("holding")));
-        let mut applier = Applier::new(State::new(1), store, 1, Drive::Tasks);
+        let mut applier = Applier::new(State::new(1), store, 1, BlockingMode::Tasks);
         applier.notify(subscribers(&proposer));
         applier.garbage.forget_after = Duration::ZERO;
         let puts = (0..KEYS).map(|n| {

@@ -34,7 +34,7 @@ use super::load::{self, CheckpointError, Mismatch};
 use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{Loading, Progress, Step};
 use crate::end::{CannotContinue, End};
-use crate::env::{DataDirectory, Drive, OpenStore};
+use crate::env::{BlockingMode, DataDirectory, OpenStore};
 use crate::process::store_space::StoreSpace;
 use crate::record::{Forked, Record};
 use crate::store::{Origin, Store, StoreError};
@@ -77,7 +77,7 @@ pub struct Sources<'a> {
     pub journal: &'a Arc<dyn ReadJournal>,
     pub description: &'a JournalDescription,
     pub data_directory: Arc<dyn DataDirectory>,
-    pub drive: Drive,
+    pub blocking_mode: BlockingMode,
     pub progress: &'a Progress,
     /// The position up to which clients of this adapter have seen this journal, as far as that is
     /// known.
@@ -328,7 +328,14 @@ impl Sources<'_> {
         let journal = journal_key(self.description);
         let pieces = self.journal.read_checkpoint(id);
         let loading = Arc::new(Loading::new(position, bytes));
-        let loaded = load::load(pieces, checkpoint, new, journal, self.drive, &loading);
+        let loaded = load::load(
+            pieces,
+            checkpoint,
+            new,
+            journal,
+            self.blocking_mode,
+            &loading,
+        );
         let (origin, state) = self
             .progress
             .follow(Step::Loading(loading.clone()), loaded)
@@ -401,7 +408,7 @@ impl Sources<'_> {
         &self,
         with: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
     ) -> Result<T, StoreError> {
-        open(&self.data_directory, self.drive, with).await
+        open(&self.data_directory, self.blocking_mode, with).await
     }
 }
 
@@ -411,13 +418,13 @@ impl Sources<'_> {
 /// if the adapter restarted within this process, a background task from before the restart.
 pub(super) async fn open<T: Send + 'static>(
     data_directory: &Arc<dyn DataDirectory>,
-    drive: Drive,
+    blocking_mode: BlockingMode,
     open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
 ) -> Result<T, StoreError> {
     let mut tries = 0;
     loop {
         let data_directory = data_directory.clone();
-        let opened = drive.run(move || open(&*data_directory)).await;
+        let opened = blocking_mode.run(move || open(&*data_directory)).await;
         match opened.unwrap_or_else(|| Err(StoreError::Engine("opening was interrupted".into()))) {
             Err(StoreError::Open(_)) if tries < RELEASE_TRIES => {
                 tries += 1;

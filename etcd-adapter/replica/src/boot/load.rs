@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::apply::JournalSource;
 use crate::boot::progress::Loading;
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use crate::store::{Batch, Origin, Store, StoreError};
 
 /// Bytes of keys and values that are written at once.
@@ -84,7 +84,7 @@ pub async fn load(
     checkpoint: RegisteredCheckpoint,
     store: Store,
     journal: u64,
-    drive: Drive,
+    blocking_mode: BlockingMode,
     loading: &Loading,
 ) -> Result<(Origin, State), CheckpointError> {
     let mut pieces = Pieces {
@@ -92,32 +92,36 @@ pub async fn load(
         stream: None,
         next: Position::NONE.next(),
     };
-    let mut filling = NewStore::begin(store, drive)?;
+    let mut filling = NewStore::begin(store, blocking_mode)?;
     loop {
         let next = match pieces.next(checkpoint.end).await {
             Ok(next) => next,
             Err(why) => {
                 // Dropping the new store waits for its last write.
-                drive.run(move || drop(filling)).await;
+                blocking_mode.run(move || drop(filling)).await;
                 return Err(why);
             }
         };
         let bytes = next.iter().map(Bytes::len).sum();
         let manifest;
-        (manifest, filling) = blocking(drive, move || Ok((filling.take(&next)?, filling))).await?;
+        (manifest, filling) =
+            blocking(blocking_mode, move || Ok((filling.take(&next)?, filling))).await?;
         loading.advance(bytes, filling.rows);
         if let Some(manifest) = manifest {
-            return blocking(drive, move || filling.finish(journal, checkpoint, manifest)).await;
+            return blocking(blocking_mode, move || {
+                filling.finish(journal, checkpoint, manifest)
+            })
+            .await;
         }
     }
 }
 
 /// Runs work that takes long.
 async fn blocking<T: Send + 'static>(
-    drive: Drive,
+    blocking_mode: BlockingMode,
     work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
 ) -> Result<T, CheckpointError> {
-    drive
+    blocking_mode
         .run(work)
         .await
         .unwrap_or(Err(CheckpointError::Interrupted))
@@ -196,9 +200,9 @@ struct NewStore {
 }
 
 impl NewStore {
-    fn begin(store: Store, drive: Drive) -> Result<NewStore, CheckpointError> {
+    fn begin(store: Store, blocking_mode: BlockingMode) -> Result<NewStore, CheckpointError> {
         let decoder = Decoder::new().map_err(Unreadable::from)?;
-        let writer = Writer::begin(store, drive)?;
+        let writer = Writer::begin(store, blocking_mode)?;
         Ok(NewStore {
             decoder,
             restore: Restore::new(),
@@ -309,8 +313,8 @@ enum Writer {
 }
 
 impl Writer {
-    fn begin(store: Store, drive: Drive) -> Result<Writer, CheckpointError> {
-        if drive == Drive::Tasks {
+    fn begin(store: Store, blocking_mode: BlockingMode) -> Result<Writer, CheckpointError> {
+        if blocking_mode == BlockingMode::Tasks {
             return Ok(Writer::Here(Ok(store)));
         }
         let (parts, next) = mpsc::sync_channel::<Vec<Row>>(0);

@@ -156,7 +156,7 @@ pub async fn boot(
         journal,
         description,
         data_directory: data_directory(config, env),
-        drive: env.drive,
+        blocking_mode: env.blocking_mode,
         progress,
         served,
         store_space: store_space.as_ref(),
@@ -303,7 +303,7 @@ pub async fn open_offline(
     let Some(record) = data_directory.record()? else {
         return Ok(None);
     };
-    let loaded = begin::open(&data_directory, env.drive, |data_directory| {
+    let loaded = begin::open(&data_directory, env.blocking_mode, |data_directory| {
         let store = data_directory.open()?;
         Ok(store.load()?.map(|(origin, state)| (origin, store, state)))
     });

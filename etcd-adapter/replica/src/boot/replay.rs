@@ -26,7 +26,7 @@ use crate::boot::{self, Boot, LOOK_EVERY, tail_of};
 use crate::config::ReplicaConfig;
 use crate::divergence::history::{Dispute, Evidence};
 use crate::end::End;
-use crate::env::{Drive, Env, WallClock, Worker};
+use crate::env::{BlockingMode, Env, WallClock, Worker};
 use crate::metrics::Metrics;
 use crate::process::store_space::StoreSpace;
 use crate::store::Store;
@@ -62,9 +62,9 @@ pub async fn replay(
     progress: &Progress,
     worker: &Worker,
 ) -> Result<ReplayedReplica, End> {
-    let entries: Arc<dyn ReadJournal> = match env.drive {
-        Drive::Threads => Arc::new(JournalSource::new(journal.clone())),
-        Drive::Tasks => journal.clone(),
+    let entries: Arc<dyn ReadJournal> = match env.blocking_mode {
+        BlockingMode::Threads => Arc::new(JournalSource::new(journal.clone())),
+        BlockingMode::Tasks => journal.clone(),
     };
     let reader: Arc<dyn ReadJournal> = journal.clone();
     let mut gaps = 0;
@@ -89,7 +89,8 @@ pub async fn replay(
             },
         };
         let journal_key = boot::journal_key(&description);
-        let mut applier = Applier::with_options(state, store, journal_key, env.drive, options);
+        let mut applier =
+            Applier::with_options(state, store, journal_key, env.blocking_mode, options);
         applier.comparison.resume(dispute);
         // Fetch the list of checkpoints again, because `boot` may have loaded a checkpoint that is
         // newer than `description`.
@@ -162,14 +163,14 @@ pub async fn replay_once(
         state,
         store.clone(),
         boot::journal_key(&description),
-        env.drive,
+        env.blocking_mode,
     );
     applier.markers.check_against(history);
     applier.comparison.note_hashes(env.hashes.clone());
     applier.observe(env.observer.clone());
     let target = journal.check_tail().await?.tail;
     let entries: Arc<dyn ReadJournal> = Arc::new(JournalSource::new(journal));
-    let worker = Worker::begin(env.drive, "apply")?;
+    let worker = Worker::begin(env.blocking_mode, "apply")?;
     let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
     let applier = Progress::default()
         .follow(step, catch_up(applier, &entries, target, &worker))

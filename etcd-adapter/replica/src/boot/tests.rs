@@ -8,7 +8,7 @@ use self::checkpoint::Checkpoints;
 use super::find::recover_advice;
 use super::*;
 use crate::apply::Applier;
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use crate::store::StoreError;
 use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
 use etcd_state::command::{Command, EntryBody, Hello, Put, encode};
@@ -95,14 +95,14 @@ async fn begin(
 ) -> Result<(Store, State), End> {
     let journal: Arc<dyn ReadJournal> = Arc::new(journal.clone());
     let progress = Progress::default();
-    let drive = Drive::Tasks;
+    let blocking_mode = BlockingMode::Tasks;
     let served = Position::NONE;
     let store_space = None;
     Sources {
         journal: &journal,
         description,
         data_directory,
-        drive,
+        blocking_mode,
         progress: &progress,
         served,
         store_space,
@@ -119,7 +119,7 @@ async fn fill(data_directory: Arc<dyn DataDirectory>, journal: &MemoryJournal) -
         state,
         store.clone(),
         journal_key(&description),
-        Drive::Tasks,
+        BlockingMode::Tasks,
     );
     applier.catch_up(journal, description.tail).await.unwrap();
     store

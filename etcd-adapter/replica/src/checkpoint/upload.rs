@@ -24,7 +24,7 @@ use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{GivenUp, Progress};
-use crate::env::Drive;
+use crate::env::BlockingMode;
 use crate::snapshot::{Closed, Snapshot};
 use crate::store::read_records;
 use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
@@ -116,7 +116,7 @@ impl SnapshotPieces {
 /// The journal of one checkpoint, and what was written to it.
 pub struct Upload {
     journal: Arc<dyn Journal>,
-    drive: Drive,
+    blocking_mode: BlockingMode,
     progress: Arc<Mutex<Progress>>,
     writer: CheckpointWriter,
     /// Bytes of the acknowledged pieces.
@@ -128,12 +128,16 @@ pub struct Upload {
 }
 
 impl Upload {
-    pub fn new(journal: Arc<dyn Journal>, drive: Drive, progress: Arc<Mutex<Progress>>) -> Upload {
+    pub fn new(
+        journal: Arc<dyn Journal>,
+        blocking_mode: BlockingMode,
+        progress: Arc<Mutex<Progress>>,
+    ) -> Upload {
         let writer = CheckpointWriter::new(journal.clone());
         let logged = Instant::now();
         Upload {
             journal,
-            drive,
+            blocking_mode,
             progress,
             writer,
             bytes: 0,
@@ -147,7 +151,7 @@ impl Upload {
     pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
         loop {
             let began = Instant::now();
-            let next = self.drive.run(move || {
+            let next = self.blocking_mode.run(move || {
                 let encoded = source.next();
                 (source, encoded)
             });
@@ -220,7 +224,7 @@ impl Upload {
                 .flatten()
                 .ok_or(GivenUp::Silent)??;
             let began = Instant::now();
-            let next = self.drive.run(move || {
+            let next = self.blocking_mode.run(move || {
                 let manifest = reading.read(&run.entries);
                 (reading, manifest)
             });

@@ -20,7 +20,7 @@ use super::note::Note;
 use super::upload::{SnapshotPieces, Upload};
 use super::votes::{Verdict, Votes};
 use super::{GivenUp, Progress};
-use crate::env::{Drive, Random, WallClock};
+use crate::env::{BlockingMode, Random, WallClock};
 use crate::proposal::Proposer;
 use crate::snapshot::{Closed, Snapshots};
 use crate::store::StoreError;
@@ -72,7 +72,7 @@ pub struct Writer {
     pub has_space: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns false if another adapter is known to have a different state.
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,
-    pub drive: Drive,
+    pub blocking_mode: BlockingMode,
     pub random: Random,
     pub wall_clock: WallClock,
     /// Length of the longest entry that the journal takes.
@@ -208,14 +208,14 @@ impl Writer {
         let snapshot = opening.await?;
         let piece_bytes_max = self.piece_bytes_max;
         let source = self
-            .drive
+            .blocking_mode
             .run(move || SnapshotPieces::open(snapshot, piece_bytes_max));
         let source = source.await.ok_or(Closed::Stopped)??;
         let position = source.manifest.position;
         tracing::info!(%id, %position, rows = source.rows(), "checkpoint begun");
         let mut upload = Upload::new(
             self.journal.checkpoint(id),
-            self.drive,
+            self.blocking_mode,
             self.progress.clone(),
         );
         // Upload the pieces while waiting for the adapters' content hashes. An error in either ends

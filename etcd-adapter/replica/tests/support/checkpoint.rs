@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use etcd_replica::apply::Applier;
 use etcd_replica::boot::{cluster_id, journal_key};
-use etcd_replica::env::Drive;
+use etcd_replica::env::BlockingMode;
 use etcd_replica::store::{Memory, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::mvcc::{ContentHash, MetaKey, State};
@@ -28,7 +28,7 @@ impl Checkpoints {
             state,
             store.clone(),
             journal_key(&description),
-            Drive::Tasks,
+            BlockingMode::Tasks,
         );
         Checkpoints {
             journal: journal.clone(),

@@ -15,7 +15,7 @@ use etcd_replica::metrics::declared::*;
 use etcd_replica::metrics::{self, Histogram};
 use http::{HeaderMap, Response};
 use http_body::{Frame, SizeHint};
-use journal_service::metrics::Page;
+use journal_service::metrics::MetricsPage;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 
@@ -263,7 +263,7 @@ impl Calls {
 
     /// Writes the counters. Every method and every code is included even if its count is 0, because
     /// Prometheus needs the initial zero to compute a rate.
-    pub fn write(&self, page: &mut Page) {
+    pub fn write(&self, page: &mut MetricsPage) {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let methods = METHODS.map(|(path, kind)| {
             let (service, name) = path
@@ -530,7 +530,7 @@ mod tests {
         let refused = tonic::Status::not_found("lease").into_http();
         calls.started(put, None).handled(refused);
         drop(calls.started(put, Some(Duration::from_secs(5))));
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         calls.write(&mut page);
         let page = page.into_text();
         let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";

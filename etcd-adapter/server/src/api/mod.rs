@@ -42,7 +42,7 @@ use tonic::Status;
 use etcd_memory::{Budget, Claim, NoMemory};
 use etcd_replica::Replica;
 use etcd_replica::boot::progress::Progress;
-use etcd_replica::env::{Drive, Env, Random};
+use etcd_replica::env::{BlockingMode, Env, Random};
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::slow_requests::{self, LogLimit};
 use etcd_replica::metrics::{Count, Kind, Metrics};
@@ -80,7 +80,7 @@ pub struct Shared {
     pub(crate) tokens: Tokens,
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
-    pub(crate) drive: Drive,
+    pub(crate) blocking_mode: BlockingMode,
     /// The rate limit of the log lines about failed logins.
     failed_logins: Mutex<LogLimit>,
     /// The rate limit of the log lines about writes that overload refuses.
@@ -116,8 +116,12 @@ impl Shared {
                 env.wall_clock.clone(),
             ),
             local_tokens: auth::LocalTokens::new(&env.random),
-            passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
-            drive: env.drive,
+            passwords: Passwords::new(
+                config.auth.bcrypt_cost,
+                env.blocking_mode,
+                env.random.clone(),
+            ),
+            blocking_mode: env.blocking_mode,
             failed_logins: Mutex::default(),
             overloads: Mutex::default(),
             progress,

@@ -181,7 +181,7 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Closed> + Send + 'static,
 ) -> Result<T, Status> {
     shared
-        .drive
+        .blocking_mode
         .run(work)
         .await
         .unwrap_or(Err(Closed::Stopped))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use etcd_state::kind::Kind;
 
-use super::{Journal, LoadError, build_journal, environment, flags, journal_flags, kind};
+use super::{ConfigLoadError, Journal, build_journal, environment, flags, journal_flags, kind};
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because
 /// some subcommands do not always need a journal.
@@ -17,7 +17,7 @@ pub struct JournalFlags {
 
 impl JournalFlags {
     /// The journal that the flags name. Environment variables count as for an adapter.
-    pub fn journal(&self) -> Result<Journal, LoadError> {
+    pub fn journal(&self) -> Result<Journal, ConfigLoadError> {
         self.journal_or(BTreeMap::new())
     }
 
@@ -33,7 +33,7 @@ impl JournalFlags {
     }
 
     /// The value of `--kind`, for a command that may name no nodes.
-    pub fn kind(&self) -> Result<Option<Kind>, LoadError> {
+    pub fn kind(&self) -> Result<Option<Kind>, ConfigLoadError> {
         let (mut given, _) = flags::collect(&self.matches, &environment());
         // The other flags count only for a command that needs a journal.
         given.problems.clear();
@@ -45,7 +45,7 @@ impl JournalFlags {
     pub fn journal_or(
         &self,
         mut variables: BTreeMap<String, String>,
-    ) -> Result<Journal, LoadError> {
+    ) -> Result<Journal, ConfigLoadError> {
         variables.extend(self.defaults.clone());
         variables.extend(environment());
         let (mut given, _) = flags::collect(&self.matches, &variables);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{Arg, ArgMatches, Command};
-use journal_service::settings::{self, Flag, GivenValues, flag, switch};
+use journal_service::settings::{self, FlagDefinition, GivenValues, flag, switch};
 
 const IDENTITY: &str = "This adapter";
 const CLIENTS: &str = "Clients";
@@ -29,7 +29,7 @@ const FILE: &str = "config-file";
 /// the flag needs no value.
 pub const ETCD_FLAGS: &str = include_str!("etcd-flags.txt");
 
-pub const FLAGS: &[Flag] = &[
+pub const FLAGS: &[FlagDefinition] = &[
     flag(
         IDENTITY,
         "name",
@@ -683,7 +683,7 @@ const REFUSED: &[(&str, bool, &str)] = &[
 ];
 
 /// The flag for clap. The help names only the variables that do not follow etcd's rule.
-pub fn arg(flag: &Flag) -> Arg {
+pub fn arg(flag: &FlagDefinition) -> Arg {
     flag.arg(is_shared(flag.name).then(|| variable(flag.name)))
 }
 

@@ -72,9 +72,9 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::{Config, LoadError, Source};
+    use crate::config::{Config, ConfigLoadError, Source};
 
-    fn load(flags: &str) -> Result<Config, LoadError> {
+    fn load(flags: &str) -> Result<Config, ConfigLoadError> {
         let args = ["etcd-adapter"].into_iter().chain(flags.split_whitespace());
         Config::load(args, BTreeMap::new())
     }

@@ -37,8 +37,8 @@ pub use etcd_replica::config::{AutoCompaction, Journal, Limits, OwnNode, Source}
 pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
 use journal_client::tls::{ServerTlsFiles, TlsIdentity};
-use journal_service::log::{Log, Output};
-pub use journal_service::settings::LoadError;
+use journal_service::log::{LogOutput, LoggingConfig};
+pub use journal_service::settings::ConfigLoadError;
 use journal_service::settings::{GivenValues, environment};
 pub use memory::machine_memory;
 pub use peers::{Peers, Unsafe};
@@ -105,7 +105,7 @@ pub struct Config {
     pub prompt_progress: bool,
     /// Number of threads that serve connections. With 0, connections stay on the main thread.
     pub serving_threads: usize,
-    pub log: Log,
+    pub log: LoggingConfig,
     /// Requests that take at least this long are logged.
     pub slow: Duration,
     /// Budget for memory that the process holds on behalf of clients, in bytes.
@@ -177,7 +177,7 @@ impl Config {
 
     /// The configuration of an adapter that connects to no journal cluster, because the caller
     /// supplies the journal.
-    pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> Result<Config, LoadError> {
+    pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> Result<Config, ConfigLoadError> {
         let args = ["etcd-adapter", "--ephemeral"]
             .map(String::from)
             .into_iter()
@@ -190,13 +190,15 @@ impl Config {
     }
 
     /// Loads the configuration from a parsed [`command`] and this process's environment.
-    pub fn from_matches(matches: &ArgMatches) -> Result<Config, LoadError> {
+    pub fn from_matches(matches: &ArgMatches) -> Result<Config, ConfigLoadError> {
         build(matches, &environment())
     }
 
     /// Loads the configuration from these arguments (the program's name first) and this process's
     /// environment.
-    pub fn from_process(args: impl IntoIterator<Item = OsString>) -> Result<Config, LoadError> {
+    pub fn from_process(
+        args: impl IntoIterator<Item = OsString>,
+    ) -> Result<Config, ConfigLoadError> {
         Config::load(args, environment())
     }
 
@@ -205,10 +207,10 @@ impl Config {
     pub fn load(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         environment: BTreeMap<String, String>,
-    ) -> Result<Config, LoadError> {
+    ) -> Result<Config, ConfigLoadError> {
         let matches =
             command().try_get_matches_from(args.into_iter().map(|arg| with_two_dashes(arg.into())));
-        build(&matches.map_err(LoadError::Usage)?, &environment)
+        build(&matches.map_err(ConfigLoadError::Usage)?, &environment)
     }
 }
 
@@ -229,7 +231,7 @@ pub fn program(name: &Path) -> io::Result<PathBuf> {
 fn build(
     matches: &ArgMatches,
     environment: &BTreeMap<String, String>,
-) -> Result<Config, LoadError> {
+) -> Result<Config, ConfigLoadError> {
     let (mut given, file) = flags::collect(matches, environment);
     let g = &mut given;
     let name = g.text("name").unwrap_or_default().to_owned();
@@ -326,7 +328,7 @@ fn build(
         serving_threads: g
             .get("serving-threads", values::number)
             .unwrap_or_else(threads_by_cores),
-        log: Log {
+        log: LoggingConfig {
             level: g.get("log-level", log_level).unwrap_or_default(),
             json: g
                 .get("log-format", journal_service::log::is_json)
@@ -567,13 +569,13 @@ fn log_level(text: &str) -> Result<String, String> {
     }
 }
 
-fn log_output(text: &str) -> Result<Output, String> {
+fn log_output(text: &str) -> Result<LogOutput, String> {
     Ok(match text {
         // `systemd/journal` means stderr too, because systemd sends a unit's stderr to its own log
         // (journald).
-        "default" | "stderr" | "systemd/journal" => Output::Stderr,
-        "stdout" => Output::Stdout,
-        path => Output::File(path.into()),
+        "default" | "stderr" | "systemd/journal" => LogOutput::Stderr,
+        "stdout" => LogOutput::Stdout,
+        path => LogOutput::File(path.into()),
     })
 }
 

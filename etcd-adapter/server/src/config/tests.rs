@@ -1,6 +1,6 @@
 use super::*;
 
-fn load(args: &[&str]) -> Result<Config, LoadError> {
+fn load(args: &[&str]) -> Result<Config, ConfigLoadError> {
     Config::load(
         std::iter::once("etcd-adapter").chain(args.iter().copied()),
         BTreeMap::new(),
@@ -276,7 +276,7 @@ fn srv_5_every_flag_of_etcd_is_known() {
         };
         let loaded = load(&["--ephemeral", &flag]);
         assert!(
-            !matches!(loaded, Err(LoadError::Usage(_))),
+            !matches!(loaded, Err(ConfigLoadError::Usage(_))),
             "{flag}: {loaded:?}"
         );
     }
@@ -312,7 +312,7 @@ fn a_time_of_zero_means_the_default() {
 fn an_unknown_flag_is_an_error() {
     assert!(matches!(
         load(&["--ephemeral", "--no-such-flag"]),
-        Err(LoadError::Usage(_))
+        Err(ConfigLoadError::Usage(_))
     ));
     assert!(
         problems(&["--ephemeral", "--feature-gates=NoSuch=true"]).contains("no such feature gate")

@@ -309,9 +309,9 @@ fn cipher(suite: &SupportedCipherSuite) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::config::{Config, LoadError};
+    use crate::config::{Config, ConfigLoadError};
 
-    fn load(flags: &[&str]) -> Result<Config, LoadError> {
+    fn load(flags: &[&str]) -> Result<Config, ConfigLoadError> {
         let args = [
             "etcd-adapter",
             "--ephemeral",

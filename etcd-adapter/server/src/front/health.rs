@@ -12,7 +12,7 @@ use etcd_replica::failover::supervisor_stats;
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::partitions::{InForce, Origin, Partition};
-use journal_service::metrics::Page;
+use journal_service::metrics::MetricsPage;
 use journal_view::live::{LiveView, page_data};
 use parking_lot::Mutex;
 use proto::Trouble;
@@ -412,7 +412,7 @@ impl HealthSource for Health {
             .with_state(|state| level_reached(state, level))
     }
 
-    fn metrics(&self, page: &mut Page, with_users: bool) {
+    fn metrics(&self, page: &mut MetricsPage, with_users: bool) {
         metrics::write(page, self, with_users);
     }
 }

@@ -10,7 +10,7 @@ use etcd_replica::boot::progress::Step;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use etcd_replica::metrics::declared::*;
 use etcd_replica::metrics::{DEFRAGMENTATIONS, Histogram, Kind, Requests, TRANSFERS};
-use journal_service::metrics::{Page, Process};
+use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use proto::{Position, Trouble};
 
 use super::capacity;
@@ -35,7 +35,7 @@ const FEATURES: [(&str, &str); 9] = [
 ];
 
 /// Writes the metrics of the adapter, of its supervisor and of the process.
-pub fn write(page: &mut Page, health: &Health, with_users: bool) {
+pub fn write(page: &mut MetricsPage, health: &Health, with_users: bool) {
     match health.shared.get() {
         Some(shared) => serving(page, shared, with_users),
         None => starting(page, &health.progress.step()),
@@ -72,12 +72,12 @@ pub fn write(page: &mut Page, health: &Health, with_users: bool) {
     supervisor(page);
     // An etcd member is one process, so its dashboards expect all of a member's memory here.
     let others = if health.has_node {
-        Process::bytes_of_relatives()
+        ProcessMetrics::bytes_of_relatives()
     } else {
         0
     };
     page.one(adapter_other_processes_bytes, others);
-    if let Some(mut process) = Process::read() {
+    if let Some(mut process) = ProcessMetrics::read() {
         process.resident_bytes += others;
         process.write(page);
         page.one(os_fd_used, process.open_fds);
@@ -86,7 +86,7 @@ pub fn write(page: &mut Page, health: &Health, with_users: bool) {
 }
 
 /// The metrics that exist once clients are served.
-fn serving(page: &mut Page, shared: &Shared, with_users: bool) {
+fn serving(page: &mut MetricsPage, shared: &Shared, with_users: bool) {
     shared.calls.write(page);
     let apply_status = *shared.replica.apply_status.lock();
     let member = shared.replica.member_id.get().copied().unwrap_or_default();
@@ -102,7 +102,7 @@ fn serving(page: &mut Page, shared: &Shared, with_users: bool) {
 }
 
 /// Metrics of the supervisor.
-fn supervisor(page: &mut Page) {
+fn supervisor(page: &mut MetricsPage) {
     let Some(stats) = etcd_replica::failover::supervisor_stats::stats() else {
         return;
     };
@@ -123,7 +123,7 @@ fn supervisor(page: &mut Page) {
 }
 
 /// The metrics that show the progress of the startup.
-fn starting(page: &mut Page, step: &Step) {
+fn starting(page: &mut MetricsPage, step: &Step) {
     // A start reaches these steps only after a majority has confirmed the journal's leader, and
     // begins anew if that leader is lost. A long start must not fire `etcdNoLeader`.
     let has_leader = match step {
@@ -163,7 +163,7 @@ fn shows_a_leader(shared: &Shared) -> bool {
     shared.replica.has_leader() && missing.is_none_or(|it| it.trouble == Trouble::FOLLOWER_BEHIND)
 }
 
-fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
+fn server(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
     let m = &*shared.metrics;
     let own_alarm = shared.replica.own_alarm();
     let alarms_of = |state: &State| state.alarms().chain(own_alarm).collect::<Vec<_>>();
@@ -243,7 +243,7 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
     page.each(etcd_debugging_server_alarms, alarms);
 }
 
-fn store(page: &mut Page, shared: &Shared) {
+fn store(page: &mut MetricsPage, shared: &Shared) {
     let m = &*shared.metrics;
     let (compacted, live, versions) = shared.replica.view.with_state(|state| {
         (
@@ -326,7 +326,7 @@ fn store(page: &mut Page, shared: &Shared) {
     );
 }
 
-fn watchers_and_leases(page: &mut Page, shared: &Shared) {
+fn watchers_and_leases(page: &mut MetricsPage, shared: &Shared) {
     let m = &*shared.metrics;
     let (watchers, behind) = shared.replica.hub.counts();
     page.one(etcd_debugging_mvcc_watcher_total, watchers);
@@ -376,7 +376,7 @@ fn watchers_and_leases(page: &mut Page, shared: &Shared) {
 
 /// Network metrics. etcd's metrics about peers (the other Raft members) describe the connection to
 /// the journal here.
-fn network(page: &mut Page, shared: &Shared, member: u64) {
+fn network(page: &mut MetricsPage, shared: &Shared, member: u64) {
     let m = &*shared.metrics;
     page.one(
         etcd_network_client_grpc_received_bytes_total,
@@ -443,7 +443,7 @@ fn network(page: &mut Page, shared: &Shared, member: u64) {
     );
 }
 
-fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
+fn of_adapter(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus) {
     let m = &*shared.metrics;
     let tail = tail_of(shared, apply_status);
     let (_, waiting) = shared.replica.proposer.depth();
@@ -494,7 +494,7 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
 
 /// The series come from the table in force, so the table bounds them, and those of a removed
 /// partition vanish.
-fn by_partition(page: &mut Page, shared: &Shared) {
+fn by_partition(page: &mut MetricsPage, shared: &Shared) {
     let in_force = shared.replica.partitions.in_force();
     let all = || in_force.iter().flat_map(|in_force| in_force.all());
     page.each(
@@ -523,7 +523,7 @@ fn by_partition(page: &mut Page, shared: &Shared) {
     );
 }
 
-fn by_client(page: &mut Page, shared: &Shared) {
+fn by_client(page: &mut MetricsPage, shared: &Shared) {
     let writers = shared.metrics.writers.all();
     page.each(
         adapter_client_writes_total,
@@ -540,7 +540,7 @@ fn by_client(page: &mut Page, shared: &Shared) {
 }
 
 /// The memory budget for clients.
-fn memory(page: &mut Page, memory: &Budget) {
+fn memory(page: &mut MetricsPage, memory: &Budget) {
     let Budget {
         connections,
         answers,
@@ -576,7 +576,7 @@ fn memory(page: &mut Page, memory: &Budget) {
     page.one(adapter_answers_lost_total, answers.lost());
 }
 
-fn positions(page: &mut Page, applied: Position, tail: Position) {
+fn positions(page: &mut MetricsPage, applied: Position, tail: Position) {
     page.one(adapter_applied_position, applied);
     page.one(adapter_tail_position, tail);
     page.one(

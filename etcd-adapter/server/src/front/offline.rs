@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::env::Drive;
+use etcd_replica::env::BlockingMode;
 use etcd_replica::failover::supervisor_stats;
 use etcd_replica::process::liveness::Liveness;
 use etcd_replica::process::tasks::Tasks;
@@ -67,9 +67,9 @@ impl Offline {
         let services = Services::new(shared.clone());
         // The connections get a thread of their own, because ending it ends them all. Otherwise a
         // slow client could keep the store open when the journal is back.
-        let (count, grace) = match env.drive {
-            Drive::Threads => (1, END_MAX),
-            Drive::Tasks => (0, Duration::ZERO),
+        let (count, grace) = match env.blocking_mode {
+            BlockingMode::Threads => (1, END_MAX),
+            BlockingMode::Tasks => (0, Duration::ZERO),
         };
         let threads = Arc::new(Threads::start(count, Duration::ZERO, &Liveness::default())?);
         for (listener, front) in listeners {

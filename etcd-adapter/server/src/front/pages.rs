@@ -22,7 +22,7 @@ use etcd_replica::metrics::Count;
 use etcd_replica::metrics::declared::*;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
-use journal_service::metrics::{CONTENT_TYPE, Page, Process};
+use journal_service::metrics::{CONTENT_TYPE, MetricsPage, ProcessMetrics};
 use journal_view::hosts::PageHosts;
 use journal_view::live::{PAGE_POLICY, page_with};
 use proto::tool::TOOL;
@@ -38,7 +38,7 @@ pub trait HealthSource: Send + Sync + 'static {
     async fn check(&self, check: Check) -> Result<(), String>;
     /// If `with_users` is set, metrics that contain user names are included even if authentication
     /// is enabled.
-    fn metrics(&self, page: &mut Page, with_users: bool);
+    fn metrics(&self, page: &mut MetricsPage, with_users: bool);
     /// The adapter's applied position and its state hash at that position, as JSON. The error says
     /// why the page is not shown to this client.
     async fn hash(&self, _client: &Credentials) -> Result<String, String> {
@@ -191,7 +191,7 @@ impl Pages {
     /// Renders `/metrics`, including the request counts of the pages.
     fn metrics(&self) -> String {
         self.counts.metrics.add(1);
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         self.source.metrics(&mut page, self.alone);
         self.counts.write(&mut page);
         page.into_text()
@@ -462,7 +462,7 @@ impl PageCounts {
         }
     }
 
-    fn write(&self, page: &mut Page) {
+    fn write(&self, page: &mut MetricsPage) {
         page.one(etcd_server_health_success, self.healthy.get());
         page.one(etcd_server_health_failures, self.unhealthy.get());
         let checks = self.pages().into_iter().flat_map(|(kind, checks, counts)| {
@@ -510,7 +510,7 @@ fn parse_query(query: &str) -> Vec<(String, String)> {
 /// have an equivalent here are included.
 fn variables() -> String {
     let (files_max, resident_bytes) =
-        Process::read().map_or((0, 0), |it| (it.max_fds, it.resident_bytes));
+        ProcessMetrics::read().map_or((0, 0), |it| (it.max_fds, it.resident_bytes));
     let page = serde_json::json!({
         "cmdline": std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>(),
         "file_descriptor_limit": files_max,
@@ -566,7 +566,7 @@ mod tests {
             }
         }
 
-        fn metrics(&self, _: &mut Page, _: bool) {}
+        fn metrics(&self, _: &mut MetricsPage, _: bool) {}
     }
 
     async fn ask(method: Method, failing: &[Check], path: &str) -> (StatusCode, String) {

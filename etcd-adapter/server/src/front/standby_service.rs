@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use journal_client::tls::is_valid_for;
-use journal_service::metrics::Page;
+use journal_service::metrics::MetricsPage;
 use parking_lot::Mutex;
 use proto::{BranchMark, Position, Trouble};
 use rustls::pki_types::CertificateDer;
@@ -136,7 +136,7 @@ impl HealthSource for TunnelPages {
         ))
     }
 
-    fn metrics(&self, _: &mut Page, _: bool) {}
+    fn metrics(&self, _: &mut MetricsPage, _: bool) {}
 
     async fn hash(&self, _: &Credentials) -> Result<String, String> {
         self.check(Check::DataCorruption)

@@ -219,7 +219,7 @@ async fn manager(shared: &Shared, found: &KeyUsage) -> Option<String> {
                 .newest_manager()
                 .map(|name| printable(name.as_bytes()))
         };
-        managers.extend(shared.drive.run(read).await.flatten());
+        managers.extend(shared.blocking_mode.run(read).await.flatten());
     }
     // Among equals, `max_by_key` returns the last, so the newest wins.
     managers

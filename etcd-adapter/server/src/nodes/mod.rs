@@ -229,7 +229,7 @@ impl Nodes {
                     .flat_map(|member| member.peer_urls.clone())
                     .collect();
                 let has_users = view.has_auth();
-                env.drive.run(move || keep(urls, has_users)).await;
+                env.blocking_mode.run(move || keep(urls, has_users)).await;
             }
             if let Some(member) = members.iter().find(|member| member.node == Some(own.id)) {
                 let roster = match self.roster().await {

@@ -15,7 +15,7 @@ use crate::supervisor::{self, Launch, SupervisorError};
 use clap::ArgMatches;
 use etcd_replica::end::End;
 use journal_service::command_line::RELEASE;
-use journal_service::log::Log;
+use journal_service::log::LoggingConfig;
 use journal_service::stderr;
 use proto::tool::TOOL;
 
@@ -91,7 +91,7 @@ pub fn print_version() {
 /// chooses the exit code.
 pub fn run<E>(
     process: &str,
-    log: Log,
+    log: LoggingConfig,
     is_child: bool,
     role: impl Future<Output = Result<(), E>>,
     code_of: fn(&E) -> ExitCode,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use etcd_replica::env::{Drive, Env, InMemory};
+use etcd_replica::env::{BlockingMode, Env, InMemory};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use etcd_server::front::listen::ClientListener;
@@ -53,7 +53,7 @@ impl Simulated {
         let listener = ClientListener::given(accepted, config.listen_client[0].clone());
         let env = Env {
             data_directory: Some(kept.clone()),
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             ..Env::default()
         };
         let faulty = FaultyJournal::wrap(journal);

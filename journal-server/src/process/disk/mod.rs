@@ -519,7 +519,7 @@ mod tests {
 
     use super::history::tests::{FILE_BYTES, entries, offer};
     use super::*;
-    use crate::process::env::Drive;
+    use crate::process::env::BlockingMode;
     use crate::process::health::Health;
 
     /// Another program takes the free space at once: first a part of it, then nearly all that
@@ -529,7 +529,7 @@ mod tests {
         let device = FaultDisk::new(1);
         device.set_capacity(48 * FILE_BYTES);
         let env = Env {
-            drive: Drive::Tasks,
+            blocking_mode: BlockingMode::Tasks,
             ..Env::production(device.mount())
         };
         let flags = ["node", "--name=a", "--data-dir=/data", "--space-low=8MiB"];

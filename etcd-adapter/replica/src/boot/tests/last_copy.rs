@@ -239,7 +239,7 @@ async fn follow(
         journal: &journal,
         description,
         data_directory: Arc::new(Directory::below(dir)),
-        drive: Drive::Tasks,
+        blocking_mode: BlockingMode::Tasks,
         progress: &Progress::default(),
         served: Position::NONE,
         store_space: Some(&StoreSpace::begin(dir, measure).unwrap()),
@@ -323,12 +323,12 @@ async fn a_damaged_store_is_kept_if_clients_saw_more_than_the_journal_has() {
     for (served, is_rebuilt) in [(Position(5), false), (Position(4), true)] {
         *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
         let data_directory = directory.clone();
-        let drive = Drive::Tasks;
+        let blocking_mode = BlockingMode::Tasks;
         let sources = Sources {
             journal: &journal,
             description,
             data_directory,
-            drive,
+            blocking_mode,
             progress,
             served,
             store_space: None,
