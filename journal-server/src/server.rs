@@ -50,7 +50,7 @@ use crate::reload::{acceptor, reload_certificates, reload_rules, rules};
 use crate::state::Member;
 use crate::view::hosts::PageHosts;
 use crate::view::live::LiveView;
-use journal_log::{Options, RingBudget};
+use journal_log::{LogOptions, RingBudget};
 
 type Certificates = Arc<Reloading<rustls::ServerConfig>>;
 
@@ -553,14 +553,14 @@ impl Parts {
         let shared = Arc::new(Shared {
             env: self.env.clone(),
             identity: self.identity.clone(),
-            options: Options {
+            options: LogOptions {
                 segment_bytes: config.limits.segment_bytes,
                 ring_bytes: config.limits.ring_bytes as usize,
                 ring_budget: Arc::new(RingBudget::new(
                     RINGS_MAX * config.limits.ring_bytes as usize,
                 )),
                 sync_watch: Some(Arc::new(self.disk.clone())),
-                ..Options::default()
+                ..LogOptions::default()
             },
             timing: Timing {
                 heartbeat_ms: config.raft.heartbeat.as_millis() as u64,
@@ -710,7 +710,7 @@ impl crate::raft::ReplicationAdmission for Disk {
     fn takes(&self, entries: &[proto::peer::LogEntry]) -> Result<(), proto::peer::Full> {
         let ordinary = entries
             .iter()
-            .filter(|entry| entry.kind == journal_log::Kind::Entry as u32);
+            .filter(|entry| entry.kind == journal_log::EntryKind::Entry as u32);
         let ordinary_bytes: u64 = ordinary.map(|entry| entry.body.len() as u64).sum();
         if entries.is_empty() || self.has_space_for(ordinary_bytes) {
             self.count(

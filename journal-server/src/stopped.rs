@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use journal_log::disk::Fs;
-use journal_log::{Ids, Kind, Log, Opened, Options};
+use journal_log::{EntryKind, Log, LogOptions, OpenedLog, OwnerIds};
 use proto::tool::JOURNAL_TOOL;
 
 use crate::identity::NodeFile;
@@ -73,7 +73,7 @@ impl From<state::BadState> for Unreadable {
 pub struct StoppedNode {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    pub ids: Ids,
+    pub ids: OwnerIds,
 }
 
 impl StoppedNode {
@@ -91,7 +91,7 @@ impl StoppedNode {
                 "the node never belonged to a cluster".into(),
             ));
         };
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: cluster.id.0,
             node: file.node_id.0,
             group: 0,
@@ -112,16 +112,21 @@ impl StoppedNode {
     pub fn open(&self, group: u64) -> Result<Log, Unreadable> {
         // The label keeps these logs out of the metrics of a running node's journals, which may
         // have the same ids.
-        let options = Options {
+        let options = LogOptions {
             create: false,
             read_all: true,
             metrics_label: Some("retired"),
-            ..Options::default()
+            ..LogOptions::default()
         };
         let dir = self.dir.join("groups").join(group.to_string());
-        match journal_log::open(self.fs.clone(), &dir, Ids { group, ..self.ids }, options) {
-            Ok(Opened::Ready { log, .. }) => Ok(log),
-            Ok(Opened::Damaged(_)) => Err(Unreadable::Lasting(format!(
+        match journal_log::open(
+            self.fs.clone(),
+            &dir,
+            OwnerIds { group, ..self.ids },
+            options,
+        ) {
+            Ok(OpenedLog::Ready { log, .. }) => Ok(log),
+            Ok(OpenedLog::Damaged(_)) => Err(Unreadable::Lasting(format!(
                 "{} is damaged: see `{JOURNAL_TOOL} verify` and `{JOURNAL_TOOL} repair`",
                 dir.display()
             ))),
@@ -146,7 +151,7 @@ pub fn state_of(log: &Log, genesis: GroupState) -> Result<GroupState, Unreadable
     while at < end {
         for entry in log.read_blocking(at, end, WINDOW_BYTES)? {
             at = entry.id.position + 1;
-            if entry.kind == Kind::Control {
+            if entry.kind == EntryKind::Control {
                 state.apply(entry.id.position, &state::decode_command(&entry.body)?);
             }
         }

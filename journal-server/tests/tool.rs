@@ -10,7 +10,7 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 
 use journal_log::disk::real::RealFs;
-use journal_log::{self, Ids, Kind, LogEntry, LogId, Opened, Options, Vote};
+use journal_log::{self, EntryKind, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, Vote};
 use journal_server::identity::{Cluster, ClusterId, DirLock, NodeFile, Origin};
 use proto::{JournalId, NodeId};
 use serde_json::Value;
@@ -39,7 +39,7 @@ fn data(count: u64) -> Data {
     node.store(&RealFs, &dir.path().join("node")).unwrap();
     let data = Data(dir);
     data.open(|log| {
-        let wait = |ask: &dyn Fn(journal_log::Done)| {
+        let wait = |ask: &dyn Fn(journal_log::DoneCallback)| {
             let (send, done) = std::sync::mpsc::channel();
             ask(Box::new(move |done| send.send(done).unwrap()));
             done.recv().unwrap().unwrap();
@@ -57,7 +57,7 @@ fn data(count: u64) -> Data {
         for position in 0..count {
             let entry = LogEntry::new(
                 LogId::new(1, position),
-                Kind::Entry,
+                EntryKind::Entry,
                 vec![position as u8 + 1; 3000],
             );
             wait(&|done| log.append(vec![entry.clone()], done));
@@ -72,23 +72,23 @@ impl Data {
         self.0.path()
     }
 
-    fn options() -> Options {
-        Options {
+    fn options() -> LogOptions {
+        LogOptions {
             segment_bytes: 64 << 10,
-            ..Options::default()
+            ..LogOptions::default()
         }
     }
 
     /// Opens the log, runs `with`, and stops the log cleanly.
     fn open<T>(&self, with: impl FnOnce(&journal_log::Log) -> T) -> T {
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: CLUSTER,
             node: NODE,
             group: GROUP,
         };
         let dir = self.path().join(format!("groups/{GROUP}"));
         let opened = journal_log::open(Arc::new(RealFs), &dir, ids, Data::options()).unwrap();
-        let Opened::Ready { log, writer, .. } = opened else {
+        let OpenedLog::Ready { log, writer, .. } = opened else {
             panic!("the log is damaged")
         };
         let writer = journal_log::spawn_writer_thread(writer, "writer".into()).unwrap();

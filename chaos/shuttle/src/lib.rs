@@ -45,17 +45,17 @@ mod types;
 pub(crate) mod write;
 
 pub use crate::metrics::METRICS;
-pub use crate::read::scrub::{Scrubbed, Scrubber};
-pub use crate::recover::Report;
-pub use crate::recover::replay::Finding;
-pub use crate::repair::damaged::Damaged;
+pub use crate::read::scrub::{ScrubOutcome, Scrubber};
+pub use crate::recover::LogRecoveryReport;
+pub use crate::recover::replay::SegmentFinding;
+pub use crate::repair::damaged::DamagedLog;
 pub use crate::write::drive::{drive_writer, spawn_writer_thread};
-pub use crate::write::keeper::{Keeper, drive_keeper, spawn_keeper_thread};
-pub use crate::write::{Step, WriteBatch, Writer};
+pub use crate::write::keeper::{SegmentKeeper, drive_keeper, spawn_keeper_thread};
+pub use crate::write::{LogWriter, WriteBatch, WriterStep};
 pub use format::{FrameHeader, FrameKind, NUMBERS_END, is_segment};
 pub use log::Log;
-pub use open::{Opened, open};
+pub use open::{OpenedLog, open};
 pub use types::{
-    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version,
-    Vote, WriterTable, chain_next,
+    DoneCallback, EntryKind, EntryStamp, Error, Hole, LogEntry, LogId, LogOptions, OwnerIds,
+    RingBudget, StateVersion, SyncWatch, Vote, WriterTable, chain_next,
 };

@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use journal_log_shuttle::disk::fault::FaultDisk;
 use journal_log_shuttle::{
-    Error, Ids, Keeper, Kind, Log, LogEntry, LogId, Opened, Options, Writer, open,
+    EntryKind, Error, Log, LogEntry, LogId, LogOptions, LogWriter, OpenedLog, OwnerIds,
+    SegmentKeeper, open,
 };
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -45,25 +46,25 @@ fn runs() -> usize {
 fn entry(id: LogId) -> LogEntry {
     LogEntry::new(
         id,
-        Kind::Entry,
+        EntryKind::Entry,
         format!("{:04}@{:04};", id.position, id.term).repeat(BODY_BYTES / 10),
     )
 }
 
-fn open_log(disk: &FaultDisk) -> (Log, Writer, Keeper) {
+fn open_log(disk: &FaultDisk) -> (Log, LogWriter, SegmentKeeper) {
     let ring_bytes = thread_rng().gen_range(0..2) * BODY_BYTES;
     // With the lower limit, a flood begins while the keeper may be zeroing a segment.
     let preallocate_batch_bytes = [700, u64::MAX][thread_rng().gen_range(0..2)];
-    let options = Options {
+    let options = LogOptions {
         segment_bytes: 32 << 10,
         ring_bytes,
         preallocate_batch_bytes,
-        ..Options::default()
+        ..LogOptions::default()
     };
     match open(
         disk.mount(),
         Path::new(DIR),
-        Ids {
+        OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
@@ -72,13 +73,13 @@ fn open_log(disk: &FaultDisk) -> (Log, Writer, Keeper) {
     )
     .unwrap()
     {
-        Opened::Ready {
+        OpenedLog::Ready {
             log,
             writer,
             keeper,
             ..
         } => (log, writer, keeper),
-        Opened::Damaged(damaged) => panic!("the log has holes: {:?}", damaged.holes()),
+        OpenedLog::Damaged(damaged) => panic!("the log has holes: {:?}", damaged.holes()),
     }
 }
 

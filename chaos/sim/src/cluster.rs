@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TailFrom};
-use journal_log::{Error as LogError, Kind};
+use journal_log::{EntryKind, Error as LogError};
 use local_cluster::check::history::{Append, EntryId, History, Outcome};
 use local_cluster::check::traffic::{Load, Traffic, outcome_of};
 use local_cluster::check::{self, Verdict};
@@ -307,7 +307,7 @@ async fn compare(
     let id = journal.id().0;
     let tail = now.tail.0;
     let deadline = Instant::now() + RECOVERY;
-    let mut all: BTreeMap<u64, (u64, Kind, Bytes)> = BTreeMap::new();
+    let mut all: BTreeMap<u64, (u64, EntryKind, Bytes)> = BTreeMap::new();
     let mut start = 0;
     for host in operator.used() {
         let node = world.node(host);
@@ -383,8 +383,8 @@ async fn compare(
     for (at, (_, kind, body)) in &all {
         let position = Position(*at);
         match (kind, entries.get(&position)) {
-            (Kind::Entry, None) => drop(entries.insert(position, body.clone())),
-            (Kind::Entry, Some(received)) => {
+            (EntryKind::Entry, None) => drop(entries.insert(position, body.clone())),
+            (EntryKind::Entry, Some(received)) => {
                 ensure!(received == body, "at {at} readers received another payload")
             }
             (_, Some(_)) => bail!("at {at} readers received an entry, but the log has {kind:?}"),

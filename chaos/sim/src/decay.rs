@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::fault::{Fault, FaultDisk, Op};
-use journal_log::disk::{File, Fs, Space};
+use journal_log::disk::fault::{DiskFault, DiskOpKind, FaultDisk};
+use journal_log::disk::{DiskSpace, File, Fs};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -102,9 +102,9 @@ impl DecayingFs {
                 let skip = rng.random_range(0..10);
                 let times = rng.random_range(1..5);
                 log(format!("{times} reads fail after {skip} successful ones"));
-                self.disk.fail(Fault {
+                self.disk.fail(DiskFault {
                     times,
-                    ..Fault::eio(Op::Read, skip)
+                    ..DiskFault::eio(DiskOpKind::Read, skip)
                 });
             }
             kind @ 3..6 => {
@@ -179,7 +179,7 @@ impl Fs for DecayingFs {
         self.fs.list(dir)
     }
 
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         self.fs.space(dir)
     }
 }

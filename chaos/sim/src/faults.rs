@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::{Journal, ReadJournal, RemoteJournal};
-use journal_log::disk::fault::{Fault, Op};
+use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use journal_server::raft::suspect_at_random;
 use proto::{JournalId, Position};
 use rand::Rng;
@@ -295,15 +295,15 @@ impl Faults {
             Kind::SyncFails | Kind::WriteFails => {
                 let host = self.any();
                 let op = if kind == Kind::SyncFails {
-                    Op::Sync
+                    DiskOpKind::Sync
                 } else {
-                    Op::Write
+                    DiskOpKind::Write
                 };
                 let skip = self.rng.random_range(0..6);
                 self.log(format_args!(
                     "{host}: a {op:?} fails after {skip} successful ones"
                 ));
-                self.world.node(host).disk().fail(Fault::eio(op, skip));
+                self.world.node(host).disk().fail(DiskFault::eio(op, skip));
             }
             Kind::FullDisk => {
                 let host = self.any();

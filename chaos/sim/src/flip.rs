@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use journal_log::disk::fault::FaultDisk;
 use journal_log::inspect::verify;
-use journal_log::{self, Finding, Ids, Opened, Options};
+use journal_log::{self, LogOptions, OpenedLog, OwnerIds, SegmentFinding};
 use journal_server::identity::NodeFile;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -143,19 +143,21 @@ pub fn damage_and_cut(
 ) -> anyhow::Result<()> {
     entry(disk, data_dir, group, payload)?;
     let dir = data_dir.join("groups").join(group.to_string());
-    let options = Options {
+    let options = LogOptions {
         create: false,
         read_all: true,
         segment_bytes: 1 << 20,
-        ..Options::default()
+        ..LogOptions::default()
     };
-    let ids = Ids {
+    let ids = OwnerIds {
         group,
         ..ids(disk, data_dir)?
     };
     match journal_log::open(disk.mount(), &dir, ids, options)? {
-        Opened::Damaged(mut damaged) => damaged.accept_loss()?.map(drop).context("nothing was cut"),
-        Opened::Ready { .. } => anyhow::bail!("nothing proves that the entry had been synced"),
+        OpenedLog::Damaged(mut damaged) => {
+            damaged.accept_loss()?.map(drop).context("nothing was cut")
+        }
+        OpenedLog::Ready { .. } => anyhow::bail!("nothing proves that the entry had been synced"),
     }
 }
 
@@ -171,10 +173,10 @@ fn written(disk: &FaultDisk, path: &Path) -> u64 {
 
 /// Reads the cluster id and the node id from the disk. The group id is 0, and the caller must set
 /// it.
-fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<Ids> {
+fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<OwnerIds> {
     let node = NodeFile::load(&*disk.fork().mount(), &data_dir.join("node"))?;
     let cluster = node.cluster.context("the node belongs to no cluster")?.id.0;
-    Ok(Ids {
+    Ok(OwnerIds {
         cluster,
         node: node.node_id.0,
         group: 0,
@@ -182,7 +184,11 @@ fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<Ids> {
 }
 
 /// The torn writes that recovery would cut.
-fn torn(disk: &FaultDisk, data_dir: &Path, groups: &[PathBuf]) -> anyhow::Result<Vec<Finding>> {
+fn torn(
+    disk: &FaultDisk,
+    data_dir: &Path,
+    groups: &[PathBuf],
+) -> anyhow::Result<Vec<SegmentFinding>> {
     let fs = disk.fork().mount();
     let ids = ids(disk, data_dir)?;
     let mut torn = Vec::new();
@@ -191,13 +197,13 @@ fn torn(disk: &FaultDisk, data_dir: &Path, groups: &[PathBuf]) -> anyhow::Result
             .file_name()
             .and_then(|name| name.to_str()?.parse().ok())
             .context("not the directory of a group")?;
-        let ids = Ids { group, ..ids };
+        let ids = OwnerIds { group, ..ids };
         let report = verify::verify(&*fs, dir, ids, Arc::new(|_| {}))?;
         torn.extend(
             report
                 .findings
                 .into_iter()
-                .filter(|finding| matches!(finding, Finding::Torn { .. })),
+                .filter(|finding| matches!(finding, SegmentFinding::Torn { .. })),
         );
     }
     Ok(torn)

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::{File, Fs, Space};
+use journal_log::disk::{DiskSpace, File, Fs};
 use parking_lot::Mutex;
 
 use super::invariants::Invariants;
@@ -101,7 +101,7 @@ impl Fs for WatchedFs {
         self.fs.list(dir)
     }
 
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         self.fs.space(dir)
     }
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_log::disk::fault::{FaultDisk, Loss};
+use journal_log::disk::fault::{FaultDisk, PowerCutLoss};
 use journal_server::config::{Config, InitialCluster, Start};
 use journal_server::process::env::{BlockingMode, Env, Pace, Rng, WallClock};
 use journal_server::process::fatal::{ExitReason, FatalError};
@@ -400,7 +400,7 @@ impl SimNode {
         match end {
             End::Kill => self.disk().kill(),
             End::Power => self.disk().crash(&mut rng),
-            End::PowerAll => self.disk().crash_with(Loss::ALL, &mut rng),
+            End::PowerAll => self.disk().crash_with(PowerCutLoss::ALL, &mut rng),
         }
         self.disk().heal();
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use journal_log::disk::{File, Fs, Space};
+use journal_log::disk::{DiskSpace, File, Fs};
 use journal_server::raft::Flaw;
 
 /// A bug that the simulation should find.
@@ -187,7 +187,7 @@ impl Fs for FaultyFs {
         self.fs.list(dir)
     }
 
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         self.fs.space(dir)
     }
 }

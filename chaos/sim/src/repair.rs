@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
-use journal_log::disk::fault::{Fault, Op};
+use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use local_cluster::check::history::Outcome;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -60,9 +60,9 @@ pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> an
             "FAULT {}: {times} reads fail after {skip}",
             other.name
         ));
-        other.disk().fail(Fault {
+        other.disk().fail(DiskFault {
             times,
-            ..Fault::eio(Op::Read, skip)
+            ..DiskFault::eio(DiskOpKind::Read, skip)
         });
     }
     if rng.random_bool(0.5) {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use journal_client::{Journal, ReadJournal, TrimPolicy};
-use journal_log::disk::fault::{Fault, Op};
-use journal_log::{Kind, Stamp};
+use journal_log::disk::fault::{DiskFault, DiskOpKind};
+use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::Leadership;
 use journal_server::process::fatal::ExitReason;
 use journal_server::raft::Role;
@@ -551,7 +551,7 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
         spike: ms(0),
     });
     sleep(ms(200)).await;
-    node.disk().fail(Fault::eio(Op::Sync, 0));
+    node.disk().fail(DiskFault::eio(DiskOpKind::Sync, 0));
     // The followers get the entry, but their acknowledgements do not arrive.
     cluster.world.wire.cut(a, leader);
     cluster.world.wire.cut(b, leader);
@@ -722,9 +722,9 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     // Its follower reads the entries that it has not applied since the restart.
     sleep(ms(500)).await;
     let starts = node.starts();
-    node.disk().fail(Fault {
+    node.disk().fail(DiskFault {
         times: u64::MAX,
-        ..Fault::eio(Op::Read, 0)
+        ..DiskFault::eio(DiskOpKind::Read, 0)
     });
     cut_off(cluster, behind, false);
     let runs =
@@ -1028,9 +1028,9 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let outcomes = Arc::new(AppendOutcomes::default());
     let entry = (
         outcomes.issue(0, Arc::new(())),
-        Kind::Control,
+        EntryKind::Control,
         crc32fast::hash(&body),
-        Stamp::default(),
+        EntryStamp::default(),
         body,
     );
     group

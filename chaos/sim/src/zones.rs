@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt};
 use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailFrom};
-use journal_log::{Kind, Stamp};
+use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::{Group, TailEnd};
 use journal_server::raft::outcomes::AppendOutcomes;
 use local_cluster::check::history::{EntryId, Outcome};
@@ -567,9 +567,9 @@ async fn propose(
         .payload(bytes);
         (
             outcomes.issue(0, Arc::new(())),
-            Kind::Entry,
+            EntryKind::Entry,
             crc32fast::hash(&body),
-            Stamp::default(),
+            EntryStamp::default(),
             body,
         )
     };

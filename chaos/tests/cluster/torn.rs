@@ -7,12 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use journal_log::disk::real::RealFs;
-use journal_log::{Ids, Kind, LogEntry, LogId, Opened, Options, Report, Step, SyncWatch};
+use journal_log::{
+    EntryKind, LogEntry, LogId, LogOptions, LogRecoveryReport, OpenedLog, OwnerIds, SyncWatch,
+    WriterStep,
+};
 use local_cluster::{Disk, FileSystem, Unsynced};
 
 /// The number of power cuts for each file system and each kind of segment.
 const CUTS: usize = 100;
-const IDS: Ids = Ids {
+const IDS: OwnerIds = OwnerIds {
     cluster: 1,
     node: 1,
     group: 1,
@@ -61,18 +64,22 @@ async fn power_cuts_tear_frames_but_damage_none() {
 
 /// Opens the log, writes a batch with its sync and another one without, and returns what the
 /// opening has found.
-fn write_until_cut(dir: &Path, preallocate: bool, acknowledged: &mut Option<LogId>) -> Report {
+fn write_until_cut(
+    dir: &Path,
+    preallocate: bool,
+    acknowledged: &mut Option<LogId>,
+) -> LogRecoveryReport {
     let power = Arc::new(Power::default());
-    let options = Options {
+    let options = LogOptions {
         segment_bytes: 1 << 20,
         preallocate,
         preallocate_batch_bytes: u64::MAX,
         read_all: true,
         sync_watch: Some(power.clone()),
-        ..Options::default()
+        ..LogOptions::default()
     };
     let opened = journal_log::open(Arc::new(RealFs), dir, IDS, options).unwrap();
-    let Opened::Ready {
+    let OpenedLog::Ready {
         log,
         mut writer,
         mut keeper,
@@ -92,7 +99,7 @@ fn write_until_cut(dir: &Path, preallocate: bool, acknowledged: &mut Option<LogI
         let next = log.last().map_or(0, |last| last.position + 1);
         let positions = next..next + rand::random_range(1..6);
         log.append(positions.map(entry).collect(), Box::new(drop));
-        let Step::Write(batch) = writer.take() else {
+        let WriterStep::Write(batch) = writer.take() else {
             panic!("there is something to write");
         };
         let result = writer.perform(&batch);
@@ -104,5 +111,5 @@ fn write_until_cut(dir: &Path, preallocate: bool, acknowledged: &mut Option<LogI
 
 fn entry(position: u64) -> LogEntry {
     let body = vec![0x55; rand::random_range(1..30_000)];
-    LogEntry::new(LogId::new(1, position), Kind::Entry, body)
+    LogEntry::new(LogId::new(1, position), EntryKind::Entry, body)
 }

@@ -13,14 +13,16 @@ use super::format::{
     SealIndex, SegmentHeader, TRAILER_BYTES, decode_table, decode_trailer, decode_versions,
     encode_trailer, file_name, get_u32, get_u64, reseal,
 };
-use super::types::{Error, Ids, Kind, LogEntry, LogId, Options, Stamp, Version, Vote};
-use super::{Log, Opened, Step, Writer, open};
+use super::types::{
+    EntryKind, EntryStamp, Error, LogEntry, LogId, LogOptions, OwnerIds, StateVersion, Vote,
+};
+use super::{Log, LogWriter, OpenedLog, WriterStep, open};
 use crate::disk::Fs;
 use crate::disk::fault::FaultDisk;
 use crate::inspect::{dump, verify};
 
 const DIR: &str = "/disk/log";
-const IDS: Ids = Ids {
+const IDS: OwnerIds = OwnerIds {
     cluster: 5,
     node: 6,
     group: 7,
@@ -99,7 +101,7 @@ pub fn log(data: &[u8]) -> &'static str {
         dumped.expect("no fault is injected");
     }
     match open(fs.clone(), dir, IDS, options()) {
-        Ok(Opened::Ready {
+        Ok(OpenedLog::Ready {
             log, mut writer, ..
         }) => {
             read_all(&log);
@@ -107,10 +109,10 @@ pub fn log(data: &[u8]) -> &'static str {
             close(&log, &mut writer);
             drop((log, writer));
             match open(fs, dir, IDS, options()) {
-                Ok(Opened::Ready { log, .. }) => {
+                Ok(OpenedLog::Ready { log, .. }) => {
                     assert_eq!(state_of(&log), before, "reopening changed the state")
                 }
-                Ok(Opened::Damaged(damaged)) => {
+                Ok(OpenedLog::Damaged(damaged)) => {
                     panic!("the reopened log is damaged: {:?}", damaged.holes())
                 }
                 Err(error) => panic!("the log does not reopen: {error}"),
@@ -121,7 +123,7 @@ pub fn log(data: &[u8]) -> &'static str {
                 "opened, not sound"
             }
         }
-        Ok(Opened::Damaged(damaged)) => {
+        Ok(OpenedLog::Damaged(damaged)) => {
             let _ = damaged.read(0, u64::MAX, 1 << 20);
             "damaged"
         }
@@ -165,12 +167,12 @@ pub fn frames() -> Vec<Vec<u8>> {
     found
 }
 
-fn options() -> Options {
-    Options {
+fn options() -> LogOptions {
+    LogOptions {
         segment_bytes: SEGMENT_BYTES as u64,
         ring_bytes: 0,
         frame_bytes: 600,
-        ..Options::default()
+        ..LogOptions::default()
     }
 }
 
@@ -186,7 +188,7 @@ type LogState = (
     Option<LogId>,
     Option<Vote>,
     Option<LogId>,
-    Vec<Version>,
+    Vec<StateVersion>,
 );
 
 fn state_of(log: &Log) -> LogState {
@@ -230,26 +232,26 @@ fn read_all(log: &Log) {
     }
 }
 
-fn run(writer: &mut Writer) {
+fn run(writer: &mut LogWriter) {
     loop {
         match writer.take() {
-            Step::Write(batch) => {
+            WriterStep::Write(batch) => {
                 let result = writer.perform(&batch);
                 writer.done(batch, result);
             }
-            Step::Idle | Step::Closed => return,
+            WriterStep::Idle | WriterStep::Closed => return,
         }
     }
 }
 
-fn close(log: &Log, writer: &mut Writer) {
+fn close(log: &Log, writer: &mut LogWriter) {
     log.close();
     run(writer);
 }
 
 fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
     let opened = open(fs, Path::new(DIR), IDS, options()).expect("an undamaged log opens");
-    let Opened::Ready {
+    let OpenedLog::Ready {
         log, mut writer, ..
     } = opened
     else {
@@ -266,12 +268,12 @@ fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
     let next = log.last().map_or(0, |last| last.position + 1);
     for position in next..next + entries {
         let kind = if position % 7 == 0 {
-            Kind::Control
+            EntryKind::Control
         } else {
-            Kind::Entry
+            EntryKind::Entry
         };
         let body = vec![position as u8; (position * 37 % 900) as usize];
-        let stamp = Stamp::new(
+        let stamp = EntryStamp::new(
             position * 1000,
             ["", "a", "b"][position as usize % 3].into(),
         );
@@ -282,7 +284,7 @@ fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
         let id = LogId::new(opening, position);
         if position % 9 == 0 {
             log.commit_hint(id);
-            log.save_version(Version {
+            log.save_version(StateVersion {
                 at: id,
                 bytes: vec![7; 50].into(),
             });

@@ -3,8 +3,8 @@
 //! the network, or what a payload means.
 //!
 //! [`open`] runs crash recovery and returns three things. The [`Log`] is a handle that queues
-//! changes and reads entries; it can be cloned freely. The [`Writer`] writes and syncs the queued
-//! changes, and one thread or task must drive it. The [`Keeper`] preallocates and deletes files in
+//! changes and reads entries; it can be cloned freely. The [`LogWriter`] writes and syncs the queued
+//! changes, and one thread or task must drive it. The [`SegmentKeeper`] preallocates and deletes files in
 //! the background.
 //!
 //! Each module imports only from the modules to its left: `types`, `disk` ← `format` ← `shared` ←
@@ -26,17 +26,18 @@ mod types;
 pub(crate) mod write;
 
 pub use crate::metrics::METRICS;
-pub use crate::read::scrub::{Scrubbed, Scrubber};
-pub use crate::recover::Report;
-pub use crate::recover::replay::Finding;
-pub use crate::repair::damaged::Damaged;
+pub use crate::read::scrub::{ScrubOutcome, Scrubber};
+pub use crate::recover::LogRecoveryReport;
+pub use crate::recover::replay::SegmentFinding;
+pub use crate::repair::damaged::DamagedLog;
 pub use crate::write::drive::{drive_writer, spawn_writer_thread};
-pub use crate::write::keeper::{Keeper, drive_keeper, spawn_keeper_thread};
-pub use crate::write::{Step, WriteBatch, Writer};
+pub use crate::write::keeper::{SegmentKeeper, drive_keeper, spawn_keeper_thread};
+pub use crate::write::{LogWriter, WriteBatch, WriterStep};
 pub use format::{FrameHeader, FrameKind, NUMBERS_END, is_segment};
 pub use log::Log;
-pub use open::{Opened, open};
+pub use open::{OpenedLog, open};
 pub use types::{
-    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, PurgedSegments, RingBudget,
-    SegmentFile, Stamp, SyncWatch, Version, Vote, WriterTable, chain_next,
+    DoneCallback, EntryKind, EntryStamp, Error, Hole, LogEntry, LogId, LogOptions, OwnerIds,
+    PurgedSegments, RingBudget, SegmentFile, StateVersion, SyncWatch, Vote, WriterTable,
+    chain_next,
 };

@@ -22,13 +22,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::types::{
-    Done, Error, Hole, LogEntry, LogId, SegmentFile, Version, Vote, id_or_none, next_position,
+    DoneCallback, Error, Hole, LogEntry, LogId, SegmentFile, StateVersion, Vote, id_or_none,
+    next_position,
 };
-use crate::format::Hints;
-use crate::format::outline::{Outline, Versions};
+use crate::format::RaftHints;
+use crate::format::outline::{LogOutline, StateVersions};
 use crate::read;
 use crate::read::scrub::Scrubber;
-use crate::shared::{Item, Shared, State, failed_error};
+use crate::shared::{LogShared, QueuedLogState, WriterQueueItem, failed_error};
 
 /// Maximum number of chain checksums from other nodes that a log remembers. A few are enough,
 /// because each node reports only the checksum at its own purge mark.
@@ -37,7 +38,7 @@ const REPORTED_CHAINS_MAX: usize = 8;
 /// A handle to the log of one journal on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Log {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<LogShared>,
 }
 
 impl fmt::Debug for Log {
@@ -61,7 +62,7 @@ impl Log {
     /// If one sync makes several appends durable, only the `done` of the newest append is called.
     /// The other callbacks are dropped without a call. After a failure every `done` is called with
     /// the error.
-    pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
+    pub fn append(&self, entries: Vec<LogEntry>, done: DoneCallback) {
         let Some(first) = entries.first().map(|entry| entry.id) else {
             return self.barrier(done);
         };
@@ -81,7 +82,7 @@ impl Log {
                 self.shared
                     .queued_bytes
                     .fetch_add(weight, Ordering::Relaxed);
-                state.queue.push_back(Item::Entries {
+                state.queue.push_back(WriterQueueItem::Entries {
                     entries,
                     done,
                     requested: Instant::now(),
@@ -94,16 +95,16 @@ impl Log {
     }
 
     /// Stores the vote. `done` is called when the vote and all requests before it are durable.
-    pub fn save_vote(&self, vote: Vote, done: Done) {
+    pub fn save_vote(&self, vote: Vote, done: DoneCallback) {
         self.enqueue_answered(done, |state, done| {
             state.vote = Some(vote);
-            Item::Vote { vote, done }
+            WriterQueueItem::Vote { vote, done }
         });
     }
 
     /// Calls `done` when all requests before it are durable.
-    pub fn barrier(&self, done: Done) {
-        self.enqueue_answered(done, |_, done| Item::Barrier(done));
+    pub fn barrier(&self, done: DoneCallback) {
+        self.enqueue_answered(done, |_, done| WriterQueueItem::Barrier(done));
     }
 
     /// Removes everything after `last`; the next append follows `last`.
@@ -128,7 +129,7 @@ impl Log {
                 state.durable = last;
             }
             shared.forget_holes(|hole| hole.first >= first_removed);
-            Ok(Some(Item::Truncate(last)))
+            Ok(Some(WriterQueueItem::Truncate(last)))
         });
     }
 
@@ -156,7 +157,7 @@ impl Log {
             }
             state.versions.purge(upto);
             shared.forget_holes(|hole| hole.last <= upto.position);
-            Ok(Some(Item::Purge(upto)))
+            Ok(Some(WriterQueueItem::Purge(upto)))
         });
     }
 
@@ -176,39 +177,41 @@ impl Log {
     /// versions in those requests. Recovery uses only the last hint on disk, and drops it if its
     /// entry is not in the log. So if a hint reached the disk before its entry, a crash could leave
     /// the log with no hint at all.
-    fn hint(&self, note: impl FnOnce(&mut Hints)) {
+    fn hint(&self, note: impl FnOnce(&mut RaftHints)) {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
             return note(&mut state.hints);
         }
-        if !matches!(state.queue.back(), Some(Item::Hints(_))) {
-            state.queue.push_back(Item::Hints(Hints::default()));
+        if !matches!(state.queue.back(), Some(WriterQueueItem::Hints(_))) {
+            state
+                .queue
+                .push_back(WriterQueueItem::Hints(RaftHints::default()));
         }
-        if let Some(Item::Hints(last)) = state.queue.back_mut() {
+        if let Some(WriterQueueItem::Hints(last)) = state.queue.back_mut() {
             note(last);
         }
     }
 
     /// Stores a version of the state. This call takes no `done` callback, because a lost version
     /// can be computed again by applying entries.
-    pub fn save_version(&self, version: Version) {
+    pub fn save_version(&self, version: StateVersion) {
         self.enqueue(|shared, state| {
             let weight = version.bytes.len();
             shared.queued_bytes.fetch_add(weight, Ordering::Relaxed);
             state.versions.save(version.clone());
-            Ok(Some(Item::Version(version)))
+            Ok(Some(WriterQueueItem::Version(version)))
         });
     }
 
     /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is
     /// `chain`. If the log contains exactly that id, the entries after it are kept; otherwise all
     /// entries are removed.
-    pub fn install_snapshot(&self, version: Version, chain: u64, done: Done) {
+    pub fn install_snapshot(&self, version: StateVersion, chain: u64, done: DoneCallback) {
         let shared = self.shared.clone();
         self.enqueue_answered(done, move |state, done| {
             let at = version.at;
             if at.position < next_position(state.outline.purged()) {
-                return Item::Barrier(done);
+                return WriterQueueItem::Barrier(done);
             }
             let kept = state.outline.contains(at);
             if kept {
@@ -217,7 +220,7 @@ impl Log {
                 shared.forget_holes(|hole| hole.last <= at.position);
             } else {
                 state.outline.reset(Some(at));
-                state.versions = Versions::new(vec![version.clone()]);
+                state.versions = StateVersions::new(vec![version.clone()]);
                 state.ring.clear();
                 state.durable = None;
                 shared.forget_holes(|_| true);
@@ -225,7 +228,7 @@ impl Log {
             shared
                 .queued_bytes
                 .fetch_add(version.bytes.len(), Ordering::Relaxed);
-            Item::Snapshot {
+            WriterQueueItem::Snapshot {
                 version,
                 chain,
                 kept,
@@ -276,7 +279,7 @@ impl Log {
 
     /// The versions of the replicated state, oldest first. If the first one is at or below the
     /// purge mark, it serves as Raft's snapshot.
-    pub fn versions(&self) -> Vec<Version> {
+    pub fn versions(&self) -> Vec<StateVersion> {
         self.shared.state.lock().versions.as_slice().to_vec()
     }
 
@@ -442,7 +445,7 @@ impl Log {
     }
 
     /// Disk space of the synced entries above a position. The result may be too low; the error is
-    /// smaller than [`crate::Options::index_step_bytes`] plus one frame.
+    /// smaller than [`crate::LogOptions::index_step_bytes`] plus one frame.
     pub fn bytes_above(&self, position: u64) -> u64 {
         self.shared.index.read().bytes_above(position)
     }
@@ -484,7 +487,11 @@ impl Log {
         drop(self.shared.patching.lock());
     }
 
-    fn enqueue_answered(&self, done: Done, make: impl FnOnce(&mut State, Done) -> Item) {
+    fn enqueue_answered(
+        &self,
+        done: DoneCallback,
+        make: impl FnOnce(&mut QueuedLogState, DoneCallback) -> WriterQueueItem,
+    ) {
         let refused = {
             let mut state = self.shared.state.lock();
             if let Some(why) = &state.failed {
@@ -493,7 +500,7 @@ impl Log {
                 io::Error::other("the log is closed")
             } else {
                 let item = make(&mut state, done);
-                if matches!(item, Item::Snapshot { .. }) {
+                if matches!(item, WriterQueueItem::Snapshot { .. }) {
                     state.rewinds_queued += 1;
                 }
                 state.queue.push_back(item);
@@ -506,7 +513,10 @@ impl Log {
 
     /// Enqueues a request that has no callback. A request that contradicts the log is a bug in the
     /// caller: the log stops with a fatal error, because a guess could lose entries.
-    fn enqueue(&self, make: impl FnOnce(&Shared, &mut State) -> Result<Option<Item>, String>) {
+    fn enqueue(
+        &self,
+        make: impl FnOnce(&LogShared, &mut QueuedLogState) -> Result<Option<WriterQueueItem>, String>,
+    ) {
         let result = {
             let mut state = self.shared.state.lock();
             if state.failed.is_some() || state.closing {
@@ -514,7 +524,10 @@ impl Log {
             }
             make(&self.shared, &mut state).map(|item| {
                 let Some(item) = item else { return };
-                if matches!(item, Item::Truncate(_) | Item::Purge(_)) {
+                if matches!(
+                    item,
+                    WriterQueueItem::Truncate(_) | WriterQueueItem::Purge(_)
+                ) {
                     state.rewinds_queued += 1;
                 }
                 state.queue.push_back(item);
@@ -527,7 +540,7 @@ impl Log {
     }
 }
 
-impl Outline {
+impl LogOutline {
     /// Adds appended entries, or returns an error if they do not continue the log.
     fn take(&mut self, first: LogId, entries: &[LogEntry]) -> io::Result<()> {
         let mut trial_last = self.last();
@@ -569,23 +582,23 @@ mod tests {
 
     use super::*;
     use crate::disk::fault::FaultDisk;
-    use crate::{Ids, Kind, Opened, Options, Step};
+    use crate::{EntryKind, LogOptions, OpenedLog, OwnerIds, WriterStep};
 
     #[test]
     fn bytes_above_counts_the_entries_after_a_position() {
         const ENTRY_BYTES: u64 = 10_000;
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
-        let options = Options {
+        let options = LogOptions {
             segment_bytes: 128 << 10,
             index_step_bytes: 16 << 10,
-            ..Options::default()
+            ..LogOptions::default()
         };
         let opened = crate::open(FaultDisk::new(5).mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready {
+        let Ok(OpenedLog::Ready {
             log, mut writer, ..
         }) = opened
         else {
@@ -595,11 +608,11 @@ mod tests {
         for position in 1..=50 {
             let entry = LogEntry::new(
                 LogId::new(1, position),
-                Kind::Entry,
+                EntryKind::Entry,
                 vec![7; ENTRY_BYTES as usize],
             );
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(batch) = writer.take() else {
+            let WriterStep::Write(batch) = writer.take() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&batch);

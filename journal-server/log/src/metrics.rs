@@ -2,7 +2,7 @@
 
 use proto::metric::{Counter, Gauge, Histogram};
 
-use crate::types::{Ids, Options};
+use crate::types::{LogOptions, OwnerIds};
 
 proto::declare_metrics! {
     /// The metrics of a log.
@@ -25,7 +25,7 @@ proto::declare_metrics! {
     Gauge journal_segment_scrub_progress_ratio(journal) "Completed share of the scrubber's current pass";
 }
 
-pub(crate) struct Metrics {
+pub(crate) struct LogMetrics {
     pub sync_seconds: Histogram,
     pub write_seconds: Histogram,
     pub batch_bytes: Histogram,
@@ -44,12 +44,12 @@ pub(crate) struct Metrics {
     pub scrub_progress: Gauge,
 }
 
-impl Metrics {
-    pub(crate) fn new(ids: &Ids, options: &Options) -> Self {
+impl LogMetrics {
+    pub(crate) fn new(ids: &OwnerIds, options: &LogOptions) -> Self {
         let journal = options
             .metrics_label
             .map_or_else(|| ids.group.to_string(), str::to_owned);
-        Metrics {
+        LogMetrics {
             sync_seconds: journal_segment_sync_seconds.series([&journal]),
             write_seconds: journal_segment_write_seconds.series([&journal]),
             batch_bytes: journal_segment_batch_bytes.series([&journal]),
@@ -68,7 +68,7 @@ impl Metrics {
     }
 }
 
-impl std::fmt::Debug for Metrics {
+impl std::fmt::Debug for LogMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Metrics")
     }

@@ -1,5 +1,5 @@
 //! Opens a log: runs crash recovery, then builds the log, its writer and its keeper. If recovery
-//! finds damage, returns a [`Damaged`] log instead, which waits for repair.
+//! finds damage, returns a [`DamagedLog`] log instead, which waits for repair.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -12,35 +12,40 @@ use tokio::sync::{Notify, watch};
 use crate::disk::Fs;
 use crate::format::SUB_INCARNATION;
 use crate::log::Log;
-use crate::metrics::Metrics;
+use crate::metrics::LogMetrics;
 use crate::read::chain_at;
-use crate::recover::continuation::{Continuation, LogLocation};
-use crate::recover::replay::Replay;
-use crate::recover::{Report, recover};
-use crate::repair::damaged::Damaged;
-use crate::shared::preallocated::Preallocated;
-use crate::shared::ring::Ring;
-use crate::shared::{KeeperWakeup, Shared, State};
-use crate::types::{Error, Ids, Options};
-use crate::write::Writer;
-use crate::write::keeper::Keeper;
+use crate::recover::continuation::{LogLocation, WriterContinuation};
+use crate::recover::replay::SegmentReplay;
+use crate::recover::{LogRecoveryReport, recover};
+use crate::repair::damaged::DamagedLog;
+use crate::shared::preallocated::PreallocatedSegment;
+use crate::shared::ring::EntryRing;
+use crate::shared::{KeeperWakeup, LogShared, QueuedLogState};
+use crate::types::{Error, LogOptions, OwnerIds};
+use crate::write::LogWriter;
+use crate::write::keeper::SegmentKeeper;
 use crate::write::layout::FrameLayout;
 use crate::write::ops::DiskOps;
 
 /// An opened journal: ready, or damaged and in need of repair from its peers.
 #[expect(clippy::large_enum_variant, reason = "a journal is opened once")]
-pub enum Opened {
+pub enum OpenedLog {
     Ready {
         log: Log,
-        writer: Writer,
-        keeper: Keeper,
-        report: Report,
+        writer: LogWriter,
+        keeper: SegmentKeeper,
+        report: LogRecoveryReport,
     },
-    Damaged(Damaged),
+    Damaged(DamagedLog),
 }
 
-/// Opens the journal in `dir`. Creates it if it does not exist and [`Options::create`] allows that.
-pub fn open(fs: Arc<dyn Fs>, dir: &Path, ids: Ids, options: Options) -> Result<Opened, Error> {
+/// Opens the journal in `dir`. Creates it if it does not exist and [`LogOptions::create`] allows that.
+pub fn open(
+    fs: Arc<dyn Fs>,
+    dir: &Path,
+    ids: OwnerIds,
+    options: LogOptions,
+) -> Result<OpenedLog, Error> {
     open_at(LogLocation {
         fs,
         dir: dir.to_owned(),
@@ -50,17 +55,19 @@ pub fn open(fs: Arc<dyn Fs>, dir: &Path, ids: Ids, options: Options) -> Result<O
     })
 }
 
-fn open_at(location: LogLocation) -> Result<Opened, Error> {
+fn open_at(location: LogLocation) -> Result<OpenedLog, Error> {
     let (replay, unused) = recover(&location)?;
     if !replay.open_holes.is_empty() || replay.state_lost {
-        return Ok(Opened::Damaged(Damaged::new(location, replay, unused)));
+        return Ok(OpenedLog::Damaged(DamagedLog::new(
+            location, replay, unused,
+        )));
     }
     start(location, replay, unused)
 }
 
-impl Damaged {
+impl DamagedLog {
     /// Runs crash recovery again, and opens the log.
-    pub fn reopen(self) -> Result<Opened, Error> {
+    pub fn reopen(self) -> Result<OpenedLog, Error> {
         open_at(self.location)
     }
 }
@@ -68,10 +75,10 @@ impl Damaged {
 /// Writes the start of a new incarnation to disk, and builds the log.
 fn start(
     location: LogLocation,
-    mut replay: Replay,
-    unused: Option<(u64, Preallocated)>,
-) -> Result<Opened, Error> {
-    let recovered: Arc<OnceLock<Weak<Shared>>> = Arc::default();
+    mut replay: SegmentReplay,
+    unused: Option<(u64, PreallocatedSegment)>,
+) -> Result<OpenedLog, Error> {
+    let recovered: Arc<OnceLock<Weak<LogShared>>> = Arc::default();
     let lookup = {
         let recovered = recovered.clone();
         Box::new(
@@ -83,7 +90,7 @@ fn start(
             },
         )
     };
-    let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, true);
+    let mut continuation = WriterContinuation::on(&location, &mut replay, unused, lookup, true);
     // Begin the new incarnation with a State frame. (If `opened` is true, a new segment was just
     // begun, and already starts with such a frame.) The frame records the recovered state, so the
     // next recovery cannot bring back what this recovery has dropped. The frame also proves that
@@ -98,7 +105,7 @@ fn start(
     continuation
         .write(begin_incarnation)
         .map_err(location.writing())?;
-    let Continuation {
+    let WriterContinuation {
         layout,
         preallocator,
         mut index,
@@ -111,14 +118,14 @@ fn start(
 
     let registers = &layout.registers;
     let last = registers.outline.last();
-    let state = State {
+    let state = QueuedLogState {
         outline: registers.outline.clone(),
         vote: registers.vote,
         versions: registers.versions.clone(),
         hints: Default::default(),
         queue: Default::default(),
         rewinds_queued: 0,
-        ring: Ring::new(
+        ring: EntryRing::new(
             location.options.ring_bytes,
             location.options.ring_budget.clone(),
         ),
@@ -134,9 +141,9 @@ fn start(
         parked: false,
     };
     let report = replay.report;
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(LogShared {
         ids: location.ids,
-        metrics: Metrics::new(&location.ids, &location.options),
+        metrics: LogMetrics::new(&location.ids, &location.options),
         options: location.options,
         state: Mutex::new(state),
         wake: Condvar::new(),
@@ -161,10 +168,10 @@ fn start(
     let log = Log {
         shared: shared.clone(),
     };
-    let keeper = Keeper::new(shared.clone());
-    Ok(Opened::Ready {
+    let keeper = SegmentKeeper::new(shared.clone());
+    Ok(OpenedLog::Ready {
         log,
-        writer: Writer::new(shared, layout),
+        writer: LogWriter::new(shared, layout),
         keeper,
         report,
     })

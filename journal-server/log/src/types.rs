@@ -52,7 +52,7 @@ pub struct Vote {
 /// The type of an entry. The numbers are on disk and on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum Kind {
+pub enum EntryKind {
     Blank = 0,
     Entry = 1,
     Urgent = 2,
@@ -60,14 +60,14 @@ pub enum Kind {
     Membership = 4,
 }
 
-impl Kind {
-    pub fn from_u8(byte: u8) -> Option<Kind> {
+impl EntryKind {
+    pub fn from_u8(byte: u8) -> Option<EntryKind> {
         Some(match byte {
-            0 => Kind::Blank,
-            1 => Kind::Entry,
-            2 => Kind::Urgent,
-            3 => Kind::Control,
-            4 => Kind::Membership,
+            0 => EntryKind::Blank,
+            1 => EntryKind::Entry,
+            2 => EntryKind::Urgent,
+            3 => EntryKind::Control,
+            4 => EntryKind::Membership,
             _ => return None,
         })
     }
@@ -80,12 +80,12 @@ impl Kind {
 /// from one entry to the next. `writer` is the name in the client's certificate, and is empty
 /// without TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stamp {
+pub struct EntryStamp {
     time_ms: u64,
     writer: Arc<str>,
 }
 
-impl Stamp {
+impl EntryStamp {
     /// The latest time that fits into the six bytes on disk: about 8,900 years after 1970.
     pub const TIME_MS_MAX: u64 = (1 << 48) - 1;
     /// Maximum length of a writer's name in bytes, because the length is stored in one byte.
@@ -93,14 +93,14 @@ impl Stamp {
 
     /// Creates a stamp that fits the format: clamps the time to `TIME_MS_MAX` and truncates the
     /// name to `WRITER_BYTES_MAX`.
-    pub fn new(time_ms: u64, writer: Arc<str>) -> Stamp {
+    pub fn new(time_ms: u64, writer: Arc<str>) -> EntryStamp {
         let end = writer.floor_char_boundary(Self::WRITER_BYTES_MAX);
         let writer = if end < writer.len() {
             writer[..end].into()
         } else {
             writer
         };
-        Stamp {
+        EntryStamp {
             time_ms: time_ms.min(Self::TIME_MS_MAX),
             writer,
         }
@@ -163,31 +163,31 @@ impl<T: Into<Arc<str>>> FromIterator<T> for WriterTable {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     pub id: LogId,
-    pub kind: Kind,
+    pub kind: EntryKind,
     pub crc: u32,
-    pub stamp: Stamp,
+    pub stamp: EntryStamp,
     pub body: Bytes,
 }
 
 impl LogEntry {
-    pub fn new(id: LogId, kind: Kind, body: impl Into<Bytes>) -> Self {
+    pub fn new(id: LogId, kind: EntryKind, body: impl Into<Bytes>) -> Self {
         let body = body.into();
         LogEntry {
             id,
             kind,
             crc: crc32fast::hash(&body),
-            stamp: Stamp::default(),
+            stamp: EntryStamp::default(),
             body,
         }
     }
 
-    pub fn stamped(self, stamp: Stamp) -> Self {
+    pub fn stamped(self, stamp: EntryStamp) -> Self {
         LogEntry { stamp, ..self }
     }
 
     /// Whether a client appended the entry. Readers of a journal see no other entries.
     pub fn is_from_client(&self) -> bool {
-        matches!(self.kind, Kind::Entry | Kind::Urgent)
+        matches!(self.kind, EntryKind::Entry | EntryKind::Urgent)
     }
 
     /// The size of the entry as all byte limits count it: the body plus a fixed overhead.
@@ -198,10 +198,10 @@ impl LogEntry {
 
 /// Extends the checksum `chain` by one entry. The result depends only on the entries up to `id`, so
 /// all nodes compute the same checksum for the same log id. The chain of a new, empty log is 0.
-pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) -> u64 {
+pub fn chain_next(chain: u64, id: LogId, kind: EntryKind, crc: u32, stamp: &EntryStamp) -> u64 {
     const FIXED_BYTES: usize = 37;
     let writer = stamp.writer.as_bytes();
-    let mut bytes = [0u8; FIXED_BYTES + Stamp::WRITER_BYTES_MAX];
+    let mut bytes = [0u8; FIXED_BYTES + EntryStamp::WRITER_BYTES_MAX];
     bytes[0..8].copy_from_slice(&chain.to_le_bytes());
     bytes[8..16].copy_from_slice(&id.position.to_le_bytes());
     bytes[16..24].copy_from_slice(&id.term.to_le_bytes());
@@ -217,27 +217,27 @@ pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) ->
 /// all entries up to such a mark, so it cannot compute their checksum, and starts a new chain at
 /// the mark.
 pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
-    chain_next(0, mark, Kind::Blank, 0, &Stamp::default())
+    chain_next(0, mark, EntryKind::Blank, 0, &EntryStamp::default())
 }
 
 /// One version of the replicated state and membership, in force from `at` on. The log does not
 /// interpret the bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Version {
+pub struct StateVersion {
     pub at: LogId,
     pub bytes: Bytes,
 }
 
 /// The owner of the segments. Frames of other clusters, nodes or groups are never accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ids {
+pub struct OwnerIds {
     pub cluster: u128,
     pub node: u64,
     pub group: u64,
 }
 
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct LogOptions {
     /// Size in bytes to which a segment is preallocated. A segment grows beyond it if a frame does
     /// not fit.
     pub segment_bytes: u64,
@@ -280,7 +280,7 @@ pub struct Options {
     pub name: Arc<str>,
 }
 
-impl Options {
+impl LogOptions {
     /// Whether a log with this many written bytes should have a preallocated segment. A smaller log
     /// gets none, so that a quiet journal takes only the space of its frames. That slows no write,
     /// because the keeper still has three quarters of a segment's time to prepare the next one.
@@ -371,9 +371,9 @@ pub trait PurgedSegments: fmt::Debug + Send + Sync {
     fn offer(&self, segment: &SegmentFile);
 }
 
-impl Default for Options {
+impl Default for LogOptions {
     fn default() -> Self {
-        Options {
+        LogOptions {
             segment_bytes: 64 << 20,
             preallocate: true,
             preallocate_batch_bytes: 16 << 10,
@@ -397,7 +397,7 @@ impl Default for Options {
 /// The completion callback of a request, called once. The exception is [`crate::Log::append`]: if
 /// one sync covers several appends, only the newest append's callback is called, and the others are
 /// dropped.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub type DoneCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Positions that were synced on this node and cannot be read any more.
 #[derive(Debug, Clone, PartialEq, Eq)]

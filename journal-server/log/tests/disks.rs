@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::fault::{FaultDisk, Loss};
+use journal_log::disk::fault::{FaultDisk, PowerCutLoss};
 use journal_log::disk::real::RealFs;
 use journal_log::disk::{File, Fs};
 use proptest::prelude::*;
@@ -199,7 +199,7 @@ proptest! {
             fault.fs.sync_dir(&fault.dir).unwrap();
         }
         fault.fs.sync_dir(Path::new("/a")).unwrap();
-        disk.crash_with(Loss::ALL, &mut SmallRng::seed_from_u64(seed));
+        disk.crash_with(PowerCutLoss::ALL, &mut SmallRng::seed_from_u64(seed));
         fault.fs = disk.mount();
         prop_assert_eq!(&whole, &fault.contents());
     }

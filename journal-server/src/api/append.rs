@@ -16,7 +16,7 @@ use crate::journal::{AppendStream, Group, OfferedEntry};
 use crate::process::metrics;
 use crate::raft::outcomes::Outcomes;
 use crate::refusal::{Refusal, RefusalReason};
-use journal_log::Stamp;
+use journal_log::EntryStamp;
 
 /// The size of tonic's receive buffers, in bytes. Shorter messages share a buffer, so their
 /// payloads are copied out of it (see `own_small_payloads`).
@@ -174,7 +174,7 @@ impl Session {
         let offered = |entry: wire::Entry| {
             let stamp = entry
                 .origin
-                .map(|origin| Box::new(Stamp::new(origin.time_ms, origin.writer.into())));
+                .map(|origin| Box::new(EntryStamp::new(origin.time_ms, origin.writer.into())));
             OfferedEntry {
                 payload: entry.payload,
                 crc: entry.crc,

@@ -32,7 +32,7 @@ use super::{Group, Leadership, NODE_INFLIGHT_BYTES};
 use crate::process::metrics::{self, Histogram};
 use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
 use crate::refusal::{self, Refusal, RefusalReason};
-use journal_log::{Kind, Stamp};
+use journal_log::{EntryKind, EntryStamp};
 
 /// New entries must wait while a journal's log has more than this many bytes left to write. The
 /// node's byte budget cannot bound these bytes: an entry releases its budget once it is committed,
@@ -49,7 +49,7 @@ pub struct OfferedEntry {
     pub urgent: bool,
     /// The stamp of an entry that is copied from another journal. Other entries are stamped when
     /// they are admitted.
-    pub stamp: Option<Box<Stamp>>,
+    pub stamp: Option<Box<EntryStamp>>,
 }
 
 impl OfferedEntry {
@@ -303,7 +303,7 @@ impl AppendStream {
         };
         let message = UndecidedMessage::hold(permit, &self.group.undecided);
         let stamp = match group.entry_time_ms() {
-            Ok(time_ms) => Stamp::new(time_ms, self.writer.clone()),
+            Ok(time_ms) => EntryStamp::new(time_ms, self.writer.clone()),
             Err(why) => return self.end(why),
         };
         let mut feed = Vec::with_capacity(entries.len());
@@ -317,9 +317,9 @@ impl AppendStream {
             let slot = self.outcomes.issue(entry.weight(), message.clone());
             // A follower that is short of space decides by the kind, too.
             let kind = if group.intake().is_urgent(&entry) {
-                Kind::Urgent
+                EntryKind::Urgent
             } else {
-                Kind::Entry
+                EntryKind::Entry
             };
             let stamp = entry.stamp.map_or_else(|| stamp.clone(), |copied| *copied);
             feed.push((slot, kind, entry.crc, stamp, entry.payload));

@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use journal_log::{Kind, LogEntry, Stamp};
+use journal_log::{EntryKind, EntryStamp, LogEntry};
 use tokio::sync::RwLockReadGuard;
 
 use super::{Group, Leadership};
@@ -62,9 +62,9 @@ impl Group {
         let body = state::encode_command(&Command::Close);
         let entry = (
             outcomes.issue(0, Arc::new(())),
-            Kind::Control,
+            EntryKind::Control,
             crc32fast::hash(&body),
-            Stamp::default(),
+            EntryStamp::default(),
             body,
         );
         self.replica.propose(term, vec![entry], &outcomes).await;
@@ -111,7 +111,8 @@ impl Group {
 
 /// Whether this entry closes its journal.
 pub(super) fn is_closing(entry: &LogEntry) -> bool {
-    entry.kind == Kind::Control && matches!(state::decode_command(&entry.body), Ok(Command::Close))
+    entry.kind == EntryKind::Control
+        && matches!(state::decode_command(&entry.body), Ok(Command::Close))
 }
 
 #[cfg(test)]

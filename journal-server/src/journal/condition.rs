@@ -24,7 +24,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 
-use journal_log::Kind;
+use journal_log::EntryKind;
 
 use super::Group;
 use crate::raft::outcomes::{AppendOutcomes, Settled};
@@ -149,7 +149,7 @@ impl Condition {
             let entries = read.map_err(|error| unreadable(error.to_string()))?;
             if let Some(entry) = entries
                 .iter()
-                .find(|entry| matches!(entry.kind, Kind::Entry | Kind::Urgent))
+                .find(|entry| matches!(entry.kind, EntryKind::Entry | EntryKind::Urgent))
             {
                 return Err(conflict(
                     &format!("the journal has an entry at position {}", entry.id.position),
@@ -274,7 +274,7 @@ mod tests {
         let outcomes = Arc::new(AppendOutcomes::default());
         let entry = (
             outcomes.issue(0, Arc::new(())),
-            Kind::Entry,
+            EntryKind::Entry,
             0,
             Default::default(),
             Default::default(),
@@ -333,7 +333,7 @@ mod tests {
         let (_shared, group) = test_group::open().await;
         let term = group.status().term;
         let at = group.progress().tail;
-        let blank = |position| LogEntry::new(LogId::new(term, position), Kind::Blank, "");
+        let blank = |position| LogEntry::new(LogId::new(term, position), EntryKind::Blank, "");
         let end = at + SCAN_POSITIONS_MAX + SCAN_BYTES as u64 / 8;
         group
             .replica

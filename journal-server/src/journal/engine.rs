@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Shared;
 use crate::process::env::{BlockingMode, Env};
-use journal_log::{self, Keeper, Log, WriteBatch, Writer};
+use journal_log::{self, Log, LogWriter, SegmentKeeper, WriteBatch};
 
 pub(super) struct Engine {
     env: Env,
@@ -28,8 +28,8 @@ impl Engine {
         shared: &Arc<Shared>,
         id: u64,
         log: Log,
-        writer: Writer,
-        keeper: Keeper,
+        writer: LogWriter,
+        keeper: SegmentKeeper,
     ) -> std::io::Result<Engine> {
         let engine = Engine {
             env: shared.env.clone(),

@@ -49,7 +49,7 @@ use crate::raft::progress::{Progress, ProgressTracker};
 use crate::raft::{self, CommandError, ConfirmedTail, Parts, Replica, ReplicaStatus, Role};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{Command, GroupState, Member, Outcome};
-use journal_log::{self, Ids, Keeper, Log, Opened, Options, Writer};
+use journal_log::{self, Log, LogOptions, LogWriter, OpenedLog, OwnerIds, SegmentKeeper};
 
 pub struct Group {
     id: u64,
@@ -105,7 +105,7 @@ impl Group {
     pub async fn open(
         shared: Arc<Shared>,
         id: u64,
-        mut options: Options,
+        mut options: LogOptions,
         genesis: GroupState,
         voters: BTreeMap<u64, Member>,
         lost: mpsc::Sender<u64>,
@@ -608,11 +608,11 @@ impl Group {
 async fn open_log(
     shared: &Arc<Shared>,
     id: u64,
-    options: &Options,
+    options: &LogOptions,
     opening: &Opening<'_>,
-) -> anyhow::Result<(Log, Writer, Keeper)> {
+) -> anyhow::Result<(Log, LogWriter, SegmentKeeper)> {
     let dir = shared.identity.group_dir(JournalId(id));
-    let ids = Ids {
+    let ids = OwnerIds {
         cluster: shared.cluster(),
         node: shared.node(),
         group: id,
@@ -622,7 +622,7 @@ async fn open_log(
     // acknowledgements.
     let create = !shared.identity.file().groups.contains_key(&JournalId(id));
     let fs = shared.env.fs.clone();
-    let options = Options {
+    let options = LogOptions {
         create,
         ..options.clone()
     };
@@ -630,13 +630,13 @@ async fn open_log(
     let mut opened = shared.offload().run(open).await?;
     loop {
         match opened {
-            Opened::Ready {
+            OpenedLog::Ready {
                 log,
                 writer,
                 keeper,
                 ..
             } => return Ok((log, writer, keeper)),
-            Opened::Damaged(damaged) => {
+            OpenedLog::Damaged(damaged) => {
                 opened =
                     repair::before_start(shared, id, damaged, opening.give_up, opening.on_wait)
                         .await?;

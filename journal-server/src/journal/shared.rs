@@ -23,7 +23,7 @@ use crate::process::latencies::RecentLatencies;
 use crate::process::offload::Offload;
 use crate::raft::{Peers, Timing};
 use crate::refusal::Refusal;
-use journal_log::Options;
+use journal_log::LogOptions;
 
 /// Bytes of undecided entries that one node accepts, over all its append streams. Above this limit
 /// streams wait, which gives clients backpressure and bounds the node's memory.
@@ -38,7 +38,7 @@ pub const RINGS_MAX: usize = 16;
 pub struct Shared {
     pub env: Env,
     pub identity: Identity,
-    pub options: Options,
+    pub options: LogOptions,
     pub timing: Timing,
     pub peers: Arc<Peers>,
     pub admission: Arc<dyn Admission>,

@@ -12,7 +12,7 @@ use super::{Group, Intake};
 use crate::raft::progress::Progress;
 use crate::raft::terms::checksum;
 use crate::refusal::Refusal;
-use journal_log::{Kind, LogEntry};
+use journal_log::{EntryKind, LogEntry};
 
 /// The positions `[from, to)` of a journal, with all client entries among them. Positions that hold
 /// Raft's own entries or control entries do not appear in `entries`.
@@ -206,7 +206,8 @@ impl TailCursor {
                 ..terms.mark(last.id.position)?
             })
         });
-        let is_entry = |entry: &LogEntry| matches!(entry.kind, Kind::Entry | Kind::Urgent);
+        let is_entry =
+            |entry: &LogEntry| matches!(entry.kind, EntryKind::Entry | EntryKind::Urgent);
         let entries = read.into_iter().filter(is_entry).collect();
         self.next = to;
         Ok(Run {

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use bytes::Bytes;
-use journal_log::Options;
+use journal_log::LogOptions;
 use journal_log::disk::fault::FaultDisk;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -75,9 +75,9 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
     let shared = Arc::new(Shared {
         env,
         identity,
-        options: Options {
+        options: LogOptions {
             preallocate: false,
-            ..Options::default()
+            ..LogOptions::default()
         },
         timing: Timing {
             heartbeat_ms: 200,

@@ -31,7 +31,7 @@ use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
     Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage, TrimPolicy,
 };
-use journal_log::Options;
+use journal_log::LogOptions;
 
 /// A replica that stops by itself is opened again after a pause, which doubles with each stop. Once
 /// the reopened replica has run for this long, the pause is reset.
@@ -155,7 +155,7 @@ impl Groups {
             give_up: &shared.stop,
             on_wait: &on_wait,
         };
-        let options = Options {
+        let options = LogOptions {
             name: JournalName::SYSTEM.into(),
             ..shared.options.clone()
         };
@@ -579,7 +579,7 @@ impl Groups {
             };
             let voters = record.voters.clone();
             let lost = self.lost.clone();
-            let options = Options {
+            let options = LogOptions {
                 purged_segments: reach::has_history(record)
                     .then(|| self.shared.history.taker_for(id)),
                 ..log_options(&self.shared.options, record)
@@ -765,14 +765,14 @@ impl Groups {
 /// The options of a journal's log. The log of a checkpoint is written once and read rarely, so it
 /// needs no preallocated segment and little memory. All checkpoints share one label in the metrics,
 /// because otherwise each new checkpoint would add a label, every few minutes.
-fn log_options(options: &Options, record: &JournalRecord) -> Options {
-    let options = Options {
+fn log_options(options: &LogOptions, record: &JournalRecord) -> LogOptions {
+    let options = LogOptions {
         name: record.name.as_str().into(),
         ..options.clone()
     };
     match record.checkpoint {
         None => options,
-        Some(_) => Options {
+        Some(_) => LogOptions {
             preallocate: false,
             ring_bytes: options.ring_bytes.min(CHECKPOINT_RING_BYTES),
             metrics_label: Some(CHECKPOINTS_LABEL),

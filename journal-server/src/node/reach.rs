@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use journal_log::{Ids, LogEntry, SegmentFile};
+use journal_log::{LogEntry, OwnerIds, SegmentFile};
 use parking_lot::Mutex;
 use proto::journal::{self as wire, HeldHistory, Span};
 use tokio::sync::oneshot;
@@ -313,7 +313,7 @@ async fn read_once(
         return Ok(Vec::new());
     }
     let id = journal.id();
-    let ids = Ids {
+    let ids = OwnerIds {
         cluster: shared.cluster(),
         node: shared.node(),
         group: checkpoint.unwrap_or(id),

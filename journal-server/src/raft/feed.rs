@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
-use journal_log::{Kind, WriterTable};
+use journal_log::{EntryKind, WriterTable};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use proto::peer;
@@ -101,7 +101,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
             matches!(
                 payload,
                 EntryPayload::Normal(types::Data {
-                    kind: Kind::Entry | Kind::Urgent,
+                    kind: EntryKind::Entry | EntryKind::Urgent,
                     ..
                 })
             )
@@ -191,7 +191,7 @@ pub(super) mod tests {
 
     pub fn request(position: u64) -> AppendEntriesRequest<TypeConfig> {
         let entry =
-            journal_log::LogEntry::new(LogId::new(1, position), journal_log::Kind::Entry, "x");
+            journal_log::LogEntry::new(LogId::new(1, position), journal_log::EntryKind::Entry, "x");
         AppendEntriesRequest {
             vote: types::vote(journal_log::Vote {
                 term: 1,
@@ -235,9 +235,9 @@ pub(super) mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_commit_that_nothing_waits_for_is_held_back() {
         for (kind, has_readers, is_held) in [
-            (Kind::Entry, false, true),
-            (Kind::Entry, true, false),
-            (Kind::Control, false, false),
+            (EntryKind::Entry, false, true),
+            (EntryKind::Entry, true, false),
+            (EntryKind::Control, false, false),
         ] {
             let entry =
                 types::entry(journal_log::LogEntry::new(LogId::new(1, 1), kind, "x")).unwrap();

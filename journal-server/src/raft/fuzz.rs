@@ -25,8 +25,8 @@ pub fn entries(entries: Vec<peer::LogEntry>, writers: Vec<String>) {
         );
         // Memberships and blank entries are encoded anew, so their bytes may differ. Other bodies
         // must not change.
-        if again.kind != journal_log::Kind::Membership as u32
-            && again.kind != journal_log::Kind::Blank as u32
+        if again.kind != journal_log::EntryKind::Membership as u32
+            && again.kind != journal_log::EntryKind::Blank as u32
         {
             assert_eq!((again.crc, again.body), (message.crc, message.body));
         }

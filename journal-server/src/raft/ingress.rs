@@ -469,16 +469,18 @@ mod tests {
     use crate::raft::{Parts, Peers, SenderIdentity, Timing, begin_log};
     use crate::state::{Command, GroupState, Journal, Member};
     use journal_log::disk::fault::FaultDisk;
-    use journal_log::{self, Ids, Kind, Log, LogEntry, LogId, Opened, Options, WriterTable};
+    use journal_log::{
+        self, EntryKind, Log, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterTable,
+    };
 
-    fn open_log(disk: &FaultDisk, options: Options) -> (Log, JoinHandle<()>) {
-        let ids = Ids {
+    fn open_log(disk: &FaultDisk, options: LogOptions) -> (Log, JoinHandle<()>) {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
         let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+        let Ok(OpenedLog::Ready { log, writer, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
         (
@@ -489,10 +491,13 @@ mod tests {
 
     /// Node 1 of a group of three, started from its disk, and the thread of its log writer.
     async fn follower(disk: &FaultDisk) -> (Arc<Replica>, JoinHandle<()>) {
-        follower_with(disk, Options::default()).await
+        follower_with(disk, LogOptions::default()).await
     }
 
-    async fn follower_with(disk: &FaultDisk, options: Options) -> (Arc<Replica>, JoinHandle<()>) {
+    async fn follower_with(
+        disk: &FaultDisk,
+        options: LogOptions,
+    ) -> (Arc<Replica>, JoinHandle<()>) {
         let (log, writer) = open_log(disk, options);
         let sender_identity = SenderIdentity {
             cluster: ClusterId(1),
@@ -549,7 +554,7 @@ mod tests {
     fn entry(
         term: u64,
         position: u64,
-        kind: Kind,
+        kind: EntryKind,
         body: impl Into<bytes::Bytes>,
     ) -> peer::LogEntry {
         types::log_entry_out(
@@ -559,14 +564,14 @@ mod tests {
     }
 
     fn blank(term: u64, position: u64) -> peer::LogEntry {
-        entry(term, position, Kind::Blank, "")
+        entry(term, position, EntryKind::Blank, "")
     }
 
     fn founding() -> peer::LogEntry {
         entry(
             1,
             0,
-            Kind::Membership,
+            EntryKind::Membership,
             prost::Message::encode_to_vec(&types::membership_out(&members())),
         )
     }
@@ -578,7 +583,7 @@ mod tests {
         let trim = entry(
             1,
             4,
-            Kind::Control,
+            EntryKind::Control,
             state::encode_command(&Command::Trim { before: 3 }),
         );
         let request = peer::AppendEntries {
@@ -631,9 +636,9 @@ mod tests {
     #[tokio::test]
     async fn a_stalled_disk_hears_its_leader_and_acknowledges_nothing() {
         let stall = Arc::new(Stall::default());
-        let options = Options {
+        let options = LogOptions {
             sync_watch: Some(stall.clone()),
-            ..Options::default()
+            ..LogOptions::default()
         };
         let (replica, _) = follower_with(&FaultDisk::new(7), options).await;
         let request = |vote| peer::AppendEntries {
@@ -688,7 +693,7 @@ mod tests {
             entry(
                 1,
                 at,
-                Kind::Control,
+                EntryKind::Control,
                 state::encode_command(&Command::Trim { before: at / 2 }),
             )
         };
@@ -732,7 +737,7 @@ mod tests {
     #[tokio::test]
     async fn a_founder_takes_entries_from_where_its_journal_begins() {
         let disk = FaultDisk::new(7);
-        let (log, writer) = open_log(&disk, Options::default());
+        let (log, writer) = open_log(&disk, LogOptions::default());
         let voters = members()
             .nodes()
             .map(|(node, member)| (*node, member.clone()))
@@ -957,7 +962,7 @@ mod tests {
         let members = types::Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
         let members = prost::Message::encode_to_vec(&types::membership_out(&members));
         let (replica, _) = follower(&FaultDisk::new(7)).await;
-        let request = first_request(entry(1, 0, Kind::Membership, members), 100);
+        let request = first_request(entry(1, 0, EntryKind::Membership, members), 100);
         replica.append(request).await.unwrap();
 
         replica.raft.trigger().elect(false).await.unwrap();

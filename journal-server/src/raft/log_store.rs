@@ -25,7 +25,7 @@ use super::notices::Notices;
 use super::types::{self, Entry, LogId, TypeConfig, Vote};
 use crate::process::offload::Offload;
 use crate::raft::progress::ProgressTracker;
-use journal_log::{Kind, Log, LogEntry, LogId as SegmentId};
+use journal_log::{EntryKind, Log, LogEntry, LogId as SegmentId};
 
 /// Limits the entries in one replication request, in bytes. A larger entry travels alone.
 pub const REPLICATE_BYTES_MAX: usize = 1 << 20;
@@ -136,7 +136,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             if let EntryPayload::Normal(data) = &mut entry.payload {
                 data.body = match data.kind {
                     // The copy frees the buffer that the entry was read into.
-                    Kind::Control => Bytes::copy_from_slice(&data.body),
+                    EntryKind::Control => Bytes::copy_from_slice(&data.body),
                     _ => Bytes::new(),
                 };
             }
@@ -233,7 +233,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<LogEntry> = entries.into_iter().map(types::log_entry).collect();
-        if let Some(membership) = entries.iter().rfind(|entry| entry.kind == Kind::Membership) {
+        if let Some(membership) = entries
+            .iter()
+            .rfind(|entry| entry.kind == EntryKind::Membership)
+        {
             self.notices.on_membership(membership.id);
         }
         self.progress.terms.on_append(&entries);
@@ -279,7 +282,7 @@ mod tests {
     use crate::raft::state_machine::StateMachine;
     use crate::state::{Catalogue, GroupState};
     use journal_log::disk::fault::FaultDisk;
-    use journal_log::{self, Ids, Opened, Options};
+    use journal_log::{self, LogOptions, OpenedLog, OwnerIds};
 
     /// Each store is a journal of its own on one disk, with real writer threads.
     struct Builder {
@@ -299,17 +302,17 @@ mod tests {
         async fn build(&self) -> Result<(Open, LogStore, StateMachine), StorageError<TypeConfig>> {
             let group = self.made.fetch_add(1, Ordering::Relaxed) + 1;
             let dir = format!("/{group}");
-            let ids = Ids {
+            let ids = OwnerIds {
                 cluster: 1,
                 node: 1,
                 group,
             };
-            let options = Options {
+            let options = LogOptions {
                 segment_bytes: 64 << 10,
-                ..Options::default()
+                ..LogOptions::default()
             };
             let opened = journal_log::open(self.disk.mount(), Path::new(&dir), ids, options);
-            let Ok(Opened::Ready {
+            let Ok(OpenedLog::Ready {
                 log,
                 writer,
                 keeper,
@@ -347,13 +350,13 @@ mod tests {
     #[tokio::test]
     async fn a_failed_log_commits_no_entry() {
         let disk = FaultDisk::new(7);
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
-        let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+        let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, LogOptions::default());
+        let Ok(OpenedLog::Ready { log, writer, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
         journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
@@ -365,7 +368,11 @@ mod tests {
             Offload::Inline,
         );
         let entry = |term, position| {
-            journal_log::LogEntry::new(SegmentId::new(term, position), journal_log::Kind::Blank, "")
+            journal_log::LogEntry::new(
+                SegmentId::new(term, position),
+                journal_log::EntryKind::Blank,
+                "",
+            )
         };
         let append = async |entries| {
             let (done, answered) = oneshot::channel();
@@ -381,8 +388,8 @@ mod tests {
             .unwrap();
         let before = progress.get();
 
-        disk.fail(journal_log::disk::fault::Fault::eio(
-            journal_log::disk::fault::Op::Write,
+        disk.fail(journal_log::disk::fault::DiskFault::eio(
+            journal_log::disk::fault::DiskOpKind::Write,
             0,
         ));
         append(vec![entry(1, 3)]).await.unwrap_err();
@@ -405,7 +412,7 @@ mod tests {
     }
 
     fn unwritten_store() -> LogStore {
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
@@ -414,9 +421,9 @@ mod tests {
             FaultDisk::new(7).mount(),
             Path::new("/1"),
             ids,
-            Options::default(),
+            LogOptions::default(),
         );
-        let Ok(Opened::Ready { log, .. }) = opened else {
+        let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
         LogStore::new(
@@ -431,7 +438,7 @@ mod tests {
         let body = vec![7; bytes];
         let entry = journal_log::LogEntry::new(
             SegmentId::new(term, position),
-            journal_log::Kind::Entry,
+            journal_log::EntryKind::Entry,
             body,
         );
         types::entry(entry).unwrap()
@@ -532,13 +539,13 @@ mod tests {
     #[tokio::test]
     async fn a_commit_is_readable_before_it_is_applied() {
         let disk = FaultDisk::new(7);
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
-        let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, Options::default());
-        let Ok(Opened::Ready { log, .. }) = opened else {
+        let opened = journal_log::open(disk.mount(), Path::new("/1"), ids, LogOptions::default());
+        let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
         let progress = Arc::new(ProgressTracker::new(1));

@@ -93,13 +93,13 @@ use crate::raft::outcomes::AppendOutcomes;
 use crate::raft::progress::ProgressTracker;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, Command, GroupState, GroupView, Member, MemberStep, Outcome};
-use journal_log::{Kind, Log, LogEntry, Stamp, Version};
+use journal_log::{EntryKind, EntryStamp, Log, LogEntry, StateVersion};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// An entry for [`Replica::propose`]: its slot in the stream's outcomes, its kind, checksum, stamp
 /// and payload.
-pub type Proposal = (u64, Kind, u32, Stamp, Bytes);
+pub type Proposal = (u64, EntryKind, u32, EntryStamp, Bytes);
 
 /// The shortest lease. It outlasts the pauses of a starved machine, and round trips of a second.
 /// Most failovers do not wait for it (`suspicion.rs`).
@@ -353,9 +353,9 @@ impl Replica {
     pub async fn command(&self, command: &Command) -> Result<Outcome, CommandError> {
         let body = state::encode_command(command);
         let data = Data {
-            kind: Kind::Control,
+            kind: EntryKind::Control,
             crc: crc32fast::hash(&body),
-            stamp: Stamp::default(),
+            stamp: EntryStamp::default(),
             body,
         };
         match self.raft.client_write(data).await {
@@ -726,7 +726,7 @@ pub enum CommandError {
 /// returns the next entries starting at `from`, and a list of unreadable positions.
 pub fn voters_below(
     position: u64,
-    versions: &[Version],
+    versions: &[StateVersion],
     read: impl Fn(u64) -> (Vec<LogEntry>, Vec<u64>),
 ) -> io::Result<Vec<BTreeSet<u64>>> {
     let version = versions
@@ -749,7 +749,7 @@ pub fn voters_below(
         at = last.id.position + 1;
         for entry in entries
             .into_iter()
-            .filter(|entry| entry.kind == Kind::Membership)
+            .filter(|entry| entry.kind == EntryKind::Membership)
         {
             if let EntryPayload::Membership(membership) = types::entry(entry)?.payload {
                 voters = membership.get_joint_config().clone();
@@ -816,11 +816,11 @@ mod tests {
 
     use super::*;
     use journal_log::disk::fault::FaultDisk;
-    use journal_log::{self, Ids, LogEntry, LogId, Opened, Options};
+    use journal_log::{self, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds};
 
     #[test]
     fn lag_is_measured_in_bytes_and_entries() {
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
@@ -829,13 +829,18 @@ mod tests {
             FaultDisk::new(7).mount(),
             Path::new("/1"),
             ids,
-            Options::default(),
+            LogOptions::default(),
         );
-        let Ok(Opened::Ready { log, .. }) = opened else {
+        let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
-        let entry =
-            |at| LogEntry::new(LogId::new(1, at), Kind::Entry, vec![7; CAUGHT_UP_BYTES / 9]);
+        let entry = |at| {
+            LogEntry::new(
+                LogId::new(1, at),
+                EntryKind::Entry,
+                vec![7; CAUGHT_UP_BYTES / 9],
+            )
+        };
         log.append((0..10).map(entry).collect(), Box::new(|_| ()));
         let little = |from| is_lag_small(&log, from, 10);
         assert_eq!(

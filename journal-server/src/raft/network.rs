@@ -613,11 +613,11 @@ mod tests {
     use crate::raft::fake_peer::{self, FakePeer};
     use crate::raft::feed::tests::request;
     use journal_log::disk::fault::FaultDisk;
-    use journal_log::{Ids, LogId, Opened, Options};
+    use journal_log::{LogId, LogOptions, OpenedLog, OwnerIds};
 
     /// Creates the link from the leader of term 1 to a follower.
     async fn link_to(follower: &FakePeer) -> Link {
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
@@ -626,9 +626,9 @@ mod tests {
             FaultDisk::new(7).mount(),
             Path::new("/1"),
             ids,
-            Options::default(),
+            LogOptions::default(),
         );
-        let Ok(Opened::Ready { log, .. }) = opened else {
+        let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
         let member = Member::separate("n2", follower.serve().await);

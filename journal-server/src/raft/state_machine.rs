@@ -39,7 +39,7 @@ use super::types::{self, LogId, Membership, StoredMembership, TypeConfig};
 use crate::process::offload::Offload;
 use crate::raft::progress::ProgressTracker;
 use crate::state::{self, BadState, GroupMembers, GroupState, Outcome};
-use journal_log::{self, Kind, Log, Version};
+use journal_log::{self, EntryKind, Log, StateVersion};
 
 /// After a trim, the state is saved as a version only once the last version is at least this many
 /// positions old. Without this limit, a program that trims after each append would fill memory and
@@ -150,7 +150,7 @@ impl StateMachine {
                 self.membership = StoredMembership::new(Some(id), membership);
                 (Outcome::Nothing, true)
             }
-            EntryPayload::Normal(data) if data.kind == Kind::Control => {
+            EntryPayload::Normal(data) if data.kind == EntryKind::Control => {
                 match state::decode_command(&data.body) {
                     Ok(command) => {
                         let mut next = GroupState::clone(&self.state.borrow());
@@ -200,7 +200,7 @@ impl StateMachine {
                     .position
                     .saturating_add(TRIM_VERSION_DISTANCE);
         if !is_saved && is_due {
-            self.log.save_version(Version {
+            self.log.save_version(StateVersion {
                 at,
                 bytes: self.with_terms(at, &self.version()),
             });
@@ -416,7 +416,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .last_log_id
             .ok_or_else(|| io::Error::other("a snapshot without a position"))?;
         let (state, membership) = decode(&snapshot.version)?;
-        let version = Version {
+        let version = StateVersion {
             at: types::segment_id(&at),
             bytes: snapshot.version.clone(),
         };
@@ -485,7 +485,7 @@ pub async fn begin_log(
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;
     let membership = StoredMembership::new(Some(types::log_id(at)), membership);
     let (done, written) = oneshot::channel();
-    let version = Version {
+    let version = StateVersion {
         at,
         bytes: encode(genesis, &membership),
     };

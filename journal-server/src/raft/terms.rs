@@ -12,7 +12,7 @@
 //! not.
 
 use futures::FutureExt;
-use journal_log::{Kind, Log, LogEntry};
+use journal_log::{EntryKind, Log, LogEntry};
 use parking_lot::Mutex;
 use proto::peer::{Branch, TermStart};
 use proto::{BranchMark, Position};
@@ -70,7 +70,7 @@ impl Terms {
         if entries.last().is_some_and(|last| last.id.term > newest) {
             let starts = entries
                 .iter()
-                .filter(|entry| entry.kind == Kind::Blank && entry.id.term > newest);
+                .filter(|entry| entry.kind == EntryKind::Blank && entry.id.term > newest);
             terms.extend(starts.map(|it| TermStart {
                 term: it.id.term,
                 position: it.id.position,
@@ -318,7 +318,8 @@ mod tests {
         assert_eq!(terms.differs_from(mark(1, 99, 7), None), None);
         assert_eq!(terms.differs_from(mark(1, 150, 7), None), Some(100));
         assert_eq!(terms.differs_from(mark(100, 110, 5), None), Some(100));
-        let written_twice = LogEntry::new(journal_log::LogId::new(1, 99), Kind::Entry, "other");
+        let written_twice =
+            LogEntry::new(journal_log::LogId::new(1, 99), EntryKind::Entry, "other");
         assert_eq!(
             terms.differs_from(mark(1, 99, 7), Some(&written_twice)),
             Some(99)

@@ -15,7 +15,7 @@ use proto::peer;
 use super::responder::Responder;
 use super::runtime::{Runtime, nonce};
 use crate::state::{Member, Outcome, member_in, member_out};
-use journal_log::{self, Kind, Stamp, WriterTable};
+use journal_log::{self, EntryKind, EntryStamp, WriterTable};
 
 /// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at
 /// most one leader.
@@ -60,10 +60,10 @@ pub(super) type WriteResult = Result<
 /// The payload of an entry that is not a membership.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Data {
-    /// Any kind except [`Kind::Membership`].
-    pub kind: Kind,
+    /// Any kind except [`EntryKind::Membership`].
+    pub kind: EntryKind,
     pub crc: u32,
-    pub stamp: Stamp,
+    pub stamp: EntryStamp,
     pub body: Bytes,
 }
 
@@ -125,7 +125,7 @@ pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
         // Only a new leader has such a payload, once: `entry` never returns it. The body is the
         // nonce of its term.
         EntryPayload::Blank => {
-            journal_log::LogEntry::new(id, Kind::Blank, nonce().to_le_bytes().to_vec())
+            journal_log::LogEntry::new(id, EntryKind::Blank, nonce().to_le_bytes().to_vec())
         }
         EntryPayload::Normal(Data {
             kind,
@@ -141,7 +141,7 @@ pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
         },
         EntryPayload::Membership(membership) => journal_log::LogEntry::new(
             id,
-            Kind::Membership,
+            EntryKind::Membership,
             membership_out(&membership).encode_to_vec(),
         ),
     }
@@ -149,7 +149,7 @@ pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
 
 pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
     let payload = match entry.kind {
-        Kind::Blank | Kind::Entry | Kind::Urgent | Kind::Control => {
+        EntryKind::Blank | EntryKind::Entry | EntryKind::Urgent | EntryKind::Control => {
             let journal_log::LogEntry {
                 kind,
                 crc,
@@ -164,7 +164,7 @@ pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
                 body,
             })
         }
-        Kind::Membership => {
+        EntryKind::Membership => {
             let wire = peer::Membership::decode(entry.body).map_err(io::Error::other)?;
             EntryPayload::Membership(membership_in(wire).map_err(io::Error::other)?)
         }
@@ -268,7 +268,7 @@ pub fn log_entry_in(
         term: from.term,
         position: from.position,
     })?);
-    let kind = u8::try_from(from.kind).ok().and_then(Kind::from_u8);
+    let kind = u8::try_from(from.kind).ok().and_then(EntryKind::from_u8);
     let kind = kind.ok_or_else(|| malformed(format!("unknown entry kind {}", from.kind)))?;
     let writer = writers.writer(from.writer);
     let writer = writer
@@ -278,7 +278,7 @@ pub fn log_entry_in(
             "the entry at {id} does not match its checksum"
         )));
     }
-    let stamp = Stamp::new(from.time_ms, writer);
+    let stamp = EntryStamp::new(from.time_ms, writer);
     Ok(journal_log::LogEntry {
         id,
         kind,
@@ -351,7 +351,7 @@ mod tests {
                 let entry = peer::LogEntry {
                     position,
                     term,
-                    kind: Kind::Blank as u32,
+                    kind: EntryKind::Blank as u32,
                     ..Default::default()
                 };
                 assert!(entry_in(entry, &WriterTable::default()).is_err());

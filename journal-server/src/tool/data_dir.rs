@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::identity::{DirLock, NodeFile};
 use anyhow::Context;
-use journal_log::Ids;
+use journal_log::OwnerIds;
 use journal_log::disk::Fs;
 use journal_log::disk::real::RealFs;
 
@@ -19,7 +19,7 @@ pub struct DataDir {
 
 /// The log of one group in the data directory.
 pub struct GroupDir {
-    pub ids: Ids,
+    pub ids: OwnerIds,
     pub dir: PathBuf,
     /// Whether the node file lists the group. The directory of a listed group must exist.
     pub listed: bool,
@@ -63,7 +63,7 @@ impl DataDir {
             }
         }
         let group = |id: u64| GroupDir {
-            ids: Ids {
+            ids: OwnerIds {
                 cluster: cluster.id.0,
                 node: self.node.node_id.0,
                 group: id,

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use journal_log::disk::real::RealFs;
-use journal_log::inspect::dump::{self, EntryLine, Line};
-use journal_log::{FrameHeader, LogId, Stamp, Vote};
+use journal_log::inspect::dump::{self, DumpLine, EntryLine};
+use journal_log::{EntryStamp, FrameHeader, LogId, Vote};
 use serde_json::json;
 
 use crate::tool::exit::Usage;
@@ -39,7 +39,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let mut out = io::BufWriter::new(io::stdout().lock());
     for path in segments {
         let out = std::cell::RefCell::new(&mut out);
-        let opening = |opening: dump::Opening| {
+        let opening = |opening: dump::SegmentHeaderLine| {
             let mut out = out.borrow_mut();
             if args.json {
                 let opening = json!({
@@ -65,7 +65,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 )
             }
         };
-        let line = |line: Line| {
+        let line = |line: DumpLine| {
             let mut out = out.borrow_mut();
             if args.json {
                 writeln!(out, "{}", line_json(&line, args.entries))
@@ -130,12 +130,12 @@ fn vote_text(vote: Option<Vote>) -> String {
     vote.map_or("-".to_owned(), text)
 }
 
-fn line_text(out: &mut impl Write, line: &Line, with_entries: bool) -> io::Result<()> {
+fn line_text(out: &mut impl Write, line: &DumpLine, with_entries: bool) -> io::Result<()> {
     let (header, entries, whole) = match line {
-        Line::Unreadable { offset, end } => {
+        DumpLine::Unreadable { offset, end } => {
             return writeln!(out, "{offset:>10}  BAD  {} unreadable bytes", end - offset);
         }
-        Line::Frame {
+        DumpLine::Frame {
             header,
             entries,
             whole,
@@ -176,7 +176,7 @@ fn line_text(out: &mut impl Write, line: &Line, with_entries: bool) -> io::Resul
             "            {bad}  {} {:?} {} bytes crc {:08x}",
             entry.id, entry.kind, entry.len, entry.crc
         )?;
-        if entry.stamp == Stamp::default() {
+        if entry.stamp == EntryStamp::default() {
             writeln!(out)?
         } else {
             writeln!(
@@ -206,12 +206,12 @@ fn id_json(id: LogId) -> serde_json::Value {
     json!({ "term": id.term, "position": id.position })
 }
 
-fn line_json(line: &Line, with_entries: bool) -> serde_json::Value {
+fn line_json(line: &DumpLine, with_entries: bool) -> serde_json::Value {
     let (header, entries, whole) = match line {
-        Line::Unreadable { offset, end } => {
+        DumpLine::Unreadable { offset, end } => {
             return json!({ "offset": offset, "end": end, "whole": false });
         }
-        Line::Frame {
+        DumpLine::Frame {
             header,
             entries,
             whole,

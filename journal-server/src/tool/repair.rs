@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use journal_log::disk::real::RealFs;
-use journal_log::inspect::verify::Verification;
-use journal_log::{self, Error, Opened, Options};
+use journal_log::inspect::verify::VerificationReport;
+use journal_log::{self, Error, LogOptions, OpenedLog};
 use proto::tool::TOOL;
 use serde_json::json;
 
@@ -115,7 +115,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// The first and last position that would be lost. The error says why this command cannot help.
-fn loss(verdict: &Verification) -> Result<Option<(u64, u64)>, String> {
+fn loss(verdict: &VerificationReport) -> Result<Option<(u64, u64)>, String> {
     if let Some(why) = &verdict.invalid {
         return Err(format!("{why}: replace this node"));
     }
@@ -131,7 +131,7 @@ fn loss(verdict: &Verification) -> Result<Option<(u64, u64)>, String> {
     }))
 }
 
-fn print_loss(group: &GroupDir, verdict: &Verification, first: u64, last: u64) {
+fn print_loss(group: &GroupDir, verdict: &VerificationReport, first: u64, last: u64) {
     println!(
         "{}: positions {first}..={last} will be lost ({})",
         name(group.ids.group),
@@ -160,10 +160,10 @@ fn print_loss(group: &GroupDir, verdict: &Verification, first: u64, last: u64) {
 fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     let GroupDir { ids, dir, .. } = &loss.group;
     let what = || format!("repairing {}", dir.display());
-    let options = Options {
+    let options = LogOptions {
         create: false,
         read_all: true,
-        ..Options::default()
+        ..LogOptions::default()
     };
     let explain = |error: Error| match error {
         Error::Refused { why } => {
@@ -173,7 +173,7 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     };
     let mut opened = journal_log::open(Arc::new(RealFs), dir, *ids, options).with_context(what)?;
     // Check before writing the record, so that a refused cut is not recorded as a loss.
-    if let Opened::Damaged(damaged) = &opened {
+    if let OpenedLog::Damaged(damaged) = &opened {
         damaged.check_accept_loss().map_err(explain)?;
     }
     // Write the record before cutting the log, so that a crash in between cannot leave a loss
@@ -181,8 +181,8 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     record(data, loss).context("cannot write the record; nothing was cut")?;
     loop {
         match opened {
-            Opened::Ready { .. } => return Ok(()),
-            Opened::Damaged(mut damaged) => {
+            OpenedLog::Ready { .. } => return Ok(()),
+            OpenedLog::Damaged(mut damaged) => {
                 damaged.accept_loss().map_err(explain)?;
                 opened = damaged.reopen().with_context(what)?;
             }

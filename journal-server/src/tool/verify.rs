@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Context;
-use journal_log::Finding;
+use journal_log::SegmentFinding;
 use journal_log::disk::real::RealFs;
-use journal_log::inspect::verify::{self, Verification};
+use journal_log::inspect::verify::{self, VerificationReport};
 use serde_json::json;
 
 use crate::tool::data_dir::{DataDir, GroupDir, name};
@@ -86,16 +86,16 @@ pub const START_IS_ENOUGH: &str =
 
 /// Checks one log. Besides damaged frames, two cases count as damage: the log is missing although
 /// the node file lists it, or the log cannot be read at all.
-pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verification> {
+pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<VerificationReport> {
     let done = progress.done.clone();
     let display = progress.clone();
     let on_read = move |read: u64| {
         done.fetch_add(read, Ordering::Relaxed);
         display.show();
     };
-    let missing = || Verification {
+    let missing = || VerificationReport {
         invalid: Some(format!("{} is missing or empty", group.dir.display())),
-        ..Verification::default()
+        ..VerificationReport::default()
     };
     if group.listed && !group.dir.is_dir() {
         return Ok(missing());
@@ -110,7 +110,11 @@ pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verificati
     Ok(verdict)
 }
 
-fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std::io::Result<()> {
+fn print(
+    out: &mut impl Write,
+    group: &GroupDir,
+    verdict: &VerificationReport,
+) -> std::io::Result<()> {
     let what = if verdict.is_sound() {
         "sound"
     } else {
@@ -133,7 +137,7 @@ fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std:
     let trimmed = verdict
         .findings
         .iter()
-        .filter(|finding| matches!(finding, Finding::Trimmed { .. }))
+        .filter(|finding| matches!(finding, SegmentFinding::Trimmed { .. }))
         .count();
     let below = match trimmed {
         0 => String::new(),
@@ -168,9 +172,9 @@ fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std:
     Ok(())
 }
 
-fn note(finding: &Finding) -> String {
+fn note(finding: &SegmentFinding) -> String {
     match finding {
-        Finding::Torn {
+        SegmentFinding::Torn {
             segment,
             offset,
             bytes,
@@ -179,7 +183,7 @@ fn note(finding: &Finding) -> String {
                 "segment {segment}: a torn end of {bytes} bytes at {offset}, which the next start cuts"
             )
         }
-        Finding::UnreadableRange {
+        SegmentFinding::UnreadableRange {
             segment,
             offset,
             end,
@@ -188,7 +192,7 @@ fn note(finding: &Finding) -> String {
                 "segment {segment}: bytes {offset}..{end} are unreadable, and hold nothing that the log needs"
             )
         }
-        Finding::Trimmed {
+        SegmentFinding::Trimmed {
             segment,
             offset,
             first,
@@ -198,11 +202,13 @@ fn note(finding: &Finding) -> String {
                 "segment {segment}: positions {first}..={last} at {offset} are unreadable; they were trimmed"
             )
         }
-        Finding::Copy { segment, offset } => {
+        SegmentFinding::Copy { segment, offset } => {
             format!("segment {segment}: one of two copies at {offset} is unreadable")
         }
-        Finding::Footer { segment } => format!("segment {segment}: its footer is unreadable"),
-        Finding::Versions { segment, offset } => {
+        SegmentFinding::Footer { segment } => {
+            format!("segment {segment}: its footer is unreadable")
+        }
+        SegmentFinding::Versions { segment, offset } => {
             format!(
                 "segment {segment}: a version of the state at {offset} is lost, and will be rebuilt"
             )
@@ -210,7 +216,7 @@ fn note(finding: &Finding) -> String {
     }
 }
 
-fn as_json(group: &GroupDir, verdict: &Verification) -> serde_json::Value {
+fn as_json(group: &GroupDir, verdict: &VerificationReport) -> serde_json::Value {
     let id = |id: journal_log::LogId| json!({ "term": id.term, "position": id.position });
     json!({
         "group": group.ids.group,

@@ -41,11 +41,11 @@ pub trait Fs: Debug + Send + Sync + 'static {
     /// The paths in a directory, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
     /// Total bytes of the file system, and the bytes available to this process.
-    fn space(&self, dir: &Path) -> io::Result<Space>;
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace>;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskSpace {
     pub total_bytes: u64,
     pub free_bytes: u64,
 }

@@ -19,7 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{File, Fs, Space, write_zeros};
+use super::{DiskSpace, File, Fs, write_zeros};
 
 /// The file system of this machine.
 #[derive(Debug, Clone, Copy, Default)]
@@ -102,7 +102,7 @@ impl Fs for RealFs {
         Ok(paths)
     }
 
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         let path = CString::new(dir.as_os_str().as_bytes())?;
         let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
         retry(|| {
@@ -116,7 +116,7 @@ impl Fs for RealFs {
         // SAFETY: the call succeeded, so the kernel filled in `stats`, which was zero-initialized
         // anyway.
         let stats = unsafe { stats.assume_init() };
-        Ok(Space {
+        Ok(DiskSpace {
             total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
             free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
         })

@@ -23,7 +23,9 @@ pub(crate) use segment::{
     BadHeader, SegmentHeader, decode_trailer, encode_trailer, file_name, number_of,
 };
 
-use super::types::{Ids, Kind, LogEntry, LogId, Stamp, Version, Vote, WriterTable, chain_next};
+use super::types::{
+    EntryKind, EntryStamp, LogEntry, LogId, OwnerIds, StateVersion, Vote, WriterTable, chain_next,
+};
 
 /// A newer format may be written only from the feature level that brings it, because a node must be
 /// able to go back to the previous release until the level rises.
@@ -89,7 +91,15 @@ impl FrameKind {
     fn from_u8(byte: u8) -> Option<FrameKind> {
         use FrameKind::*;
         [
-            State, Entries, Vote, Truncate, Purge, Version, Snapshot, Mark, Seal,
+            State,
+            Entries,
+            Vote,
+            Truncate,
+            Purge,
+            Version,
+            Snapshot,
+            Mark,
+            Seal,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -105,8 +115,10 @@ impl FrameKind {
     /// and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
-        matches!(self, State | Vote | Truncate | Purge | Version | Snapshot)
-            || (self == Mark && sub != SUB_BATCH_END)
+        matches!(
+            self,
+            State | Vote | Truncate | Purge | Version | Snapshot
+        ) || (self == Mark && sub != SUB_BATCH_END)
     }
 }
 
@@ -173,7 +185,7 @@ pub struct FrameHeader {
 
 /// The newest hints from Raft: what is committed, and what has been applied.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Hints {
+pub(crate) struct RaftHints {
     pub committed: Option<LogId>,
     pub applied: Option<LogId>,
 }
@@ -188,7 +200,7 @@ pub(crate) struct HeaderState {
     pub versions: u32,
     pub vote: Option<Vote>,
     pub purged: Option<LogId>,
-    pub hints: Hints,
+    pub hints: RaftHints,
 }
 
 impl HeaderState {
@@ -201,7 +213,7 @@ impl HeaderState {
             versions: 0,
             vote: None,
             purged: None,
-            hints: Hints::default(),
+            hints: RaftHints::default(),
         }
     }
 
@@ -213,7 +225,7 @@ impl HeaderState {
             versions: header.versions,
             vote: header.vote,
             purged: header.purged,
-            hints: Hints {
+            hints: RaftHints {
                 committed: header.committed,
                 applied: header.applied,
             },
@@ -236,7 +248,7 @@ const FLAG_DOUBLED: u8 = 2;
 /// A hash of the log's ids, the segment number and the incarnation. Every frame header stores it,
 /// so that `decode` can refuse an otherwise valid frame that was written for another log or
 /// segment.
-fn salt(ids: &Ids, segment: u64, incarnation: u32) -> u64 {
+fn salt(ids: &OwnerIds, segment: u64, incarnation: u32) -> u64 {
     let mut bytes = [0u8; 44];
     bytes[0..16].copy_from_slice(&ids.cluster.to_le_bytes());
     bytes[16..24].copy_from_slice(&ids.node.to_le_bytes());
@@ -246,9 +258,9 @@ fn salt(ids: &Ids, segment: u64, incarnation: u32) -> u64 {
     xxh3_64(&bytes)
 }
 
-struct Put<'a>(&'a mut [u8]);
+struct FieldWriter<'a>(&'a mut [u8]);
 
-impl Put<'_> {
+impl FieldWriter<'_> {
     fn u16(&mut self, at: usize, value: u16) {
         self.0[at..at + 2].copy_from_slice(&value.to_le_bytes());
     }
@@ -279,7 +291,7 @@ fn get_id(bytes: &[u8], at: usize, present: bool) -> Option<LogId> {
 }
 
 impl FrameHeader {
-    pub(crate) fn encode(&self, ids: &Ids, out: &mut [u8]) {
+    pub(crate) fn encode(&self, ids: &OwnerIds, out: &mut [u8]) {
         debug_assert_eq!(out.len(), FRAME_HEADER_BYTES);
         out.fill(0);
         let present = self.last.map_or(0, |_| PRESENT_LAST)
@@ -291,7 +303,7 @@ impl FrameHeader {
             | self.applied.map_or(0, |_| PRESENT_APPLIED)
             | self.at.map_or(0, |_| PRESENT_AT)
             | self.aux.map_or(0, |_| PRESENT_AUX);
-        let mut put = Put(out);
+        let mut put = FieldWriter(out);
         put.u32(0, FRAME_MAGIC);
         put.u64(8, salt(ids, self.segment, self.incarnation));
         put.u64(16, self.offset);
@@ -328,7 +340,7 @@ impl FrameHeader {
     /// segment or offset.
     pub(crate) fn decode(
         bytes: &[u8],
-        ids: &Ids,
+        ids: &OwnerIds,
         segment: u64,
         offset: u64,
     ) -> Option<FrameHeader> {
@@ -460,8 +472,8 @@ pub(crate) fn second_copy_offset(offset: u64, own_len: u64) -> u64 {
 pub(crate) struct EntryRecord {
     pub len: u32,
     pub crc: u32,
-    pub kind: Kind,
-    pub stamp: Stamp,
+    pub kind: EntryKind,
+    pub stamp: EntryStamp,
 }
 
 impl EntryRecord {
@@ -469,11 +481,11 @@ impl EntryRecord {
         let writer = writers.writer(row[9].into())?;
         // The low two bytes hold the kind and the writer.
         let time_ms = get_u64(row, 8) >> 16;
-        let stamp = Stamp::new(time_ms, writer);
+        let stamp = EntryStamp::new(time_ms, writer);
         Some(EntryRecord {
             len: get_u32(row, 0),
             crc: get_u32(row, 4),
-            kind: Kind::from_u8(row[8])?,
+            kind: EntryKind::from_u8(row[8])?,
             stamp,
         })
     }
@@ -551,7 +563,7 @@ pub(crate) fn record_of(entry: &LogEntry) -> EntryRecord {
 }
 
 /// The payload of a State frame.
-pub(crate) fn encode_versions(versions: &[Version], out: &mut Vec<u8>) {
+pub(crate) fn encode_versions(versions: &[StateVersion], out: &mut Vec<u8>) {
     out.extend_from_slice(&(versions.len() as u32).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     for version in versions {
@@ -562,7 +574,7 @@ pub(crate) fn encode_versions(versions: &[Version], out: &mut Vec<u8>) {
     }
 }
 
-pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
+pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<StateVersion>> {
     let count = get_u32(payload.get(..8)?, 0);
     let mut at = 8;
     let mut versions = Vec::new();
@@ -574,7 +586,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
         if end > payload.len() {
             return None;
         }
-        versions.push(Version {
+        versions.push(StateVersion {
             at: id,
             bytes: payload.slice(at + 24..end),
         });
@@ -586,7 +598,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
 /// An item of a segment's sparse index, which lists only some of the entries. The frame at `offset`
 /// holds the entry at `position`, so a scan for that entry or a later one can start there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct SparseIndexPlace {
     pub position: u64,
     pub offset: u64,
 }
@@ -596,7 +608,7 @@ pub(crate) struct Place {
 pub(crate) struct SealIndex {
     /// The sparse index of this segment, sorted by position, without the places of truncated
     /// entries.
-    pub places: Vec<Place>,
+    pub places: Vec<SparseIndexPlace>,
     /// For each term, the id of its first entry in this segment. Truncated entries do not count.
     pub term_starts: Vec<LogId>,
 }
@@ -629,10 +641,10 @@ impl SealIndex {
         let mut pairs = payload[8..]
             .chunks_exact(16)
             .map(|pair| (get_u64(pair, 0), get_u64(pair, 8)));
-        let places: Vec<Place> = pairs
+        let places: Vec<SparseIndexPlace> = pairs
             .by_ref()
             .take(places)
-            .map(|(position, offset)| Place { position, offset })
+            .map(|(position, offset)| SparseIndexPlace { position, offset })
             .collect();
         let term_starts: Vec<LogId> = pairs
             .map(|(term, position)| LogId { term, position })
@@ -660,9 +672,9 @@ pub(crate) mod reseal {
 
     /// Sets the checksum, the salt and the offset of a frame header. Does not change the payload's
     /// checksum.
-    pub(crate) fn frame_header(header: &mut [u8], ids: &Ids, segment: u64, offset: u64) {
+    pub(crate) fn frame_header(header: &mut [u8], ids: &OwnerIds, segment: u64, offset: u64) {
         let incarnation = get_u32(header, 24);
-        let mut put = Put(header);
+        let mut put = FieldWriter(header);
         put.u32(0, FRAME_MAGIC);
         put.u64(8, salt(ids, segment, incarnation));
         put.u64(16, offset);

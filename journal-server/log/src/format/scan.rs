@@ -14,13 +14,13 @@ use super::{
     FrameKind, decode_table, second_copy_offset,
 };
 use crate::disk::File;
-use crate::types::{Ids, LogEntry, LogId};
+use crate::types::{LogEntry, LogId, OwnerIds};
 
 /// A buffered reader of a file.
 ///
 /// Blocks that the device cannot read are returned as zeros and remembered. A frame that touches
 /// such a block fails its checksums, so bad blocks are handled like any other damage.
-pub(crate) struct Window {
+pub(crate) struct FileReadWindow {
     file: Arc<dyn File>,
     /// The offset at which reading stops (exclusive).
     end: u64,
@@ -31,9 +31,9 @@ pub(crate) struct Window {
     unreadable: BTreeSet<u64>,
 }
 
-impl Window {
+impl FileReadWindow {
     pub(crate) fn new(file: Arc<dyn File>, end: u64, piece_bytes: u64) -> Self {
-        Window {
+        FileReadWindow {
             file,
             end,
             piece_bytes,
@@ -224,8 +224,8 @@ impl FrameRead {
 /// The frame header at `offset`, if there is one. Ignores a header from an incarnation before
 /// `incarnation`, because such a header is a leftover of an earlier opening of the log.
 pub(crate) fn header_at(
-    window: &mut Window,
-    ids: &Ids,
+    window: &mut FileReadWindow,
+    ids: &OwnerIds,
     segment: u64,
     offset: u64,
     incarnation: u32,
@@ -237,8 +237,8 @@ pub(crate) fn header_at(
 
 /// Reads the frame at `offset`.
 pub(crate) fn read_frame(
-    window: &mut Window,
-    ids: &Ids,
+    window: &mut FileReadWindow,
+    ids: &OwnerIds,
     segment: u64,
     offset: u64,
     incarnation: u32,
@@ -272,8 +272,8 @@ pub(crate) fn read_frame(
 /// copy. The returned header has the offset of the second copy, so its `end()` is the offset of the
 /// next frame.
 pub(crate) fn second_copy(
-    window: &mut Window,
-    ids: &Ids,
+    window: &mut FileReadWindow,
+    ids: &OwnerIds,
     segment: u64,
     offset: u64,
     incarnation: u32,
@@ -300,8 +300,8 @@ pub(crate) fn second_copy(
 /// Finds the first readable frame header at or after `from`. Skips headers from incarnations before
 /// `incarnation`.
 pub(crate) fn next_header(
-    window: &mut Window,
-    ids: &Ids,
+    window: &mut FileReadWindow,
+    ids: &OwnerIds,
     segment: u64,
     from: u64,
     incarnation: u32,
@@ -330,7 +330,7 @@ pub(crate) fn next_header(
 }
 
 /// The offset after the last non-zero byte at or after `from`, or `from` if there is no such byte.
-pub(crate) fn dirty_end(window: &mut Window, from: u64) -> io::Result<u64> {
+pub(crate) fn dirty_end(window: &mut FileReadWindow, from: u64) -> io::Result<u64> {
     const STEP: u64 = 64 << 10;
     let mut at = from;
     let mut end = from;

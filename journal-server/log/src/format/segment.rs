@@ -4,10 +4,10 @@
 use std::path::Path;
 
 use super::{
-    BLOCK, COUNTS_END, FORMAT_VERSION, NOT_TRUNCATED, NUMBERS_END, Put, TRAILER_BYTES, get_id,
-    get_u32, get_u64, is_possible, salt,
+    BLOCK, COUNTS_END, FORMAT_VERSION, FieldWriter, NOT_TRUNCATED, NUMBERS_END, TRAILER_BYTES,
+    get_id, get_u32, get_u64, is_possible, salt,
 };
-use crate::types::{Ids, LogId};
+use crate::types::{LogId, OwnerIds};
 
 const SEGMENT_MAGIC: [u8; 8] = *b"JRNLSEG\n";
 const TRAILER_MAGIC: [u8; 8] = *b"JRNLEND\n";
@@ -32,7 +32,7 @@ pub(crate) fn number_of(name: &str) -> Option<u64> {
 /// The header of a segment: two copies, one block each.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentHeader {
-    pub ids: Ids,
+    pub ids: OwnerIds,
     pub number: u64,
     pub incarnation: u32,
     /// The offset at which the previous segment's frames end. Normally its Seal frame begins there.
@@ -55,7 +55,7 @@ impl SegmentHeader {
         let mut block = [0u8; BLOCK as usize];
         block[0..8].copy_from_slice(&SEGMENT_MAGIC);
         block[16..32].copy_from_slice(&self.ids.cluster.to_le_bytes());
-        let mut put = Put(&mut block);
+        let mut put = FieldWriter(&mut block);
         put.u32(8, FORMAT_VERSION);
         put.u32(12, self.incarnation);
         put.u64(32, self.ids.node);
@@ -87,7 +87,7 @@ impl SegmentHeader {
             return Err(BadHeader::Version(version));
         }
         let header = SegmentHeader {
-            ids: Ids {
+            ids: OwnerIds {
                 cluster: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
                 node: get_u64(bytes, 32),
                 group: get_u64(bytes, 40),
@@ -110,7 +110,7 @@ impl SegmentHeader {
 
     /// A substitute for a lost segment header. The state before the segment is unknown, so the
     /// `previous_*` fields are those of an empty log.
-    pub(crate) fn unknown(ids: &Ids, number: u64) -> SegmentHeader {
+    pub(crate) fn unknown(ids: &OwnerIds, number: u64) -> SegmentHeader {
         SegmentHeader {
             ids: *ids,
             number,
@@ -144,7 +144,7 @@ pub(crate) enum BadHeader {
 
 /// The last bytes of a sealed file, which hold the offset of its Seal frame.
 pub(crate) fn encode_trailer(
-    ids: &Ids,
+    ids: &OwnerIds,
     segment: u64,
     seal_offset: u64,
 ) -> [u8; TRAILER_BYTES as usize] {
@@ -157,7 +157,7 @@ pub(crate) fn encode_trailer(
     out
 }
 
-pub(crate) fn decode_trailer(bytes: &[u8], ids: &Ids, segment: u64) -> Option<u64> {
+pub(crate) fn decode_trailer(bytes: &[u8], ids: &OwnerIds, segment: u64) -> Option<u64> {
     let bytes = bytes.get(..TRAILER_BYTES as usize)?;
     let whole = bytes[0..8] == TRAILER_MAGIC
         && get_u32(bytes, 60) == crc32fast::hash(&bytes[..60])

@@ -5,15 +5,15 @@ use std::io;
 use std::path::Path;
 
 use crate::disk::Fs;
-use crate::format::scan::{FrameRead, Window, next_header, read_frame};
+use crate::format::scan::{FileReadWindow, FrameRead, next_header, read_frame};
 use crate::format::{DATA_START, FrameHeader};
 use crate::recover::read_header;
-use crate::types::{Error, Ids, Kind, LogId, Stamp};
+use crate::types::{EntryKind, EntryStamp, Error, LogId, OwnerIds};
 
 /// The header of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opening {
-    pub ids: Ids,
+pub struct SegmentHeaderLine {
+    pub ids: OwnerIds,
     pub number: u64,
     pub incarnation: u32,
     pub previous_last: Option<LogId>,
@@ -22,7 +22,7 @@ pub struct Opening {
 
 /// One line of a dump.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Line {
+pub enum DumpLine {
     Frame {
         header: Box<FrameHeader>,
         entries: Vec<EntryLine>,
@@ -36,10 +36,10 @@ pub enum Line {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryLine {
     pub id: LogId,
-    pub kind: Kind,
+    pub kind: EntryKind,
     pub crc: u32,
     pub len: u32,
-    pub stamp: Stamp,
+    pub stamp: EntryStamp,
     /// The body matches its checksum.
     pub whole: bool,
 }
@@ -49,8 +49,8 @@ pub struct EntryLine {
 pub fn dump(
     fs: &dyn Fs,
     path: &Path,
-    mut opening: impl FnMut(Opening) -> io::Result<()>,
-    mut line: impl FnMut(Line) -> io::Result<()>,
+    mut opening: impl FnMut(SegmentHeaderLine) -> io::Result<()>,
+    mut line: impl FnMut(DumpLine) -> io::Result<()>,
 ) -> Result<Option<()>, Error> {
     let reading = |source| Error::Io {
         what: format!("reading {}", path.display()),
@@ -64,7 +64,7 @@ pub fn dump(
     };
     let ids = header.ids;
     let number = header.number;
-    let written = opening(Opening {
+    let written = opening(SegmentHeaderLine {
         ids,
         number,
         incarnation: header.incarnation,
@@ -72,7 +72,7 @@ pub fn dump(
         file_bytes,
     });
     written.map_err(writing)?;
-    let mut window = Window::new(file, file_bytes, 1 << 20);
+    let mut window = FileReadWindow::new(file, file_bytes, 1 << 20);
     let mut at = DATA_START;
     let mut incarnation = 0;
     while at < file_bytes {
@@ -93,18 +93,18 @@ pub fn dump(
                     }
                 };
                 let entries = frame.records.iter().enumerate().map(entry).collect();
-                Line::Frame {
+                DumpLine::Frame {
                     header: Box::new(frame.header),
                     entries,
                     whole: bad.is_empty(),
                 }
             }
-            FrameRead::Other(header, _) => Line::Frame {
+            FrameRead::Other(header, _) => DumpLine::Frame {
                 header: Box::new(header),
                 entries: Vec::new(),
                 whole: true,
             },
-            FrameRead::BadPayload(header) => Line::Frame {
+            FrameRead::BadPayload(header) => DumpLine::Frame {
                 header: Box::new(header),
                 entries: Vec::new(),
                 whole: false,
@@ -112,7 +112,7 @@ pub fn dump(
             FrameRead::NoFrame => match next_header(&mut window, &ids, number, at + 8, incarnation)
                 .map_err(reading)?
             {
-                Some(next) => Line::Unreadable {
+                Some(next) => DumpLine::Unreadable {
                     offset: at,
                     end: next.offset,
                 },
@@ -120,11 +120,11 @@ pub fn dump(
             },
         };
         at = match &found {
-            Line::Frame { header, .. } => {
+            DumpLine::Frame { header, .. } => {
                 incarnation = header.incarnation;
                 header.end()
             }
-            Line::Unreadable { end, .. } => *end,
+            DumpLine::Unreadable { end, .. } => *end,
         };
         line(found).map_err(Error::io("writing the dump"))?;
     }

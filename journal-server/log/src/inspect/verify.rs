@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::disk::{File, Fs};
-use crate::format::scan::{Window, next_header};
+use crate::format::scan::{FileReadWindow, next_header};
 use crate::format::{BadHeader, DATA_START, file_name, number_of};
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, Finding, Replay};
-use crate::types::{Error, Hole, Ids, LogId, Vote};
+use crate::recover::replay::{BegunSegment, SegmentFinding, SegmentReplay};
+use crate::types::{Error, Hole, LogId, OwnerIds, Vote};
 
 /// The result of a verification: what the log holds, and what it lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verification {
+pub struct VerificationReport {
     pub segments: usize,
     pub frames: u64,
     pub bytes: u64,
@@ -34,10 +34,10 @@ pub struct Verification {
     /// Why the files are not a valid log.
     pub invalid: Option<String>,
     /// Other findings. A node can run despite them.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<SegmentFinding>,
 }
 
-impl Verification {
+impl VerificationReport {
     /// True if a node can run on this log without repair from its peers.
     pub fn is_sound(&self) -> bool {
         self.holes.is_empty() && !self.state_lost && self.invalid.is_none()
@@ -56,11 +56,11 @@ pub fn size(fs: &dyn Fs, dir: &Path) -> io::Result<u64> {
 pub fn verify(
     fs: &dyn Fs,
     dir: &Path,
-    ids: Ids,
+    ids: OwnerIds,
     progress: Arc<dyn Fn(u64) + Send + Sync>,
-) -> Result<Verification, Error> {
+) -> Result<VerificationReport, Error> {
     let reading = |path: &Path| Error::io(format!("reading {}", path.display()));
-    let mut verdict = Verification::default();
+    let mut verdict = VerificationReport::default();
     let mut begun: Vec<BegunSegment> = Vec::new();
     let mut invalid = Vec::new();
     let files = segments(fs, dir).map_err(reading(dir))?;
@@ -104,7 +104,7 @@ pub fn verify(
                 ));
             }
             Err(BadHeader::Damaged) => {
-                let mut window = Window::new(file, file_bytes, 1 << 20);
+                let mut window = FileReadWindow::new(file, file_bytes, 1 << 20);
                 let mut from = DATA_START;
                 while let Some(frame) =
                     next_header(&mut window, &ids, number, from, 0).map_err(reading(&path))?
@@ -119,7 +119,7 @@ pub fn verify(
             }
         }
     }
-    let mut replay = Replay::for_verification(ids);
+    let mut replay = SegmentReplay::for_verification(ids);
     for (i, segment) in begun.iter().enumerate() {
         if let Err(error) = replay.segment(segment, begun.get(i + 1)) {
             match error {

@@ -10,16 +10,16 @@ use std::ops::Range;
 
 use super::format::{FrameKind, chain_after, file_name};
 use super::repair::inspect;
-use super::types::{Error, Ids, LogEntry, next_position};
-use crate::format::scan::{EntriesFrame, FrameRead, Window, read_frame, second_copy};
-use crate::shared::Shared;
-use crate::shared::index::{Segment, Stretch};
+use super::types::{Error, LogEntry, OwnerIds, next_position};
+use crate::format::scan::{EntriesFrame, FileReadWindow, FrameRead, read_frame, second_copy};
+use crate::shared::LogShared;
+use crate::shared::index::{Segment, SegmentStretch};
 
 /// Largest read-ahead of one scan, in bytes. A larger frame is still read at once.
 const PIECE_BYTES: u64 = 256 << 10;
 
 /// Why a read failed.
-enum Stop {
+enum ReadFailure {
     /// An unreadable frame, which may hold the requested entry.
     Damage {
         segment: u64,
@@ -27,23 +27,23 @@ enum Stop {
     Error(Error),
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Error(error)
+impl From<Error> for ReadFailure {
+    fn from(error: Error) -> ReadFailure {
+        ReadFailure::Error(error)
     }
 }
 
 /// A scan over the Entries frames of a segment, starting at an offset from the sparse index.
 struct SegmentScan<'a> {
-    ids: &'a Ids,
+    ids: &'a OwnerIds,
     segment: Segment,
-    window: Window,
+    window: FileReadWindow,
     offset: u64,
 }
 
 impl<'a> SegmentScan<'a> {
-    fn new(ids: &'a Ids, segment: Segment, offset: u64, piece_bytes: u64) -> Self {
-        let window = Window::new(segment.file.clone(), segment.end, piece_bytes);
+    fn new(ids: &'a OwnerIds, segment: Segment, offset: u64, piece_bytes: u64) -> Self {
+        let window = FileReadWindow::new(segment.file.clone(), segment.end, piece_bytes);
         SegmentScan {
             ids,
             segment,
@@ -55,7 +55,7 @@ impl<'a> SegmentScan<'a> {
     /// Returns the next Entries frame, without verifying its bodies. `position` is the next entry
     /// that the reader wants. An unreadable frame is skipped if it is known to hold no entry at or
     /// after `position`.
-    fn next(&mut self, position: u64) -> Result<Option<EntriesFrame>, Stop> {
+    fn next(&mut self, position: u64) -> Result<Option<EntriesFrame>, ReadFailure> {
         while self.offset < self.segment.end {
             let ids = self.ids;
             let number = self.segment.number;
@@ -72,13 +72,13 @@ impl<'a> SegmentScan<'a> {
                 {
                     self.offset = header.end();
                 }
-                FrameRead::BadPayload(_) => return Err(Stop::Damage { segment: number }),
+                FrameRead::BadPayload(_) => return Err(ReadFailure::Damage { segment: number }),
                 FrameRead::NoFrame => {
                     match second_copy(&mut self.window, ids, number, self.offset, 0)
                         .map_err(reading)?
                     {
                         Some((header, _)) => self.offset = header.end(),
-                        None => return Err(Stop::Damage { segment: number }),
+                        None => return Err(ReadFailure::Damage { segment: number }),
                     }
                 }
             }
@@ -93,14 +93,14 @@ impl<'a> SegmentScan<'a> {
 /// the inspection has added an offset after the damage to the index, or a repair has replaced the
 /// file in the meantime.
 fn read_at<T>(
-    shared: &Shared,
+    shared: &LogShared,
     position: u64,
-    mut read: impl FnMut() -> Result<T, Stop>,
+    mut read: impl FnMut() -> Result<T, ReadFailure>,
 ) -> Result<T, Error> {
     let segment = match read() {
         Ok(value) => return Ok(value),
-        Err(Stop::Error(error)) => return Err(error),
-        Err(Stop::Damage { segment }) => segment,
+        Err(ReadFailure::Error(error)) => return Err(error),
+        Err(ReadFailure::Damage { segment }) => segment,
     };
     if let Some(hole) = inspect(shared, segment, position)? {
         return Err(Error::Damaged {
@@ -108,8 +108,8 @@ fn read_at<T>(
         });
     }
     read().map_err(|stop| match stop {
-        Stop::Error(error) => error,
-        Stop::Damage { segment } => Error::Invalid {
+        ReadFailure::Error(error) => error,
+        ReadFailure::Damage { segment } => Error::Invalid {
             path: shared.preallocator.dir.join(file_name(segment)),
             why: format!("position {position} cannot be read, although no hole covers it"),
         },
@@ -124,7 +124,7 @@ fn reading(segment: &Segment, error: io::Error) -> Error {
 }
 
 pub(crate) fn read_blocking(
-    shared: &Shared,
+    shared: &LogShared,
     from: u64,
     to: u64,
     max_bytes: usize,
@@ -177,20 +177,20 @@ pub(crate) fn read_blocking(
     }
 }
 
-fn purged_meanwhile(shared: &Shared, position: u64) -> Option<u64> {
+fn purged_meanwhile(shared: &LogShared, position: u64) -> Option<u64> {
     let first = next_position(shared.state.lock().outline.purged());
     (position < first).then_some(first)
 }
 
 /// Finds the stretch that holds `from`, and reads it with `read_stretch`.
 fn read_disk(
-    shared: &Shared,
+    shared: &LogShared,
     from: u64,
     to: u64,
     max_bytes: usize,
     bytes: &mut usize,
     out: &mut Vec<LogEntry>,
-) -> Result<bool, Stop> {
+) -> Result<bool, ReadFailure> {
     let Some(stretch) = shared.index.read().find(from) else {
         return Ok(false);
     };
@@ -206,19 +206,19 @@ fn read_disk(
     )
 }
 
-/// Reads the entries at `positions`, but only within one `Stretch`: the part of a segment between
+/// Reads the entries at `positions`, but only within one `SegmentStretch`: the part of a segment between
 /// two offsets of the index, which are about `step_bytes` apart. If there is damage after the first
 /// entry, stops before the damage. Returns true if `max_bytes` is reached.
 fn read_stretch(
-    ids: &Ids,
+    ids: &OwnerIds,
     step_bytes: u64,
-    stretch: Stretch,
+    stretch: SegmentStretch,
     positions: Range<u64>,
     max_bytes: usize,
     bytes: &mut usize,
     out: &mut Vec<LogEntry>,
-) -> Result<bool, Stop> {
-    let Stretch {
+) -> Result<bool, ReadFailure> {
+    let SegmentStretch {
         segment,
         offset,
         limit,
@@ -230,7 +230,7 @@ fn read_stretch(
     let mut walk = SegmentScan::new(ids, segment, offset, budget.clamp(16 << 10, PIECE_BYTES));
     while at < stop {
         let frame = match walk.next(at) {
-            Err(Stop::Damage { .. }) if at > from => return Ok(false),
+            Err(ReadFailure::Damage { .. }) if at > from => return Ok(false),
             frame => frame?,
         };
         let Some(frame) = frame else { break };
@@ -239,7 +239,7 @@ fn read_stretch(
                 return if at > from {
                     Ok(false)
                 } else {
-                    Err(Stop::Damage {
+                    Err(ReadFailure::Damage {
                         segment: walk.segment.number,
                     })
                 };
@@ -264,7 +264,7 @@ fn read_stretch(
 
 /// The chain checksum at a position. The chain at the purge mark and the chains that other nodes
 /// have reported are in memory. Any other chain is computed from the frame that holds the position.
-pub(crate) fn chain_at(shared: &Shared, position: u64) -> Result<u64, Error> {
+pub(crate) fn chain_at(shared: &LogShared, position: u64) -> Result<u64, Error> {
     {
         let state = shared.state.lock();
         let mut chains = state.purged_chain.iter().chain(&state.reported_chains);
@@ -275,9 +275,9 @@ pub(crate) fn chain_at(shared: &Shared, position: u64) -> Result<u64, Error> {
     read_at(shared, position, || chain_on_disk(shared, position))
 }
 
-fn chain_on_disk(shared: &Shared, position: u64) -> Result<u64, Stop> {
+fn chain_on_disk(shared: &LogShared, position: u64) -> Result<u64, ReadFailure> {
     let not_there = || {
-        Stop::Error(Error::Refused {
+        ReadFailure::Error(Error::Refused {
             why: format!("position {position} is not in a segment"),
         })
     };
@@ -286,7 +286,7 @@ fn chain_on_disk(shared: &Shared, position: u64) -> Result<u64, Stop> {
         .read()
         .find(position)
         .filter(|stretch| position < stretch.limit);
-    let Some(Stretch {
+    let Some(SegmentStretch {
         segment, offset, ..
     }) = found
     else {

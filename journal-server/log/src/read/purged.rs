@@ -6,20 +6,20 @@
 
 use std::ops::Range;
 
-use super::{Stop, read_blocking, read_stretch};
+use super::{ReadFailure, read_blocking, read_stretch};
 use crate::disk::Fs;
-use crate::format::scan::Window;
+use crate::format::scan::FileReadWindow;
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, Replay, read_footer};
-use crate::shared::Shared;
-use crate::shared::index::{Index, Segment, Stretch};
-use crate::types::{Error, Ids, LogEntry, SegmentFile};
+use crate::recover::replay::{BegunSegment, SegmentReplay, read_footer};
+use crate::shared::LogShared;
+use crate::shared::index::{Segment, SegmentStretch, SparseIndex};
+use crate::types::{Error, LogEntry, OwnerIds, SegmentFile};
 
 /// The assumed distance in bytes between two places of an index. It only sizes the reads.
 const STEP_BYTES: u64 = 64 << 10;
 
 pub(crate) fn read_with_purged(
-    shared: &Shared,
+    shared: &LogShared,
     positions: Range<u64>,
     max_bytes: usize,
 ) -> Result<Vec<LogEntry>, Error> {
@@ -40,7 +40,7 @@ impl SegmentFile {
     pub fn read_blocking(
         &self,
         fs: &dyn Fs,
-        ids: &Ids,
+        ids: &OwnerIds,
         positions: Range<u64>,
         max_bytes: usize,
     ) -> Result<Vec<LogEntry>, Error> {
@@ -50,7 +50,7 @@ impl SegmentFile {
     }
 
     /// The segment's places, from its footer if it has one, and otherwise from its frames.
-    fn index(&self, fs: &dyn Fs, ids: &Ids) -> Result<Index, Error> {
+    fn index(&self, fs: &dyn Fs, ids: &OwnerIds) -> Result<SparseIndex, Error> {
         let reading = || Error::io(format!("reading {}", self.path.display()));
         let file = fs.open(&self.path).map_err(reading())?;
         let file_bytes = file.len().map_err(reading())?;
@@ -63,7 +63,7 @@ impl SegmentFile {
         };
         let number = header.number;
         let end = self.frames_end.min(file_bytes);
-        let mut window = Window::new(file.clone(), file_bytes, STEP_BYTES);
+        let mut window = FileReadWindow::new(file.clone(), file_bytes, STEP_BYTES);
         let footer = read_footer(&mut window, ids, number).map_err(reading())?;
         // A footer beyond the synced frames is a leftover of a torn write batch.
         let Some((_, sealed)) = footer.filter(|(seal, _)| seal.offset <= end) else {
@@ -74,11 +74,11 @@ impl SegmentFile {
                 file_bytes: end,
                 header,
             };
-            let mut replay = Replay::for_inspection(*ids, STEP_BYTES);
+            let mut replay = SegmentReplay::for_inspection(*ids, STEP_BYTES);
             replay.inspect(&begun, None)?;
             return Ok(replay.index);
         };
-        let mut index = Index::default();
+        let mut index = SparseIndex::default();
         index.add_segment(Segment {
             number,
             path: self.path.clone(),
@@ -96,8 +96,8 @@ impl SegmentFile {
 
 /// Reads one stretch after the other, and stops before damage.
 fn read(
-    ids: &Ids,
-    find: impl Fn(u64) -> Option<Stretch>,
+    ids: &OwnerIds,
+    find: impl Fn(u64) -> Option<SegmentStretch>,
     positions: Range<u64>,
     max_bytes: usize,
 ) -> Result<Vec<LogEntry>, Error> {
@@ -114,7 +114,7 @@ fn read(
         let next = positions.start + out.len() as u64;
         match outcome {
             Ok(false) if next > at => at = next,
-            Err(Stop::Error(error)) if out.is_empty() => return Err(error),
+            Err(ReadFailure::Error(error)) if out.is_empty() => return Err(error),
             _ => break,
         }
     }
@@ -135,9 +135,12 @@ mod tests {
 
     use super::*;
     use crate::disk::fault::FaultDisk;
-    use crate::{Keeper, Kind, Log, LogId, Opened, Options, PurgedSegments, Step, Version, Writer};
+    use crate::{
+        EntryKind, Log, LogId, LogOptions, LogWriter, OpenedLog, PurgedSegments, SegmentKeeper,
+        StateVersion, WriterStep,
+    };
 
-    const IDS: Ids = Ids {
+    const IDS: OwnerIds = OwnerIds {
         cluster: 1,
         node: 1,
         group: 1,
@@ -166,13 +169,13 @@ mod tests {
         disk: FaultDisk,
         taker: Arc<Taker>,
         log: Log,
-        writer: Writer,
-        keeper: Keeper,
+        writer: LogWriter,
+        keeper: SegmentKeeper,
     }
 
     fn entry(term: u64, position: u64) -> LogEntry {
         let body = vec![(term * 100 + position) as u8; 10_000];
-        LogEntry::new(LogId::new(term, position), Kind::Entry, body)
+        LogEntry::new(LogId::new(term, position), EntryKind::Entry, body)
     }
 
     impl World {
@@ -184,14 +187,14 @@ mod tests {
                 fs: fs.clone(),
                 taken: Mutex::default(),
             });
-            let options = Options {
+            let options = LogOptions {
                 segment_bytes: 128 << 10,
                 index_step_bytes: 32 << 10,
                 preallocate: false,
                 purged_segments: Some(taker.clone()),
-                ..Options::default()
+                ..LogOptions::default()
             };
-            let Ok(Opened::Ready {
+            let Ok(OpenedLog::Ready {
                 log,
                 writer,
                 keeper,
@@ -210,7 +213,7 @@ mod tests {
         }
 
         fn write(&mut self) {
-            let Step::Write(batch) = self.writer.take() else {
+            let WriterStep::Write(batch) = self.writer.take() else {
                 panic!("there is something to write")
             };
             let result = self.writer.perform(&batch);
@@ -274,7 +277,7 @@ mod tests {
     fn entries_that_a_snapshot_replaces_are_not_offered() {
         let mut world = World::new();
         world.append(1, 1..30);
-        let version = Version {
+        let version = StateVersion {
             at: LogId::new(2, 20),
             bytes: Default::default(),
         };

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use crate::format::scan::{FrameRead, Window, read_frame, second_copy};
+use crate::format::scan::{FileReadWindow, FrameRead, read_frame, second_copy};
 use crate::format::{DATA_START, FrameKind};
 use crate::repair::inspect_all;
-use crate::shared::Shared;
+use crate::shared::LogShared;
 use crate::shared::index::Segment;
 use crate::types::Error;
 
 /// The outcome of one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scrubbed {
+pub enum ScrubOutcome {
     /// The number of bytes read.
     Bytes(u64),
     /// All sealed segments were read once. The next step starts a new pass.
@@ -22,16 +22,16 @@ pub enum Scrubbed {
 /// Reads the sealed segments of a log. Reports damage as a hole of the log
 /// ([`crate::Log::watch_holes`]). The hole is then repaired with entries from peers.
 pub struct Scrubber {
-    shared: Arc<Shared>,
+    shared: Arc<LogShared>,
     /// The scrubber continues with the first sealed segment whose number is at least this.
     number: u64,
     /// The segment being read, its read buffer, and the offset at which the next step continues.
-    reading: Option<(Segment, Window, u64)>,
+    reading: Option<(Segment, FileReadWindow, u64)>,
     done_bytes: u64,
 }
 
 impl Scrubber {
-    pub(crate) fn new(shared: Arc<Shared>) -> Scrubber {
+    pub(crate) fn new(shared: Arc<LogShared>) -> Scrubber {
         Scrubber {
             shared,
             number: 0,
@@ -40,8 +40,8 @@ impl Scrubber {
         }
     }
 
-    /// Reads about [`crate::Options::scrub_step_bytes`] more bytes.
-    pub fn step_blocking(&mut self) -> Result<Scrubbed, Error> {
+    /// Reads about [`crate::LogOptions::scrub_step_bytes`] more bytes.
+    pub fn step_blocking(&mut self) -> Result<ScrubOutcome, Error> {
         let shared = self.shared.clone();
         let Some((segment, mut window, mut offset)) = self.reading.take().or_else(|| self.next())
         else {
@@ -49,7 +49,7 @@ impl Scrubber {
             self.done_bytes = 0;
             shared.metrics.scrub_passes.increment(1);
             shared.metrics.scrub_progress.set(1.0);
-            return Ok(Scrubbed::PassDone);
+            return Ok(ScrubOutcome::PassDone);
         };
         self.number = segment.number + 1;
         let from = offset;
@@ -89,7 +89,7 @@ impl Scrubber {
             .metrics
             .scrub_progress
             .set((self.done_bytes as f64 / all.max(1) as f64).min(1.0));
-        Ok(Scrubbed::Bytes(bytes))
+        Ok(ScrubOutcome::Bytes(bytes))
     }
 
     /// Frees the read buffer until the next pass.
@@ -97,14 +97,14 @@ impl Scrubber {
         self.reading = None;
     }
 
-    fn next(&self) -> Option<(Segment, Window, u64)> {
+    fn next(&self) -> Option<(Segment, FileReadWindow, u64)> {
         let index = self.shared.index.read();
         let segment = index
             .segments()
             .find(|segment| segment.sealed && segment.number >= self.number)?
             .clone();
         let piece = self.shared.options.scrub_step_bytes.min(256 << 10);
-        let window = Window::new(segment.file.clone(), segment.end, piece);
+        let window = FileReadWindow::new(segment.file.clone(), segment.end, piece);
         Some((segment, window, DATA_START))
     }
 
@@ -113,7 +113,7 @@ impl Scrubber {
     fn good_frame_end(
         &self,
         segment: &Segment,
-        window: &mut Window,
+        window: &mut FileReadWindow,
         offset: u64,
     ) -> Result<Option<u64>, Error> {
         let shared = &self.shared;

@@ -29,7 +29,7 @@
 use std::io;
 use std::ops::Range;
 
-use crate::format::scan::{FrameRead, Window, dirty_end, is_zero};
+use crate::format::scan::{FileReadWindow, FrameRead, dirty_end, is_zero};
 use crate::format::{FRAME_HEADER_BYTES, FrameHeader};
 
 /// The bytes that every device writes completely or not at all.
@@ -49,7 +49,7 @@ pub(crate) enum BadFrame {
 /// Classifies the unreadable frame at `at`, which nothing proves to be synced. `header` is its
 /// header, if that is readable.
 pub(crate) fn classify_unproven(
-    window: &mut Window,
+    window: &mut FileReadWindow,
     at: u64,
     header: Option<&FrameHeader>,
     unread: &FrameRead,
@@ -69,7 +69,7 @@ pub(crate) fn classify_unproven(
     Ok(BadFrame::Damaged)
 }
 
-fn touches_blank_sector(window: &mut Window, bytes: Range<u64>) -> io::Result<bool> {
+fn touches_blank_sector(window: &mut FileReadWindow, bytes: Range<u64>) -> io::Result<bool> {
     for sector in bytes.start / SECTOR..bytes.end.div_ceil(SECTOR) {
         if is_zero(&window.get(sector * SECTOR, SECTOR)?) {
             return Ok(true);

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::replay::Replay;
+use super::replay::SegmentReplay;
 use crate::disk::{File, Fs};
-use crate::shared::index::Index;
-use crate::shared::preallocated::{Preallocated, Preallocator};
-use crate::types::{Error, Ids, Options};
-use crate::write::layout::{Active, ChainLookup, FrameLayout, PreviousSegment};
+use crate::shared::index::SparseIndex;
+use crate::shared::preallocated::{PreallocatedSegment, SegmentPreallocator};
+use crate::types::{Error, LogOptions, OwnerIds};
+use crate::write::layout::{ActiveSegment, ChainLookup, FrameLayout, PreviousSegment};
 use crate::write::ops::{DiskOps, apply_effect};
 
 /// The location and identity of a log.
@@ -16,8 +16,8 @@ use crate::write::ops::{DiskOps, apply_effect};
 pub(crate) struct LogLocation {
     pub fs: Arc<dyn Fs>,
     pub dir: PathBuf,
-    pub ids: Ids,
-    pub options: Options,
+    pub ids: OwnerIds,
+    pub options: LogOptions,
     /// Number of holes that were repaired before this opening.
     pub repaired: u64,
 }
@@ -29,16 +29,16 @@ impl LogLocation {
 }
 
 /// The state needed to continue writing after recovery.
-pub(crate) struct Continuation {
+pub(crate) struct WriterContinuation {
     pub layout: FrameLayout,
-    pub preallocator: Arc<Preallocator>,
-    pub index: Index,
+    pub preallocator: Arc<SegmentPreallocator>,
+    pub index: SparseIndex,
     /// Set if writing must begin with a new segment, because the log has no segment yet or its last
     /// one is sealed. Holds the new segment's number, and the end of the previous segment.
     begins: Option<(u64, PreviousSegment)>,
 }
 
-impl Continuation {
+impl WriterContinuation {
     /// Moves the state of the log, the index and the last segment out of `replay`.
     ///
     /// With `seals = false`, the last segment has no size limit, so it is never sealed. A log with
@@ -46,17 +46,17 @@ impl Continuation {
     /// the segment were sealed, the next start would skip its frames and miss the holes.
     pub(crate) fn on(
         location: &LogLocation,
-        replay: &mut Replay,
-        unused: Option<(u64, Preallocated)>,
+        replay: &mut SegmentReplay,
+        unused: Option<(u64, PreallocatedSegment)>,
         lookup: ChainLookup,
         seals: bool,
-    ) -> Continuation {
+    ) -> WriterContinuation {
         let index = std::mem::take(&mut replay.index);
         let last_number = index
             .segments()
             .next_back()
             .map_or(0, |segment| segment.number);
-        let preallocator = Arc::new(Preallocator::new(
+        let preallocator = Arc::new(SegmentPreallocator::new(
             location.fs.clone(),
             &location.dir,
             location.options.segment_bytes,
@@ -67,7 +67,7 @@ impl Continuation {
         }
         // A placeholder for a log that has no segment yet. `open_segment` replaces it before
         // anything is written.
-        let mut active = Active::new(0, Arc::new(NoFile), 0);
+        let mut active = ActiveSegment::new(0, Arc::new(NoFile), 0);
         let mut begins = Some((last_number + 1, PreviousSegment::NONE));
         if let Some(tail) = replay.tail.take() {
             assert!(
@@ -81,7 +81,7 @@ impl Continuation {
                 versions: tail.versions,
             };
             begins = tail.sealed.then_some((last_number + 1, previous));
-            active = Active {
+            active = ActiveSegment {
                 number: tail.number,
                 file: tail.file,
                 file_bytes: tail.file_bytes,
@@ -110,7 +110,7 @@ impl Continuation {
             preallocator.clone(),
             lookup,
         );
-        Continuation {
+        WriterContinuation {
             layout,
             preallocator,
             index,

@@ -4,7 +4,7 @@
 //! **Torn or damaged.** `classify.rs` decides whether a bad frame is a torn write or damage to
 //! synced data. A torn end is cut, zeroed and synced, without asking other nodes. Damage is never
 //! cut: the log does not run until its peers have repaired the damage, or have confirmed that they
-//! never had those entries ([`crate::Damaged`]).
+//! never had those entries ([`crate::DamagedLog`]).
 //!
 //! **Order.** Recovery first syncs unsealed segments and the directory, because a killed process
 //! may have left unsynced bytes in the page cache. The log must not acknowledge such bytes before
@@ -77,24 +77,24 @@ pub(crate) mod continuation;
 pub(crate) mod replay;
 mod report;
 
-pub use report::Report;
+pub use report::LogRecoveryReport;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::format::{BLOCK, BadHeader, DATA_START, SegmentHeader, file_name, number_of};
-use super::types::{Error, Ids, Options};
+use super::types::{Error, LogOptions, OwnerIds};
 use crate::disk::{File, Fs};
-use crate::format::scan::{Window, dirty_end, next_header};
+use crate::format::scan::{FileReadWindow, dirty_end, next_header};
 use crate::recover::continuation::LogLocation;
-use crate::recover::replay::{BegunSegment, Replay};
-use crate::shared::preallocated::Preallocated;
+use crate::recover::replay::{BegunSegment, SegmentReplay};
+use crate::shared::preallocated::PreallocatedSegment;
 
 /// Recovers the log in the directory: cuts torn ends, and returns the preallocated segment if there
 /// is one.
 pub(crate) fn recover(
     location: &LogLocation,
-) -> Result<(Replay, Option<(u64, Preallocated)>), Error> {
+) -> Result<(SegmentReplay, Option<(u64, PreallocatedSegment)>), Error> {
     let LogLocation {
         fs,
         dir,
@@ -109,7 +109,7 @@ pub(crate) fn recover(
     {
         return Err(Error::Lost(dir.clone()));
     }
-    let mut replay = Replay::new(*ids, options.index_step_bytes);
+    let mut replay = SegmentReplay::new(*ids, options.index_step_bytes);
     replay.reads_all = options.read_all;
     for (i, segment) in begun.iter().enumerate() {
         replay.segment(segment, begun.get(i + 1))?;
@@ -127,10 +127,10 @@ struct Files {
     begun: Vec<BegunSegment>,
     /// The preallocated segment and its number. This file has no valid header: either it was only
     /// preallocated, or a crash interrupted the write of its header.
-    unused: Option<(u64, Preallocated)>,
+    unused: Option<(u64, PreallocatedSegment)>,
 }
 
-fn find(fs: &dyn Fs, dir: &Path, options: &Options) -> Result<Vec<(u64, PathBuf)>, Error> {
+fn find(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Vec<(u64, PathBuf)>, Error> {
     let what = || format!("opening {}", dir.display());
     if options.create {
         fs.create_dir(dir).map_err(Error::io(what()))?;
@@ -153,7 +153,12 @@ fn find(fs: &dyn Fs, dir: &Path, options: &Options) -> Result<Vec<(u64, PathBuf)
 
 /// Syncs all files that may hold unsynced bytes. Sorts the files into begun segments, which have a
 /// header, and the preallocated segment.
-fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Result<Files, Error> {
+fn begun(
+    fs: &dyn Fs,
+    dir: &Path,
+    ids: &OwnerIds,
+    files: Vec<(u64, PathBuf)>,
+) -> Result<Files, Error> {
     fs.sync_dir(dir)
         .map_err(Error::io(format!("syncing {}", dir.display())))?;
     let mut opened = Vec::with_capacity(files.len());
@@ -216,7 +221,7 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                 )));
             }
             Err(BadHeader::Damaged) => {
-                let mut window = Window::new(file.clone(), file_bytes, 1 << 20);
+                let mut window = FileReadWindow::new(file.clone(), file_bytes, 1 << 20);
                 let mut from = DATA_START;
                 while let Some(frame) =
                     next_header(&mut window, ids, number, from, 0).map_err(io("reading"))?
@@ -249,7 +254,7 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                 }
                 unused = Some((
                     number,
-                    Preallocated {
+                    PreallocatedSegment {
                         path,
                         file,
                         file_bytes,
@@ -283,7 +288,7 @@ pub(crate) fn read_header(
     file: &Arc<dyn File>,
     file_bytes: u64,
 ) -> Result<SegmentHeader, BadHeader> {
-    let mut window = Window::new(file.clone(), file_bytes.min(DATA_START), DATA_START);
+    let mut window = FileReadWindow::new(file.clone(), file_bytes.min(DATA_START), DATA_START);
     let mut copy = |offset| match window.get(offset, BLOCK) {
         Ok(bytes) => SegmentHeader::decode(&bytes),
         Err(_) => Err(BadHeader::Damaged),

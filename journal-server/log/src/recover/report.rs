@@ -2,7 +2,7 @@
 
 /// The outcome of recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct LogRecoveryReport {
     pub segments: usize,
     /// Frames read in full.
     pub frames: u64,

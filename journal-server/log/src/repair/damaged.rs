@@ -4,25 +4,25 @@
 //! **Nothing is guessed.** A hole is filled only with entries that are proven to be the lost ones
 //! (`shared/open_hole.rs`). Alternatively, the caller may cut the log at the hole, after other
 //! nodes have confirmed that the entries in the hole cannot have been committed. Before a cut, the
-//! node stores a newer vote ([`Damaged::store_vote`]). That vote makes the node reject older
+//! node stores a newer vote ([`DamagedLog::store_vote`]). That vote makes the node reject older
 //! leaders, so it cannot later help one of them commit the dropped entries.
 
 use std::collections::BTreeSet;
 use std::io;
 
-use crate::format::scan::{FrameRead, Window, read_frame, second_copy};
+use crate::format::scan::{FileReadWindow, FrameRead, read_frame, second_copy};
 use crate::format::{FrameKind, TRAILER_BYTES, decode_trailer};
-use crate::metrics::Metrics;
-use crate::recover::continuation::{Continuation, LogLocation};
-use crate::recover::replay::{Finding, Replay};
-use crate::recover::{Report, read_header};
-use crate::repair::rewrite::{End, RepairContext, rewrite};
-use crate::shared::index::Stretch;
+use crate::metrics::LogMetrics;
+use crate::recover::continuation::{LogLocation, WriterContinuation};
+use crate::recover::replay::{SegmentFinding, SegmentReplay};
+use crate::recover::{LogRecoveryReport, read_header};
+use crate::repair::rewrite::{RepairContext, SegmentEndState, rewrite};
+use crate::shared::index::SegmentStretch;
 use crate::shared::open_hole::OpenHole;
-use crate::shared::preallocated::Preallocated;
-use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
+use crate::shared::preallocated::PreallocatedSegment;
+use crate::types::{Error, Hole, LogEntry, LogId, StateVersion, Vote, next_position};
 
-pub struct Damaged {
+pub struct DamagedLog {
     pub(crate) location: LogLocation,
     /// All holes that are not repaired on disk yet. A hole is called complete once peers have
     /// supplied all its entries.
@@ -35,18 +35,18 @@ pub struct Damaged {
     committed: Option<LogId>,
     state_lost: bool,
     chain_lost: bool,
-    report: Report,
-    findings: Vec<Finding>,
-    continuation: Continuation,
+    report: LogRecoveryReport,
+    findings: Vec<SegmentFinding>,
+    continuation: WriterContinuation,
     failed: Option<(io::ErrorKind, String)>,
-    metrics: Metrics,
+    metrics: LogMetrics,
 }
 
-/// Maximum number of unreadable positions that one call of [`Damaged::read`] returns, so that a
+/// Maximum number of unreadable positions that one call of [`DamagedLog::read`] returns, so that a
 /// large hole does not make the answer large. The caller asks again for the rest.
 const BAD_MAX: usize = 4096;
 
-impl std::fmt::Debug for Damaged {
+impl std::fmt::Debug for DamagedLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Damaged")
             .field("dir", &self.location.dir)
@@ -56,12 +56,12 @@ impl std::fmt::Debug for Damaged {
     }
 }
 
-impl Damaged {
+impl DamagedLog {
     pub(crate) fn new(
         location: LogLocation,
-        mut replay: Replay,
-        unused: Option<(u64, Preallocated)>,
-    ) -> Damaged {
+        mut replay: SegmentReplay,
+        unused: Option<(u64, PreallocatedSegment)>,
+    ) -> DamagedLog {
         let lookup = Box::new(|position| {
             Err(Error::Refused {
                 why: format!("the log below {position} is damaged"),
@@ -87,10 +87,11 @@ impl Damaged {
                 "damaged: the state at the purge mark is lost"
             );
         }
-        let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, false);
+        let mut continuation =
+            WriterContinuation::on(&location, &mut replay, unused, lookup, false);
         continuation.index.set_written(purged, last);
-        let metrics = Metrics::new(&location.ids, &location.options);
-        let damaged = Damaged {
+        let metrics = LogMetrics::new(&location.ids, &location.options);
+        let damaged = DamagedLog {
             location,
             open_holes,
             holes,
@@ -154,16 +155,16 @@ impl Damaged {
         self.state_lost
     }
 
-    pub fn report(&self) -> &Report {
+    pub fn report(&self) -> &LogRecoveryReport {
         &self.report
     }
 
-    pub fn findings(&self) -> &[Finding] {
+    pub fn findings(&self) -> &[SegmentFinding] {
         &self.findings
     }
 
     /// The readable versions of the state, oldest first.
-    pub fn versions(&self) -> &[Version] {
+    pub fn versions(&self) -> &[StateVersion] {
         self.continuation.layout.registers.versions.as_slice()
     }
 
@@ -237,7 +238,7 @@ impl Damaged {
             }
             return Ok(());
         }
-        let Some(Stretch {
+        let Some(SegmentStretch {
             segment,
             mut offset,
             limit,
@@ -247,7 +248,7 @@ impl Damaged {
         };
         let stop = end.min(limit);
         let ids = &self.location.ids;
-        let mut window = Window::new(segment.file.clone(), segment.end, 256 << 10);
+        let mut window = FileReadWindow::new(segment.file.clone(), segment.end, 256 << 10);
         while *at < stop && offset < segment.end && *bytes < max_bytes {
             match read_frame(&mut window, ids, segment.number, offset, 0)? {
                 FrameRead::Entries(frame) => {
@@ -287,7 +288,7 @@ impl Damaged {
 
     /// Offers entries from a peer for the holes. A segment is rewritten once peers have supplied
     /// the entries of all its holes. Returns true when no hole is left; then call
-    /// [`Damaged::reopen`].
+    /// [`DamagedLog::reopen`].
     ///
     /// [`Error::Refused`] means that the offered entries are not the lost ones. The caller can then
     /// try the entries of another peer.
@@ -349,7 +350,7 @@ impl Damaged {
         let layout = &self.continuation.layout;
         let end = match self.continuation.index.segment(number + 1) {
             Some(next) => match read_header(&next.file, next.file_bytes) {
-                Ok(header) => End::Followed(header),
+                Ok(header) => SegmentEndState::Followed(header),
                 Err(_) => {
                     return Err(Error::Refused {
                         why: "the next segment cannot be read any more".into(),
@@ -358,7 +359,7 @@ impl Damaged {
             },
             None => {
                 let last = (layout.registers.outline.last(), layout.registers.chain);
-                End::Last {
+                SegmentEndState::Last {
                     last: (!self.chain_lost).then_some(last),
                     header_state: layout.header_state(),
                 }
@@ -439,7 +440,7 @@ impl Damaged {
         Ok(Some((first, last)))
     }
 
-    /// Returns the error with which [`Damaged::accept_loss`] would refuse, if any. Changes nothing.
+    /// Returns the error with which [`DamagedLog::accept_loss`] would refuse, if any. Changes nothing.
     pub fn check_accept_loss(&self) -> Result<(), Error> {
         let Some(first) = self.holes.iter().map(|hole| hole.first).min() else {
             return Ok(());
@@ -497,7 +498,7 @@ impl Damaged {
 
     fn write(
         &mut self,
-        what: impl FnOnce(&mut Continuation) -> io::Result<()>,
+        what: impl FnOnce(&mut WriterContinuation) -> io::Result<()>,
     ) -> Result<(), Error> {
         self.check_writable()?;
         let written = self

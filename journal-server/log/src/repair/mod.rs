@@ -1,7 +1,7 @@
 //! Repair of holes that are found while the log is in use, by readers or by the scrubber. Once
 //! peers have supplied the lost entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the recovery code (`Replay`) reads the whole segment, and the result is
+//! To find all damage, the recovery code (`SegmentReplay`) reads the whole segment, and the result is
 //! compared with the current log. Damage is a hole only if it destroyed entries that the log still
 //! needs. Truncated and purged entries are not needed. The index directs readers past all other
 //! damage.
@@ -16,14 +16,14 @@ use std::sync::atomic::Ordering;
 use super::format::SegmentHeader;
 use super::types::{Error, Hole, LogEntry, next_position};
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, Replay};
-use crate::repair::rewrite::{End, RepairContext, rewrite};
-use crate::shared::Shared;
+use crate::recover::replay::{BegunSegment, SegmentReplay};
+use crate::repair::rewrite::{RepairContext, SegmentEndState, rewrite};
+use crate::shared::LogShared;
 use crate::shared::index::Segment;
 use crate::shared::open_hole::OpenHole;
 use crate::write::keeper::is_full;
 
-impl Shared {
+impl LogShared {
     /// Drops holes in parts that no longer belong to the log.
     pub(crate) fn forget_holes(&self, is_obsolete: impl Fn(&Hole) -> bool) {
         let mut holes = self.holes.lock();
@@ -86,7 +86,11 @@ impl Shared {
 
 /// Finds all damage in a segment, and returns the hole that contains `position`. If the position is
 /// outside all holes, returns `None`, and the index directs readers past the damage from now on.
-pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Option<Hole>, Error> {
+pub(crate) fn inspect(
+    shared: &LogShared,
+    segment: u64,
+    position: u64,
+) -> Result<Option<Hole>, Error> {
     if let Some(hole) = shared.known_hole(position) {
         return Ok(Some(hole));
     }
@@ -96,7 +100,7 @@ pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Op
 
 /// Reads a whole segment. Records a hole wherever damage has destroyed entries that the log still
 /// needs.
-pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
+pub(crate) fn inspect_all(shared: &LogShared, segment: u64) -> Result<(), Error> {
     // Wait while a repair replaces the file.
     let _patching = shared.patching.lock();
     let Some(segment) = shared.index.read().segment(segment).cloned() else {
@@ -122,7 +126,7 @@ pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
 /// errors are temporary. Also closes holes whose positions this node has purged in the meantime.
 /// Such a hole needs no repair, and could stay open forever, because the peers may have purged
 /// those entries as well.
-pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
+pub(crate) fn recheck(shared: &LogShared) -> Result<(), Error> {
     let _patching = shared.patching.lock();
     let damaged_numbers: BTreeSet<u64> = shared
         .holes
@@ -150,7 +154,7 @@ pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
 }
 
 /// Reads a whole segment.
-fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
+fn examine(shared: &LogShared, segment: &Segment) -> Result<SegmentReplay, Error> {
     // An unreadable header is tolerable, because the segment is in the index and so belongs to this
     // log. Only the state before the segment is then unknown.
     let header = read_header(&segment.file, segment.file_bytes);
@@ -161,7 +165,7 @@ fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
         file_bytes: segment.end,
         header: header.unwrap_or_else(|_| SegmentHeader::unknown(&shared.ids, segment.number)),
     };
-    let mut replay = Replay::for_inspection(shared.ids, shared.options.index_step_bytes);
+    let mut replay = SegmentReplay::for_inspection(shared.ids, shared.options.index_step_bytes);
     // `segment` is a copy from the index, and may be out of date. If the copy is not marked as
     // sealed, ignore the next segment's header. The writer may have added frames and sealed the
     // segment since the copy was made. The header would then record an end beyond `segment.end`,
@@ -175,14 +179,14 @@ fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
     Ok(replay)
 }
 
-fn next_header(shared: &Shared, segment: &Segment) -> Option<SegmentHeader> {
+fn next_header(shared: &LogShared, segment: &Segment) -> Option<SegmentHeader> {
     let next = shared.index.read().segment(segment.number + 1).cloned()?;
     read_header(&next.file, next.file_bytes).ok()
 }
 
 /// Returns the holes of `replay` whose entries the current log still needs. Fills in the ids of
 /// these entries from the log's outline.
-fn needed(shared: &Shared, segment: &Segment, replay: Replay) -> Vec<OpenHole> {
+fn needed(shared: &LogShared, segment: &Segment, replay: SegmentReplay) -> Vec<OpenHole> {
     replay
         .open_holes
         .into_iter()
@@ -190,7 +194,7 @@ fn needed(shared: &Shared, segment: &Segment, replay: Replay) -> Vec<OpenHole> {
         .collect()
 }
 
-fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Option<OpenHole> {
+fn needed_part(shared: &LogShared, segment: &Segment, mut open_hole: OpenHole) -> Option<OpenHole> {
     let (outline, purged_chain) = {
         let state = shared.state.lock();
         (state.outline.clone(), state.purged_chain)
@@ -248,7 +252,7 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
 
 /// Offers entries for holes. A segment is rewritten once the entries of all its holes have been
 /// offered.
-pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<(), Error> {
+pub(crate) fn patch_blocking(shared: &LogShared, entries: &[LogEntry]) -> Result<(), Error> {
     let _patching = shared.patching.lock();
     if shared.state.lock().closing {
         return Err(Error::Refused {
@@ -295,7 +299,7 @@ pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<()
 
 /// Rewrites a segment if it is sealed. If the writer still appends to the segment, does nothing;
 /// the first offer after the segment is sealed then repairs it.
-fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), Error> {
+fn repair(shared: &LogShared, number: u64, open_holes: &[&OpenHole]) -> Result<(), Error> {
     let segment = shared.index.read().segment(number).cloned();
     let Some(segment) = segment.filter(|segment| segment.sealed) else {
         return Ok(());
@@ -315,7 +319,12 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
         preallocator: &shared.preallocator,
         required,
     };
-    let replay = match rewrite(&context, &segment, &End::Followed(next), open_holes) {
+    let replay = match rewrite(
+        &context,
+        &segment,
+        &SegmentEndState::Followed(next),
+        open_holes,
+    ) {
         Err(refused @ Error::Refused { .. }) => {
             if let Ok(replay) = examine(shared, &segment) {
                 shared.remember(&segment, needed(shared, &segment, replay));
@@ -341,7 +350,7 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
 }
 
 /// The positions of the current log that the index locates in this segment.
-fn positions_in(shared: &Shared, number: u64) -> Range<u64> {
+fn positions_in(shared: &LogShared, number: u64) -> Range<u64> {
     let outline = shared.state.lock().outline.clone();
     let first = next_position(outline.purged());
     let end = next_position(outline.last());
@@ -355,7 +364,7 @@ fn positions_in(shared: &Shared, number: u64) -> Range<u64> {
     begin_of(number).max(first)..begin_of(number + 1).min(end)
 }
 
-impl Shared {
+impl LogShared {
     fn keep_offered(&self, open_hole: &OpenHole) {
         let mut holes = self.holes.lock();
         let key = (open_hole.hole.segment, open_hole.hole.offset);
@@ -374,11 +383,11 @@ mod tests {
 
     use super::*;
     use crate::disk::fault::FaultDisk;
-    use crate::{Ids, Kind, LogId, Opened, Options, Step};
+    use crate::{EntryKind, LogId, LogOptions, OpenedLog, OwnerIds, WriterStep};
 
     #[test]
     fn a_segment_that_ends_during_its_inspection_has_no_hole() {
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
@@ -387,9 +396,9 @@ mod tests {
             FaultDisk::new(1).mount(),
             Path::new("/1"),
             ids,
-            Options::default(),
+            LogOptions::default(),
         );
-        let Ok(Opened::Ready {
+        let Ok(OpenedLog::Ready {
             log, mut writer, ..
         }) = opened
         else {
@@ -397,10 +406,14 @@ mod tests {
         };
         let mut append = |position| {
             log.append(
-                vec![LogEntry::new(LogId::new(1, position), Kind::Entry, "entry")],
+                vec![LogEntry::new(
+                    LogId::new(1, position),
+                    EntryKind::Entry,
+                    "entry",
+                )],
                 Box::new(|_| ()),
             );
-            let Step::Write(batch) = writer.take() else {
+            let WriterStep::Write(batch) = writer.take() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&batch);

@@ -13,19 +13,19 @@ use bytes::{Bytes, BytesMut};
 
 use crate::disk::File;
 use crate::format::scan::{
-    EntriesFrame, FrameRead, Window, header_at, next_header, read_frame, second_copy,
+    EntriesFrame, FileReadWindow, FrameRead, header_at, next_header, read_frame, second_copy,
 };
 use crate::format::{
     DATA_START, FrameHeader, FrameKind, HeaderState, SUB_IDLE, SegmentHeader, TRAILER_BYTES,
     encode_trailer, record_of,
 };
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, Replay};
+use crate::recover::replay::{BegunSegment, SegmentReplay};
 use crate::shared::index::Segment;
 use crate::shared::open_hole::OpenHole;
-use crate::shared::preallocated::Preallocator;
-use crate::types::{Error, Ids, LogId, Options, next_position};
-use crate::write::layout::{Active, FrameLayout, Registers};
+use crate::shared::preallocated::SegmentPreallocator;
+use crate::types::{Error, LogId, LogOptions, OwnerIds, next_position};
+use crate::write::layout::{ActiveSegment, FrameLayout, LogRegisters};
 use crate::write::ops::DiskOps;
 
 /// Bytes that a repair writes before each sync. This limits the memory of a repair. It also keeps
@@ -45,15 +45,15 @@ const KEPT_FREE_PART: u64 = 8;
 
 /// The log that the segment belongs to.
 pub(crate) struct RepairContext<'a> {
-    pub ids: &'a Ids,
-    pub options: &'a Options,
-    pub preallocator: &'a Arc<Preallocator>,
+    pub ids: &'a OwnerIds,
+    pub options: &'a LogOptions,
+    pub preallocator: &'a Arc<SegmentPreallocator>,
     /// Positions that must be readable in the new file, besides those of the holes.
     pub required: Range<u64>,
 }
 
 /// The state at the end of the segment.
-pub(crate) enum End {
+pub(crate) enum SegmentEndState {
     /// Another segment follows, and its header records that state.
     Followed(SegmentHeader),
     /// The log ends in this segment. `last` is the log's last id and its chain checksum. It is
@@ -72,9 +72,9 @@ pub(crate) enum End {
 pub(crate) fn rewrite(
     context: &RepairContext<'_>,
     old: &Segment,
-    end: &End,
+    end: &SegmentEndState,
     open_holes: &[&OpenHole],
-) -> Result<Replay, Error> {
+) -> Result<SegmentReplay, Error> {
     let path = old.path.with_extension("tmp");
     let fs = &context.preallocator.fs;
     // An earlier, failed attempt may have left the file behind.
@@ -100,11 +100,11 @@ pub(crate) fn rewrite(
 fn write(
     context: &RepairContext<'_>,
     old: &Segment,
-    end: &End,
+    end: &SegmentEndState,
     open_holes: &[&OpenHole],
     path: &Path,
     file: Arc<dyn File>,
-) -> Result<Replay, Error> {
+) -> Result<SegmentReplay, Error> {
     let writing = || Error::io(format!("writing {}", path.display()));
     // The read error may be temporary, and a new file without a header would keep the log from ever
     // opening again.
@@ -117,7 +117,7 @@ fn write(
     copy.open(&header);
     let is_sealed = copy.frames(old, end, open_holes)?;
     copy.end(end, is_sealed).map_err(writing())?;
-    if let (Some(seal), End::Followed(next)) = (copy.seal, end)
+    if let (Some(seal), SegmentEndState::Followed(next)) = (copy.seal, end)
         && seal > next.previous_end
     {
         // The next segment's header records where this segment's frames end (`previous_end`).
@@ -135,8 +135,8 @@ fn write(
     let number = old.number;
     let offset = copy.layout.active.offset;
     let next = match end {
-        End::Followed(next) => Some(next),
-        End::Last { .. } => None,
+        SegmentEndState::Followed(next) => Some(next),
+        SegmentEndState::Last { .. } => None,
     };
     let begun = BegunSegment {
         number,
@@ -145,7 +145,7 @@ fn write(
         file_bytes: offset,
         header,
     };
-    let mut replay = Replay::for_inspection(*context.ids, context.options.index_step_bytes);
+    let mut replay = SegmentReplay::for_inspection(*context.ids, context.options.index_step_bytes);
     replay.inspect(&begun, next)?;
     let filled = open_holes
         .iter()
@@ -203,13 +203,13 @@ impl<'a> SegmentCopy<'a> {
         // ones. Also lift the size limit of the segment, so that the layout never begins another
         // one.
         let frame_bytes = context.options.frame_bytes.max(FRAME_BYTES_MIN);
-        let options = Options {
+        let options = LogOptions {
             segment_bytes: u64::MAX,
             frame_bytes,
             ..context.options.clone()
         };
-        let active = Active::new(number, file, 0);
-        let registers = Registers::default();
+        let active = ActiveSegment::new(number, file, 0);
+        let registers = LogRegisters::default();
         let mut layout = FrameLayout::new(
             *context.ids,
             0,
@@ -240,7 +240,7 @@ impl<'a> SegmentCopy<'a> {
     fn frames(
         &mut self,
         old: &Segment,
-        end: &End,
+        end: &SegmentEndState,
         open_holes: &[&OpenHole],
     ) -> Result<bool, Error> {
         let reading = || {
@@ -252,10 +252,10 @@ impl<'a> SegmentCopy<'a> {
         let ids = self.context.ids;
         let number = old.number;
         let upto = match end {
-            End::Followed(next) => next.previous_end.min(old.file_bytes),
-            End::Last { .. } => old.end,
+            SegmentEndState::Followed(next) => next.previous_end.min(old.file_bytes),
+            SegmentEndState::Last { .. } => old.end,
         };
-        let mut window = Window::new(old.file.clone(), upto, 1 << 20);
+        let mut window = FileReadWindow::new(old.file.clone(), upto, 1 << 20);
         let mut at = DATA_START;
         let mut incarnation = 0;
         let mut filled_at = None;
@@ -316,13 +316,13 @@ impl<'a> SegmentCopy<'a> {
         }
         // The loop stops at `upto`, where the Seal frame may begin. If a header is readable there,
         // keep its state, because it holds the newest vote even if the frames before it are lost.
-        let mut window = Window::new(old.file.clone(), old.file_bytes, 4096);
+        let mut window = FileReadWindow::new(old.file.clone(), old.file_bytes, 4096);
         if let Some(header) =
             header_at(&mut window, ids, number, at, incarnation).map_err(reading())?
         {
             self.header_state = Some(HeaderState::of(&header));
         }
-        Ok(matches!(end, End::Followed(_)))
+        Ok(matches!(end, SegmentEndState::Followed(_)))
     }
 
     fn take(&mut self, header: &FrameHeader, payload: &[u8]) -> std::io::Result<()> {
@@ -366,11 +366,11 @@ impl<'a> SegmentCopy<'a> {
     /// because the newest vote may have been in a frame that was not copied, and no later frame
     /// would repeat it. A log without a vote gets a Mark instead, which proves the sync of the
     /// frame before it.
-    fn end(&mut self, end: &End, is_sealed: bool) -> std::io::Result<()> {
+    fn end(&mut self, end: &SegmentEndState, is_sealed: bool) -> std::io::Result<()> {
         let layout = &mut self.layout;
         let ops = &mut self.ops;
         let (last, chain, header_state) = match end {
-            End::Followed(next) => {
+            SegmentEndState::Followed(next) => {
                 let header_state = HeaderState {
                     truncations: next.previous_truncations,
                     truncated_low: next.previous_truncated_low,
@@ -381,7 +381,7 @@ impl<'a> SegmentCopy<'a> {
                 };
                 (next.previous_last, next.previous_chain, header_state)
             }
-            End::Last { last, header_state } => {
+            SegmentEndState::Last { last, header_state } => {
                 let (last, chain) =
                     last.unwrap_or((layout.registers.outline.last(), layout.registers.chain));
                 (last, chain, *header_state)

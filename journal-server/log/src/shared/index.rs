@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::disk::File;
-use crate::format::Place;
+use crate::format::SparseIndexPlace;
 use crate::types::{LogId, SegmentFile};
 
 #[derive(Debug, Clone)]
@@ -27,11 +27,11 @@ pub(crate) struct Segment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Spot {
     pub segment: u64,
-    pub place: Place,
+    pub place: SparseIndexPlace,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct SparseIndex {
     /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
@@ -45,7 +45,7 @@ pub(crate) struct Index {
 /// The part of a segment between two places of the index. A reader starts its scan at `offset`, and
 /// takes only positions below `limit`.
 #[derive(Debug)]
-pub(crate) struct Stretch {
+pub(crate) struct SegmentStretch {
     pub segment: Segment,
     pub offset: u64,
     /// The position of the next place. The scan may still meet entries at or beyond this position,
@@ -53,7 +53,7 @@ pub(crate) struct Stretch {
     pub limit: u64,
 }
 
-impl Index {
+impl SparseIndex {
     pub(crate) fn add_segment(&mut self, segment: Segment) {
         self.segments.insert(segment.number, segment);
     }
@@ -70,7 +70,7 @@ impl Index {
         self.segments.values()
     }
 
-    pub(crate) fn add_place(&mut self, segment: u64, place: Place) {
+    pub(crate) fn add_place(&mut self, segment: u64, place: SparseIndexPlace) {
         debug_assert!(
             self.spots
                 .back()
@@ -80,7 +80,7 @@ impl Index {
     }
 
     /// All places, in order.
-    pub(crate) fn places(&self) -> impl Iterator<Item = Place> {
+    pub(crate) fn places(&self) -> impl Iterator<Item = SparseIndexPlace> {
         self.spots.iter().map(|spot| spot.place)
     }
 
@@ -88,7 +88,11 @@ impl Index {
     /// truncation during that read may have replaced some of the entries. The new entries were
     /// written later, at higher offsets or in a later segment. So a place is added only if the
     /// place before it in the index is in the same segment and has a lower offset.
-    pub(crate) fn add_places(&mut self, segment: u64, places: impl Iterator<Item = Place>) {
+    pub(crate) fn add_places(
+        &mut self,
+        segment: u64,
+        places: impl Iterator<Item = SparseIndexPlace>,
+    ) {
         for place in places.filter(|place| Some(place.position) <= self.last) {
             let after = self
                 .spots
@@ -97,7 +101,7 @@ impl Index {
                 .checked_sub(1)
                 .and_then(|before| self.spots.get(before));
             let is_new = |before: &Spot| {
-                let Place { position, offset } = before.place;
+                let SparseIndexPlace { position, offset } = before.place;
                 before.segment == segment && position < place.position && offset < place.offset
             };
             if before.is_some_and(is_new) {
@@ -107,7 +111,7 @@ impl Index {
     }
 
     /// Switches to a rewritten segment: the same entries in another file, at other offsets.
-    pub(crate) fn replace(&mut self, segment: u64, rewritten: &Index) {
+    pub(crate) fn replace(&mut self, segment: u64, rewritten: &SparseIndex) {
         let Some(file) = rewritten.segment(segment) else {
             return;
         };
@@ -121,7 +125,8 @@ impl Index {
         let rest = self.spots.split_off(end);
         self.spots.truncate(begin);
         let last = self.last;
-        let holds = |place: &Place| place.position < limit && Some(place.position) <= last;
+        let holds =
+            |place: &SparseIndexPlace| place.position < limit && Some(place.position) <= last;
         self.spots.extend(
             rewritten
                 .places()
@@ -142,7 +147,7 @@ impl Index {
     }
 
     /// Where to start the scan for a position. `None` if no place on disk is known to hold it.
-    pub(crate) fn find(&self, position: u64) -> Option<Stretch> {
+    pub(crate) fn find(&self, position: u64) -> Option<SegmentStretch> {
         let after = self
             .spots
             .partition_point(|spot| spot.place.position <= position);
@@ -152,7 +157,7 @@ impl Index {
             .spots
             .get(after)
             .map_or(u64::MAX, |next| next.place.position);
-        Some(Stretch {
+        Some(SegmentStretch {
             segment,
             offset: spot.place.offset,
             limit,
@@ -266,8 +271,8 @@ mod tests {
     fn no_place_leads_to_an_entry_that_was_truncated() {
         let path = Path::new("/1.seg");
         let file = FaultDisk::new(1).mount().create(path).unwrap();
-        let place = |position, offset| Place { position, offset };
-        let mut index = Index::default();
+        let place = |position, offset| SparseIndexPlace { position, offset };
+        let mut index = SparseIndex::default();
         index.add_segment(Segment {
             number: 1,
             path: path.into(),
@@ -284,7 +289,7 @@ mod tests {
         index.set_written(None, Some(LogId::new(2, 20)));
         index.add_places(1, found.into_iter());
         let offset_for =
-            |index: &Index, position| index.find(position).map(|stretch| stretch.offset);
+            |index: &SparseIndex, position| index.find(position).map(|stretch| stretch.offset);
         assert_eq!(
             offset_for(&index, 14),
             Some(700),

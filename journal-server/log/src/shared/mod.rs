@@ -15,55 +15,57 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use self::index::Index;
+use self::index::SparseIndex;
 use self::open_hole::OpenHole;
-use self::preallocated::Preallocator;
-use self::ring::Ring;
-use crate::format::Hints;
-use crate::format::outline::{Outline, Versions};
-use crate::metrics::Metrics;
-use crate::types::{Done, Error, Ids, LogEntry, LogId, Options, Version, Vote, next_position};
+use self::preallocated::SegmentPreallocator;
+use self::ring::EntryRing;
+use crate::format::RaftHints;
+use crate::format::outline::{LogOutline, StateVersions};
+use crate::metrics::LogMetrics;
+use crate::types::{
+    DoneCallback, Error, LogEntry, LogId, LogOptions, OwnerIds, StateVersion, Vote, next_position,
+};
 
 /// One request to the writer.
-pub(crate) enum Item {
+pub(crate) enum WriterQueueItem {
     Entries {
         entries: Vec<LogEntry>,
-        done: Done,
+        done: DoneCallback,
         requested: Instant,
     },
     Vote {
         vote: Vote,
-        done: Done,
+        done: DoneCallback,
     },
     Truncate(Option<LogId>),
     Purge(LogId),
-    Version(Version),
+    Version(StateVersion),
     Snapshot {
-        version: Version,
+        version: StateVersion,
         chain: u64,
         kept: bool,
-        done: Done,
+        done: DoneCallback,
     },
     /// Hints that take effect after the requests before them in the queue.
-    Hints(Hints),
+    Hints(RaftHints),
     /// Moves on to a new segment, if the segment with this number is still being written.
     EndSegment(u64),
     /// Writes nothing. Answered when everything before it is durable.
-    Barrier(Done),
+    Barrier(DoneCallback),
 }
 
-pub(crate) struct State {
-    pub outline: Outline,
+pub(crate) struct QueuedLogState {
+    pub outline: LogOutline,
     pub vote: Option<Vote>,
-    pub versions: Versions,
+    pub versions: StateVersions,
     /// Hints for the headers of the next frames. A hint is stored here if the queue is empty when
-    /// it arrives. Otherwise it waits in the queue, as an `Item::Hints`.
-    pub hints: Hints,
-    pub queue: VecDeque<Item>,
+    /// it arrives. Otherwise it waits in the queue, as an `WriterQueueItem::Hints`.
+    pub hints: RaftHints,
+    pub queue: VecDeque<WriterQueueItem>,
     /// Number of truncations, purges and snapshots in the queue. While it is 0, `settle_durable`
     /// need not search the queue for requests that remove entries.
     pub rewinds_queued: usize,
-    pub ring: Ring,
+    pub ring: EntryRing,
     pub durable: Option<LogId>,
     /// The last id as of the newest sync; later requests do not change it.
     pub written: Option<LogId>,
@@ -83,7 +85,7 @@ pub(crate) struct State {
     pub parked: bool,
 }
 
-impl State {
+impl QueuedLogState {
     pub(crate) fn has_work(&self) -> bool {
         !self.queue.is_empty() || self.closing || self.failed.is_some()
     }
@@ -96,10 +98,12 @@ impl State {
         if self.rewinds_queued > 0 {
             for item in &self.queue {
                 match item {
-                    Item::Truncate(last) if next_position(*last) < next_position(durable) => {
+                    WriterQueueItem::Truncate(last)
+                        if next_position(*last) < next_position(durable) =>
+                    {
                         durable = *last;
                     }
-                    Item::Snapshot { kept: false, .. } => durable = None,
+                    WriterQueueItem::Snapshot { kept: false, .. } => durable = None,
                     _ => {}
                 }
             }
@@ -133,14 +137,14 @@ impl State {
 }
 
 /// State shared by the log, its writer and its keeper.
-pub(crate) struct Shared {
-    pub ids: Ids,
-    pub options: Options,
-    pub state: Mutex<State>,
+pub(crate) struct LogShared {
+    pub ids: OwnerIds,
+    pub options: LogOptions,
+    pub state: Mutex<QueuedLogState>,
     pub wake: Condvar,
     pub notify: Notify,
-    pub index: RwLock<Index>,
-    pub preallocator: Arc<Preallocator>,
+    pub index: RwLock<SparseIndex>,
+    pub preallocator: Arc<SegmentPreallocator>,
     pub queued_bytes: AtomicUsize,
     pub keeper: KeeperWakeup,
     pub holes: Mutex<Vec<OpenHole>>,
@@ -152,17 +156,17 @@ pub(crate) struct Shared {
     /// Number of holes that were repaired since the process started, including those repaired
     /// before the log was ready.
     pub repaired: AtomicU64,
-    pub metrics: Metrics,
+    pub metrics: LogMetrics,
 }
 
-impl Shared {
+impl LogShared {
     /// Unlocks the state, and then wakes the thread or task that runs the writer, if it is waiting.
     ///
     /// The order matters for latency. A thread that is notified under the lock is queued for the
     /// lock, and `parking_lot` then often hands the lock directly to it. The writer would own the
     /// lock while it is still waking up, and would block the runtime's thread, which needs the lock
     /// again to send the same entries to the followers.
-    pub(crate) fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
+    pub(crate) fn wake_writer(&self, mut state: MutexGuard<'_, QueuedLogState>) {
         let was_parked = std::mem::take(&mut state.parked);
         drop(state);
         if was_parked {
@@ -175,7 +179,7 @@ impl Shared {
     pub(crate) fn end_segment(&self, number: u64) {
         let mut state = self.state.lock();
         if state.failed.is_none() && !state.closing {
-            state.queue.push_back(Item::EndSegment(number));
+            state.queue.push_back(WriterQueueItem::EndSegment(number));
             self.wake_writer(state);
         }
     }
@@ -184,7 +188,7 @@ impl Shared {
     /// ever written again. A failed write must not be retried, because after a failed sync the
     /// kernel may mark pages as clean although they never reached the disk.
     pub(crate) fn fail(&self, why: &str) {
-        let mut waiters: Vec<Done> = Vec::new();
+        let mut waiters: Vec<DoneCallback> = Vec::new();
         {
             let mut state = self.state.lock();
             if state.failed.is_none() {
@@ -193,15 +197,15 @@ impl Shared {
             }
             for item in state.queue.drain(..) {
                 match item {
-                    Item::Entries { done, .. }
-                    | Item::Vote { done, .. }
-                    | Item::Snapshot { done, .. }
-                    | Item::Barrier(done) => waiters.push(done),
-                    Item::Truncate(_)
-                    | Item::Purge(_)
-                    | Item::Version(_)
-                    | Item::EndSegment(_)
-                    | Item::Hints(_) => {}
+                    WriterQueueItem::Entries { done, .. }
+                    | WriterQueueItem::Vote { done, .. }
+                    | WriterQueueItem::Snapshot { done, .. }
+                    | WriterQueueItem::Barrier(done) => waiters.push(done),
+                    WriterQueueItem::Truncate(_)
+                    | WriterQueueItem::Purge(_)
+                    | WriterQueueItem::Version(_)
+                    | WriterQueueItem::EndSegment(_)
+                    | WriterQueueItem::Hints(_) => {}
                 }
             }
             state.rewinds_queued = 0;
@@ -230,7 +234,7 @@ pub(crate) struct KeeperWakeup {
     /// and logs a line.
     pub retries: AtomicBool,
     /// True while write batches are too large for preallocation: see
-    /// `Options::preallocate_batch_bytes`. Durability does not depend on this, because the writer
+    /// `LogOptions::preallocate_batch_bytes`. Durability does not depend on this, because the writer
     /// begins an empty file whenever no preallocated segment is ready.
     pub is_flooded: AtomicBool,
 }
@@ -243,7 +247,7 @@ pub(crate) struct Wakeup {
 
 impl KeeperWakeup {
     pub(crate) fn wake(&self) {
-        // Unlock before notifying, for the reason given at `Shared::wake_writer`.
+        // Unlock before notifying, for the reason given at `LogShared::wake_writer`.
         let was_requested = std::mem::replace(&mut self.state.lock().requested, true);
         if !was_requested {
             self.wake.notify_one();

@@ -15,7 +15,7 @@ use crate::types::{Hole, LogEntry, LogId, chain_next};
 
 /// The state of the log before a gap (a run of unreadable frames).
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Start {
+pub(crate) struct GapStartState {
     pub last: Option<LogId>,
     pub chain: u64,
     pub truncations: u32,
@@ -27,7 +27,7 @@ pub(crate) struct OpenHole {
     pub hole: Hole,
     /// If whole frames are lost, the state of the log before and after them. `None` if the hole
     /// lies in one readable frame, in which only the bodies of some entries are damaged.
-    pub lost: Option<(Start, HeaderState)>,
+    pub lost: Option<(GapStartState, HeaderState)>,
     /// If `lost` is `None`, the positions of the frame's damaged bodies.
     bad_bodies: Vec<u64>,
     /// Entries offered by peers so far, kept in memory until the whole segment can be rewritten.
@@ -39,7 +39,7 @@ pub(crate) type Refusal = String;
 
 impl OpenHole {
     /// A hole where whole frames are lost.
-    pub(crate) fn frames(hole: Hole, start: Start, header_state: HeaderState) -> Self {
+    pub(crate) fn frames(hole: Hole, start: GapStartState, header_state: HeaderState) -> Self {
         OpenHole {
             hole,
             lost: Some((start, header_state)),

@@ -19,7 +19,7 @@ const PIECES: u64 = 64;
 const PIECE_BYTES_MIN: u64 = 4096;
 
 #[derive(Debug)]
-pub(crate) struct Preallocated {
+pub(crate) struct PreallocatedSegment {
     pub path: PathBuf,
     pub file: Arc<dyn File>,
     pub file_bytes: u64,
@@ -27,14 +27,14 @@ pub(crate) struct Preallocated {
 
 /// A preallocated segment that is only partly zeroed so far.
 #[derive(Debug)]
-pub(crate) struct PartlyZeroed {
+pub(crate) struct PartlyZeroedSegment {
     path: PathBuf,
     file: Arc<dyn File>,
     zeroed: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Preallocator {
+pub(crate) struct SegmentPreallocator {
     pub fs: Arc<dyn Fs>,
     pub dir: PathBuf,
     segment_bytes: u64,
@@ -47,12 +47,12 @@ struct Slot {
     /// The highest segment number in use. A preallocated segment for this number or a lower one is
     /// useless.
     taken: u64,
-    next: Option<(u64, Preallocated)>,
+    next: Option<(u64, PreallocatedSegment)>,
 }
 
-impl Preallocator {
+impl SegmentPreallocator {
     pub(crate) fn new(fs: Arc<dyn Fs>, dir: &Path, segment_bytes: u64, taken: u64) -> Self {
-        Preallocator {
+        SegmentPreallocator {
             fs,
             dir: dir.to_path_buf(),
             segment_bytes,
@@ -62,7 +62,7 @@ impl Preallocator {
     }
 
     /// Returns a file for segment `number`: its name is durable, and all its bytes are zero.
-    pub(crate) fn take(&self, number: u64) -> io::Result<Preallocated> {
+    pub(crate) fn take(&self, number: u64) -> io::Result<PreallocatedSegment> {
         let mut slot = self.slot.lock();
         slot.taken = number;
         self.ready_bytes.store(0, Ordering::Relaxed);
@@ -77,7 +77,7 @@ impl Preallocator {
         let file = self.create_or_open(&path)?;
         let file_bytes = file.len()?;
         self.sync_names()?;
-        Ok(Preallocated {
+        Ok(PreallocatedSegment {
             path,
             file,
             file_bytes,
@@ -108,7 +108,7 @@ impl Preallocator {
     }
 
     /// Stores the unused preallocated segment that recovery found.
-    pub(crate) fn put(&self, number: u64, next: Preallocated) {
+    pub(crate) fn put(&self, number: u64, next: PreallocatedSegment) {
         self.ready_bytes.store(next.file_bytes, Ordering::Relaxed);
         self.slot.lock().next = Some((number, next));
     }
@@ -123,10 +123,10 @@ impl Preallocator {
 
     /// Begins the next preallocated segment, under a temporary name. Recovery deletes a file that
     /// still has this name.
-    pub(crate) fn begin(&self) -> io::Result<PartlyZeroed> {
+    pub(crate) fn begin(&self) -> io::Result<PartlyZeroedSegment> {
         // If an earlier attempt failed and left its file behind, reuse that file.
         let path = self.dir.join(ZEROING_NAME);
-        Ok(PartlyZeroed {
+        Ok(PartlyZeroedSegment {
             file: self.create_or_open(&path)?,
             path,
             zeroed: 0,
@@ -138,7 +138,7 @@ impl Preallocator {
     /// segment. Returns true if the preallocated segment is complete and now has the next segment's
     /// name. If zeroing fails (on a full disk, for example), the file is deleted, and the writer
     /// works without a preallocated segment.
-    pub(crate) fn advance(&self, next: &mut PartlyZeroed) -> io::Result<bool> {
+    pub(crate) fn advance(&self, next: &mut PartlyZeroedSegment) -> io::Result<bool> {
         match self.zero_piece(next) {
             Ok(()) if next.zeroed < self.segment_bytes => Ok(false),
             Ok(()) => self.publish(next).map(|()| true),
@@ -150,7 +150,7 @@ impl Preallocator {
         }
     }
 
-    fn zero_piece(&self, next: &mut PartlyZeroed) -> io::Result<()> {
+    fn zero_piece(&self, next: &mut PartlyZeroedSegment) -> io::Result<()> {
         let piece = (self.segment_bytes / PIECES).max(PIECE_BYTES_MIN);
         let upto = (next.zeroed + piece).min(self.segment_bytes);
         self.check_free_space(self.segment_bytes - next.zeroed, self.segment_bytes)?;
@@ -171,7 +171,7 @@ impl Preallocator {
         }
     }
 
-    fn publish(&self, next: &PartlyZeroed) -> io::Result<()> {
+    fn publish(&self, next: &PartlyZeroedSegment) -> io::Result<()> {
         let mut slot = self.slot.lock();
         let number = slot.taken + 1;
         let path = self.dir.join(file_name(number));
@@ -181,7 +181,7 @@ impl Preallocator {
             .store(self.segment_bytes, Ordering::Relaxed);
         slot.next = Some((
             number,
-            Preallocated {
+            PreallocatedSegment {
                 path,
                 file: next.file.clone(),
                 file_bytes: self.segment_bytes,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::types::{LogEntry, RingBudget};
 
 #[derive(Debug)]
-pub(crate) struct Ring {
+pub(crate) struct EntryRing {
     /// Entries at consecutive positions, oldest first.
     entries: VecDeque<LogEntry>,
     bytes: usize,
@@ -16,9 +16,9 @@ pub(crate) struct Ring {
     budget: Arc<RingBudget>,
 }
 
-impl Ring {
+impl EntryRing {
     pub(crate) fn new(bytes_max: usize, budget: Arc<RingBudget>) -> Self {
-        Ring {
+        EntryRing {
             entries: VecDeque::new(),
             bytes: 0,
             bytes_max,
@@ -132,7 +132,7 @@ impl Ring {
     }
 }
 
-impl Drop for Ring {
+impl Drop for EntryRing {
     fn drop(&mut self) {
         self.clear();
     }
@@ -141,7 +141,7 @@ impl Drop for Ring {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Kind, LogId};
+    use crate::types::{EntryKind, LogId};
 
     #[test]
     fn busy_rings_have_equal_parts_of_their_budget() {
@@ -149,12 +149,13 @@ mod tests {
         const OWN_MAX: usize = 100 << 10;
         const RINGS: usize = 40;
         let budget = Arc::new(RingBudget::new(BUDGET));
-        let mut rings: Vec<Ring> = (0..RINGS)
-            .map(|_| Ring::new(OWN_MAX, budget.clone()))
+        let mut rings: Vec<EntryRing> = (0..RINGS)
+            .map(|_| EntryRing::new(OWN_MAX, budget.clone()))
             .collect();
-        let entry = |position| LogEntry::new(LogId::new(1, position), Kind::Entry, vec![0; 100]);
+        let entry =
+            |position| LogEntry::new(LogId::new(1, position), EntryKind::Entry, vec![0; 100]);
         let slack = 10 * entry(0).weight();
-        let write = |ring: &mut Ring, positions: std::ops::Range<u64>| {
+        let write = |ring: &mut EntryRing, positions: std::ops::Range<u64>| {
             for position in positions {
                 ring.push(entry(position));
                 ring.evict(Some(position));

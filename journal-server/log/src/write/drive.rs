@@ -11,25 +11,25 @@ use std::pin::Pin;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::{Step, WriteBatch, Writer};
-use crate::shared::Shared;
+use super::{LogWriter, WriteBatch, WriterStep};
+use crate::shared::LogShared;
 
 /// Runs the writer on a thread of its own until the log is closed or fails.
-pub fn spawn_writer_thread(writer: Writer, name: String) -> io::Result<JoinHandle<()>> {
+pub fn spawn_writer_thread(writer: LogWriter, name: String) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name(name)
         .spawn(move || writer.run_blocking())
 }
 
-impl Writer {
+impl LogWriter {
     /// Runs the writer on the calling thread until the log is closed or fails.
     pub fn run_blocking(mut self) {
         let shared = self.shared.clone();
         loop {
             let batch = match self.take() {
-                Step::Write(batch) => batch,
-                Step::Closed => return,
-                Step::Idle => {
+                WriterStep::Write(batch) => batch,
+                WriterStep::Closed => return,
+                WriterStep::Idle => {
                     let is_idle = wait(&shared, self.idle_timeout());
                     match is_idle.then(|| self.idle()).flatten() {
                         Some(batch) => batch,
@@ -45,7 +45,7 @@ impl Writer {
 
 /// Blocks until something is queued, at most for `limit`. Returns true if the time ran out and
 /// nothing was queued.
-fn wait(shared: &Shared, limit: Option<Duration>) -> bool {
+fn wait(shared: &LogShared, limit: Option<Duration>) -> bool {
     let mut state = shared.state.lock();
     if state.has_work() {
         return false;
@@ -64,16 +64,16 @@ fn wait(shared: &Shared, limit: Option<Duration>) -> bool {
 
 /// Runs the writer as a task, on simulated time. `pause` simulates the latency of the disk: it is
 /// awaited before a batch is performed, and again before the outcome is reported.
-pub async fn drive_writer<P>(mut writer: Writer, mut pause: P)
+pub async fn drive_writer<P>(mut writer: LogWriter, mut pause: P)
 where
     P: FnMut(&WriteBatch) -> Pin<Box<dyn Future<Output = ()> + Send>>,
 {
     let shared = writer.shared.clone();
     loop {
         let batch = match writer.take() {
-            Step::Write(batch) => batch,
-            Step::Closed => return,
-            Step::Idle => {
+            WriterStep::Write(batch) => batch,
+            WriterStep::Closed => return,
+            WriterStep::Idle => {
                 if !park(&shared) {
                     continue;
                 }
@@ -109,7 +109,7 @@ where
 
 /// Records that the writer is about to wait for `notify`. Returns false if there is work, so the
 /// writer must not wait.
-fn park(shared: &Shared) -> bool {
+fn park(shared: &LogShared) -> bool {
     let mut state = shared.state.lock();
     state.parked = !state.has_work();
     state.parked
@@ -123,8 +123,8 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::disk::fault::{FaultDisk, Op};
-    use crate::{Ids, Kind, LogEntry, LogId, Opened, Options, SyncWatch};
+    use crate::disk::fault::{DiskOpKind, FaultDisk};
+    use crate::{EntryKind, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, SyncWatch};
 
     /// A disk that syncs nothing while the test holds the lock.
     #[derive(Debug, Default)]
@@ -152,7 +152,7 @@ mod tests {
 
     impl WatchedBatches {
         fn note(&self) {
-            let writes = self.disk.count(Op::Write);
+            let writes = self.disk.count(DiskOpKind::Write);
             self.writes.lock().push(writes);
         }
     }
@@ -187,27 +187,27 @@ mod tests {
             disk: disk.clone(),
             writes: Arc::default(),
         };
-        let options = Options {
+        let options = LogOptions {
             sync_watch: Some(Arc::new(watch.clone())),
-            ..Options::default()
+            ..LogOptions::default()
         };
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
         let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready {
+        let Ok(OpenedLog::Ready {
             log, mut writer, ..
         }) = opened
         else {
             panic!("an empty disk is not damaged")
         };
         log.append(
-            vec![LogEntry::new(LogId::new(1, 0), Kind::Entry, "entry")],
+            vec![LogEntry::new(LogId::new(1, 0), EntryKind::Entry, "entry")],
             Box::new(|_| ()),
         );
-        let Step::Write(batch) = writer.take() else {
+        let WriterStep::Write(batch) = writer.take() else {
             panic!("there is something to write")
         };
         let result = writer.perform(&batch);
@@ -223,17 +223,17 @@ mod tests {
     #[test]
     fn a_stalled_sync_delays_no_caller() {
         let disk = Arc::new(Stall::default());
-        let options = Options {
+        let options = LogOptions {
             sync_watch: Some(disk.clone()),
-            ..Options::default()
+            ..LogOptions::default()
         };
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
         let opened = crate::open(FaultDisk::new(1).mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready { log, writer, .. }) = opened else {
+        let Ok(OpenedLog::Ready { log, writer, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
         let thread = spawn_writer_thread(writer, "writer".into()).unwrap();
@@ -241,7 +241,7 @@ mod tests {
         let appender = log.clone();
         let append = move |position| {
             let done = done.clone();
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, "entry");
+            let entry = LogEntry::new(LogId::new(1, position), EntryKind::Entry, "entry");
             appender.append(
                 vec![entry],
                 Box::new(move |result| done.send(result.is_ok()).unwrap()),

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::shared::Shared;
-use crate::shared::preallocated::PartlyZeroed;
+use crate::shared::LogShared;
+use crate::shared::preallocated::PartlyZeroedSegment;
 
 /// Time until the next attempt after a failure. The usual cause is a full disk, which has free
 /// space again only after something is deleted.
@@ -21,9 +21,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// about a third of a second.
 const PIECE_PAUSE: Duration = Duration::from_millis(4);
 
-pub struct Keeper {
-    shared: Arc<Shared>,
-    partial: Option<PartlyZeroed>,
+pub struct SegmentKeeper {
+    shared: Arc<LogShared>,
+    partial: Option<PartlyZeroedSegment>,
 }
 
 /// Whether a step left work for the next one.
@@ -33,9 +33,9 @@ pub enum WorkLeft {
     More,
 }
 
-impl Keeper {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Keeper {
+impl SegmentKeeper {
+    pub(crate) fn new(shared: Arc<LogShared>) -> Self {
+        SegmentKeeper {
             shared,
             partial: None,
         }
@@ -167,14 +167,14 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 }
 
 /// Runs the keeper on a thread of its own until the log is closed.
-pub fn spawn_keeper_thread(keeper: Keeper, name: String) -> io::Result<JoinHandle<()>> {
+pub fn spawn_keeper_thread(keeper: SegmentKeeper, name: String) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name(name)
         .spawn(move || keeper.run_blocking())
 }
 
 /// Runs the keeper as a task, on simulated time.
-pub fn drive_keeper(mut keeper: Keeper) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+pub fn drive_keeper(mut keeper: SegmentKeeper) -> Pin<Box<dyn Future<Output = ()> + Send>> {
     Box::pin(async move {
         let shared = keeper.shared.clone();
         loop {
@@ -199,7 +199,7 @@ mod tests {
 
     use super::*;
     use crate::disk::fault::FaultDisk;
-    use crate::{Ids, Kind, LogEntry, LogId, Opened, Options, Step};
+    use crate::{EntryKind, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterStep};
 
     /// After a failed step, write batches must not wake the keeper before its `RETRY_DELAY` is
     /// over, because each attempt creates a file and logs a line, and a busy journal writes
@@ -209,17 +209,17 @@ mod tests {
         const SEGMENT_BYTES: u64 = 1 << 20;
         const ENTRY_BYTES: usize = 100_000;
         let disk = FaultDisk::new(1);
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
-        let options = Options {
+        let options = LogOptions {
             segment_bytes: SEGMENT_BYTES,
-            ..Options::default()
+            ..LogOptions::default()
         };
         let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready {
+        let Ok(OpenedLog::Ready {
             log,
             mut writer,
             mut keeper,
@@ -231,9 +231,13 @@ mod tests {
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
         // Appends an entry, and returns whether the writer has woken the keeper.
         let mut wakes_keeper = |position: u64| {
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
+            let entry = LogEntry::new(
+                LogId::new(1, position),
+                EntryKind::Entry,
+                vec![7; ENTRY_BYTES],
+            );
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(batch) = writer.take() else {
+            let WriterStep::Write(batch) = writer.take() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&batch);

@@ -12,20 +12,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use super::ops::{DiskOps, Effect, Part};
+use super::ops::{DiskOps, IndexEffect, WritePart};
 use crate::disk::File;
-use crate::format::outline::{Outline, Versions};
+use crate::format::outline::{LogOutline, StateVersions};
 use crate::format::{
     BLOCK, DATA_START, DOUBLE_PAYLOAD_MAX, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES,
-    FRAME_WRITERS_MAX, FrameHeader, FrameKind, HeaderState, Hints, NOT_TRUNCATED, Place,
-    SUB_BATCH_END, SUB_DROPPED, SealIndex, SegmentHeader, TRAILER_BYTES, align_up, align8,
-    encode_table, encode_trailer, encode_versions, second_copy_offset,
+    FRAME_WRITERS_MAX, FrameHeader, FrameKind, HeaderState, NOT_TRUNCATED, RaftHints,
+    SUB_BATCH_END, SUB_DROPPED, SealIndex, SegmentHeader, SparseIndexPlace, TRAILER_BYTES,
+    align_up, align8, encode_table, encode_trailer, encode_versions, second_copy_offset,
 };
 use crate::shared::index::Segment;
-use crate::shared::preallocated::Preallocator;
+use crate::shared::preallocated::SegmentPreallocator;
 use crate::types::{
-    Error, Ids, LogEntry, LogId, Options, Version, Vote, WriterTable, chain_next, chain_of_mark,
-    next_position,
+    Error, LogEntry, LogId, LogOptions, OwnerIds, StateVersion, Vote, WriterTable, chain_next,
+    chain_of_mark, next_position,
 };
 
 /// Largest body in bytes that is copied into the staging buffer, because copying so few bytes is
@@ -37,8 +37,8 @@ const RECENT_CHAINS: usize = 8192;
 
 /// The state of the log at one point: everything except the entries themselves.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Registers {
-    pub outline: Outline,
+pub(crate) struct LogRegisters {
+    pub outline: LogOutline,
     /// The chain checksum at the last id.
     pub chain: u64,
     /// The chain checksum at the purge mark, where known. 0 if the log was never purged.
@@ -46,11 +46,11 @@ pub(crate) struct Registers {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
     pub applied: Option<LogId>,
-    pub versions: Versions,
+    pub versions: StateVersions,
 }
 
-impl Registers {
-    pub(crate) fn hint(&mut self, hints: Hints) {
+impl LogRegisters {
+    pub(crate) fn hint(&mut self, hints: RaftHints) {
         self.committed = hints.committed.or(self.committed);
         self.applied = hints.applied.or(self.applied);
     }
@@ -58,7 +58,7 @@ impl Registers {
 
 /// The segment being written.
 #[derive(Debug)]
-pub(crate) struct Active {
+pub(crate) struct ActiveSegment {
     pub number: u64,
     pub file: Arc<dyn File>,
     pub file_bytes: u64,
@@ -78,10 +78,10 @@ pub(crate) struct Active {
     pub opened_upto: u64,
 }
 
-impl Active {
+impl ActiveSegment {
     /// A segment without frames.
-    pub(crate) fn new(number: u64, file: Arc<dyn File>, file_bytes: u64) -> Active {
-        Active {
+    pub(crate) fn new(number: u64, file: Arc<dyn File>, file_bytes: u64) -> ActiveSegment {
+        ActiveSegment {
             number,
             file,
             file_bytes,
@@ -101,14 +101,14 @@ impl Active {
 pub(crate) type ChainLookup = Box<dyn Fn(u64) -> Result<u64, Error> + Send>;
 
 pub(crate) struct FrameLayout {
-    ids: Ids,
+    ids: OwnerIds,
     incarnation: u32,
     segment_bytes: u64,
     frame_bytes: usize,
     index_step_bytes: u64,
-    pub registers: Registers,
-    pub active: Active,
-    preallocator: Arc<Preallocator>,
+    pub registers: LogRegisters,
+    pub active: ActiveSegment,
+    preallocator: Arc<SegmentPreallocator>,
     chain_lookup: ChainLookup,
     /// Chain checksums of the newest entries, up to the last one.
     recent: VecDeque<u64>,
@@ -133,12 +133,12 @@ struct Before {
 
 impl FrameLayout {
     pub(crate) fn new(
-        ids: Ids,
+        ids: OwnerIds,
         incarnation: u32,
-        options: &Options,
-        registers: Registers,
-        active: Active,
-        preallocator: Arc<Preallocator>,
+        options: &LogOptions,
+        registers: LogRegisters,
+        active: ActiveSegment,
+        preallocator: Arc<SegmentPreallocator>,
         chain_lookup: ChainLookup,
     ) -> Self {
         FrameLayout {
@@ -169,7 +169,7 @@ impl FrameLayout {
         previous: PreviousSegment,
     ) -> io::Result<()> {
         let next = self.preallocator.take(number)?;
-        self.active = Active::new(number, next.file.clone(), next.file_bytes);
+        self.active = ActiveSegment::new(number, next.file.clone(), next.file_bytes);
         let header = SegmentHeader {
             ids: self.ids,
             number,
@@ -185,7 +185,7 @@ impl FrameLayout {
         header.encode(&mut bytes);
         ops.begin_at(0);
         ops.stage(&bytes);
-        ops.effects.push(Effect::Opened(Segment {
+        ops.effects.push(IndexEffect::Opened(Segment {
             number,
             path: next.path,
             file: next.file,
@@ -274,7 +274,7 @@ impl FrameLayout {
                 ops.note_staged(staged_from);
                 staged_from = ops.staged.len();
                 ops.bytes += entry.body.len() as u64;
-                ops.parts.push(Part::Body(entry.body));
+                ops.parts.push(WritePart::Body(entry.body));
             }
         }
         let padding = own as usize - FRAME_HEADER_BYTES - payload_len;
@@ -308,13 +308,13 @@ impl FrameLayout {
             .last()
             .is_none_or(|place| active.offset - place.offset >= self.index_step_bytes);
         if far || active.place_due {
-            let place = Place {
+            let place = SparseIndexPlace {
                 position: first.position,
                 offset: active.offset,
             };
             active.index.places.push(place);
             active.place_due = false;
-            ops.effects.push(Effect::Place {
+            ops.effects.push(IndexEffect::Place {
                 segment: active.number,
                 place,
             });
@@ -386,7 +386,7 @@ impl FrameLayout {
             .term_starts
             .retain(|start| start.position < first_removed);
         active.place_due = true;
-        ops.effects.push(Effect::Cut { first_removed });
+        ops.effects.push(IndexEffect::Cut { first_removed });
     }
 
     fn drop_log(&mut self, ops: &mut DiskOps, mark: LogId, chain: u64) {
@@ -444,7 +444,7 @@ impl FrameLayout {
         versions.base(mark).map(|base| versions.as_slice()[base].at)
     }
 
-    pub(crate) fn version(&mut self, ops: &mut DiskOps, version: Version) -> io::Result<()> {
+    pub(crate) fn version(&mut self, ops: &mut DiskOps, version: StateVersion) -> io::Result<()> {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(version.bytes.len()))?;
         let before = self.before();
@@ -465,7 +465,7 @@ impl FrameLayout {
     pub(crate) fn snapshot(
         &mut self,
         ops: &mut DiskOps,
-        version: Version,
+        version: StateVersion,
         chain: u64,
         kept: bool,
     ) -> io::Result<()> {
@@ -499,7 +499,7 @@ impl FrameLayout {
                 &version.bytes,
             );
             self.drop_log(ops, at, chain);
-            self.registers.versions = Versions::new(vec![version]);
+            self.registers.versions = StateVersions::new(vec![version]);
         }
         self.active.versions += 1;
         Ok(())
@@ -538,14 +538,14 @@ impl FrameLayout {
         self.fill_block(ops);
         ops.close_write(&self.active.file);
         ops.sync(&self.active.file);
-        let Active { synced, offset, .. } = self.active;
+        let ActiveSegment { synced, offset, .. } = self.active;
         assert!(
             offset >= synced,
             "a segment's synced offset must not go back: {offset} after {synced}"
         );
         self.active.synced = offset;
         self.active.file_bytes = self.active.file_bytes.max(self.active.offset);
-        ops.effects.push(Effect::End {
+        ops.effects.push(IndexEffect::End {
             segment: self.active.number,
             end: self.active.offset,
             file_bytes: self.active.file_bytes,
@@ -704,7 +704,7 @@ impl FrameLayout {
         );
         ops.sync(&file);
         ops.rotations += 1;
-        ops.effects.push(Effect::Sealed {
+        ops.effects.push(IndexEffect::Sealed {
             segment: active.number,
             end: active.offset,
             file_bytes: trailer_offset + TRAILER_BYTES,
@@ -789,7 +789,7 @@ impl FrameLayout {
             hints,
         } = *header_state;
         self.incarnation = incarnation;
-        self.registers.outline = Outline::unknown_upto(last, purged);
+        self.registers.outline = LogOutline::unknown_upto(last, purged);
         self.registers.chain = chain;
         self.registers.vote = vote;
         self.registers.committed = hints.committed;
@@ -828,7 +828,7 @@ fn double_len(payload: usize) -> u64 {
 /// Appends a frame, and its second copy if its kind needs one. Fills in the lengths and flags of
 /// the header. Returns the offset after the frame.
 pub(crate) fn encode_frame(
-    ids: &Ids,
+    ids: &OwnerIds,
     mut header: FrameHeader,
     payload: &[u8],
     out: &mut Vec<u8>,
@@ -858,7 +858,7 @@ pub(crate) fn encode_frame(
     second + own
 }
 
-fn put_copy(ids: &Ids, header: &FrameHeader, payload: &[u8], out: &mut Vec<u8>) {
+fn put_copy(ids: &OwnerIds, header: &FrameHeader, payload: &[u8], out: &mut Vec<u8>) {
     let from = out.len();
     out.resize(from + FRAME_HEADER_BYTES, 0);
     header.encode(ids, &mut out[from..]);

@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::format::{SUB_IDLE, SUB_STOP};
-use super::types::{Done, LogEntry, LogId, next_position};
-use crate::shared::{Item, Shared, failed_error};
+use super::types::{DoneCallback, LogEntry, LogId, next_position};
+use crate::shared::{LogShared, WriterQueueItem, failed_error};
 use crate::write::layout::FrameLayout;
 use crate::write::ops::{DiskOps, apply_effect};
 
@@ -44,10 +44,10 @@ const AVERAGED_BATCHES: u64 = 64;
     clippy::large_enum_variant,
     reason = "the large variant is the common one"
 )]
-pub enum Step {
-    /// Perform this batch, then report with [`Writer::done`].
+pub enum WriterStep {
+    /// Perform this batch, then report with [`LogWriter::done`].
     Write(WriteBatch),
-    /// Nothing is queued. If that lasts, write the batch that [`Writer::mark`] returns.
+    /// Nothing is queued. If that lasts, write the batch that [`LogWriter::mark`] returns.
     Idle,
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
@@ -71,8 +71,8 @@ pub struct WriteBatch {
 }
 
 enum Answer {
-    Append(Done),
-    Other(Done),
+    Append(DoneCallback),
+    Other(DoneCallback),
 }
 
 impl WriteBatch {
@@ -86,8 +86,8 @@ impl WriteBatch {
     }
 }
 
-pub struct Writer {
-    pub(crate) shared: Arc<Shared>,
+pub struct LogWriter {
+    pub(crate) shared: Arc<LogShared>,
     layout: FrameLayout,
     /// Memory of the last batch, reused for the next one.
     recycled: Option<DiskOps>,
@@ -98,9 +98,9 @@ pub struct Writer {
     ended: bool,
 }
 
-impl Writer {
-    pub(crate) fn new(shared: Arc<Shared>, layout: FrameLayout) -> Self {
-        Writer {
+impl LogWriter {
+    pub(crate) fn new(shared: Arc<LogShared>, layout: FrameLayout) -> Self {
+        LogWriter {
             shared,
             layout,
             recycled: None,
@@ -111,9 +111,9 @@ impl Writer {
     }
 
     /// Takes queued requests, up to the batch limits, and lays them out as one batch.
-    pub fn take(&mut self) -> Step {
+    pub fn take(&mut self) -> WriterStep {
         if self.ended {
-            return Step::Closed;
+            return WriterStep::Closed;
         }
         let mut items = Vec::new();
         let mut weight = 0;
@@ -121,7 +121,7 @@ impl Writer {
             let mut state = self.shared.state.lock();
             if state.failed.is_some() {
                 self.ended = true;
-                return Step::Closed;
+                return WriterStep::Closed;
             }
             self.layout.registers.hint(std::mem::take(&mut state.hints));
             let mut entries = 0;
@@ -139,19 +139,21 @@ impl Writer {
                 let item = state.queue.pop_front().expect("there is a front item");
                 if matches!(
                     item,
-                    Item::Truncate(_) | Item::Purge(_) | Item::Snapshot { .. }
+                    WriterQueueItem::Truncate(_)
+                        | WriterQueueItem::Purge(_)
+                        | WriterQueueItem::Snapshot { .. }
                 ) {
                     state.rewinds_queued -= 1;
                 }
                 items.push(item);
             }
             if items.is_empty() && !state.closing {
-                return Step::Idle;
+                return WriterStep::Idle;
             }
         }
         let closes = items.is_empty();
         let batch = self.lay_out(items, weight, closes);
-        Step::Write(batch)
+        WriterStep::Write(batch)
     }
 
     /// Lays out a Mark frame, which proves that the last batch was synced. It has two copies, so it
@@ -304,7 +306,7 @@ impl Writer {
         }
     }
 
-    fn lay_out(&mut self, items: Vec<Item>, weight: usize, closes: bool) -> WriteBatch {
+    fn lay_out(&mut self, items: Vec<WriterQueueItem>, weight: usize, closes: bool) -> WriteBatch {
         let mut batch = self.empty_batch(weight);
         batch.closes = closes;
         let mut oldest: Option<Instant> = None;
@@ -314,7 +316,7 @@ impl Writer {
             let layout = laid_out.is_ok().then_some(&mut self.layout);
             let ops = &mut batch.ops;
             let step = match item {
-                Item::Entries {
+                WriterQueueItem::Entries {
                     entries,
                     done,
                     requested,
@@ -327,14 +329,16 @@ impl Writer {
                             .try_for_each(|entry| layout.push(ops, entry))
                     })
                 }
-                Item::Vote { vote, done } => {
+                WriterQueueItem::Vote { vote, done } => {
                     batch.answers.push(Answer::Other(done));
                     layout.map(|layout| layout.vote(ops, vote))
                 }
-                Item::Truncate(last) => layout.map(|layout| layout.truncate(ops, last)),
-                Item::Purge(upto) => layout.map(|layout| layout.purge(ops, upto)),
-                Item::Version(version) => layout.map(|layout| layout.version(ops, version)),
-                Item::Snapshot {
+                WriterQueueItem::Truncate(last) => layout.map(|layout| layout.truncate(ops, last)),
+                WriterQueueItem::Purge(upto) => layout.map(|layout| layout.purge(ops, upto)),
+                WriterQueueItem::Version(version) => {
+                    layout.map(|layout| layout.version(ops, version))
+                }
+                WriterQueueItem::Snapshot {
                     version,
                     chain,
                     kept,
@@ -343,12 +347,14 @@ impl Writer {
                     batch.answers.push(Answer::Other(done));
                     layout.map(|layout| layout.snapshot(ops, version, chain, kept))
                 }
-                Item::EndSegment(number) => layout.map(|layout| layout.end_segment(ops, number)),
-                Item::Hints(hints) => layout.map(|layout| {
+                WriterQueueItem::EndSegment(number) => {
+                    layout.map(|layout| layout.end_segment(ops, number))
+                }
+                WriterQueueItem::Hints(hints) => layout.map(|layout| {
                     layout.registers.hint(hints);
                     Ok(())
                 }),
-                Item::Barrier(done) => {
+                WriterQueueItem::Barrier(done) => {
                     batch.answers.push(Answer::Other(done));
                     None
                 }
@@ -419,7 +425,7 @@ impl Writer {
     /// because the keeper then retries on its own timer. Also false during a flood of large
     /// batches, in which nothing is preallocated.
     fn preallocation_is_due(&self) -> bool {
-        let Shared {
+        let LogShared {
             options,
             preallocator,
             keeper,
@@ -431,14 +437,14 @@ impl Writer {
             && !preallocator.is_ready()
     }
 
-    /// How long to wait for new requests before `Writer::idle` runs, which writes a mark and frees
+    /// How long to wait for new requests before `LogWriter::idle` runs, which writes a mark and frees
     /// memory.
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {
         let has_work = self.layout.is_mark_due || !self.shared.state.lock().ring.is_empty();
         has_work.then_some(IDLE_AFTER)
     }
 
-    /// Runs when no request came within `Writer::idle_timeout`.
+    /// Runs when no request came within `LogWriter::idle_timeout`.
     pub(crate) fn idle(&mut self) -> Option<WriteBatch> {
         self.free_memory();
         self.mark()
@@ -460,12 +466,14 @@ impl Writer {
     }
 }
 
-fn measure(item: &Item) -> (usize, usize) {
+fn measure(item: &WriterQueueItem) -> (usize, usize) {
     match item {
-        Item::Entries { entries, .. } => {
+        WriterQueueItem::Entries { entries, .. } => {
             (entries.len(), entries.iter().map(LogEntry::weight).sum())
         }
-        Item::Version(version) | Item::Snapshot { version, .. } => (0, version.bytes.len()),
+        WriterQueueItem::Version(version) | WriterQueueItem::Snapshot { version, .. } => {
+            (0, version.bytes.len())
+        }
         _ => (0, 0),
     }
 }

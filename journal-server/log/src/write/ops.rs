@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::File;
-use crate::format::Place;
-use crate::shared::index::{Index, Segment};
+use crate::format::SparseIndexPlace;
+use crate::shared::index::{Segment, SparseIndex};
 
 /// Maximum number of slices in one vectored write: the limit of Linux (IOV_MAX).
 const SLICES_MAX: usize = 1024;
 
 #[derive(Debug)]
-pub(crate) enum Part {
+pub(crate) enum WritePart {
     Staged(Range<usize>),
     Body(Bytes),
 }
@@ -34,7 +34,7 @@ enum Op {
 
 /// A change of the index, applied in order once the batch is synced.
 #[derive(Debug)]
-pub(crate) enum Effect {
+pub(crate) enum IndexEffect {
     Opened(Segment),
     Sealed {
         segment: u64,
@@ -43,7 +43,7 @@ pub(crate) enum Effect {
     },
     Place {
         segment: u64,
-        place: Place,
+        place: SparseIndexPlace,
     },
     Cut {
         first_removed: u64,
@@ -61,12 +61,12 @@ pub(crate) enum Effect {
 pub(crate) struct DiskOps {
     /// Headers, tables and small bodies, in the order in which they are written.
     pub(crate) staged: Vec<u8>,
-    pub(crate) parts: Vec<Part>,
+    pub(crate) parts: Vec<WritePart>,
     ops: Vec<Op>,
     /// The write that is still collecting parts: its offset in the file, and the index of its first
     /// part in `parts`.
     pub(crate) open: Option<(u64, usize)>,
-    pub effects: Vec<Effect>,
+    pub effects: Vec<IndexEffect>,
     pub entries: usize,
     pub bytes: u64,
     pub rotations: u32,
@@ -120,8 +120,8 @@ impl DiskOps {
         let first_part = self.open.map_or(0, |(_, first)| first);
         let in_this_write = first_part < self.parts.len();
         match self.parts.last_mut() {
-            Some(Part::Staged(range)) if in_this_write && range.end == from => range.end = to,
-            _ => self.parts.push(Part::Staged(from..to)),
+            Some(WritePart::Staged(range)) if in_this_write && range.end == from => range.end = to,
+            _ => self.parts.push(WritePart::Staged(from..to)),
         }
     }
 
@@ -175,8 +175,8 @@ impl DiskOps {
                     slices.clear();
                     for part in &self.parts[parts.clone()] {
                         let slice = match part {
-                            Part::Staged(range) => &self.staged[range.clone()],
-                            Part::Body(body) => &body[..],
+                            WritePart::Staged(range) => &self.staged[range.clone()],
+                            WritePart::Body(body) => &body[..],
                         };
                         slices.push(io::IoSlice::new(slice));
                     }
@@ -189,12 +189,12 @@ impl DiskOps {
 }
 
 /// Applies one change to the index.
-pub(crate) fn apply_effect(index: &mut Index, effect: Effect) {
+pub(crate) fn apply_effect(index: &mut SparseIndex, effect: IndexEffect) {
     match effect {
-        Effect::Opened(segment) => index.add_segment(segment),
-        Effect::Place { segment, place } => index.add_place(segment, place),
-        Effect::Cut { first_removed } => index.cut(first_removed),
-        Effect::Sealed {
+        IndexEffect::Opened(segment) => index.add_segment(segment),
+        IndexEffect::Place { segment, place } => index.add_place(segment, place),
+        IndexEffect::Cut { first_removed } => index.cut(first_removed),
+        IndexEffect::Sealed {
             segment,
             end,
             file_bytes,
@@ -205,7 +205,7 @@ pub(crate) fn apply_effect(index: &mut Index, effect: Effect) {
                 segment.sealed = true;
             }
         }
-        Effect::End {
+        IndexEffect::End {
             segment,
             end,
             file_bytes,

@@ -7,7 +7,7 @@ use std::fmt;
 use std::ops::AddAssign;
 use std::panic::{self, AssertUnwindSafe};
 
-use journal_log::disk::fault::{Fault, FaultDisk, Loss, Op};
+use journal_log::disk::fault::{DiskFault, DiskOpKind, FaultDisk, PowerCutLoss};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -63,8 +63,8 @@ pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
             let mut machine = stopped.fork();
             match ending {
                 0 => machine.disk.kill(),
-                1 => machine.disk.crash_with(Loss::ALL, &mut rng),
-                2 => machine.disk.crash_with(Loss::NONE, &mut rng),
+                1 => machine.disk.crash_with(PowerCutLoss::ALL, &mut rng),
+                2 => machine.disk.crash_with(PowerCutLoss::NONE, &mut rng),
                 _ => machine.disk.crash(&mut rng),
             }
             let checked = check_durability(&mut machine, &mut rng, &mut Counts::default());
@@ -98,11 +98,16 @@ fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Resul
 
 /// Runs the process once for each disk call of the kind `op`, makes that call fail, and checks the
 /// log. Returns the number of injected failures.
-pub fn fail_at_every(op: Op, errno: i32, seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
+pub fn fail_at_every(
+    op: DiskOpKind,
+    errno: i32,
+    seed: u64,
+    wrap_fs: FsWrapper,
+) -> Result<u64, String> {
     let calls = run_process(seed, wrap_fs, |_| {})?.disk.count(op);
     let mut failures = 0;
     for skip in 0..calls {
-        let fault = Fault {
+        let fault = DiskFault {
             op,
             skip,
             times: 1,
@@ -185,7 +190,7 @@ fn check_durability(
     counts: &mut Counts,
 ) -> Result<(), String> {
     open(machine, rng, counts, 0.0)?;
-    machine.disk.crash_with(Loss::ALL, rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, rng);
     open(machine, rng, counts, 0.0)?;
     machine.write_queued()?;
     machine.read_all()
@@ -275,17 +280,17 @@ fn end(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) {
     machine.disk.set_capacity(u64::MAX);
 }
 
-fn some_error(rng: &mut SmallRng, skip: u64) -> Fault {
+fn some_error(rng: &mut SmallRng, skip: u64) -> DiskFault {
     let op = draw(
         rng,
         &[
-            (Op::Sync, 6),
-            (Op::Write, 3),
-            (Op::SyncDir, 1),
-            (Op::Create, 1),
+            (DiskOpKind::Sync, 6),
+            (DiskOpKind::Write, 3),
+            (DiskOpKind::SyncDir, 1),
+            (DiskOpKind::Create, 1),
         ],
     );
-    Fault::eio(op, rng.random_range(0..skip))
+    DiskFault::eio(op, rng.random_range(0..skip))
 }
 
 fn draw<T: Copy>(rng: &mut SmallRng, weighted: &[(T, u32)]) -> T {

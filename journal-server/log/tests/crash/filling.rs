@@ -9,8 +9,8 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use journal_log::disk::fault::{Fault, Loss, Op};
-use journal_log::{self, Damaged, Log, LogId, Opened, Vote, Writer};
+use journal_log::disk::fault::{DiskFault, DiskOpKind, PowerCutLoss};
+use journal_log::{self, DamagedLog, Log, LogId, LogWriter, OpenedLog, Vote};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -18,7 +18,7 @@ use super::flips::{random_log, some_byte};
 use super::machine::{DIR, IDS, Machine, patch};
 use super::model::{LogState, read_state};
 
-fn open(machine: &Machine) -> Opened {
+fn open(machine: &Machine) -> OpenedLog {
     journal_log::open(
         machine.disk.mount(),
         Path::new(DIR),
@@ -38,16 +38,16 @@ fn damaged_logs(count: usize) -> impl Iterator<Item = (Machine, SmallRng)> {
         machine
             .disk
             .flip(&path, offset, 1 << rng.random_range(0..8));
-        let waits = matches!(open(&machine.fork()), Opened::Damaged(_));
+        let waits = matches!(open(&machine.fork()), OpenedLog::Damaged(_));
         waits.then_some((machine, rng))
     });
     found.take(count)
 }
 
-fn damaged(machine: &Machine) -> Damaged {
+fn damaged(machine: &Machine) -> DamagedLog {
     match open(machine) {
-        Opened::Damaged(damaged) => damaged,
-        Opened::Ready { .. } => panic!("the damage was not found"),
+        OpenedLog::Damaged(damaged) => damaged,
+        OpenedLog::Ready { .. } => panic!("the damage was not found"),
     }
 }
 
@@ -57,8 +57,8 @@ fn damaged(machine: &Machine) -> Damaged {
 fn end_at_every_step(
     machine: &Machine,
     rng: &mut SmallRng,
-    repair: impl Fn(Damaged),
-    check_outcome: impl Fn(Opened, bool),
+    repair: impl Fn(DamagedLog),
+    check_outcome: impl Fn(OpenedLog, bool),
 ) -> u64 {
     for stop in 0.. {
         let mut ending = machine.fork();
@@ -68,7 +68,7 @@ fn end_at_every_step(
         let finished = !ending.disk.is_stopped();
         ending = ending.fork();
         match stop % 3 {
-            0 => ending.disk.crash_with(Loss::ALL, rng),
+            0 => ending.disk.crash_with(PowerCutLoss::ALL, rng),
             1 => ending.disk.kill(),
             _ => ending.disk.crash(rng),
         }
@@ -97,23 +97,23 @@ fn an_interrupted_repair_at_startup_is_atomic() {
     let mut repaired_already = 0;
     for (machine, mut rng) in damaged_logs(40) {
         let original = machine.oracle.requested.clone();
-        let fill = |mut damaged: Damaged| {
+        let fill = |mut damaged: DamagedLog| {
             if let Ok(true) = damaged.fill(&original.entries) {
                 let _ = damaged.reopen();
             }
         };
         let counts = std::cell::Cell::new((0, 0));
         end_at_every_step(&machine, &mut rng, fill, |opened, _| match opened {
-            Opened::Ready { log, .. } => {
+            OpenedLog::Ready { log, .. } => {
                 must_be(&log, &original);
                 counts.set((counts.get().0, counts.get().1 + 1));
             }
-            Opened::Damaged(mut damaged) => {
+            OpenedLog::Damaged(mut damaged) => {
                 assert!(
                     damaged.fill(&original.entries).unwrap(),
                     "the repeated repair left a hole"
                 );
-                let Ok(Opened::Ready { log, .. }) = damaged.reopen() else {
+                let Ok(OpenedLog::Ready { log, .. }) = damaged.reopen() else {
                     panic!("the repaired log is not ready")
                 };
                 must_be(&log, &original);
@@ -131,8 +131,8 @@ fn an_interrupted_repair_at_startup_is_atomic() {
 
 /// Opens the log and reads all of it. If the read finds a hole, returns the log, ready for repair.
 /// Returns `None` if there is no hole, or if the opening has already found it.
-fn open_with_hole(machine: &Machine) -> Option<(Log, Writer)> {
-    let Opened::Ready {
+fn open_with_hole(machine: &Machine) -> Option<(Log, LogWriter)> {
+    let OpenedLog::Ready {
         log, mut writer, ..
     } = open(machine)
     else {
@@ -160,8 +160,8 @@ fn a_full_disk_delays_the_repair_of_a_running_log() {
         let Some((log, _writer)) = open_with_hole(&machine) else {
             continue;
         };
-        machine.disk.fail(Fault {
-            op: Op::Write,
+        machine.disk.fail(DiskFault {
+            op: DiskOpKind::Write,
             skip: 0,
             times: 1,
             errno: libc::ENOSPC,
@@ -206,7 +206,7 @@ fn an_interrupted_repair_is_atomic() {
             drop((log, writer));
             let again = ending.fork();
             again.disk.crash(&mut rng);
-            let Opened::Ready {
+            let OpenedLog::Ready {
                 log, mut writer, ..
             } = open(&again)
             else {
@@ -245,8 +245,8 @@ fn a_repair_on_a_full_disk_differs_from_one_on_a_bad_disk() {
     ] {
         let machine = machine.fork();
         let mut waiting = damaged(&machine);
-        machine.disk.fail(Fault {
-            op: Op::Write,
+        machine.disk.fail(DiskFault {
+            op: DiskOpKind::Write,
             skip: 0,
             times: 1,
             errno,
@@ -273,7 +273,7 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
             node: 9,
             committed: false,
         };
-        let cut = |mut damaged: Damaged| {
+        let cut = |mut damaged: DamagedLog| {
             if damaged.store_vote(vote).is_ok() {
                 let _ = damaged.cut(first);
             }
@@ -287,7 +287,7 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
             .collect();
         let counts = std::cell::Cell::new((0, 0));
         end_at_every_step(&machine, &mut rng, cut, |opened, finished| match opened {
-            Opened::Ready { log, .. } => {
+            OpenedLog::Ready { log, .. } => {
                 assert!(!known, "entries known to be committed were cut");
                 assert_eq!(
                     log.vote(),
@@ -303,7 +303,7 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
                 assert!(left == kept, "{:?} is left", log.last());
                 counts.set((counts.get().0, counts.get().1 + 1));
             }
-            Opened::Damaged(damaged) => {
+            OpenedLog::Damaged(damaged) => {
                 assert!(
                     !finished || known,
                     "the log is still damaged after a finished cut"
@@ -337,7 +337,7 @@ fn an_accepted_loss_is_exactly_the_reported_one() {
             (from, Some(to)),
             (first, original.last().map(|id| id.position))
         );
-        let Ok(Opened::Ready { log, .. }) = waiting.reopen() else {
+        let Ok(OpenedLog::Ready { log, .. }) = waiting.reopen() else {
             panic!("the log is not ready after the loss")
         };
         let found = read_state(&log).unwrap();

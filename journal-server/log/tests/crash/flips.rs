@@ -4,8 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
-use journal_log::disk::fault::{FaultDisk, Loss};
-use journal_log::{self, Damaged, Error, Log, LogEntry, Opened, Writer};
+use journal_log::disk::fault::{FaultDisk, PowerCutLoss};
+use journal_log::{self, DamagedLog, Error, Log, LogEntry, LogWriter, OpenedLog};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -68,7 +68,7 @@ fn two_flips_in_one_segment_lose_nothing_silently() {
         machine.submit(append);
         // After a clean stop, every frame has a proof of its sync, so recovery may cut nothing.
         machine.close().unwrap();
-        machine.disk.crash_with(Loss::ALL, &mut rng);
+        machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
         for _ in 0..20 {
             let machine = machine.fork();
             let (path, first) = some_byte(&machine.disk, &mut rng);
@@ -149,8 +149,8 @@ fn open_and_repair(machine: &Machine, outcomes: &mut Outcomes) -> Result<bool, S
         IDS,
         machine.options.clone(),
     ) {
-        Ok(Opened::Ready { log, writer, .. }) => (log, writer),
-        Ok(Opened::Damaged(damaged)) => {
+        Ok(OpenedLog::Ready { log, writer, .. }) => (log, writer),
+        Ok(OpenedLog::Damaged(damaged)) => {
             return repair_at_start(damaged, original, outcomes).map(|()| true);
         }
         Err(_) => return Ok(false),
@@ -185,7 +185,7 @@ pub fn random_log(rng: &mut SmallRng) -> Result<Machine, String> {
         1 => machine.mark()?,
         _ => machine.close()?,
     }
-    machine.disk.crash_with(Loss::ALL, rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, rng);
     Ok(machine)
 }
 
@@ -230,7 +230,7 @@ pub fn some_byte(disk: &FaultDisk, rng: &mut SmallRng) -> (PathBuf, u64) {
 
 /// Repairs a log that was found damaged at startup. Offers the original entries, as peers would.
 fn repair_at_start(
-    mut damaged: Damaged,
+    mut damaged: DamagedLog,
     original: &LogState,
     outcomes: &mut Outcomes,
 ) -> Result<(), String> {
@@ -261,8 +261,8 @@ fn repair_at_start(
         Err(error) => return Err(format!("repairing: {error}")),
     }
     let log = match damaged.reopen() {
-        Ok(Opened::Ready { log, .. }) => log,
-        Ok(Opened::Damaged(damaged)) => {
+        Ok(OpenedLog::Ready { log, .. }) => log,
+        Ok(OpenedLog::Damaged(damaged)) => {
             return Err(format!(
                 "still damaged after the repair: {:?}",
                 damaged.holes()
@@ -305,7 +305,7 @@ fn altered(entry: &LogEntry) -> LogEntry {
 /// Repairs the holes of a log in use, with the original entries, as peers would.
 fn repair_running(
     log: &Log,
-    writer: &mut Writer,
+    writer: &mut LogWriter,
     original: &LogState,
     outcomes: &mut Outcomes,
 ) -> Result<(), String> {

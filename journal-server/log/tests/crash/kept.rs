@@ -10,7 +10,7 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
 use journal_log::disk::fault::FaultDisk;
-use journal_log::{Kind, LogEntry, LogId, Options, Version, Vote};
+use journal_log::{EntryKind, LogEntry, LogId, LogOptions, StateVersion, Vote};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -19,12 +19,12 @@ use super::model::{Request, body, stamp};
 use super::stories::segments;
 use super::{number, without_bug};
 
-const KINDS: [Kind; 5] = [
-    Kind::Blank,
-    Kind::Entry,
-    Kind::Urgent,
-    Kind::Control,
-    Kind::Membership,
+const KINDS: [EntryKind; 5] = [
+    EntryKind::Blank,
+    EntryKind::Entry,
+    EntryKind::Urgent,
+    EntryKind::Control,
+    EntryKind::Membership,
 ];
 
 fn fixture_dir() -> PathBuf {
@@ -40,8 +40,8 @@ fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
     machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
-fn version(at: LogId) -> Version {
-    Version {
+fn version(at: LogId) -> StateVersion {
+    StateVersion {
         at,
         bytes: body(100, at.position),
     }
@@ -54,12 +54,12 @@ fn written() -> Machine {
     let segment_bytes = 32 << 10;
     let frame_bytes = 4096;
     let index_step_bytes = 1024;
-    machine.options = Options {
+    machine.options = LogOptions {
         segment_bytes,
         ring_bytes: 0,
         frame_bytes,
         index_step_bytes,
-        ..Options::default()
+        ..LogOptions::default()
     };
     machine.open().expect("an empty disk opens");
 

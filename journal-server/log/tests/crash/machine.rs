@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use journal_log::disk::Fs;
 use journal_log::disk::fault::FaultDisk;
 use journal_log::{
-    self, Done, Error, Ids, Keeper, Kind, Log, LogEntry, LogId, Opened, Options, Report, Step,
-    Version, Vote, WriteBatch, Writer,
+    self, DoneCallback, EntryKind, Error, Log, LogEntry, LogId, LogOptions, LogRecoveryReport,
+    LogWriter, OpenedLog, OwnerIds, SegmentKeeper, StateVersion, Vote, WriteBatch, WriterStep,
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -19,7 +19,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use super::model::{Oracle, Request, body, check, read_state, stamp};
 
 pub const DIR: &str = "/disk/journal";
-pub const IDS: Ids = Ids {
+pub const IDS: OwnerIds = OwnerIds {
     cluster: 7,
     node: 3,
     group: 11,
@@ -32,7 +32,7 @@ pub type FsWrapper = fn(Arc<dyn Fs>) -> Arc<dyn Fs>;
 pub struct Machine {
     pub disk: FaultDisk,
     pub oracle: Oracle,
-    pub options: Options,
+    pub options: LogOptions,
     pub wrap_fs: FsWrapper,
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
@@ -42,7 +42,7 @@ pub struct Machine {
 pub struct Running {
     pub log: Log,
     /// `None` once the writer and the keeper run on threads.
-    engine: Option<(Writer, Keeper)>,
+    engine: Option<(LogWriter, SegmentKeeper)>,
     answers: Arc<Mutex<Answers>>,
     term: u64,
     pub committed: Option<LogId>,
@@ -77,8 +77,8 @@ pub enum OpenError {
 /// Repairs a log in use with entries from its peers. Runs the writer first, because only a sealed
 /// segment can be repaired. If a hole lies in the current segment, the writer has to seal that
 /// segment.
-pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(), Error> {
-    while let Step::Write(batch) = writer.take() {
+pub fn patch(log: &Log, writer: &mut LogWriter, entries: &[LogEntry]) -> Result<(), Error> {
+    while let WriterStep::Write(batch) = writer.take() {
         let result = writer.perform(&batch);
         writer.done(batch, result);
     }
@@ -90,11 +90,11 @@ pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(),
 pub fn entry(salt: u64, id: LogId) -> LogEntry {
     let mut rng = SmallRng::seed_from_u64(salt ^ id.term << 32 ^ id.position);
     let kinds = [
-        Kind::Blank,
-        Kind::Entry,
-        Kind::Urgent,
-        Kind::Control,
-        Kind::Membership,
+        EntryKind::Blank,
+        EntryKind::Entry,
+        EntryKind::Urgent,
+        EntryKind::Control,
+        EntryKind::Membership,
     ];
     let kind = kinds[rng.random_range(0..kinds.len())];
     let long = [40, 300, 300, 300, 6000][rng.random_range(0..5)];
@@ -102,9 +102,9 @@ pub fn entry(salt: u64, id: LogId) -> LogEntry {
         .stamped(stamp(rng.next_u64() >> 30))
 }
 
-pub fn options(rng: &mut SmallRng) -> Options {
+pub fn options(rng: &mut SmallRng) -> LogOptions {
     let blocks = rng.random_range(4..=10);
-    Options {
+    LogOptions {
         segment_bytes: 4096 * blocks,
         // Some logs are flooded after a few batches, some much later, and some never.
         preallocate_batch_bytes: [300, 1500, u64::MAX][blocks as usize % 3],
@@ -113,7 +113,7 @@ pub fn options(rng: &mut SmallRng) -> Options {
         batch_entries: rng.random_range(4..100),
         frame_bytes: rng.random_range(200..8000),
         index_step_bytes: rng.random_range(200..4000),
-        ..Options::default()
+        ..LogOptions::default()
     }
 }
 
@@ -130,10 +130,10 @@ impl Machine {
     }
 
     /// Starts a process on the disk, and checks what its log holds.
-    pub fn open(&mut self) -> Result<Report, OpenError> {
+    pub fn open(&mut self) -> Result<LogRecoveryReport, OpenError> {
         let fs = (self.wrap_fs)(self.disk.mount());
         match journal_log::open(fs, Path::new(DIR), IDS, self.options.clone()) {
-            Ok(Opened::Ready {
+            Ok(OpenedLog::Ready {
                 log,
                 writer,
                 keeper,
@@ -161,7 +161,7 @@ impl Machine {
                 });
                 Ok(report)
             }
-            Ok(Opened::Damaged(damaged)) => Err(OpenError::Bug(format!(
+            Ok(OpenedLog::Damaged(damaged)) => Err(OpenError::Bug(format!(
                 "damage is reported where there is none: {:?}",
                 damaged.holes()
             ))),
@@ -340,9 +340,9 @@ impl Machine {
     /// three calls.
     pub fn step_writer(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let batch = match self.running().writer().take() {
-            Step::Write(batch) => Some(batch),
-            Step::Idle if rng.random_bool(0.5) => self.running().writer().mark(),
-            Step::Idle | Step::Closed => None,
+            WriterStep::Write(batch) => Some(batch),
+            WriterStep::Idle if rng.random_bool(0.5) => self.running().writer().mark(),
+            WriterStep::Idle | WriterStep::Closed => None,
         };
         let Some(batch) = batch else { return Ok(()) };
         if rng.random_bool(0.1) {
@@ -366,7 +366,7 @@ impl Machine {
 
     /// Runs the writer until nothing is left to write.
     pub fn write_queued(&mut self) -> Result<(), String> {
-        while let Step::Write(batch) = self.running().writer().take() {
+        while let WriterStep::Write(batch) = self.running().writer().take() {
             self.perform(batch)?;
         }
         if self.is_failed() {
@@ -444,8 +444,8 @@ impl Machine {
         Request::Append(entries)
     }
 
-    fn some_version(&self, rng: &mut SmallRng, at: LogId) -> Version {
-        Version {
+    fn some_version(&self, rng: &mut SmallRng, at: LogId) -> StateVersion {
+        StateVersion {
             at,
             bytes: body(rng.random_range(0..600), rng.next_u64()),
         }
@@ -539,7 +539,7 @@ impl Machine {
 }
 
 impl Running {
-    pub fn writer(&mut self) -> &mut Writer {
+    pub fn writer(&mut self) -> &mut LogWriter {
         let (writer, _) = self.engine.as_mut().expect("`spawn` was not called");
         writer
     }
@@ -554,7 +554,7 @@ impl Running {
         [writer, keeper].map(|thread| thread.expect("a thread can be spawned"))
     }
 
-    fn done(&self, number: usize, request: &Request) -> Done {
+    fn done(&self, number: usize, request: &Request) -> DoneCallback {
         let answers = self.answers.clone();
         if !matches!(
             request,

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use case::Counts;
 use journal_log::disk::Fs;
-use journal_log::disk::fault::Op;
+use journal_log::disk::fault::DiskOpKind;
 
 fn without_bug(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
     fs
@@ -88,13 +88,13 @@ fn the_log_recovers_from_a_crash_at_every_disk_step() {
 fn any_failed_call_is_final_and_loses_no_acknowledged_entry() {
     let mut failures = 0;
     for (op, errno) in [
-        (Op::Write, libc::ENOSPC),
-        (Op::Write, libc::EIO),
-        (Op::Sync, libc::EIO),
-        (Op::SyncDir, libc::EIO),
-        (Op::Create, libc::ENOSPC),
-        (Op::Rename, libc::EIO),
-        (Op::Unlink, libc::EROFS),
+        (DiskOpKind::Write, libc::ENOSPC),
+        (DiskOpKind::Write, libc::EIO),
+        (DiskOpKind::Sync, libc::EIO),
+        (DiskOpKind::SyncDir, libc::EIO),
+        (DiskOpKind::Create, libc::ENOSPC),
+        (DiskOpKind::Rename, libc::EIO),
+        (DiskOpKind::Unlink, libc::EROFS),
     ] {
         for seed in 0..8 {
             failures += case::fail_at_every(op, errno, seed, without_bug)

@@ -10,7 +10,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use journal_log::{Kind, Log, LogEntry, LogId, Stamp, Version, Vote, chain_next};
+use journal_log::{EntryKind, EntryStamp, Log, LogEntry, LogId, StateVersion, Vote, chain_next};
 
 /// A request to a log.
 #[derive(Clone)]
@@ -19,8 +19,8 @@ pub enum Request {
     Vote(Vote),
     Truncate(Option<LogId>),
     Purge(LogId),
-    SaveVersion(Version),
-    Install(Version, u64),
+    SaveVersion(StateVersion),
+    Install(StateVersion, u64),
     Barrier,
 }
 
@@ -33,7 +33,7 @@ pub struct LogState {
     /// The entries after the purge mark, without gaps.
     pub entries: Vec<LogEntry>,
     pub vote: Option<Vote>,
-    pub versions: Vec<Version>,
+    pub versions: Vec<StateVersion>,
 }
 
 impl LogState {
@@ -91,7 +91,7 @@ impl LogState {
                 self.entries.clear();
                 self.forget_upto(
                     *upto,
-                    chain_next(0, *upto, Kind::Blank, 0, &Stamp::default()),
+                    chain_next(0, *upto, EntryKind::Blank, 0, &EntryStamp::default()),
                 );
             }
             Request::SaveVersion(version) => {
@@ -387,13 +387,13 @@ pub fn read_state(log: &Log) -> Result<LogState, String> {
 
 /// A stamp whose writer name depends on `number`: it is empty, one of three short names, or a very
 /// long name.
-pub fn stamp(number: u64) -> Stamp {
+pub fn stamp(number: u64) -> EntryStamp {
     let writer = match number % 5 {
         0 => String::new(),
-        4 => "w".repeat(Stamp::WRITER_BYTES_MAX),
+        4 => "w".repeat(EntryStamp::WRITER_BYTES_MAX),
         writer => format!("client-{writer}"),
     };
-    Stamp::new(1 << 40 | number, writer.into())
+    EntryStamp::new(1 << 40 | number, writer.into())
 }
 
 /// A body whose bytes identify the entry.

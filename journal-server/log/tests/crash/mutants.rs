@@ -6,7 +6,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::{File, Fs, Space};
+use journal_log::disk::{DiskSpace, File, Fs};
 
 use super::case;
 
@@ -56,7 +56,7 @@ impl Fs for LyingFs {
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         self.0.list(dir)
     }
-    fn space(&self, dir: &Path) -> io::Result<Space> {
+    fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
         self.0.space(dir)
     }
 }

@@ -5,9 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::fault::{Fault, Loss, Op};
+use journal_log::disk::fault::{DiskFault, DiskOpKind, PowerCutLoss};
 use journal_log::{
-    self, Error, Kind, LogEntry, LogId, Opened, Options, Stamp, Step, Version, Vote,
+    self, EntryKind, EntryStamp, Error, LogEntry, LogId, LogOptions, OpenedLog, StateVersion, Vote,
+    WriterStep,
 };
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -28,11 +29,11 @@ fn machine() -> (Machine, SmallRng) {
 fn machine_of(segment_bytes: u64) -> (Machine, SmallRng) {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut machine = Machine::new(&mut rng, without_bug);
-    machine.options = Options {
+    machine.options = LogOptions {
         segment_bytes,
         ring_bytes: 0,
         frame_bytes: 4096,
-        ..Options::default()
+        ..LogOptions::default()
     };
     machine.open().expect("an empty disk opens");
     (machine, rng)
@@ -43,15 +44,15 @@ fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
     let entry = |position| {
         LogEntry::new(
             LogId::new(term, position),
-            Kind::Entry,
+            EntryKind::Entry,
             body(len, term << 32 | position),
         )
     };
     machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
-fn version(term: u64, position: u64) -> Version {
-    Version {
+fn version(term: u64, position: u64) -> StateVersion {
+    StateVersion {
         at: LogId::new(term, position),
         bytes: body(100, position),
     }
@@ -63,7 +64,7 @@ fn must_recover(machine: &mut Machine, rng: &mut SmallRng) {
         machine
             .open()
             .unwrap_or_else(|why| panic!("{why:?}\n{}", machine.oracle.history()));
-        machine.disk.crash_with(Loss::ALL, rng);
+        machine.disk.crash_with(PowerCutLoss::ALL, rng);
     }
 }
 
@@ -113,7 +114,7 @@ fn a_lost_batch_that_began_several_segments_is_not_damage() {
             if killed {
                 machine.disk.kill()
             } else {
-                machine.disk.crash_with(Loss::ALL, &mut rng)
+                machine.disk.crash_with(PowerCutLoss::ALL, &mut rng)
             }
             let unbegun = segments(&machine)
                 .iter()
@@ -169,7 +170,7 @@ fn a_replaced_entry_reads_as_the_new_one() {
     append(&mut machine, 2, 3, 50);
     machine.write_queued().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
     assert_eq!(
         machine
@@ -197,7 +198,7 @@ fn an_unwritten_truncation_deletes_no_segment() {
     machine.submit(Request::Truncate(Some(LogId::new(1, 0))));
     machine.step_keeper();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
     assert_eq!(machine.oracle.requested.entries.len(), 2);
 }
@@ -256,7 +257,7 @@ fn the_oldest_segment_may_refer_to_deleted_segments() {
     machine.write_queued().unwrap();
     machine.step_keeper();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     assert!(
         segments(&machine)[0].0.ends_with("0000000000000002.seg"),
         "the first segment was removed"
@@ -282,15 +283,15 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
             machine.write_queued().unwrap();
         }
         let before = segments(&machine).len();
-        machine.disk.fail(Fault {
-            op: Op::Unlink,
+        machine.disk.fail(DiskFault {
+            op: DiskOpKind::Unlink,
             skip: 0,
             times: failures,
             errno: libc::ENOSPC,
         });
         for _ in 0..=failures {
             let mut cut_off = machine.fork();
-            cut_off.disk.crash_with(Loss::NONE, &mut rng);
+            cut_off.disk.crash_with(PowerCutLoss::NONE, &mut rng);
             must_recover(&mut cut_off, &mut rng);
             machine.step_keeper();
         }
@@ -300,7 +301,7 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
             "nothing was removed in the end"
         );
         machine = machine.fork();
-        machine.disk.crash_with(Loss::ALL, &mut rng);
+        machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
         must_recover(&mut machine, &mut rng);
     }
 }
@@ -377,7 +378,7 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
 }
 
@@ -412,7 +413,7 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
 }
 
@@ -447,7 +448,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     for (at, byte) in bytes.iter().enumerate().skip(voted.len() + 300) {
         assert!(machine.disk.flip(&path, at as u64, *byte));
     }
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     let open = |machine: &Machine| {
         journal_log::open(
             machine.disk.mount(),
@@ -457,7 +458,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
         )
     };
     let must_know = |machine: &Machine| {
-        let Opened::Ready { log, .. } = open(machine).unwrap() else {
+        let OpenedLog::Ready { log, .. } = open(machine).unwrap() else {
             panic!("the log is damaged, although only a torn entry is missing")
         };
         assert_eq!(
@@ -499,7 +500,7 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     machine.disk.stop_after(4);
     machine.write_queued().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::NONE, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::NONE, &mut rng);
     let files = segments(&machine);
     let bytes = &files[0].1;
     assert!(
@@ -547,7 +548,7 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     append(&mut machine, 1, 4, 50);
     hint(&mut machine);
     let writer = machine.running().writer();
-    let Step::Write(batch) = writer.take() else {
+    let WriterStep::Write(batch) = writer.take() else {
         panic!("there is something to write")
     };
     writer.perform(&batch).unwrap();
@@ -613,13 +614,13 @@ fn a_repair_leaves_the_last_free_space_to_votes() {
     machine.write_queued().unwrap();
 
     machine.disk.set_capacity(machine.disk.used_bytes() + 4096);
-    let writes = machine.disk.count(Op::Write);
+    let writes = machine.disk.count(DiskOpKind::Write);
     let error = log
         .patch_blocking(&machine.oracle.requested.entries)
         .unwrap_err();
     assert_eq!(io::Error::from(error).kind(), io::ErrorKind::StorageFull);
     assert_eq!(
-        machine.disk.count(Op::Write),
+        machine.disk.count(DiskOpKind::Write),
         writes,
         "the repair has written to a full disk"
     );
@@ -635,8 +636,8 @@ fn a_repair_leaves_the_last_free_space_to_votes() {
 fn an_unfinished_preallocated_segment_is_reused() {
     let (mut machine, _) = machine();
     for _ in 0..8 {
-        for op in [Op::Write, Op::Unlink] {
-            machine.disk.fail(Fault {
+        for op in [DiskOpKind::Write, DiskOpKind::Unlink] {
+            machine.disk.fail(DiskFault {
                 op,
                 skip: 0,
                 times: 1,
@@ -711,7 +712,7 @@ fn a_log_that_stops_being_quiet_survives_every_crash() {
             let mut machine = machine.fork();
             match ending {
                 0 => machine.disk.kill(),
-                1 => machine.disk.crash_with(Loss::ALL, &mut rng),
+                1 => machine.disk.crash_with(PowerCutLoss::ALL, &mut rng),
                 _ => machine.disk.crash(&mut rng),
             }
             must_recover(&mut machine, &mut rng);
@@ -731,9 +732,9 @@ fn nothing_is_preallocated_during_a_flood() {
             append(machine, 1, 1, bytes);
             machine.write_queued().unwrap();
         }
-        let writes = machine.disk.count(Op::Write);
+        let writes = machine.disk.count(DiskOpKind::Write);
         (0..20).for_each(|_| machine.step_keeper());
-        machine.disk.count(Op::Write) > writes
+        machine.disk.count(DiskOpKind::Write) > writes
     };
     assert!(
         write(&mut machine, 1, 30_000),
@@ -744,7 +745,7 @@ fn nothing_is_preallocated_during_a_flood() {
         "the keeper has written zeros during the flood"
     );
     let mut flooded = machine.fork();
-    flooded.disk.crash_with(Loss::ALL, &mut rng);
+    flooded.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut flooded, &mut rng);
     assert!(
         write(&mut machine, 200, 100),
@@ -762,7 +763,7 @@ fn a_failed_directory_sync_in_the_keeper_is_fatal() {
     append(&mut machine, 1, 4, 6000);
     machine.submit(Request::Purge(LogId::new(1, 3)));
     machine.write_queued().unwrap();
-    machine.disk.fail(Fault::eio(Op::SyncDir, 0));
+    machine.disk.fail(DiskFault::eio(DiskOpKind::SyncDir, 0));
     machine.step_keeper();
     assert!(machine.is_failed());
 }
@@ -776,8 +777,8 @@ fn the_keeper_retries_after_running_out_of_descriptors() {
     machine.submit(Request::Purge(LogId::new(1, 3)));
     machine.write_queued().unwrap();
     let before = segments(&machine).len();
-    machine.disk.fail(Fault {
-        op: Op::SyncDir,
+    machine.disk.fail(DiskFault {
+        op: DiskOpKind::SyncDir,
         skip: 0,
         times: 1,
         errno: libc::EMFILE,
@@ -800,8 +801,8 @@ fn the_keeper_retries_after_running_out_of_descriptors() {
 fn a_preallocated_segment_with_an_unsynced_name_is_used() {
     let (mut machine, mut rng) = machine();
     let next = Path::new(DIR).join("0000000000000002.seg");
-    machine.disk.fail(Fault {
-        op: Op::SyncDir,
+    machine.disk.fail(DiskFault {
+        op: DiskOpKind::SyncDir,
         skip: 0,
         times: 1,
         errno: libc::EMFILE,
@@ -816,7 +817,7 @@ fn a_preallocated_segment_with_an_unsynced_name_is_used() {
         "the writer must reuse the existing file"
     );
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
     assert_eq!(machine.oracle.requested.entries.len(), 4);
 }
@@ -828,8 +829,8 @@ fn a_batch_without_space_for_a_segment_fails_whole() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 1, 50);
     machine.write_queued().unwrap();
-    machine.disk.fail(Fault {
-        op: Op::Create,
+    machine.disk.fail(DiskFault {
+        op: DiskOpKind::Create,
         skip: 0,
         times: 1,
         errno: libc::ENOSPC,
@@ -854,10 +855,10 @@ fn one_sync_answers_its_newest_append() {
         machine.disk.mount(),
         Path::new(DIR),
         IDS,
-        Options::default(),
+        LogOptions::default(),
     )
     .unwrap();
-    let Opened::Ready {
+    let OpenedLog::Ready {
         log, mut writer, ..
     } = opened
     else {
@@ -866,14 +867,14 @@ fn one_sync_answers_its_newest_append() {
     let answered = Arc::new(Mutex::new(Vec::new()));
     for sync in 0..3 {
         for position in sync * 5 + 1..=sync * 5 + 5 {
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![1]);
+            let entry = LogEntry::new(LogId::new(1, position), EntryKind::Entry, vec![1]);
             let answered = answered.clone();
             log.append(
                 vec![entry],
                 Box::new(move |result| answered.lock().push((position, result.is_ok()))),
             );
         }
-        let Step::Write(batch) = writer.take() else {
+        let WriterStep::Write(batch) = writer.take() else {
             panic!("there is something to write")
         };
         let result = writer.perform(&batch);
@@ -891,8 +892,8 @@ fn a_frame_ends_at_the_limit_of_distinct_writers() {
     machine = machine.fork();
     machine.open().unwrap();
     let entry = |at: u64| {
-        let stamp = Stamp::new(at, format!("client-{}", at % 600).into());
-        LogEntry::new(LogId::new(1, at), Kind::Entry, body(8, at)).stamped(stamp)
+        let stamp = EntryStamp::new(at, format!("client-{}", at % 600).into());
+        LogEntry::new(LogId::new(1, at), EntryKind::Entry, body(8, at)).stamped(stamp)
     };
     machine.submit(Request::Append((0..900).map(entry).collect()));
     machine.write_queued().unwrap();
@@ -919,9 +920,10 @@ fn long_frames_are_repaired_within_their_space() {
     machine.write_queued().unwrap();
     for writer in ["a", "b"] {
         let next = machine.oracle.requested.next();
-        let stamp = Stamp::new(next, writer.repeat(Stamp::WRITER_BYTES_MAX).into());
+        let stamp = EntryStamp::new(next, writer.repeat(EntryStamp::WRITER_BYTES_MAX).into());
         let entry = |at| {
-            LogEntry::new(LogId::new(1, at), Kind::Entry, body(60 << 10, at)).stamped(stamp.clone())
+            LogEntry::new(LogId::new(1, at), EntryKind::Entry, body(60 << 10, at))
+                .stamped(stamp.clone())
         };
         machine.submit(Request::Append((next..next + 10).map(entry).collect()));
         machine.write_queued().unwrap();
@@ -945,7 +947,7 @@ fn long_frames_are_repaired_within_their_space() {
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
 }
 
@@ -978,7 +980,7 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
     assert_eq!(machine.oracle.requested.entries.len(), 3);
 }
@@ -1005,6 +1007,6 @@ fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
-    machine.disk.crash_with(Loss::ALL, &mut rng);
+    machine.disk.crash_with(PowerCutLoss::ALL, &mut rng);
     must_recover(&mut machine, &mut rng);
 }

@@ -8,11 +8,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::fault::{Fault, Loss, Op};
-use journal_log::inspect::dump::{Line, dump};
+use journal_log::disk::fault::{DiskFault, DiskOpKind, PowerCutLoss};
+use journal_log::inspect::dump::{DumpLine, dump};
 use journal_log::inspect::verify::verify;
 use journal_log::{
-    self, Damaged, Kind, Log, LogEntry, LogId, Opened, Options, Report, Version, Vote,
+    self, DamagedLog, EntryKind, Log, LogEntry, LogId, LogOptions, LogRecoveryReport, OpenedLog,
+    StateVersion, Vote,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use rand::SeedableRng;
@@ -36,11 +37,11 @@ struct Case {
 fn case(segment_bytes: u64) -> Case {
     let mut rng = SmallRng::seed_from_u64(3);
     let mut machine = Machine::new(&mut rng, without_bug);
-    machine.options = Options {
+    machine.options = LogOptions {
         segment_bytes,
         ring_bytes: 0,
         frame_bytes: 600,
-        ..Options::default()
+        ..LogOptions::default()
     };
     machine.open().expect("an empty disk opens");
     Case { machine, rng }
@@ -55,7 +56,11 @@ impl Case {
     fn submit(&mut self, count: u64) {
         let next = self.machine.oracle.requested.next();
         for position in next..next + count {
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, body(500, position));
+            let entry = LogEntry::new(
+                LogId::new(1, position),
+                EntryKind::Entry,
+                body(500, position),
+            );
             self.machine.submit(Request::Append(vec![entry]));
         }
     }
@@ -78,7 +83,7 @@ impl Case {
         for path in disk.files(Path::new(DIR)).into_iter().rev() {
             let mut end = 0;
             let frame = |line| {
-                if let Line::Frame { header, .. } = line {
+                if let DumpLine::Frame { header, .. } = line {
                     end = header.offset + u64::from(header.frame_len);
                 }
                 Ok(())
@@ -95,7 +100,9 @@ impl Case {
 
     fn power_cut(&mut self) {
         self.machine = self.machine.fork();
-        self.machine.disk.crash_with(Loss::ALL, &mut self.rng);
+        self.machine
+            .disk
+            .crash_with(PowerCutLoss::ALL, &mut self.rng);
     }
 
     fn flip(&self, (path, offset): &(PathBuf, u64)) {
@@ -124,7 +131,7 @@ impl Case {
         }
     }
 
-    fn open(&self) -> Result<Opened, journal_log::Error> {
+    fn open(&self) -> Result<OpenedLog, journal_log::Error> {
         journal_log::open(
             self.machine.disk.mount(),
             Path::new(DIR),
@@ -133,18 +140,18 @@ impl Case {
         )
     }
 
-    fn ready(&self) -> (Log, Report) {
+    fn ready(&self) -> (Log, LogRecoveryReport) {
         match self.open() {
-            Ok(Opened::Ready { log, report, .. }) => (log, report),
-            Ok(Opened::Damaged(damaged)) => panic!("damaged: {:?}", damaged.holes()),
+            Ok(OpenedLog::Ready { log, report, .. }) => (log, report),
+            Ok(OpenedLog::Damaged(damaged)) => panic!("damaged: {:?}", damaged.holes()),
             Err(error) => panic!("refused: {error}"),
         }
     }
 
-    fn damaged(&self) -> Damaged {
+    fn damaged(&self) -> DamagedLog {
         match self.open() {
-            Ok(Opened::Damaged(damaged)) => damaged,
-            Ok(Opened::Ready { report, .. }) => panic!("no damage was found: {report:?}"),
+            Ok(OpenedLog::Damaged(damaged)) => damaged,
+            Ok(OpenedLog::Ready { report, .. }) => panic!("no damage was found: {report:?}"),
             Err(error) => panic!("refused: {error}"),
         }
     }
@@ -177,7 +184,7 @@ impl Case {
                 .unwrap()
         );
         must_count(&recorder, "journal_segment_frames_repaired_total");
-        let Ok(Opened::Ready { log, .. }) = damaged.reopen() else {
+        let Ok(OpenedLog::Ready { log, .. }) = damaged.reopen() else {
             panic!("the repaired log is not ready")
         };
         let read = log.read_blocking(0, u64::MAX, 1 << 20).unwrap();
@@ -284,7 +291,7 @@ fn a_repair_beside_a_damaged_purged_entry_loses_nothing() {
             .fill(&case.machine.oracle.requested.entries)
             .unwrap()
     );
-    let Ok(Opened::Ready { log, .. }) = damaged.reopen() else {
+    let Ok(OpenedLog::Ready { log, .. }) = damaged.reopen() else {
         panic!("the repaired log is not ready")
     };
     assert_eq!(log.last(), Some(LogId::new(1, 6)));
@@ -298,7 +305,7 @@ fn damage_between_inspection_and_repair_becomes_a_hole() {
     let places = [case.append(1), case.append(3)];
     case.append(1);
     case.power_cut();
-    let Ok(Opened::Ready {
+    let Ok(OpenedLog::Ready {
         log, mut writer, ..
     }) = case.open()
     else {
@@ -333,7 +340,7 @@ fn a_running_log_repairs_a_lost_truncation_after_earlier_ones() {
     }
     let (_, end) = case.append(1);
     case.power_cut();
-    let Ok(Opened::Ready {
+    let Ok(OpenedLog::Ready {
         log, mut writer, ..
     }) = case.open()
     else {
@@ -358,8 +365,8 @@ fn read_errors_during_a_repair_do_no_lasting_damage() {
         case.flip(&place);
         let mut damaged = case.damaged();
         let original = &case.machine.oracle.requested.entries;
-        case.machine.disk.fail(Fault {
-            op: Op::Read,
+        case.machine.disk.fail(DiskFault {
+            op: DiskOpKind::Read,
             skip,
             times,
             errno: libc::EIO,
@@ -367,7 +374,7 @@ fn read_errors_during_a_repair_do_no_lasting_damage() {
         let _ = damaged.fill(original);
         case.machine.disk.heal();
         drop(damaged);
-        if let Opened::Damaged(mut damaged) = case.open().unwrap() {
+        if let OpenedLog::Damaged(mut damaged) = case.open().unwrap() {
             assert!(
                 damaged.fill(original).unwrap(),
                 "{times} reads failed after {skip}"
@@ -461,7 +468,7 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
     let again = case.fork();
     again.flip(&(path, damaged));
     assert_eq!(again.damaged().holes().len(), 1);
-    let Ok(Opened::Ready { log, .. }) = filling.reopen() else {
+    let Ok(OpenedLog::Ready { log, .. }) = filling.reopen() else {
         panic!("the repaired log is not ready")
     };
     assert_eq!(
@@ -546,7 +553,7 @@ fn zeros_in_another_entry_do_not_make_a_flip_look_torn() {
     case.power_cut();
     case.machine.options.frame_bytes = 64 << 10;
     case.machine.open().unwrap();
-    let zeros = LogEntry::new(LogId::new(1, 0), Kind::Entry, vec![0; 2000]);
+    let zeros = LogEntry::new(LogId::new(1, 0), EntryKind::Entry, vec![0; 2000]);
     case.machine.submit(Request::Append(vec![zeros]));
     case.append(1);
     let (path, end) = case.end();
@@ -572,12 +579,12 @@ fn garbage_up_to_the_end_of_the_log_is_refused() {
 #[test]
 fn a_batch_of_many_large_entries_takes_one_write() {
     let mut case = case(16 << 20);
-    let entry = |at| LogEntry::new(LogId::new(1, at), Kind::Entry, body(2100, at));
+    let entry = |at| LogEntry::new(LogId::new(1, at), EntryKind::Entry, body(2100, at));
     let entries = (0..1100).map(entry).collect();
     case.machine.submit(Request::Append(entries));
-    let before = case.machine.disk.count(Op::Write);
+    let before = case.machine.disk.count(DiskOpKind::Write);
     case.machine.write_queued().unwrap();
-    assert_eq!(case.machine.disk.count(Op::Write), before + 1);
+    assert_eq!(case.machine.disk.count(DiskOpKind::Write), before + 1);
     case.power_cut();
     case.machine.open().unwrap();
 }
@@ -710,7 +717,7 @@ fn one_copy_of_a_doubled_frame_is_enough_whichever_it_is() {
             committed: true,
         };
         case.machine.submit(Request::Vote(vote));
-        case.machine.submit(Request::SaveVersion(Version {
+        case.machine.submit(Request::SaveVersion(StateVersion {
             at: LogId::new(1, 1),
             bytes: body(100, 1),
         }));
@@ -876,9 +883,9 @@ fn a_known_log_without_a_begun_segment_does_not_open() {
     let fs = machine.disk.mount();
     let dir = Path::new(DIR);
     fs.create_dir(&dir.join("lost+found")).unwrap();
-    let options = Options {
+    let options = LogOptions {
         create: false,
-        ..Options::default()
+        ..LogOptions::default()
     };
     let must_be_lost = || {
         let opened = journal_log::open(fs.clone(), dir, IDS, options.clone());
@@ -941,7 +948,7 @@ fn an_unreadable_preallocated_segment_is_replaced_without_losing_its_name() {
         );
         let finished = !opening.disk.is_stopped();
         let mut again = opening.fork();
-        again.disk.crash_with(Loss::ALL, &mut case.rng);
+        again.disk.crash_with(PowerCutLoss::ALL, &mut case.rng);
         again
             .open()
             .unwrap_or_else(|why| panic!("after {stop} steps: {why:?}"));

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use journal_log::{self, Damaged, Error, Kind, Log, LogEntry, LogId, Opened, Writer};
+use journal_log::{self, DamagedLog, EntryKind, Error, Log, LogEntry, LogId, LogWriter, OpenedLog};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -30,8 +30,8 @@ struct Replica {
 }
 
 enum Node {
-    Runs { log: Log, writer: Box<Writer> },
-    Waits(Box<Damaged>),
+    Runs { log: Log, writer: Box<LogWriter> },
+    Waits(Box<DamagedLog>),
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machin
         let id = LogId::new(term, machine.oracle.requested.next());
         machine.submit(Request::Append(vec![LogEntry::new(
             id,
-            Kind::Entry,
+            EntryKind::Entry,
             body(200, id.position),
         )]));
         machine.write_queued()?;
@@ -105,7 +105,7 @@ fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machin
     }
     machine
         .disk
-        .crash_with(journal_log::disk::fault::Loss::ALL, rng);
+        .crash_with(journal_log::disk::fault::PowerCutLoss::ALL, rng);
     Ok(machine)
 }
 
@@ -168,13 +168,13 @@ fn flip_each(
     Ok(())
 }
 
-fn node(opened: Opened) -> Node {
+fn node(opened: OpenedLog) -> Node {
     match opened {
-        Opened::Ready { log, writer, .. } => Node::Runs {
+        OpenedLog::Ready { log, writer, .. } => Node::Runs {
             log,
             writer: Box::new(writer),
         },
-        Opened::Damaged(damaged) => Node::Waits(Box::new(damaged)),
+        OpenedLog::Damaged(damaged) => Node::Waits(Box::new(damaged)),
     }
 }
 
@@ -226,7 +226,7 @@ fn empty() -> Node {
         disk.mount(),
         Path::new(DIR),
         IDS,
-        journal_log::Options::default(),
+        journal_log::LogOptions::default(),
     );
     node(opened.expect("an empty disk opens"))
 }

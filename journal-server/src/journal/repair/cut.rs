@@ -189,7 +189,7 @@ impl HoleFacts {
 mod tests {
     use super::super::ask::Source;
     use super::*;
-    use journal_log::{Kind, LogEntry};
+    use journal_log::{EntryKind, LogEntry};
 
     fn case(voters: &[&[u64]]) -> HoleFacts {
         HoleFacts {
@@ -215,7 +215,11 @@ mod tests {
             committed: true,
         });
         let entries = match last.position {
-            10.. => vec![LogEntry::new(LogId::new(last.term, 10), Kind::Entry, "x")],
+            10.. => vec![LogEntry::new(
+                LogId::new(last.term, 10),
+                EntryKind::Entry,
+                "x",
+            )],
             _ => Vec::new(),
         };
         let source = Source {

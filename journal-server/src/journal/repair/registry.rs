@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::process::offload::Offload;
-use journal_log::{Damaged, Log, LogEntry, LogId, Vote};
+use journal_log::{DamagedLog, Log, LogEntry, LogId, Vote};
 
 /// A log that waits for its repair. The repair task shares it with the code that answers the repair
 /// requests of peers. Access to the log may block on the disk, so each access copies the log's two
@@ -20,13 +20,13 @@ pub(super) struct LogUnderRepair {
     /// The journal's name in log lines.
     pub(super) name: String,
     /// `None` once the log is repaired and has been taken out to be reopened.
-    pub(super) damaged: Mutex<Option<Damaged>>,
+    pub(super) damaged: Mutex<Option<DamagedLog>>,
     repaired: AtomicU64,
     damaged_segments: AtomicU64,
 }
 
 impl LogUnderRepair {
-    pub(super) fn new(damaged: Damaged) -> Arc<LogUnderRepair> {
+    pub(super) fn new(damaged: DamagedLog) -> Arc<LogUnderRepair> {
         let name = damaged.name().to_owned();
         let log = LogUnderRepair {
             name,
@@ -38,12 +38,12 @@ impl LogUnderRepair {
         Arc::new(log)
     }
 
-    pub(super) fn with<T>(&self, access: impl FnOnce(&mut Damaged) -> T) -> T {
+    pub(super) fn with<T>(&self, access: impl FnOnce(&mut DamagedLog) -> T) -> T {
         self.try_with(access)
             .expect("taken only after the last round")
     }
 
-    fn try_with<T>(&self, access: impl FnOnce(&mut Damaged) -> T) -> Option<T> {
+    fn try_with<T>(&self, access: impl FnOnce(&mut DamagedLog) -> T) -> Option<T> {
         let mut damaged = self.damaged.lock();
         let damaged = damaged.as_mut()?;
         let value = access(damaged);
@@ -234,7 +234,7 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
     answer
 }
 
-fn answer_waiting(damaged: &Damaged, from: u64, to: u64, max_bytes: usize) -> Answer {
+fn answer_waiting(damaged: &DamagedLog, from: u64, to: u64, max_bytes: usize) -> Answer {
     let (entries, bad) = damaged.read(from, to, max_bytes);
     let first = damaged.purged().map_or(0, |mark| mark.position + 1);
     Answer {
@@ -253,19 +253,19 @@ mod tests {
 
     use super::*;
     use journal_log::disk::fault::FaultDisk;
-    use journal_log::{self, Ids, Kind, Opened, Options, Step};
+    use journal_log::{self, EntryKind, LogOptions, OpenedLog, OwnerIds, WriterStep};
 
     #[test]
     fn an_entry_that_does_not_fit_goes_into_the_next_answer() {
         let disk = FaultDisk::new(1);
         let dir = Path::new("/1");
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group: 1,
         };
-        let open = || journal_log::open(disk.mount(), dir, ids, Options::default()).unwrap();
-        let Opened::Ready {
+        let open = || journal_log::open(disk.mount(), dir, ids, LogOptions::default()).unwrap();
+        let OpenedLog::Ready {
             log, mut writer, ..
         } = open()
         else {
@@ -274,11 +274,11 @@ mod tests {
         for (position, len) in (0..).zip([10, 600, 950, 60, 70, 10]) {
             let entry = LogEntry::new(
                 LogId::new(1, position),
-                Kind::Entry,
+                EntryKind::Entry,
                 vec![position as u8; len],
             );
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(plan) = writer.take() else {
+            let WriterStep::Write(plan) = writer.take() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&plan);
@@ -303,7 +303,7 @@ mod tests {
             .unwrap();
         assert!(disk.flip(path, body as u64, 1));
         disk.kill();
-        let Opened::Damaged(damaged) = open() else {
+        let OpenedLog::Damaged(damaged) = open() else {
             panic!("a flipped bit in a synced entry is damage")
         };
         for (from, expected) in [(1, vec![1]), (2, vec![2]), (3, vec![3, 5])] {

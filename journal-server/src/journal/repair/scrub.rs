@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::journal::{Pace, Shared};
 use crate::process::offload::Offload;
-use journal_log::{Log, Scrubbed, Scrubber};
+use journal_log::{Log, ScrubOutcome, Scrubber};
 
 /// Pause after a disk error.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -57,11 +57,11 @@ async fn pass(pace: &Pace, offload: Offload, journal: &str, mut scrubber: Scrubb
             Err(_) => return std::future::pending().await,
         };
         match stepped {
-            Ok(Scrubbed::Bytes(bytes)) => {
+            Ok(ScrubOutcome::Bytes(bytes)) => {
                 let takes = Duration::from_secs_f64(bytes as f64 / pace.bytes_per_second as f64);
                 tokio::time::sleep(takes.saturating_sub(begun.elapsed())).await;
             }
-            Ok(Scrubbed::PassDone) => return scrubber,
+            Ok(ScrubOutcome::PassDone) => return scrubber,
             Err(error) => {
                 drop(turn);
                 tracing::warn!(journal, "scrubbing failed, trying again: {error}");
@@ -77,33 +77,33 @@ mod tests {
 
     use futures::future::join_all;
     use journal_log::disk::fault::FaultDisk;
-    use journal_log::{Ids, Kind, LogEntry, LogId, Opened, Options, Step};
+    use journal_log::{EntryKind, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterStep};
 
     use super::*;
 
     /// A log with sealed segments that hold a little more than a MiB.
     fn log(group: u64) -> Log {
-        let ids = Ids {
+        let ids = OwnerIds {
             cluster: 1,
             node: 1,
             group,
         };
-        let options = Options {
+        let options = LogOptions {
             segment_bytes: 64 << 10,
-            ..Options::default()
+            ..LogOptions::default()
         };
         let opened =
             journal_log::open(FaultDisk::new(group).mount(), Path::new("/1"), ids, options);
-        let Ok(Opened::Ready {
+        let Ok(OpenedLog::Ready {
             log, mut writer, ..
         }) = opened
         else {
             panic!("an empty disk is not damaged")
         };
         for position in 0..120 {
-            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; 10_000]);
+            let entry = LogEntry::new(LogId::new(1, position), EntryKind::Entry, vec![7; 10_000]);
             log.append(vec![entry], Box::new(|_| ()));
-            let Step::Write(plan) = writer.take() else {
+            let WriterStep::Write(plan) = writer.take() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&plan);

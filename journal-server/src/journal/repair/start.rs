@@ -17,7 +17,7 @@ use super::cut::{Decision, HoleFacts};
 use crate::journal::Shared;
 use crate::journal::repair::registry::{Holder, LogUnderRepair};
 use crate::raft;
-use journal_log::{Damaged, Error, Hole, LogEntry, Opened};
+use journal_log::{DamagedLog, Error, Hole, LogEntry, OpenedLog};
 
 /// Longest pause between two rounds. It is short, because the group may lack its majority until
 /// this log is repaired.
@@ -31,10 +31,10 @@ const STEP_BYTES: usize = 4 << 20;
 pub async fn before_start(
     shared: &Arc<Shared>,
     group: u64,
-    damaged: Damaged,
+    damaged: DamagedLog,
     give_up: &CancellationToken,
     on_wait: &OnWait,
-) -> anyhow::Result<Opened> {
+) -> anyhow::Result<OpenedLog> {
     let log = LogUnderRepair::new(damaged);
     let _registration = shared.repairs.register(group, Holder::Waiting(log.clone()));
     let mut backoff = Backoff::RESTART.up_to(PAUSE_MAX);
@@ -117,7 +117,7 @@ async fn round(
             }
         }
         ask::move_silent_last(&mut sources, &answers);
-        if let Some(error) = inspect(shared, log, Damaged::failed).await? {
+        if let Some(error) = inspect(shared, log, DamagedLog::failed).await? {
             return Err(error);
         }
         if !filled {
@@ -160,7 +160,7 @@ async fn cut(
     answers: &[PeerAnswer],
     voters: &mut Voters,
 ) -> io::Result<bool> {
-    let vote = inspect(shared, log, Damaged::vote).await?;
+    let vote = inspect(shared, log, DamagedLog::vote).await?;
     let mut facts = HoleFacts::new(&hole, vote, Vec::new());
     if !facts.is_ruled_out_by_any(answers) {
         return Ok(false);
@@ -233,7 +233,7 @@ async fn cut(
 async fn inspect<T: Send + 'static>(
     shared: &Arc<Shared>,
     log: &Arc<LogUnderRepair>,
-    inspect: impl FnOnce(&Damaged) -> T + Send + 'static,
+    inspect: impl FnOnce(&DamagedLog) -> T + Send + 'static,
 ) -> io::Result<T> {
     let log = log.clone();
     shared
@@ -242,7 +242,7 @@ async fn inspect<T: Send + 'static>(
         .await
 }
 
-fn is_open(damaged: &Damaged, hole: &Hole) -> bool {
+fn is_open(damaged: &DamagedLog, hole: &Hole) -> bool {
     damaged
         .holes()
         .iter()

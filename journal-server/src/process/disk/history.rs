@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use journal_log::disk::{Fs, Space};
+use journal_log::disk::{DiskSpace, Fs};
 use journal_log::{PurgedSegments, SegmentFile};
 use proto::NodeKind;
 
@@ -42,7 +42,7 @@ const SUFFIX: &str = ".old";
 /// The bytes that no other use has a claim on. `space` counts the history as free. `needed_bytes`
 /// must stay free for ordinary entries to be admitted, and `quota_left` is what the journals leave
 /// of the node's quota.
-pub fn spare_bytes(space: Space, needed_bytes: u64, quota_left: Option<u64>) -> u64 {
+pub fn spare_bytes(space: DiskSpace, needed_bytes: u64, quota_left: Option<u64>) -> u64 {
     let for_kubelet = space.total_bytes / FREE_PART;
     let for_adapter = (space.total_bytes / 100 * WARNING_PERCENT).min(WARNING_BYTES_MAX);
     let left_free = needed_bytes.max(for_kubelet).max(for_adapter);
@@ -484,7 +484,7 @@ pub(crate) mod tests {
             (6000, 5000, 1, None, 64),
         ];
         for (total, free, needed, quota_left, expected) in table {
-            let space = Space {
+            let space = DiskSpace {
                 total_bytes: total * GIB,
                 free_bytes: free * GIB,
             };

@@ -39,7 +39,7 @@ use crate::process::metrics::{self, Gauge};
 pub use checkpoint_space::CheckpointSizes;
 use estimate::{Measured, SpaceEstimate};
 use history::HistoryFiles;
-use journal_log::disk::{Fs, Space};
+use journal_log::disk::{DiskSpace, Fs};
 pub use slow::{DiskAction, DiskHealth, LatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
 use space_level::ReserveUse;
 pub use space_level::{SpaceLevel, SpaceThresholds};
@@ -154,8 +154,8 @@ impl Disk {
 
     /// Deletes the history that a disk with this free space has no room for. Returns the space that
     /// would be free without any history. Blocks.
-    fn make_room(&self, space: Space) -> Space {
-        let without = |history_bytes: u64| Space {
+    fn make_room(&self, space: DiskSpace) -> DiskSpace {
+        let without = |history_bytes: u64| DiskSpace {
             free_bytes: space.free_bytes.saturating_add(history_bytes),
             ..space
         };
@@ -163,7 +163,7 @@ impl Disk {
         without(self.0.history.prune(limit_for))
     }
 
-    fn history_limit(&self, space: Space) -> history::Limit {
+    fn history_limit(&self, space: DiskSpace) -> history::Limit {
         let needed_bytes = self.0.thresholds.low().saturating_add(self.kept_free());
         let journal_bytes = self.journal_bytes();
         let left_of = |quota: u64| quota.saturating_sub(journal_bytes);
@@ -201,8 +201,8 @@ impl Disk {
         self.0.space_levels.subscribe()
     }
 
-    pub fn space(&self) -> Space {
-        Space {
+    pub fn space(&self) -> DiskSpace {
+        DiskSpace {
             total_bytes: self.0.total_bytes.load(Ordering::Relaxed),
             free_bytes: self.0.estimate.lock().free.bytes,
         }
@@ -375,7 +375,7 @@ impl Disk {
     }
 
     /// Records a sample, which began when the node had taken `taken` bytes.
-    fn sampled(&self, space: Space, taken: u64) {
+    fn sampled(&self, space: DiskSpace, taken: u64) {
         self.0
             .total_bytes
             .store(space.total_bytes, Ordering::Relaxed);
@@ -574,7 +574,7 @@ mod tests {
             disk.set_journal_bytes(GIB);
             let held_bytes = || history::bytes_of(&files.of_journal(1));
             let sample_with = |copy_bytes: u64| {
-                disk.make_room(Space {
+                disk.make_room(DiskSpace {
                     total_bytes: 60 * GIB,
                     free_bytes: (free * GIB).saturating_sub(held_bytes() + copy_bytes),
                 });

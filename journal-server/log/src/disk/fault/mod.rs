@@ -29,21 +29,21 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-use self::moves::Move;
-use self::names::{FileNumber, Names};
-use self::pages::Pages;
+use self::moves::PendingRename;
+use self::names::{DirectoryNames, FileNumber};
+use self::pages::FilePages;
 use super::real::map_descriptor_limit;
-use super::{File, Fs, Space};
+use super::{DiskSpace, File, Fs};
 
 /// A disk. Clones are cheap and share the same disk; [`FaultDisk::fork`] makes another one.
 #[derive(Clone)]
 pub struct FaultDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FaultDiskState>>,
 }
 
 /// The operations of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Op {
+pub enum DiskOpKind {
     CreateDir,
     RemoveDir,
     SyncDir,
@@ -59,13 +59,17 @@ pub enum Op {
     DropCache,
 }
 
-impl Op {
+impl DiskOpKind {
     /// True if the operation may change what is on the disk after a crash. Such an operation is
     /// called a step, and [`FaultDisk::stop_after`] counts steps.
     pub fn is_step(self) -> bool {
         !matches!(
             self,
-            Op::Open | Op::List | Op::Space | Op::Read | Op::DropCache
+            DiskOpKind::Open
+                | DiskOpKind::List
+                | DiskOpKind::Space
+                | DiskOpKind::Read
+                | DiskOpKind::DropCache
         )
     }
 }
@@ -75,16 +79,16 @@ impl Op {
 /// A failing write may have written any prefix of its data. A failing sync behaves as on ext4: a
 /// part of the data is on the device, the rest never will be, and the next sync succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fault {
-    pub op: Op,
+pub struct DiskFault {
+    pub op: DiskOpKind,
     pub skip: u64,
     pub times: u64,
     pub errno: i32,
 }
 
-impl Fault {
-    pub fn eio(op: Op, skip: u64) -> Fault {
-        Fault {
+impl DiskFault {
+    pub fn eio(op: DiskOpKind, skip: u64) -> DiskFault {
+        DiskFault {
             op,
             skip,
             times: 1,
@@ -95,7 +99,7 @@ impl Fault {
 
 /// How much of the unsynced data a power cut loses.
 #[derive(Debug, Clone, Copy)]
-pub struct Loss {
+pub struct PowerCutLoss {
     /// Probability that a sector, a file length or a change of a name is kept.
     kept: f64,
     /// If true, the device wrote in order: once a sector, length or change of a name is lost, all
@@ -105,15 +109,15 @@ pub struct Loss {
     ended: bool,
 }
 
-impl Loss {
+impl PowerCutLoss {
     /// Everything unsynced is lost.
-    pub const ALL: Loss = Loss {
+    pub const ALL: PowerCutLoss = PowerCutLoss {
         kept: 0.0,
         ordered: false,
         ended: false,
     };
     /// Nothing is lost: all unsynced data reached the device before the power cut.
-    pub const NONE: Loss = Loss {
+    pub const NONE: PowerCutLoss = PowerCutLoss {
         kept: 1.0,
         ordered: false,
         ended: false,
@@ -121,9 +125,9 @@ impl Loss {
 
     /// Draws a random kind of crash: how much is lost (from nothing to everything), and whether
     /// only a suffix is lost.
-    pub fn draw(rng: &mut dyn RngCore) -> Loss {
+    pub fn draw(rng: &mut dyn RngCore) -> PowerCutLoss {
         let kept = [0.0, 0.1, 0.5, 0.5, 0.9, 0.97, 1.0][rng.random_range(0..7)];
-        Loss {
+        PowerCutLoss {
             kept,
             ordered: rng.random_bool(0.25),
             ended: false,
@@ -142,9 +146,9 @@ impl Loss {
 }
 
 #[derive(Debug)]
-struct State {
+struct FaultDiskState {
     dirs: BTreeMap<PathBuf, Dir>,
-    moves: Vec<Move>,
+    moves: Vec<PendingRename>,
     files: BTreeMap<FileNumber, Inode>,
     next_file: FileNumber,
     /// Number of the process that may use the disk. Earlier processes have ended.
@@ -152,8 +156,8 @@ struct State {
     stopped: bool,
     stop_at: Option<u64>,
     steps: u64,
-    counts: BTreeMap<Op, u64>,
-    faults: Vec<Fault>,
+    counts: BTreeMap<DiskOpKind, u64>,
+    faults: Vec<DiskFault>,
     capacity_bytes: u64,
     /// Decides what a failing call leaves on the disk.
     rng: SmallRng,
@@ -161,33 +165,33 @@ struct State {
 
 #[derive(Debug, Clone, Default)]
 struct Dir {
-    names: Names,
+    names: DirectoryNames,
     /// Removed, but its parent directory is not synced yet.
     removed: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Inode {
-    pages: Pages,
+    pages: FilePages,
     /// Number of handles that the current process has open.
     handles: u32,
 }
 
 /// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum CallOutcome {
     Done,
     /// The machine stops during the call.
     Stopped,
     Failed(i32),
 }
 
-impl Outcome {
+impl CallOutcome {
     fn into_result(self) -> io::Result<()> {
         match self {
-            Outcome::Done => Ok(()),
-            Outcome::Stopped => Err(stopped_error()),
-            Outcome::Failed(errno) => {
+            CallOutcome::Done => Ok(()),
+            CallOutcome::Stopped => Err(stopped_error()),
+            CallOutcome::Failed(errno) => {
                 map_descriptor_limit(Err(io::Error::from_raw_os_error(errno)))
             }
         }
@@ -199,7 +203,7 @@ const CAPACITY_BYTES: u64 = 1 << 40;
 impl FaultDisk {
     /// Creates an empty disk. The seed decides what failing calls leave on it.
     pub fn new(seed: u64) -> FaultDisk {
-        let state = State {
+        let state = FaultDiskState {
             dirs: BTreeMap::from([(PathBuf::from("/"), Dir::default())]),
             moves: Vec::new(),
             files: BTreeMap::new(),
@@ -236,14 +240,14 @@ impl FaultDisk {
 
     /// Cuts the power, with a random loss. Disarms all faults.
     pub fn crash(&self, rng: &mut dyn RngCore) {
-        let loss = Loss::draw(rng);
+        let loss = PowerCutLoss::draw(rng);
         self.crash_with(loss, rng);
     }
 
     /// Cuts the power, with a given loss.
-    pub fn crash_with(&self, mut loss: Loss, rng: &mut dyn RngCore) {
+    pub fn crash_with(&self, mut loss: PowerCutLoss, rng: &mut dyn RngCore) {
         let mut state = self.state.lock();
-        // With `Loss::ordered`, everything after the first loss is lost too, so the order of this
+        // With `PowerCutLoss::ordered`, everything after the first loss is lost too, so the order of this
         // loop matters. `files` is sorted by file number, which is the order in which the files
         // were created.
         for inode in state.files.values_mut() {
@@ -288,7 +292,7 @@ impl FaultDisk {
 
     /// Arms a fault. Several faults can be armed at once. If more than one is due for a call, the
     /// fault that was armed first applies.
-    pub fn fail(&self, fault: Fault) {
+    pub fn fail(&self, fault: DiskFault) {
         self.state.lock().faults.push(fault);
     }
 
@@ -334,7 +338,7 @@ impl FaultDisk {
     }
 
     /// Number of calls of one kind so far, including failed ones.
-    pub fn count(&self, op: Op) -> u64 {
+    pub fn count(&self, op: DiskOpKind) -> u64 {
         self.state.lock().counts.get(&op).copied().unwrap_or(0)
     }
 
@@ -353,7 +357,7 @@ impl FaultDisk {
     /// no armed faults, and no process uses it yet.
     pub fn fork(&self) -> FaultDisk {
         let state = self.state.lock();
-        let mut copy = State {
+        let mut copy = FaultDiskState {
             dirs: state.dirs.clone(),
             moves: state.moves.clone(),
             files: state.files.clone(),
@@ -376,7 +380,7 @@ impl FaultDisk {
     /// Returns another disk with only the durable content of this one.
     pub fn durable(&self) -> FaultDisk {
         let copy = self.fork();
-        copy.crash_with(Loss::ALL, &mut SmallRng::seed_from_u64(0));
+        copy.crash_with(PowerCutLoss::ALL, &mut SmallRng::seed_from_u64(0));
         copy
     }
 
@@ -408,7 +412,7 @@ impl fmt::Debug for FaultDisk {
 
 /// A disk as seen by one process.
 struct Mount {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FaultDiskState>>,
     process: u64,
 }
 
@@ -419,7 +423,7 @@ impl fmt::Debug for Mount {
 }
 
 impl Mount {
-    fn handle(&self, state: &mut State, file: FileNumber, path: &Path) -> Arc<dyn File> {
+    fn handle(&self, state: &mut FaultDiskState, file: FileNumber, path: &Path) -> Arc<dyn File> {
         state
             .files
             .get_mut(&file)
@@ -437,8 +441,8 @@ impl Mount {
 impl Fs for Mount {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let outcome = state.begin(self.process, Op::CreateDir)?;
-        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
+        let outcome = state.begin(self.process, DiskOpKind::CreateDir)?;
+        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
             for part in dir.ancestors() {
                 if state.dirs.get(part).is_none_or(|old| old.removed) {
                     state.dirs.insert(part.into(), Dir::default());
@@ -450,20 +454,20 @@ impl Fs for Mount {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut state = self.state.lock();
-        state.begin(self.process, Op::Open)?.into_result()?;
+        state.begin(self.process, DiskOpKind::Open)?.into_result()?;
         let file = state.number(path).ok_or(ErrorKind::NotFound)?;
         Ok(self.handle(&mut state, file, path))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut state = self.state.lock();
-        let outcome = state.begin(self.process, Op::Create)?;
+        let outcome = state.begin(self.process, DiskOpKind::Create)?;
         let file = state.next_file;
         let (names, name) = state.place(path)?;
         if names.get(&name).is_some() {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        if outcome != Outcome::Done && state.rng.random_bool(0.5) {
+        if outcome != CallOutcome::Done && state.rng.random_bool(0.5) {
             outcome.into_result()?;
         }
         state.place(path)?.0.link(name, file);
@@ -478,11 +482,11 @@ impl Fs for Mount {
         if state.dirs.contains_key(from) {
             return state.move_dir(self.process, from, to);
         }
-        let outcome = state.begin(self.process, Op::Rename)?;
+        let outcome = state.begin(self.process, DiskOpKind::Rename)?;
         let (_, to_name) = state.place(to)?;
         let (names, from_name) = state.place(from)?;
         let file = names.get(&from_name).ok_or(ErrorKind::NotFound)?;
-        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
+        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
             if from.parent() == to.parent() {
                 state.place(from)?.0.rename(from_name, to_name);
             } else {
@@ -495,12 +499,12 @@ impl Fs for Mount {
 
     fn unlink(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let outcome = state.begin(self.process, Op::Unlink)?;
+        let outcome = state.begin(self.process, DiskOpKind::Unlink)?;
         let (names, name) = state.place(path)?;
         if names.get(&name).is_none() {
             return Err(ErrorKind::NotFound.into());
         }
-        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
+        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
             state.place(path)?.0.unlink(name);
         }
         outcome.into_result()
@@ -508,11 +512,11 @@ impl Fs for Mount {
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let outcome = state.begin(self.process, Op::RemoveDir)?;
+        let outcome = state.begin(self.process, DiskOpKind::RemoveDir)?;
         if !state.list(dir)?.is_empty() {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
-        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
+        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
             state.dir_mut(dir)?.removed = true;
         }
         outcome.into_result()
@@ -520,10 +524,10 @@ impl Fs for Mount {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let outcome = state.begin(self.process, Op::SyncDir)?;
+        let outcome = state.begin(self.process, DiskOpKind::SyncDir)?;
         let names = &mut state.dir_mut(dir)?.names;
         match outcome {
-            Outcome::Done => {
+            CallOutcome::Done => {
                 names.sync();
                 state.sync_moves(dir);
                 state
@@ -533,23 +537,25 @@ impl Fs for Mount {
             }
             // In these two cases the sync never ran, so the changes stay unsynced. `EMFILE` (too
             // many open files) means that the directory could not even be opened.
-            Outcome::Stopped | Outcome::Failed(libc::EMFILE) => {}
-            Outcome::Failed(_) => names.fail_sync(),
+            CallOutcome::Stopped | CallOutcome::Failed(libc::EMFILE) => {}
+            CallOutcome::Failed(_) => names.fail_sync(),
         }
         outcome.into_result()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut state = self.state.lock();
-        state.begin(self.process, Op::List)?.into_result()?;
+        state.begin(self.process, DiskOpKind::List)?.into_result()?;
         state.list(dir)
     }
 
-    fn space(&self, _dir: &Path) -> io::Result<Space> {
+    fn space(&self, _dir: &Path) -> io::Result<DiskSpace> {
         let mut state = self.state.lock();
-        state.begin(self.process, Op::Space)?.into_result()?;
+        state
+            .begin(self.process, DiskOpKind::Space)?
+            .into_result()?;
         let total_bytes = state.capacity_bytes;
-        Ok(Space {
+        Ok(DiskSpace {
             total_bytes,
             free_bytes: total_bytes.saturating_sub(state.used_bytes()),
         })
@@ -558,7 +564,7 @@ impl Fs for Mount {
 
 /// An open file of one process.
 struct Handle {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FaultDiskState>>,
     process: u64,
     file: FileNumber,
     path: PathBuf,
@@ -573,33 +579,33 @@ impl fmt::Debug for Handle {
 impl File for Handle {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin(self.process, Op::Read)?.into_result()?;
+        state.begin(self.process, DiskOpKind::Read)?.into_result()?;
         state.open_file(self.file).pages.read(buffer, offset)
     }
 
     fn write_all_at(&self, buffers: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        let mut outcome = state.begin(self.process, Op::Write)?;
+        let mut outcome = state.begin(self.process, DiskOpKind::Write)?;
         let len: u64 = buffers.iter().map(|it| it.len() as u64).sum();
         let mut allowed = match outcome {
-            Outcome::Done => len,
-            Outcome::Stopped | Outcome::Failed(_) => state.rng.random_range(0..=len),
+            CallOutcome::Done => len,
+            CallOutcome::Stopped | CallOutcome::Failed(_) => state.rng.random_range(0..=len),
         };
         // On a full disk, a write succeeds as far as there is space.
-        let had = Pages::allocated(state.open_file(self.file).pages.len());
+        let had = FilePages::allocated(state.open_file(self.file).pages.len());
         let max_len = had + state.capacity_bytes.saturating_sub(state.used_bytes());
-        if Pages::allocated(offset + allowed) > max_len {
+        if FilePages::allocated(offset + allowed) > max_len {
             allowed = max_len.saturating_sub(offset).min(allowed);
-            if outcome == Outcome::Done {
-                outcome = Outcome::Failed(libc::ENOSPC);
+            if outcome == CallOutcome::Done {
+                outcome = CallOutcome::Failed(libc::ENOSPC);
             }
         }
         let pages = &mut state.open_file(self.file).pages;
         let accepted = pages.accept(offset, allowed);
         if accepted < allowed {
             allowed = accepted;
-            if outcome == Outcome::Done {
-                outcome = Outcome::Failed(libc::EIO);
+            if outcome == CallOutcome::Done {
+                outcome = CallOutcome::Failed(libc::EIO);
             }
         }
         // The kernel fills a page from all buffers before it lets the page be written back.
@@ -613,16 +619,16 @@ impl File for Handle {
     fn sync(&self) -> io::Result<()> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let outcome = state.begin(self.process, Op::Sync)?;
-        let State { files, rng, .. } = state;
+        let outcome = state.begin(self.process, DiskOpKind::Sync)?;
+        let FaultDiskState { files, rng, .. } = state;
         let pages = &mut files
             .get_mut(&self.file)
             .expect("an open file is never freed")
             .pages;
         match outcome {
-            Outcome::Done => pages.sync(),
-            Outcome::Stopped => {}
-            Outcome::Failed(_) => pages.fail_sync(rng),
+            CallOutcome::Done => pages.sync(),
+            CallOutcome::Stopped => {}
+            CallOutcome::Failed(_) => pages.fail_sync(rng),
         }
         outcome.into_result()
     }
@@ -635,7 +641,9 @@ impl File for Handle {
 
     fn drop_cache(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin(self.process, Op::DropCache)?.into_result()?;
+        state
+            .begin(self.process, DiskOpKind::DropCache)?
+            .into_result()?;
         state.open_file(self.file).pages.drop_cache();
         Ok(())
     }
@@ -654,7 +662,7 @@ impl Drop for Handle {
     }
 }
 
-impl State {
+impl FaultDiskState {
     fn alive(&self, process: u64) -> io::Result<()> {
         if self.stopped || self.process != process {
             Err(stopped_error())
@@ -663,22 +671,22 @@ impl State {
         }
     }
 
-    fn begin(&mut self, process: u64, op: Op) -> io::Result<Outcome> {
+    fn begin(&mut self, process: u64, op: DiskOpKind) -> io::Result<CallOutcome> {
         self.alive(process)?;
         *self.counts.entry(op).or_default() += 1;
         if op.is_step() {
             self.steps += 1;
             if self.stop_at == Some(self.steps) {
                 self.stopped = true;
-                return Ok(Outcome::Stopped);
+                return Ok(CallOutcome::Stopped);
             }
         }
-        let mut outcome = Outcome::Done;
+        let mut outcome = CallOutcome::Done;
         for fault in self.faults.iter_mut().filter(|fault| fault.op == op) {
             if fault.skip > 0 {
                 fault.skip -= 1;
-            } else if outcome == Outcome::Done {
-                outcome = Outcome::Failed(fault.errno);
+            } else if outcome == CallOutcome::Done {
+                outcome = CallOutcome::Failed(fault.errno);
                 fault.times = fault.times.saturating_sub(1);
             }
         }
@@ -702,7 +710,7 @@ impl State {
 
     /// Returns the table of names of the directory that contains `path`, and the file name of
     /// `path`.
-    fn place(&mut self, path: &Path) -> io::Result<(&mut Names, OsString)> {
+    fn place(&mut self, path: &Path) -> io::Result<(&mut DirectoryNames, OsString)> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(ErrorKind::InvalidInput.into());
         };
@@ -744,7 +752,7 @@ impl State {
     fn used_bytes(&self) -> u64 {
         self.files
             .values()
-            .map(|inode| Pages::allocated(inode.pages.len()))
+            .map(|inode| FilePages::allocated(inode.pages.len()))
             .sum()
     }
 

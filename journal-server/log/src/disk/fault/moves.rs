@@ -6,32 +6,32 @@ use std::path::{Path, PathBuf};
 
 use rand::{Rng, RngCore};
 
-use super::{Loss, Op, Outcome, State};
+use super::{CallOutcome, DiskOpKind, FaultDiskState, PowerCutLoss};
 
 /// A rename of a directory that is not durable yet.
 #[derive(Debug, Clone)]
-pub(super) struct Move {
+pub(super) struct PendingRename {
     from: PathBuf,
     to: PathBuf,
     unsynced_parents: Vec<PathBuf>,
 }
 
-impl State {
+impl FaultDiskState {
     pub(super) fn move_dir(&mut self, process: u64, from: &Path, to: &Path) -> io::Result<()> {
-        let outcome = self.begin(process, Op::Rename)?;
+        let outcome = self.begin(process, DiskOpKind::Rename)?;
         self.dir_mut(from)?;
         self.place(to)?;
         if self.dirs.contains_key(to) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        if outcome == Outcome::Done || self.rng.random_bool(0.5) {
+        if outcome == CallOutcome::Done || self.rng.random_bool(0.5) {
             self.move_tree(from, to);
             let unsynced_parents = [from, to]
                 .into_iter()
                 .filter_map(Path::parent)
                 .map(Path::to_owned)
                 .collect();
-            self.moves.push(Move {
+            self.moves.push(PendingRename {
                 from: from.to_owned(),
                 to: to.to_owned(),
                 unsynced_parents,
@@ -48,8 +48,8 @@ impl State {
     }
 
     /// Undoes a random set of the unsynced renames. A rename stays if its old name is in use again.
-    pub(super) fn crash_moves(&mut self, loss: &mut Loss, rng: &mut dyn RngCore) {
-        for Move { from, to, .. } in std::mem::take(&mut self.moves).into_iter().rev() {
+    pub(super) fn crash_moves(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn RngCore) {
+        for PendingRename { from, to, .. } in std::mem::take(&mut self.moves).into_iter().rev() {
             if !loss.keeps(rng) && !self.dirs.contains_key(&from) {
                 self.move_tree(&to, &from);
             }

@@ -6,13 +6,13 @@ use std::ffi::OsString;
 
 use rand::RngCore;
 
-use super::Loss;
+use super::PowerCutLoss;
 
 /// Number of a file on its disk. Names are reused, numbers are not.
 pub(super) type FileNumber = u64;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Names {
+pub(super) struct DirectoryNames {
     live: BTreeMap<OsString, FileNumber>,
     durable: BTreeMap<OsString, FileNumber>,
     pending: Vec<Change>,
@@ -29,7 +29,7 @@ enum Change {
     Rename(OsString, OsString),
 }
 
-impl Names {
+impl DirectoryNames {
     pub(super) fn get(&self, name: &OsString) -> Option<FileNumber> {
         self.live.get(name).copied()
     }
@@ -74,7 +74,7 @@ impl Names {
 
     /// Cuts the power. Keeps a random set of the unsynced changes. If a change is lost, later
     /// changes of the same names are lost as well.
-    pub(super) fn crash(&mut self, loss: &mut Loss, rng: &mut dyn RngCore) {
+    pub(super) fn crash(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn RngCore) {
         let mut unsettled = BTreeSet::new();
         for change in std::mem::take(&mut self.pending) {
             let kept = loss.keeps(rng) && change.names().all(|name| !unsettled.contains(name));
@@ -144,19 +144,19 @@ mod tests {
 
     use super::*;
 
-    fn seen(names: &Names) -> Vec<(String, FileNumber)> {
+    fn seen(names: &DirectoryNames) -> Vec<(String, FileNumber)> {
         names
             .live()
             .map(|(name, file)| (name.to_string_lossy().into_owned(), file))
             .collect()
     }
 
-    fn outcomes(names: &Names) -> BTreeSet<Vec<(String, FileNumber)>> {
+    fn outcomes(names: &DirectoryNames) -> BTreeSet<Vec<(String, FileNumber)>> {
         (0..200)
             .map(|seed| {
                 let mut rng = SmallRng::seed_from_u64(seed);
                 let mut crashed = names.clone();
-                crashed.crash(&mut Loss::draw(&mut rng), &mut rng);
+                crashed.crash(&mut PowerCutLoss::draw(&mut rng), &mut rng);
                 seen(&crashed)
             })
             .collect()
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_rename_is_atomic() {
-        let mut names = Names::default();
+        let mut names = DirectoryNames::default();
         names.link("tmp".into(), 1);
         names.sync();
         names.rename("tmp".into(), "name".into());
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn unsynced_names_of_different_files_are_lost_independently() {
-        let mut names = Names::default();
+        let mut names = DirectoryNames::default();
         names.link("a".into(), 1);
         names.link("b".into(), 2);
         let expected = [
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_lost_change_loses_later_changes_of_the_same_name() {
-        let mut names = Names::default();
+        let mut names = DirectoryNames::default();
         names.link("tmp".into(), 1);
         names.rename("tmp".into(), "name".into());
         names.unlink("name".into());
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_later_sync_does_not_recover_what_a_failed_sync_lost() {
-        let mut names = Names::default();
+        let mut names = DirectoryNames::default();
         names.link("a".into(), 1);
         names.fail_sync();
         names.link("b".into(), 2);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use rand::{Rng, RngCore};
 
-use super::Loss;
+use super::PowerCutLoss;
 
 pub(super) const PAGE: u64 = 4096;
 const SECTOR: usize = 512;
@@ -24,7 +24,7 @@ static ZEROES: [u8; PAGE as usize] = [0; PAGE as usize];
 type Block = Option<Arc<[u8; PAGE as usize]>>;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Pages {
+pub(super) struct FilePages {
     device: Vec<Block>,
     device_len: u64,
     /// Pages whose cached content may differ from the device.
@@ -47,7 +47,7 @@ struct Cached {
     older: Vec<(usize, [u8; SECTOR])>,
 }
 
-impl Pages {
+impl FilePages {
     pub(super) fn len(&self) -> u64 {
         self.len
     }
@@ -154,7 +154,7 @@ impl Pages {
     }
 
     /// Cuts the power. Unsynced data is kept or lost, sector by sector.
-    pub(super) fn crash(&mut self, loss: &mut Loss, rng: &mut dyn RngCore) {
+    pub(super) fn crash(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn RngCore) {
         let len = match self.len {
             len if len <= self.device_len => self.device_len,
             len if loss.keeps(rng) => len,
@@ -252,7 +252,7 @@ impl Cached {
     fn after_crash(
         &self,
         sector: usize,
-        loss: &mut Loss,
+        loss: &mut PowerCutLoss,
         rng: &mut dyn RngCore,
     ) -> Option<[u8; SECTOR]> {
         let new = sector_of(&self.block, sector);
@@ -324,14 +324,14 @@ mod tests {
 
     use super::*;
 
-    fn content(pages: &Pages) -> Vec<u8> {
+    fn content(pages: &FilePages) -> Vec<u8> {
         let mut bytes = vec![0; pages.len() as usize];
         pages.read(&mut bytes, 0).unwrap();
         bytes
     }
 
-    fn synced(bytes: &[u8]) -> Pages {
-        let mut pages = Pages::default();
+    fn synced(bytes: &[u8]) -> FilePages {
+        let mut pages = FilePages::default();
         pages.write(bytes, 0);
         pages.sync();
         pages
@@ -343,7 +343,7 @@ mod tests {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut pages = synced(&[7; 700]);
             pages.write(&[9; 3000], 700);
-            pages.crash(&mut Loss::draw(&mut rng), &mut rng);
+            pages.crash(&mut PowerCutLoss::draw(&mut rng), &mut rng);
             assert_eq!(content(&pages)[..700], [7; 700]);
         }
     }
@@ -358,7 +358,7 @@ mod tests {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut pages = synced(&[1; 4096]);
             pages.write(&[2; 4096], 0);
-            pages.crash(&mut Loss::draw(&mut rng), &mut rng);
+            pages.crash(&mut PowerCutLoss::draw(&mut rng), &mut rng);
             let bytes = content(&pages);
             let kinds: Vec<u8> = bytes
                 .chunks(SECTOR)
@@ -409,7 +409,7 @@ mod tests {
             pages.write(&[2; 512], 0);
             pages.write(&[3; 512], 0);
             pages.crash(
-                &mut Loss {
+                &mut PowerCutLoss {
                     kept: 0.7,
                     ordered: false,
                     ended: false,
@@ -427,7 +427,7 @@ mod tests {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut pages = synced(&[1; 600]);
             pages.write(&[2; 9000], 600);
-            pages.crash(&mut Loss::draw(&mut rng), &mut rng);
+            pages.crash(&mut PowerCutLoss::draw(&mut rng), &mut rng);
             let len = pages.len();
             assert!((600..=9600).contains(&len));
             pages.write(&[5], 9600);

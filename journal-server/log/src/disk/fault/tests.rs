@@ -47,7 +47,7 @@ fn a_killed_process_leaves_the_page_cache() {
     assert_eq!(content(&disk, "file").unwrap(), b"new");
     assert_eq!(content(&disk, "other").unwrap(), b"");
     assert!(disk.has_unsynced());
-    disk.crash_with(Loss::ALL, &mut rng(1));
+    disk.crash_with(PowerCutLoss::ALL, &mut rng(1));
     assert_eq!(content(&disk, "file").unwrap(), b"old");
     assert_eq!(content(&disk, "other"), None);
 }
@@ -95,7 +95,7 @@ fn a_crash_happens_at_the_requested_step() {
 #[test]
 fn retrying_a_failed_sync_does_not_make_the_data_durable() {
     let (disk, _fs, file) = disk_with(&[1; 8192]);
-    disk.fail(Fault::eio(Op::Sync, 1));
+    disk.fail(DiskFault::eio(DiskOpKind::Sync, 1));
     write(&*file, &[2; 8192], 0).unwrap();
     file.sync().unwrap();
     write(&*file, &[3; 8192], 0).unwrap();
@@ -115,8 +115,8 @@ fn retrying_a_failed_sync_does_not_make_the_data_durable() {
 #[test]
 fn a_failed_write_leaves_a_prefix_of_its_data() {
     let (disk, _fs, file) = disk_with(&[1; 4096]);
-    disk.fail(Fault {
-        op: Op::Write,
+    disk.fail(DiskFault {
+        op: DiskOpKind::Write,
         skip: 0,
         times: 2,
         errno: libc::EROFS,
@@ -163,7 +163,7 @@ fn a_full_disk_accepts_partial_writes_and_overwrites() {
     disk.set_capacity(8192);
     assert_eq!(
         fs.space(dir()).unwrap(),
-        Space {
+        DiskSpace {
             total_bytes: 8192,
             free_bytes: 4096
         }
@@ -193,10 +193,10 @@ fn an_unlinked_file_comes_back_if_its_directory_was_not_synced() {
     fs.unlink(&path("file")).unwrap();
     assert_eq!(content(&disk, "file"), None);
     let synced = disk.fork();
-    disk.crash_with(Loss::ALL, &mut rng(1));
+    disk.crash_with(PowerCutLoss::ALL, &mut rng(1));
     assert_eq!(content(&disk, "file").unwrap(), b"bytes");
     synced.mount().sync_dir(dir()).unwrap();
-    synced.crash_with(Loss::ALL, &mut rng(1));
+    synced.crash_with(PowerCutLoss::ALL, &mut rng(1));
     assert_eq!(content(&synced, "file"), None);
 }
 
@@ -237,7 +237,7 @@ fn a_removed_directory_may_come_back_until_its_parent_is_synced() {
     fs.unlink(&path("file")).unwrap();
     fs.remove_dir(dir()).unwrap();
     fs.sync_dir(Path::new("/disk")).unwrap();
-    disk.crash_with(Loss::ALL, &mut rng(1));
+    disk.crash_with(PowerCutLoss::ALL, &mut rng(1));
     assert_eq!(
         disk.mount().list(Path::new("/disk")).unwrap(),
         Vec::<PathBuf>::new()
@@ -283,17 +283,17 @@ fn the_same_seeds_leave_the_same_disk() {
 #[test]
 fn calls_are_counted_by_kind() {
     let (disk, fs, file) = disk_with(b"one");
-    disk.fail(Fault::eio(Op::Read, 0));
+    disk.fail(DiskFault::eio(DiskOpKind::Read, 0));
     assert!(file.read_exact_at(&mut [0], 0).is_err());
     file.read_exact_at(&mut [0], 0).unwrap();
     fs.rename(&path("file"), &path("name")).unwrap();
     for (op, count) in [
-        (Op::Read, 2),
-        (Op::Write, 1),
-        (Op::Sync, 1),
-        (Op::SyncDir, 1),
-        (Op::Rename, 1),
-        (Op::Unlink, 0),
+        (DiskOpKind::Read, 2),
+        (DiskOpKind::Write, 1),
+        (DiskOpKind::Sync, 1),
+        (DiskOpKind::SyncDir, 1),
+        (DiskOpKind::Rename, 1),
+        (DiskOpKind::Unlink, 0),
     ] {
         assert_eq!(disk.count(op), count, "{op:?}");
     }

@@ -1,16 +1,16 @@
 //! Applies readable frames to the replayed state of the log (`Registers`), the index and the holes.
 
-use super::{GoodFrame, Replay, Tail};
-use crate::format::outline::{Outline, Versions};
+use super::{GoodFrame, ReplayedTail, SegmentReplay};
+use crate::format::outline::{LogOutline, StateVersions};
 use crate::format::scan::EntriesFrame;
 use crate::format::{
-    FrameHeader, FrameKind, Place, SUB_DROPPED, SUB_STOP, chain_after, decode_versions,
+    FrameHeader, FrameKind, SUB_DROPPED, SUB_STOP, SparseIndexPlace, chain_after, decode_versions,
 };
-use crate::types::{LogId, Version, next_position};
+use crate::types::{LogId, StateVersion, next_position};
 
-impl Replay {
-    pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<Version>) {
-        self.registers.versions = Versions::new(versions);
+impl SegmentReplay {
+    pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<StateVersion>) {
+        self.registers.versions = StateVersions::new(versions);
         self.intact_versions = None;
         self.base_known = true;
         self.state_lost = false;
@@ -27,7 +27,7 @@ impl Replay {
         self.registers.applied = header.applied;
     }
 
-    pub(super) fn apply(&mut self, tail: &mut Tail, frame: GoodFrame) {
+    pub(super) fn apply(&mut self, tail: &mut ReplayedTail, frame: GoodFrame) {
         self.take_registers(frame.header());
         self.report.clean = false;
         let (header, payload) = match frame {
@@ -64,7 +64,9 @@ impl Replay {
             }
             FrameKind::Version => {
                 if let Some(at) = header.at {
-                    self.registers.versions.save(Version { at, bytes: payload });
+                    self.registers
+                        .versions
+                        .save(StateVersion { at, bytes: payload });
                     let len = self.registers.versions.as_slice().len();
                     self.intact_versions = self.intact_versions.map(|intact| intact.min(len - 1));
                 }
@@ -72,10 +74,10 @@ impl Replay {
             }
             FrameKind::Snapshot => {
                 if let Some(at) = header.at {
-                    let version = Version { at, bytes: payload };
+                    let version = StateVersion { at, bytes: payload };
                     if header.sub == SUB_DROPPED {
                         self.drop_log(tail, at, header.aux);
-                        self.registers.versions = Versions::new(vec![version]);
+                        self.registers.versions = StateVersions::new(vec![version]);
                         self.intact_versions = None;
                     } else {
                         self.registers.outline.mark_purged(at);
@@ -100,7 +102,7 @@ impl Replay {
         }
     }
 
-    fn apply_entries(&mut self, tail: &mut Tail, entries: &EntriesFrame) {
+    fn apply_entries(&mut self, tail: &mut ReplayedTail, entries: &EntriesFrame) {
         let header = &entries.header;
         let first = header.first();
         if !self.registers.outline.accepts(first) {
@@ -112,7 +114,7 @@ impl Replay {
         let last = tail.places.places.last();
         let far = last.is_none_or(|place| header.offset - place.offset >= self.index_step_bytes);
         if far || tail.place_due {
-            let place = Place {
+            let place = SparseIndexPlace {
                 position: first.position,
                 offset: header.offset,
             };
@@ -144,18 +146,18 @@ impl Replay {
                 });
     }
 
-    fn drop_log(&mut self, tail: &mut Tail, mark: LogId, chain: Option<u64>) {
+    fn drop_log(&mut self, tail: &mut ReplayedTail, mark: LogId, chain: Option<u64>) {
         tail.truncations += 1;
         tail.truncated_low = 0;
         self.cut_index(tail, 0);
         self.open_holes.clear();
-        self.registers.outline = Outline::starting_after(Some(mark));
+        self.registers.outline = LogOutline::starting_after(Some(mark));
         self.registers.chain = chain.unwrap_or(0);
         self.registers.chain_at_purge = chain;
     }
 
     /// Applies the truncation that a frame records.
-    fn note_cut(&mut self, tail: &mut Tail, first_removed: u64, before: Option<LogId>) {
+    fn note_cut(&mut self, tail: &mut ReplayedTail, first_removed: u64, before: Option<LogId>) {
         tail.truncations += 1;
         tail.truncated_low = tail.truncated_low.min(first_removed);
         self.cut(tail, first_removed, before);
@@ -183,7 +185,12 @@ impl Replay {
         }
     }
 
-    pub(super) fn cut(&mut self, tail: &mut Tail, first_removed: u64, before: Option<LogId>) {
+    pub(super) fn cut(
+        &mut self,
+        tail: &mut ReplayedTail,
+        first_removed: u64,
+        before: Option<LogId>,
+    ) {
         self.registers.outline.cut_after(first_removed, before);
         self.registers.versions.cut(first_removed);
         let len = self.registers.versions.as_slice().len();
@@ -191,7 +198,7 @@ impl Replay {
         self.cut_index(tail, first_removed);
     }
 
-    fn cut_index(&mut self, tail: &mut Tail, first_removed: u64) {
+    fn cut_index(&mut self, tail: &mut ReplayedTail, first_removed: u64) {
         tail.places
             .places
             .retain(|place| place.position < first_removed);

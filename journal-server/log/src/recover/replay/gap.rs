@@ -5,37 +5,37 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{BegunSegment, Finding, GoodFrame, Replay, Tail};
-use crate::format::outline::Versions;
-use crate::format::scan::{FrameRead, Window, read_frame};
+use super::{BegunSegment, GoodFrame, ReplayedTail, SegmentFinding, SegmentReplay};
+use crate::format::outline::StateVersions;
+use crate::format::scan::{FileReadWindow, FrameRead, read_frame};
 use crate::format::{
-    DATA_START, FrameHeader, FrameKind, HeaderState, Hints, chain_after, file_name,
+    DATA_START, FrameHeader, FrameKind, HeaderState, RaftHints, chain_after, file_name,
 };
-use crate::shared::index::Stretch;
-use crate::shared::open_hole::{OpenHole, Start};
+use crate::shared::index::SegmentStretch;
+use crate::shared::open_hole::{GapStartState, OpenHole};
 use crate::types::{Error, Hole, LogId, id_or_none, next_position};
 
 /// Consecutive synced frames that cannot be read, up to the current offset of the scan.
-pub(super) struct Gap {
+pub(super) struct FrameGap {
     pub segment: u64,
     pub offset: u64,
-    pub start: Start,
+    pub start: GapStartState,
     /// The header, if the gap is a single frame and its header can be read.
     pub header: Option<FrameHeader>,
 }
 
 /// The state after a gap, according to the next readable header.
-pub(super) struct After {
+pub(super) struct StateAfterGap {
     pub last: Option<LogId>,
     pub chain: u64,
     pub header_state: HeaderState,
 }
 
-impl Replay {
+impl SegmentReplay {
     /// Notes that the synced frame at `at` cannot be read. The scan continues at `tail.offset`.
     pub(super) fn note_lost_frame(
         &mut self,
-        tail: &mut Tail,
+        tail: &mut ReplayedTail,
         begun: &BegunSegment,
         at: u64,
         header: Option<FrameHeader>,
@@ -61,7 +61,7 @@ impl Replay {
             Some(FrameKind::Snapshot) => {
                 let header = header.expect("this arm matches only if there is a header");
                 self.apply(tail, GoodFrame::Other(header, Bytes::new()));
-                self.registers.versions = Versions::default();
+                self.registers.versions = StateVersions::default();
                 self.state_lost = true;
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
@@ -86,13 +86,13 @@ impl Replay {
         match &mut self.gap {
             Some(gap) => gap.header = None,
             None => {
-                let start = Start {
+                let start = GapStartState {
                     last: self.registers.outline.last(),
                     chain: self.registers.chain,
                     truncations: tail.truncations,
                     truncated_low: tail.truncated_low,
                 };
-                self.gap = Some(Gap {
+                self.gap = Some(FrameGap {
                     segment: begun.number,
                     offset: at,
                     start,
@@ -113,7 +113,7 @@ impl Replay {
     }
 
     fn note_unreadable_range(&mut self, segment: u64, offset: u64, end: u64) {
-        self.findings.push(Finding::UnreadableRange {
+        self.findings.push(SegmentFinding::UnreadableRange {
             segment,
             offset,
             end,
@@ -126,7 +126,8 @@ impl Replay {
             self.intact_versions
                 .map_or(count, |intact| intact.min(count)),
         );
-        self.findings.push(Finding::Versions { segment, offset });
+        self.findings
+            .push(SegmentFinding::Versions { segment, offset });
     }
 
     /// Compares the state in a readable header with the state replayed from the earlier frames. A
@@ -134,7 +135,7 @@ impl Replay {
     /// purge mark, a truncation or entries.
     pub(super) fn compare_with_header(
         &mut self,
-        tail: &mut Tail,
+        tail: &mut ReplayedTail,
         header: &FrameHeader,
     ) -> Result<(), Error> {
         if header.versions != tail.versions {
@@ -151,7 +152,7 @@ impl Replay {
         // If the gap held entries, a repair later writes `header_state` into the frames that
         // replace the gap. Leave out the hints, because they may refer to entries that come after
         // those frames.
-        let hints = Hints::default();
+        let hints = RaftHints::default();
         let header_state = HeaderState {
             purged: self.registers.outline.purged(),
             hints,
@@ -159,7 +160,7 @@ impl Replay {
         };
         self.account_for_gap(
             tail,
-            After {
+            StateAfterGap {
                 last: header.last,
                 chain: header.chain,
                 header_state,
@@ -169,7 +170,7 @@ impl Replay {
 
     /// Applies a purge mark that no earlier frame records. Either the purge happened before the
     /// oldest segment was begun, or the frame that moved the mark is lost.
-    fn learn_purge(&mut self, tail: &Tail, mark: LogId, header: &FrameHeader) {
+    fn learn_purge(&mut self, tail: &ReplayedTail, mark: LogId, header: &FrameHeader) {
         let outline = &mut self.registers.outline;
         if next_position(outline.last()) <= mark.position {
             self.registers.chain = header.chain;
@@ -185,7 +186,11 @@ impl Replay {
 
     /// Brings the replayed state up to `after`. If entries were lost since the last readable frame,
     /// records a hole for them.
-    pub(super) fn account_for_gap(&mut self, tail: &mut Tail, after: After) -> Result<(), Error> {
+    pub(super) fn account_for_gap(
+        &mut self,
+        tail: &mut ReplayedTail,
+        after: StateAfterGap,
+    ) -> Result<(), Error> {
         let outline = &self.registers.outline;
         let same = after.last == outline.last() && after.chain == self.registers.chain;
         if self.gap.is_some() || !same {
@@ -196,11 +201,11 @@ impl Replay {
         Ok(())
     }
 
-    fn close_gap(&mut self, tail: &mut Tail, after: &After) -> Result<(), Error> {
-        let gap = self.gap.take().unwrap_or_else(|| Gap {
+    fn close_gap(&mut self, tail: &mut ReplayedTail, after: &StateAfterGap) -> Result<(), Error> {
+        let gap = self.gap.take().unwrap_or_else(|| FrameGap {
             segment: tail.number,
             offset: tail.offset,
-            start: Start {
+            start: GapStartState {
                 last: self.registers.outline.last(),
                 chain: self.registers.chain,
                 truncations: tail.truncations,
@@ -285,7 +290,7 @@ impl Replay {
 
     /// Closes a gap at the very end of the synced frames. No header follows the gap, so only the
     /// damaged frame's own header shows what the gap held.
-    pub(super) fn close_final_gap(&mut self, tail: &mut Tail, gap: Gap) {
+    pub(super) fn close_final_gap(&mut self, tail: &mut ReplayedTail, gap: FrameGap) {
         let Some(header) = gap.header else {
             self.ends_unread = true;
             return;
@@ -321,7 +326,7 @@ impl Replay {
             .push(OpenHole::frames(hole, gap.start, header_state));
     }
 
-    fn chain_below(&self, first: u64, start: &Start) -> Option<u64> {
+    fn chain_below(&self, first: u64, start: &GapStartState) -> Option<u64> {
         let outline = &self.registers.outline;
         if first == next_position(start.last) {
             return Some(start.chain);
@@ -330,12 +335,12 @@ impl Replay {
         if outline.purged().is_some_and(|mark| mark.position == below) {
             return self.registers.chain_at_purge;
         }
-        let Stretch {
+        let SegmentStretch {
             segment,
             mut offset,
             ..
         } = self.index.find(below)?;
-        let mut window = Window::new(segment.file.clone(), segment.file_bytes, 64 << 10);
+        let mut window = FileReadWindow::new(segment.file.clone(), segment.file_bytes, 64 << 10);
         loop {
             match read_frame(&mut window, &self.ids, segment.number, offset, 0).ok()? {
                 FrameRead::Entries(frame) if frame.header.last_position() >= below => {

@@ -1,4 +1,4 @@
-//! Crash recovery: replays the frames of all segments into the state of the log (`Registers`) and
+//! Crash recovery: replays the frames of all segments into the state of the log (`LogRegisters`) and
 //! the index, and finds the holes. A hole is a range of positions whose entries were synced, but
 //! cannot be read any more.
 //!
@@ -20,23 +20,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::gap::{After, Gap};
+use self::gap::{FrameGap, StateAfterGap};
 use super::classify::{BadFrame, classify_unproven};
-use super::report::Report;
+use super::report::LogRecoveryReport;
 use crate::disk::File;
-use crate::format::outline::Outline;
+use crate::format::outline::LogOutline;
 use crate::format::scan::{
-    EntriesFrame, FrameRead, Window, dirty_end, header_at, is_zero, next_header, read_frame,
-    second_copy,
+    EntriesFrame, FileReadWindow, FrameRead, dirty_end, header_at, is_zero, next_header,
+    read_frame, second_copy,
 };
 use crate::format::{
-    BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderState, Hints,
-    NOT_TRUNCATED, SealIndex, SegmentHeader, TRAILER_BYTES, decode_trailer, decode_versions,
+    BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderState, NOT_TRUNCATED,
+    RaftHints, SealIndex, SegmentHeader, TRAILER_BYTES, decode_trailer, decode_versions,
 };
-use crate::shared::index::{Index, Segment};
+use crate::shared::index::{Segment, SparseIndex};
 use crate::shared::open_hole::OpenHole;
-use crate::types::{Error, Ids, LogId, Version, id_or_none, next_position};
-use crate::write::layout::Registers;
+use crate::types::{Error, LogId, OwnerIds, StateVersion, id_or_none, next_position};
+use crate::write::layout::LogRegisters;
 
 /// A segment with a readable header.
 pub(crate) struct BegunSegment {
@@ -49,7 +49,7 @@ pub(crate) struct BegunSegment {
 
 /// What replay reports about a segment, besides holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Finding {
+pub enum SegmentFinding {
     /// A torn write: the end of the log is incomplete, and nothing proves that these bytes were
     /// ever synced.
     Torn {
@@ -76,7 +76,7 @@ pub enum Finding {
 
 /// Replay's progress in the newest segment that it has read. After the last segment, this tells the
 /// writer where to continue.
-pub(crate) struct Tail {
+pub(crate) struct ReplayedTail {
     pub number: u64,
     pub file: Arc<dyn File>,
     pub file_bytes: u64,
@@ -95,23 +95,23 @@ pub(crate) struct Tail {
     place_due: bool,
 }
 
-pub(crate) struct Replay {
-    ids: Ids,
+pub(crate) struct SegmentReplay {
+    ids: OwnerIds,
     index_step_bytes: u64,
     /// If true, replay zeroes torn bytes on disk. If false, it changes nothing.
     clears_torn_bytes: bool,
     /// Read every frame, even where a segment's footer (its Seal frame and trailer) is enough.
     pub reads_all: bool,
-    pub registers: Registers,
-    pub index: Index,
-    pub report: Report,
+    pub registers: LogRegisters,
+    pub index: SparseIndex,
+    pub report: LogRecoveryReport,
     /// Highest incarnation seen.
     pub incarnation: u32,
     /// The segment that the writer continues.
-    pub tail: Option<Tail>,
+    pub tail: Option<ReplayedTail>,
     pub open_holes: Vec<OpenHole>,
-    pub findings: Vec<Finding>,
-    gap: Option<Gap>,
+    pub findings: Vec<SegmentFinding>,
+    gap: Option<FrameGap>,
     /// Number of versions before the first lost version. `None` if no version is lost.
     intact_versions: Option<usize>,
     /// True if a readable frame records which version is in force at the purge mark.
@@ -124,19 +124,19 @@ pub(crate) struct Replay {
     pub ends_unread: bool,
 }
 
-impl Replay {
-    pub(crate) fn new(ids: Ids, index_step_bytes: u64) -> Self {
-        Replay {
+impl SegmentReplay {
+    pub(crate) fn new(ids: OwnerIds, index_step_bytes: u64) -> Self {
+        SegmentReplay {
             ids,
             index_step_bytes,
             clears_torn_bytes: true,
             reads_all: false,
-            registers: Registers {
+            registers: LogRegisters {
                 chain_at_purge: Some(0),
-                ..Registers::default()
+                ..LogRegisters::default()
             },
-            index: Index::default(),
-            report: Report::default(),
+            index: SparseIndex::default(),
+            report: LogRecoveryReport::default(),
             incarnation: 0,
             tail: None,
             open_holes: Vec::new(),
@@ -151,20 +151,20 @@ impl Replay {
     }
 
     /// Creates a replay that reads every frame and changes nothing on disk.
-    pub(crate) fn for_verification(ids: Ids) -> Self {
-        Replay {
+    pub(crate) fn for_verification(ids: OwnerIds) -> Self {
+        SegmentReplay {
             clears_torn_bytes: false,
             reads_all: true,
-            ..Replay::new(ids, 64 << 10)
+            ..SegmentReplay::new(ids, 64 << 10)
         }
     }
 
     /// Creates a replay for reading a single segment while the log is in use. It changes nothing on
     /// disk.
-    pub(crate) fn for_inspection(ids: Ids, index_step_bytes: u64) -> Self {
-        Replay {
+    pub(crate) fn for_inspection(ids: OwnerIds, index_step_bytes: u64) -> Self {
+        SegmentReplay {
             clears_torn_bytes: false,
-            ..Replay::new(ids, index_step_bytes)
+            ..SegmentReplay::new(ids, index_step_bytes)
         }
     }
 
@@ -212,7 +212,7 @@ impl Replay {
         if self.report.segments == 1 {
             // The entries below the oldest segment are purged, but the purge mark may appear only
             // in a later frame.
-            self.registers.outline = Outline::unknown_upto(begun.header.previous_last, None);
+            self.registers.outline = LogOutline::unknown_upto(begun.header.previous_last, None);
             self.registers.chain = begun.header.previous_chain;
         }
         self.incarnation = self.incarnation.max(begun.header.incarnation);
@@ -254,7 +254,7 @@ impl Replay {
         if let Some(mark) = outline.purged() {
             for OpenHole { hole, .. } in &self.open_holes {
                 if hole.last <= mark.position {
-                    self.findings.push(Finding::Trimmed {
+                    self.findings.push(SegmentFinding::Trimmed {
                         segment: hole.segment,
                         offset: hole.offset,
                         first: hole.first,
@@ -310,11 +310,11 @@ impl Replay {
             what: format!("reading {}", begun.path.display()),
             source: error,
         };
-        let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
+        let mut window = FileReadWindow::new(begun.file.clone(), begun.file_bytes, 64 << 10);
         let Some((seal, places)) =
             read_footer(&mut window, &self.ids, begun.number).map_err(reading)?
         else {
-            self.findings.push(Finding::Footer {
+            self.findings.push(SegmentFinding::Footer {
                 segment: begun.number,
             });
             return Ok(false);
@@ -372,8 +372,8 @@ impl Replay {
     fn first_state(
         &self,
         begun: &BegunSegment,
-    ) -> Result<Option<(FrameHeader, Vec<Version>)>, Error> {
-        let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
+    ) -> Result<Option<(FrameHeader, Vec<StateVersion>)>, Error> {
+        let mut window = FileReadWindow::new(begun.file.clone(), begun.file_bytes, 64 << 10);
         let at_start = read_frame(&mut window, &self.ids, begun.number, DATA_START, 0)
             .map_err(Error::io(format!("reading {}", begun.path.display())))?;
         Ok(match at_start {
@@ -389,7 +389,7 @@ impl Replay {
             what: format!("reading {}", begun.path.display()),
             source: error,
         };
-        let mut tail = Tail {
+        let mut tail = ReplayedTail {
             number: begun.number,
             file: begun.file.clone(),
             file_bytes: begun.file_bytes,
@@ -409,7 +409,7 @@ impl Replay {
             FramesEnd::Synced(end) => Some(*end),
             FramesEnd::Open => None,
         };
-        let mut window = Window::new(begun.file.clone(), begun.file_bytes, 1 << 20);
+        let mut window = FileReadWindow::new(begun.file.clone(), begun.file_bytes, 1 << 20);
         // The lowest incarnation that the next frame may have: that of the previous frame, because
         // incarnations never decrease within a segment. A segment's first frame may have any
         // incarnation.
@@ -441,7 +441,7 @@ impl Replay {
                 second_copy(&mut window, &self.ids, begun.number, at, incarnation)
                     .map_err(reading)?
             {
-                self.findings.push(Finding::Copy {
+                self.findings.push(SegmentFinding::Copy {
                     segment: begun.number,
                     offset: at,
                 });
@@ -517,7 +517,7 @@ impl Replay {
     }
 
     /// Applies a good frame and returns its incarnation.
-    fn take(&mut self, tail: &mut Tail, end: u64, frame: GoodFrame) -> Result<u32, Error> {
+    fn take(&mut self, tail: &mut ReplayedTail, end: u64, frame: GoodFrame) -> Result<u32, Error> {
         self.compare_with_header(tail, frame.header())?;
         if let GoodFrame::Entries(entries) = &frame {
             self.check_continues(tail, entries.header.first())?;
@@ -539,7 +539,7 @@ impl Replay {
         &mut self,
         begun: &BegunSegment,
         frames_end: FramesEnd,
-        mut tail: Tail,
+        mut tail: ReplayedTail,
     ) -> Result<(), Error> {
         match frames_end {
             FramesEnd::Stated(header) => {
@@ -547,7 +547,7 @@ impl Replay {
                     self.lose_versions(begun.number, tail.offset);
                     tail.versions = header.previous_versions;
                 }
-                let after = After {
+                let after = StateAfterGap {
                     last: header.previous_last,
                     chain: header.previous_chain,
                     header_state: HeaderState {
@@ -557,7 +557,7 @@ impl Replay {
                         versions: header.previous_versions,
                         vote: self.registers.vote,
                         purged: self.registers.outline.purged(),
-                        hints: Hints::default(),
+                        hints: RaftHints::default(),
                     },
                 };
                 self.account_for_gap(&mut tail, after)?;
@@ -583,7 +583,7 @@ impl Replay {
     /// overwrite entries, but only a Truncate frame may remove entries. The Entries frame has valid
     /// checksums, so the cause is a bug in the program that wrote it, and not damage. Such a log
     /// cannot be trusted.
-    fn check_continues(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
+    fn check_continues(&self, tail: &ReplayedTail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
             return Ok(());
@@ -609,7 +609,7 @@ impl Replay {
     /// `classify.rs` has the argument.
     fn classify_at(
         &self,
-        window: &mut Window,
+        window: &mut FileReadWindow,
         begun: &BegunSegment,
         at: u64,
         unread: &FrameRead,
@@ -647,9 +647,9 @@ impl Replay {
     /// over zeros. So this either zeroes the torn bytes, or closes the segment to the writer.
     fn cut_torn(
         &mut self,
-        window: &mut Window,
+        window: &mut FileReadWindow,
         begun: &BegunSegment,
-        tail: &mut Tail,
+        tail: &mut ReplayedTail,
     ) -> Result<(), Error> {
         let at = tail.offset;
         let reading = |error| Error::Io {
@@ -664,7 +664,7 @@ impl Replay {
         if upto > at {
             self.report.torn_bytes += upto - at;
             self.report.torn_frames += 1;
-            self.findings.push(Finding::Torn {
+            self.findings.push(SegmentFinding::Torn {
                 segment: begun.number,
                 offset: at,
                 bytes: upto - at,
@@ -706,7 +706,11 @@ impl Replay {
     }
 
     /// If `reads_all` is set, checks that the second copy of a frame is good as well.
-    fn check_copy(&mut self, window: &mut Window, header: &FrameHeader) -> std::io::Result<()> {
+    fn check_copy(
+        &mut self,
+        window: &mut FileReadWindow,
+        header: &FrameHeader,
+    ) -> std::io::Result<()> {
         if self.reads_all
             && let Some(twin) = header.twin_offset()
             && second_copy(
@@ -718,7 +722,7 @@ impl Replay {
             )?
             .is_none()
         {
-            self.findings.push(Finding::Copy {
+            self.findings.push(SegmentFinding::Copy {
                 segment: header.segment,
                 offset: twin,
             });
@@ -747,7 +751,7 @@ fn unknown_end(begun: &BegunSegment, offset: u64) -> Error {
 /// and all zeros. Frames are written in order, so nothing after those zeros was ever acknowledged.
 /// If there are unreadable blocks and zeroing is not safe, returns an error, because the blocks may
 /// hold synced frames that a failing device cannot read.
-fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> {
+fn unreadable_after(window: &mut FileReadWindow, end: u64) -> std::io::Result<Vec<u64>> {
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;
     let is_after = |block: &u64| *block >= end + FRAME_HEADER_BYTES as u64;
@@ -794,8 +798,8 @@ enum FramesEnd {
 /// Follows the trailer of a segment to its Seal frame. Returns the header of that frame, and the
 /// index in its payload.
 pub(crate) fn read_footer(
-    window: &mut Window,
-    ids: &Ids,
+    window: &mut FileReadWindow,
+    ids: &OwnerIds,
     segment: u64,
 ) -> std::io::Result<Option<(FrameHeader, SealIndex)>> {
     let Some(trailer_at) = window.end().checked_sub(TRAILER_BYTES) else {
