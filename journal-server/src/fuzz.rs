@@ -14,42 +14,42 @@ use crate::raft;
 
 /// One target.
 #[derive(Clone, Copy)]
-pub struct Target {
+pub struct FuzzTarget {
     pub name: &'static str,
     pub run: fn(&[u8]) -> &'static str,
     /// The inputs to begin with.
     pub corpus: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 5] = [
-    Target {
+pub const TARGETS: [FuzzTarget; 5] = [
+    FuzzTarget {
         name: "frame",
         run: journal_log::fuzz::formats,
         corpus: journal_log::fuzz::frames,
     },
-    Target {
+    FuzzTarget {
         name: "log",
         run: journal_log::fuzz::log,
         corpus: journal_log::fuzz::logs,
     },
-    Target {
+    FuzzTarget {
         name: "wire",
         run: wire,
         corpus: messages,
     },
-    Target {
+    FuzzTarget {
         name: "state",
         run: state,
         corpus: states,
     },
-    Target {
+    FuzzTarget {
         name: "node_file",
         run: node_file,
         corpus: node_files,
     },
 ];
 
-pub fn target(name: &str) -> Option<Target> {
+pub fn target(name: &str) -> Option<FuzzTarget> {
     TARGETS.into_iter().find(|target| target.name == name)
 }
 
@@ -308,16 +308,16 @@ fn state(data: &[u8]) -> &'static str {
 
 fn states() -> Vec<Vec<u8>> {
     use crate::state::{
-        BeginCheckpoint, Command, FilledFrom, JournalRecord, Member, Registered, Retention, Stage,
-        TrimPolicy,
+        BeginCheckpoint, ControlCommand, FilledFrom, GroupMember, JournalRecord, NameStage,
+        RegisteredCheckpoint, Retention, TrimPolicy,
     };
-    let voters = [(1, Member::separate("n1", "a:1"))];
+    let voters = [(1, GroupMember::separate("n1", "a:1"))];
     let commands = [
-        Command::Trim { before: 7 },
-        Command::Found {
+        ControlCommand::Trim { before: 7 },
+        ControlCommand::Found {
             members: voters.clone().into(),
         },
-        Command::CreateJournal(JournalRecord {
+        ControlCommand::CreateJournal(JournalRecord {
             name: "j".into(),
             policy: TrimPolicy::Free,
             quota_bytes: 9,
@@ -332,46 +332,46 @@ fn states() -> Vec<Vec<u8>> {
             parent: 2,
             checkpoint: None,
             covered: 80,
-            stage: Stage::Replaced,
+            stage: NameStage::Replaced,
             replaces: vec![4, 6],
             filled_from: Some(FilledFrom {
                 key: 8,
                 position: 60,
             }),
         }),
-        Command::Close,
-        Command::BeginFilling {
+        ControlCommand::Close,
+        ControlCommand::BeginFilling {
             record: JournalRecord::default(),
             holder: 3,
         },
-        Command::Publish {
+        ControlCommand::Publish {
             id: 4,
             holder: 3,
             superseded: Default::default(),
         },
-        Command::AbandonFilling { id: 4 },
-        Command::DeleteJournal { id: 3 },
-        Command::SetQuota {
+        ControlCommand::AbandonFilling { id: 4 },
+        ControlCommand::DeleteJournal { id: 3 },
+        ControlCommand::SetQuota {
             id: 3,
             quota_bytes: 1 << 40,
         },
-        Command::SetRetention {
+        ControlCommand::SetRetention {
             id: 3,
             retention: Retention {
                 age_seconds: 86_400,
                 bytes: 0,
             },
         },
-        Command::ChangeReconciled {
+        ControlCommand::ChangeReconciled {
             change_id: 1,
             group_id: 2,
         },
-        Command::Quarantine { node: 4 },
-        Command::RaiseLevel {
+        ControlCommand::Quarantine { node: 4 },
+        ControlCommand::RaiseLevel {
             level: 2,
             members: [1, 2].into(),
         },
-        Command::BeginCheckpoint(BeginCheckpoint {
+        ControlCommand::BeginCheckpoint(BeginCheckpoint {
             journal: 3,
             replaces: 4,
             bytes_max: 1 << 30,
@@ -379,9 +379,9 @@ fn states() -> Vec<Vec<u8>> {
             lineage: 6,
             time_ms: 1 << 40,
         }),
-        Command::FinishCheckpoint {
+        ControlCommand::FinishCheckpoint {
             id: 5,
-            registered: Registered {
+            registered: RegisteredCheckpoint {
                 position: 90,
                 end: 7,
                 bytes: 1 << 20,
@@ -389,7 +389,7 @@ fn states() -> Vec<Vec<u8>> {
                 time_ms: 1 << 40,
             },
         },
-        Command::KeepNewestCheckpoint { journal: 3 },
+        ControlCommand::KeepNewestCheckpoint { journal: 3 },
     ];
     commands
         .iter()

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use journal_log::disk::real::RealFs;
 use journal_server::config::{self, Config};
 use journal_server::process::address_override::AddressOverrides;
-use journal_server::process::env::Env;
-use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
+use journal_server::process::env::NodeEnv;
+use journal_server::process::fatal::{self, ExitReason, FatalError, FatalFailure};
 use journal_server::reload;
-use journal_server::server::Server;
+use journal_server::server::NodeServer;
 use journal_service::command_line::print_completions;
 use journal_service::service_manager::ServiceManager;
 use journal_service::stderr;
@@ -120,12 +120,12 @@ fn code(exit: ExitReason) -> ExitCode {
 
 async fn run(config: Config) -> ExitReason {
     let started = async {
-        let start = |why: String| Failure {
+        let start = |why: String| FatalFailure {
             exit: ExitReason::Start,
             why,
         };
         let connector = reload::connector(&config);
-        let connector = connector.map_err(|error| Failure {
+        let connector = connector.map_err(|error| FatalFailure {
             exit: ExitReason::Config,
             why: error.to_string(),
         })?;
@@ -137,9 +137,9 @@ async fn run(config: Config) -> ExitReason {
         let name = config.name.clone();
         let manager = ServiceManager(config.notify_socket.clone());
         let connector = AddressOverrides::around(Arc::new(connector), config.dial.clone());
-        let server = Server::start(
+        let server = NodeServer::start(
             config,
-            Env::production(Arc::new(RealFs)),
+            NodeEnv::production(Arc::new(RealFs)),
             connector,
             fatal_error,
         )
@@ -160,7 +160,7 @@ async fn run(config: Config) -> ExitReason {
         {
             manager.stopping();
         }
-        Ok::<_, Failure>(server)
+        Ok::<_, FatalFailure>(server)
     };
     match started.await {
         Ok(server) => server.shutdown().await,

@@ -10,9 +10,9 @@ use journal_client::tls::{
 };
 use proto::Trouble;
 
-use crate::api::rules::Rules;
+use crate::api::rules::AccessRules;
 use crate::config::Config;
-use crate::process::env::Env;
+use crate::process::env::NodeEnv;
 use crate::process::metrics;
 
 pub(crate) fn acceptor(
@@ -67,14 +67,14 @@ fn client_tls(config: &Config) -> Option<TlsFiles> {
     })
 }
 
-pub(crate) fn rules(config: &Config) -> Result<Rules, String> {
+pub(crate) fn rules(config: &Config) -> Result<AccessRules, String> {
     let peer_names = config.tls.as_ref().map(|tls| tls.peer_names.clone());
     match &config.rules {
-        None => Ok(Rules::open(peer_names)),
+        None => Ok(AccessRules::open(peer_names)),
         Some(path) => {
             let text = std::fs::read_to_string(path)
                 .map_err(|error| format!("{}: {error}", path.display()))?;
-            Rules::parse(path, &text, peer_names)
+            AccessRules::parse(path, &text, peer_names)
         }
     }
 }
@@ -95,10 +95,10 @@ pub(crate) async fn reload_certificates(
 }
 
 pub(crate) async fn reload_rules(
-    rules: Rules,
+    rules: AccessRules,
     path: std::path::PathBuf,
     every: Duration,
-    env: Env,
+    env: NodeEnv,
 ) {
     let mut last = None;
     loop {
@@ -134,8 +134,8 @@ mod tests {
     use local_cluster::eventually;
 
     use super::*;
-    use crate::api::caller::Caller;
-    use crate::api::rules::Action;
+    use crate::api::caller::CallerIdentity;
+    use crate::api::rules::AccessAction;
     use journal_log::disk::real::RealFs;
 
     #[tokio::test]
@@ -143,10 +143,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rules.toml");
         let read_for_all = "[[rule]]\nwho = [\"*\"]\nmay = [\"read\"]\njournals = [\"*\"]";
-        let rules = Rules::parse(&path, read_for_all, None).unwrap();
+        let rules = AccessRules::parse(&path, read_for_all, None).unwrap();
         std::fs::write(&path, "").unwrap();
-        let denied = async || rules.decide(&Caller::Anonymous, Action::Read, "a").is_err();
-        let env = Env::production(Arc::new(RealFs));
+        let denied = async || {
+            rules
+                .decide(&CallerIdentity::Anonymous, AccessAction::Read, "a")
+                .is_err()
+        };
+        let env = NodeEnv::production(Arc::new(RealFs));
         tokio::select! {
             () = reload_rules(rules.clone(), path, Duration::from_millis(1), env) => {}
             denied = eventually("a read is denied", denied) => denied.unwrap(),

@@ -1,4 +1,4 @@
-//! Restores a journal from a [`Source`]: the file of a backup, or the data directory of a stopped
+//! Restores a journal from a [`RestoreSource`]: the file of a backup, or the data directory of a stopped
 //! node.
 //!
 //! The new journal has exactly the entries that clients wrote, each with its time, its writer and
@@ -39,7 +39,7 @@ const REPORT_BYTES: usize = 64 << 20;
 type Report<'a> = &'a mut (dyn FnMut(String) + Send);
 
 /// A copy of a journal.
-pub struct Source {
+pub struct RestoreSource {
     /// The name under which the journal was in use.
     pub name: String,
     pub identity: JournalIdentity,
@@ -57,7 +57,7 @@ pub struct Source {
     pub runs: BoxStream<'static, anyhow::Result<EntryRun>>,
 }
 
-impl Source {
+impl RestoreSource {
     /// Opens the journal `name` in the data directory of a stopped node, and reports what a restore
     /// from there lacks. The caller must hold the lock of the directory.
     pub async fn of_directory(
@@ -65,7 +65,7 @@ impl Source {
         dir: &Path,
         name: &JournalName,
         report: Report<'_>,
-    ) -> anyhow::Result<Source> {
+    ) -> anyhow::Result<RestoreSource> {
         let journal = stopped_journal(fs, dir, name, false)?;
         let description = journal.description();
         ensure!(
@@ -97,7 +97,7 @@ impl Source {
         while let Some(mut run) = in_doubt.try_next().await? {
             last_in_doubt = run.entries.pop().or(last_in_doubt);
         }
-        Ok(Source {
+        Ok(RestoreSource {
             name: stem(&description.name).to_owned(),
             identity: description.identity(),
             start: description.start,
@@ -173,7 +173,7 @@ async fn runs_to_the_end(
 pub async fn restore(
     cluster: &Cluster,
     name: &JournalName,
-    mut source: Source,
+    mut source: RestoreSource,
     replace: bool,
     now_ms: u64,
     report: Report<'_>,
@@ -265,7 +265,7 @@ pub async fn restore(
 /// Gives every entry of the source its old position. Returns the number of entries.
 async fn fill(
     filling: &FillingJournal,
-    source: &mut Source,
+    source: &mut RestoreSource,
     report: Report<'_>,
 ) -> anyhow::Result<usize> {
     let journal = filling.journal();

@@ -1,4 +1,4 @@
-//! The whole node. `Server` opens the node's parts in order, and owns its sockets and long-lived
+//! The whole node. `NodeServer` opens the node's parts in order, and owns its sockets and long-lived
 //! tasks. It normally stops the parts in order (graceful shutdown), but stops at once after a fatal
 //! error.
 
@@ -23,31 +23,33 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-use crate::api::front::{Front, HANDSHAKES_MAX};
-use crate::api::pages::Pages;
-use crate::api::readers::Readers;
-use crate::api::rules::Rules;
+use crate::api::front::{HANDSHAKES_MAX, NodeFrontend};
+use crate::api::pages::NodePages;
+use crate::api::readers::TailReaders;
+use crate::api::rules::AccessRules;
 use crate::api::{
-    CatalogueService, ClusterService, JournalService, PeerService, RetiredLogs, RetirementService,
-    ServiceContext, ServiceGate, add_standard_services,
+    CatalogueService, ClusterService, JournalService, PeerService, RetiredDirectories,
+    RetirementService, ServiceContext, ServiceGate, add_standard_services,
 };
-use crate::config::{Config, Start};
-use crate::identity::{DirLock, Identity, NodeFile};
-use crate::journal::repair::registry::Repairs;
-use crate::journal::{Limits, NODE_INFLIGHT_BYTES, Pace, RINGS_MAX, Shared};
-use crate::node::catalogue::Groups;
-use crate::node::forming::Forming;
-use crate::node::retirement::Retirement;
-use crate::node::{self, Node};
+use crate::config::{Config, StartMode};
+use crate::identity::{DirLock, NodeFile, NodeIdentity};
+use crate::journal::repair::registry::RepairRegistry;
+use crate::journal::{
+    GroupLimits, NODE_INFLIGHT_BYTES, RINGS_MAX, ScrubPace, SharedGroupResources,
+};
+use crate::node::catalogue::RaftGroups;
+use crate::node::forming::ClusterFormer;
+use crate::node::retirement::NodeRetirement;
+use crate::node::{self, LocalNode};
 use crate::process::disk::history::HistoryFiles;
-use crate::process::disk::{self, Disk};
-use crate::process::env::{BlockingMode, Env, Listener};
-use crate::process::fatal::{ExitReason, Failure, FatalError};
-use crate::process::health::Health;
-use crate::process::offload::Offload;
-use crate::raft::{Dial, MESSAGE_BYTES_MAX, Peers, SenderIdentity, Timing};
+use crate::process::disk::{self, NodeDisk};
+use crate::process::env::{BlockingMode, Listener, NodeEnv};
+use crate::process::fatal::{ExitReason, FatalError, FatalFailure};
+use crate::process::health::HealthRegistry;
+use crate::process::offload::BlockingOffload;
+use crate::raft::{MESSAGE_BYTES_MAX, PeerConnections, PeerDialer, RaftTiming, SenderIdentity};
 use crate::reload::{acceptor, reload_certificates, reload_rules, rules};
-use crate::state::Member;
+use crate::state::GroupMember;
 use crate::view::hosts::PageHosts;
 use crate::view::live::LiveView;
 use journal_log::{LogOptions, RingBudget};
@@ -55,28 +57,28 @@ use journal_log::{LogOptions, RingBudget};
 type Certificates = Arc<Reloading<rustls::ServerConfig>>;
 
 /// A running node.
-pub struct Server {
+pub struct NodeServer {
     pub address: SocketAddr,
     pub node_id: NodeId,
     fatal_error: FatalError,
     stop: CancellationToken,
     tasks: TaskTracker,
-    groups: watch::Receiver<Option<Arc<Groups>>>,
-    node: Arc<Node>,
+    groups: watch::Receiver<Option<Arc<RaftGroups>>>,
+    node: Arc<LocalNode>,
     drain: Duration,
     /// Held while the node runs, because two nodes must not share a data directory.
     _lock: Option<DirLock>,
 }
 
-fn failure(exit: ExitReason, why: impl std::fmt::Display) -> Failure {
-    Failure {
+fn failure(exit: ExitReason, why: impl std::fmt::Display) -> FatalFailure {
+    FatalFailure {
         exit,
         why: why.to_string(),
     }
 }
 
 /// The failure of a node that cannot use its data directory.
-fn unusable(error: impl Into<anyhow::Error>) -> Failure {
+fn unusable(error: impl Into<anyhow::Error>) -> FatalFailure {
     let error = error.into();
     failure(ExitReason::of(&error), error)
 }
@@ -84,7 +86,7 @@ fn unusable(error: impl Into<anyhow::Error>) -> Failure {
 /// Refuses the data directory of another node. A copy would run with that node's id, and the node
 /// of this name would never be replaced. A managed node may change its name, because its program
 /// may name it after its address.
-fn check_owner(file: &NodeFile, config: &Config) -> Result<(), Failure> {
+fn check_owner(file: &NodeFile, config: &Config) -> Result<(), FatalFailure> {
     let Some(listed) = file.own() else {
         return Ok(());
     };
@@ -112,7 +114,7 @@ fn check_owner(file: &NodeFile, config: &Config) -> Result<(), Failure> {
     Err(failure(ExitReason::DataDir, why))
 }
 
-impl Server {
+impl NodeServer {
     /// Opens the data directory, binds the sockets, and continues in the background: forms or joins
     /// a cluster, opens groups, serves.
     ///
@@ -120,19 +122,19 @@ impl Server {
     /// whole node again.
     pub fn start(
         config: Config,
-        env: Env,
+        env: NodeEnv,
         connector: Arc<dyn Connector>,
         fatal_error: FatalError,
-    ) -> BoxFuture<'static, Result<Server, Failure>> {
-        Box::pin(Server::assemble(config, env, connector, fatal_error))
+    ) -> BoxFuture<'static, Result<NodeServer, FatalFailure>> {
+        Box::pin(NodeServer::assemble(config, env, connector, fatal_error))
     }
 
     async fn assemble(
         config: Config,
-        env: Env,
+        env: NodeEnv,
         connector: Arc<dyn Connector>,
         fatal_error: FatalError,
-    ) -> Result<Server, Failure> {
+    ) -> Result<NodeServer, FatalFailure> {
         let DataDir {
             lock,
             identity,
@@ -149,7 +151,7 @@ impl Server {
 
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
-        let health = Health::default();
+        let health = HealthRegistry::default();
         // The live view (the page that shows the cluster's state) queries this node as a client
         // would, and learns the addresses of the other nodes from the answer.
         let cluster = Cluster::new(
@@ -158,12 +160,12 @@ impl Server {
             ClientSettings::default(),
         )
         .map_err(|error| failure(ExitReason::Config, error))?;
-        let dial: Arc<dyn Dial> = Arc::new(Dialer {
+        let dial: Arc<dyn PeerDialer> = Arc::new(Dialer {
             connector,
             tasks: tasks.clone(),
             stop: stop.clone(),
         });
-        let forming = Forming::new(
+        let forming = ClusterFormer::new(
             identity.clone(),
             &config.name,
             config.kind,
@@ -174,8 +176,8 @@ impl Server {
         );
         let (publish_context, context) = watch::channel(None);
         let (publish_groups, groups) = watch::channel(None);
-        let repairs = Arc::new(Repairs::default());
-        let node = Node::new(
+        let repairs = Arc::new(RepairRegistry::default());
+        let node = LocalNode::new(
             &config,
             &advertise,
             identity.clone(),
@@ -184,7 +186,7 @@ impl Server {
             forming.clone(),
             repairs.clone(),
         );
-        let retirement = Retirement::new(
+        let retirement = NodeRetirement::new(
             config.clone(),
             identity.clone(),
             cluster.admin(),
@@ -219,7 +221,7 @@ impl Server {
         }
         parts.start_background_tasks(forming, retired, tls);
 
-        let server = Server {
+        let server = NodeServer {
             address,
             node_id: parts.identity.node_id(),
             fatal_error: parts.fatal_error.clone(),
@@ -244,7 +246,7 @@ impl Server {
 
     /// This node's Raft groups. `None` until the node belongs to a cluster and has opened the
     /// catalogue's group, `system`.
-    pub fn groups(&self) -> Option<Arc<Groups>> {
+    pub fn groups(&self) -> Option<Arc<RaftGroups>> {
         self.groups.borrow().clone()
     }
 
@@ -284,14 +286,14 @@ impl Server {
 struct DataDir {
     /// `None` in the simulation.
     lock: Option<DirLock>,
-    identity: Identity,
-    retired: Arc<RetiredLogs>,
-    disk: Disk,
+    identity: NodeIdentity,
+    retired: Arc<RetiredDirectories>,
+    disk: NodeDisk,
 }
 
 impl DataDir {
     /// Locks the directory, and checks that this node may run it.
-    async fn open(config: &Config, env: &Env) -> Result<DataDir, Failure> {
+    async fn open(config: &Config, env: &NodeEnv) -> Result<DataDir, FatalFailure> {
         let data_dir = &config.data_dir;
         let lock = match env.blocking_mode {
             BlockingMode::Threads => {
@@ -307,16 +309,16 @@ impl DataDir {
             let env = env.clone();
             let data_dir = data_dir.clone();
             env.clone()
-                .blocking(move || Identity::open(env, &data_dir))
+                .blocking(move || NodeIdentity::open(env, &data_dir))
                 .await
                 .map_err(unusable)?
         };
         check_owner(&identity.file(), config)?;
-        let retired = RetiredLogs::find(env.clone(), data_dir)
+        let retired = RetiredDirectories::find(env.clone(), data_dir)
             .await
             .map_err(unusable)?;
         // A node that has retired waits to be added, as with `--join`.
-        if config.start == Start::Resume
+        if config.start == StartMode::Resume
             && identity.cluster().is_none()
             && retired.listed().is_empty()
         {
@@ -324,7 +326,7 @@ impl DataDir {
             return Err(failure(ExitReason::Config, why));
         }
         let history = HistoryFiles::new(env, data_dir, identity.node_id().0, config.history);
-        let disk = Disk::open(env.fs.clone(), config, history).map_err(unusable)?;
+        let disk = NodeDisk::open(env.fs.clone(), config, history).map_err(unusable)?;
         Ok(DataDir {
             lock,
             identity,
@@ -344,7 +346,7 @@ struct Sockets {
 }
 
 impl Sockets {
-    async fn bind(config: &Config, env: &Env) -> Result<Sockets, Failure> {
+    async fn bind(config: &Config, env: &NodeEnv) -> Result<Sockets, FatalFailure> {
         let mut listeners = Vec::new();
         for address in &config.listen {
             listeners.push(listen(env, *address).await?);
@@ -367,7 +369,7 @@ impl Sockets {
     }
 }
 
-async fn listen(env: &Env, address: SocketAddr) -> Result<Box<dyn Listener>, Failure> {
+async fn listen(env: &NodeEnv, address: SocketAddr) -> Result<Box<dyn Listener>, FatalFailure> {
     env.net.listen(address).await.map_err(|error| {
         let why = format!("cannot listen on {address}: {error}");
         failure(ExitReason::Start, why)
@@ -377,13 +379,13 @@ async fn listen(env: &Env, address: SocketAddr) -> Result<Box<dyn Listener>, Fai
 /// The metrics listener counts its connections separately (`clients`), because it must answer health
 /// probes even when clients have used up their connection limit. It does not authenticate callers,
 /// so the access rules do not apply to its pages (`gate: None`).
-fn metrics_front(front: Front) -> Front {
-    let pages = Pages {
+fn metrics_front(front: NodeFrontend) -> NodeFrontend {
+    let pages = NodePages {
         gate: None,
-        rules: Rules::open(None),
+        rules: AccessRules::open(None),
         ..front.pages
     };
-    Front {
+    NodeFrontend {
         routes: None,
         tls: None,
         clients: Arc::default(),
@@ -395,16 +397,16 @@ fn metrics_front(front: Front) -> Front {
 /// The parts of a node that exist before it belongs to a cluster. Its services, its background
 /// tasks and its groups are built from them.
 struct Parts {
-    env: Env,
+    env: NodeEnv,
     config: Config,
-    identity: Identity,
-    disk: Disk,
-    dial: Arc<dyn Dial>,
-    rules: Rules,
-    health: Health,
-    repairs: Arc<Repairs>,
-    node: Arc<Node>,
-    retirement: Arc<Retirement>,
+    identity: NodeIdentity,
+    disk: NodeDisk,
+    dial: Arc<dyn PeerDialer>,
+    rules: AccessRules,
+    health: HealthRegistry,
+    repairs: Arc<RepairRegistry>,
+    node: Arc<LocalNode>,
+    retirement: Arc<NodeRetirement>,
     fatal_error: FatalError,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -412,7 +414,7 @@ struct Parts {
 
 impl Parts {
     /// The node's gRPC services.
-    fn routes(&self, gate: &ServiceGate, retired: Arc<RetiredLogs>) -> Routes {
+    fn routes(&self, gate: &ServiceGate, retired: Arc<RetiredDirectories>) -> Routes {
         let journal = JournalServer::new(JournalService(gate.clone()))
             .max_decoding_message_size(self.config.limits.message_bytes())
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -437,7 +439,7 @@ impl Parts {
             node: self.node.clone(),
             repairs: self.repairs.clone(),
             retirement: self.retirement.clone(),
-            offload: Offload::of(self.env.blocking_mode),
+            offload: BlockingOffload::of(self.env.blocking_mode),
         };
         let peers = PeerServer::new(peers)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -457,8 +459,8 @@ impl Parts {
         gate: ServiceGate,
         live_view: LiveView,
         tls: Option<Certificates>,
-    ) -> Front {
-        let pages = Pages {
+    ) -> NodeFrontend {
+        let pages = NodePages {
             rules: self.rules.clone(),
             health: self.health.clone(),
             metrics: crate::process::metrics::handle(),
@@ -466,7 +468,7 @@ impl Parts {
             hosts: PageHosts::new([&self.config.advertise]),
             gate: Some(gate.clone()),
         };
-        Front {
+        NodeFrontend {
             routes: Some((routes, gate)),
             pages,
             tls,
@@ -477,7 +479,7 @@ impl Parts {
         }
     }
 
-    fn accept(&self, front: Front, listener: Box<dyn Listener>) {
+    fn accept(&self, front: NodeFrontend, listener: Box<dyn Listener>) {
         self.tasks.spawn(front.accept(
             listener,
             self.fatal_error.clone(),
@@ -489,8 +491,8 @@ impl Parts {
     /// Starts the tasks that need no group.
     fn start_background_tasks(
         &self,
-        forming: Forming,
-        retired: Arc<RetiredLogs>,
+        forming: ClusterFormer,
+        retired: Arc<RetiredDirectories>,
         tls: Option<Certificates>,
     ) {
         let Parts {
@@ -533,7 +535,7 @@ impl Parts {
     /// Opens the groups once the node belongs to a cluster, and then maintains them.
     async fn run_groups(
         self,
-        publish_groups: watch::Sender<Option<Arc<Groups>>>,
+        publish_groups: watch::Sender<Option<Arc<RaftGroups>>>,
         publish_context: watch::Sender<Option<ServiceContext>>,
     ) {
         let check = self.health.check("groups");
@@ -550,7 +552,7 @@ impl Parts {
         };
         let config = &self.config;
         let (failed, mut failures) = mpsc::channel(4);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedGroupResources {
             env: self.env.clone(),
             identity: self.identity.clone(),
             options: LogOptions {
@@ -562,17 +564,17 @@ impl Parts {
                 sync_watch: Some(Arc::new(self.disk.clone())),
                 ..LogOptions::default()
             },
-            timing: Timing {
+            timing: RaftTiming {
                 heartbeat_ms: config.raft.heartbeat.as_millis() as u64,
                 election_ms_min: config.raft.election_min.as_millis() as u64,
                 election_ms_max: config.raft.election_max.as_millis() as u64,
             },
-            peers: Arc::new(Peers::new(self.dial.clone(), sender_identity)),
+            peers: Arc::new(PeerConnections::new(self.dial.clone(), sender_identity)),
             admission: self.node.clone(),
-            limits: Limits {
+            limits: GroupLimits {
                 entry_bytes: config.limits.entry_bytes as usize,
                 stream_bytes: config.limits.inflight_bytes as usize,
-                ..Limits::default()
+                ..GroupLimits::default()
             },
             inflight: Arc::new(Semaphore::new(NODE_INFLIGHT_BYTES)),
             append_latencies: Default::default(),
@@ -582,7 +584,7 @@ impl Parts {
             health: self.health.clone(),
             repairs: self.repairs.clone(),
             history: self.disk.history().clone(),
-            scrub: Pace::new(config.scrub.bytes_per_second, config.scrub.every),
+            scrub: ScrubPace::new(config.scrub.bytes_per_second, config.scrub.every),
             recheck_groups: Notify::new(),
             level: AtomicU32::new(1),
         });
@@ -599,10 +601,10 @@ impl Parts {
                 }
             });
         }
-        let own = |m: &crate::identity::Member| {
+        let own = |m: &crate::identity::NodeFileMember| {
             (
                 m.node_id.0,
-                Member {
+                GroupMember {
                     name: m.name.clone(),
                     address: m.address.clone(),
                     kind: m.kind,
@@ -610,15 +612,15 @@ impl Parts {
             )
         };
         let voters = match cluster.origin {
-            crate::identity::Origin::Joined => Default::default(),
+            crate::identity::NodeOrigin::Joined => Default::default(),
             _ => cluster.members.iter().map(own).collect(),
         };
-        match Groups::start(shared, voters).await {
+        match RaftGroups::start(shared, voters).await {
             Ok(groups) => {
                 publish_context.send_replace(Some(ServiceContext {
                     groups: groups.clone(),
                     rules: self.rules.clone(),
-                    readers: Readers::default(),
+                    readers: TailReaders::default(),
                     archives: Arc::default(),
                 }));
                 publish_groups.send_replace(Some(groups.clone()));
@@ -661,7 +663,7 @@ struct Dialer {
     stop: CancellationToken,
 }
 
-impl Dial for Dialer {
+impl PeerDialer for Dialer {
     fn channel(&self, address: &str) -> transport::Channel {
         let options = ChannelOptions::default();
         let channel = transport::channel(address, self.connector.clone(), &options);
@@ -680,7 +682,7 @@ impl Dial for Dialer {
     }
 }
 
-impl journal_log::SyncWatch for Disk {
+impl journal_log::SyncWatch for NodeDisk {
     fn watch(&self, sync: &mut dyn FnMut() -> std::io::Result<()>) -> std::io::Result<()> {
         let timer = self.sync_begins();
         let result = sync();
@@ -706,7 +708,7 @@ impl journal_log::SyncWatch for Disk {
     }
 }
 
-impl crate::raft::ReplicationAdmission for Disk {
+impl crate::raft::ReplicationAdmission for NodeDisk {
     fn takes(&self, entries: &[proto::peer::LogEntry]) -> Result<(), proto::peer::Full> {
         let ordinary = entries
             .iter()
@@ -748,7 +750,7 @@ mod tests {
         let may_run = |listed_name: &str, listed_kind, kind| {
             let node_id = NodeId(1);
             let name = listed_name.to_owned();
-            let listed = identity::Member {
+            let listed = identity::NodeFileMember {
                 node_id,
                 name,
                 address: "h:1".into(),

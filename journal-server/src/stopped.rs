@@ -19,7 +19,7 @@ pub const WINDOW_BYTES: usize = 1 << 20;
 /// Why data cannot be read. A recovery goes on without data that is lost, but must not pass over
 /// data that may be readable at the next attempt.
 #[derive(Debug, thiserror::Error)]
-pub enum Unreadable {
+pub enum UnreadableData {
     /// The data is damaged or missing, so another attempt would fail, too.
     #[error("{0}")]
     Lasting(String),
@@ -28,44 +28,44 @@ pub enum Unreadable {
     Transient(String),
 }
 
-impl Unreadable {
-    fn of_kind(kind: io::ErrorKind, why: String) -> Unreadable {
+impl UnreadableData {
+    fn of_kind(kind: io::ErrorKind, why: String) -> UnreadableData {
         if ExitReason::of_io(kind) == ExitReason::DataDir {
-            Unreadable::Lasting(why)
+            UnreadableData::Lasting(why)
         } else {
-            Unreadable::Transient(why)
+            UnreadableData::Transient(why)
         }
     }
 
-    fn of_log(error: &journal_log::Error, why: String) -> Unreadable {
+    fn of_log(error: &journal_log::Error, why: String) -> UnreadableData {
         use journal_log::Error::{Damaged, Failed, Invalid, Io, Lost, Purged, Refused};
         match error {
-            Io { source, .. } => Unreadable::of_kind(source.kind(), why),
+            Io { source, .. } => UnreadableData::of_kind(source.kind(), why),
             Invalid { .. }
             | Lost(_)
             | Damaged { .. }
             | Purged { .. }
             | Refused { .. }
-            | Failed(_) => Unreadable::Lasting(why),
+            | Failed(_) => UnreadableData::Lasting(why),
         }
     }
 }
 
-impl From<io::Error> for Unreadable {
-    fn from(error: io::Error) -> Unreadable {
-        Unreadable::of_kind(error.kind(), error.to_string())
+impl From<io::Error> for UnreadableData {
+    fn from(error: io::Error) -> UnreadableData {
+        UnreadableData::of_kind(error.kind(), error.to_string())
     }
 }
 
-impl From<journal_log::Error> for Unreadable {
-    fn from(error: journal_log::Error) -> Unreadable {
-        Unreadable::of_log(&error, error.to_string())
+impl From<journal_log::Error> for UnreadableData {
+    fn from(error: journal_log::Error) -> UnreadableData {
+        UnreadableData::of_log(&error, error.to_string())
     }
 }
 
-impl From<state::BadState> for Unreadable {
-    fn from(error: state::BadState) -> Unreadable {
-        Unreadable::Lasting(error.to_string())
+impl From<state::BadState> for UnreadableData {
+    fn from(error: state::BadState) -> UnreadableData {
+        UnreadableData::Lasting(error.to_string())
     }
 }
 
@@ -81,13 +81,13 @@ impl StoppedNode {
     pub fn with_catalogue(
         fs: Arc<dyn Fs>,
         dir: &Path,
-    ) -> Result<(StoppedNode, Catalogue), Unreadable> {
+    ) -> Result<(StoppedNode, Catalogue), UnreadableData> {
         let path = dir.join("node");
         let file = NodeFile::load(&*fs, &path);
         let file =
-            file.map_err(|error| Unreadable::Lasting(format!("{}: {error}", path.display())))?;
+            file.map_err(|error| UnreadableData::Lasting(format!("{}: {error}", path.display())))?;
         let Some(cluster) = file.cluster else {
-            return Err(Unreadable::Lasting(
+            return Err(UnreadableData::Lasting(
                 "the node never belonged to a cluster".into(),
             ));
         };
@@ -103,13 +103,13 @@ impl StoppedNode {
         };
         match state_of(&node.open(0)?, GroupState::Catalogue(Catalogue::default()))? {
             GroupState::Catalogue(catalogue) => Ok((node, catalogue)),
-            GroupState::Journal(_) => Err(Unreadable::Lasting(
+            GroupState::Journal(_) => Err(UnreadableData::Lasting(
                 "the log of `system` holds no catalogue".into(),
             )),
         }
     }
 
-    pub fn open(&self, group: u64) -> Result<Log, Unreadable> {
+    pub fn open(&self, group: u64) -> Result<Log, UnreadableData> {
         // The label keeps these logs out of the metrics of a running node's journals, which may
         // have the same ids.
         let options = LogOptions {
@@ -126,11 +126,11 @@ impl StoppedNode {
             options,
         ) {
             Ok(OpenedLog::Ready { log, .. }) => Ok(log),
-            Ok(OpenedLog::Damaged(_)) => Err(Unreadable::Lasting(format!(
+            Ok(OpenedLog::Damaged(_)) => Err(UnreadableData::Lasting(format!(
                 "{} is damaged: see `{JOURNAL_TOOL} verify` and `{JOURNAL_TOOL} repair`",
                 dir.display()
             ))),
-            Err(error) => Err(Unreadable::of_log(
+            Err(error) => Err(UnreadableData::of_log(
                 &error,
                 format!("cannot read {}: {error}", dir.display()),
             )),
@@ -139,7 +139,7 @@ impl StoppedNode {
 }
 
 /// The group's state after the last entry of its log.
-pub fn state_of(log: &Log, genesis: GroupState) -> Result<GroupState, Unreadable> {
+pub fn state_of(log: &Log, genesis: GroupState) -> Result<GroupState, UnreadableData> {
     let (mut state, mut at) = match log.versions().last() {
         Some(version) => (
             state::decode_version(&version.bytes)?.0,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use journal_log::disk::real::RealFs;
 use journal_log::{self, EntryKind, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, Vote};
-use journal_server::identity::{Cluster, ClusterId, DirLock, NodeFile, Origin};
+use journal_server::identity::{ClusterId, DirLock, JoinedCluster, NodeFile, NodeOrigin};
 use proto::{JournalId, NodeId};
 use serde_json::Value;
 
@@ -24,9 +24,9 @@ struct Data(tempfile::TempDir);
 
 fn data(count: u64) -> Data {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster {
+    let cluster = JoinedCluster {
         id: ClusterId(CLUSTER),
-        origin: Origin::Formed,
+        origin: NodeOrigin::Formed,
         list_hash: 0,
         members: Vec::new(),
     };

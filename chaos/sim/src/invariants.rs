@@ -12,8 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use journal_client::{EntryRun, TailEntry};
 use journal_log::{LogId, Vote};
-use journal_server::journal::Group;
-use journal_server::raft::Role;
+use journal_server::journal::RaftGroup;
+use journal_server::raft::RaftRole;
 use parking_lot::Mutex;
 use proto::Position;
 
@@ -144,7 +144,7 @@ impl Invariants {
     }
 
     /// Checks the current state of a group on a node.
-    pub fn check_group(&self, name: &str, group: &Group) {
+    pub fn check_group(&self, name: &str, group: &RaftGroup) {
         let progress = group.progress();
         let status = group.status();
         let id = group.id();
@@ -161,7 +161,7 @@ impl Invariants {
             }
             self.committed(name, id, at, progress.tail_term);
         }
-        if status.role == Role::Leader {
+        if status.role == RaftRole::Leader {
             let node = group.replica().node();
             let leader = *self
                 .0

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_log::disk::fault::{FaultDisk, PowerCutLoss};
-use journal_server::config::{Config, InitialCluster, Start};
-use journal_server::process::env::{BlockingMode, Env, Pace, Rng, WallClock};
+use journal_server::config::{Config, InitialCluster, StartMode};
+use journal_server::process::env::{BlockingMode, NodeEnv, Rng, SimulatedDiskPace, WallClock};
 use journal_server::process::fatal::{ExitReason, FatalError};
-use journal_server::server::Server;
+use journal_server::server::NodeServer;
 use journal_server::state::LEVEL;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -69,7 +69,7 @@ pub struct SimNode {
 struct State {
     rng: StdRng,
     starts: u32,
-    running: Option<Arc<Server>>,
+    running: Option<Arc<NodeServer>>,
     /// How to end the process when the simulated disk stops in the middle of an operation. Set by
     /// `stop_within`.
     stopping: Option<End>,
@@ -160,7 +160,7 @@ impl SimNode {
     }
 
     /// The server, while it runs.
-    pub fn server(&self) -> Option<Arc<Server>> {
+    pub fn server(&self) -> Option<Arc<NodeServer>> {
         self.state.lock().running.clone()
     }
 
@@ -310,12 +310,12 @@ impl SimNode {
         let stalled_until = self.stalled_until.clone();
         let log_delays = self.log_delays.clone();
         let fs = self.decay.mount(self.disk(), Path::new(DATA_DIR));
-        let env = Env {
+        let env = NodeEnv {
             fs: self.foundings.watch(planted_bugs::fs(self.bug, fs)),
             net: Arc::new(net.clone()),
             rng: Rng::from_seed(seed),
             blocking_mode: BlockingMode::Tasks,
-            pace: Pace::new(move |group| {
+            pace: SimulatedDiskPace::new(move |group| {
                 let stall = stalled_until.lock().duration_since(Instant::now());
                 speed.lock().next().max(stall) + log_delays.lock().of(group)
             }),
@@ -338,7 +338,8 @@ impl SimNode {
             level_wait: LEVEL_WAIT,
         };
         let fatal_error = FatalError::default();
-        let started = Server::start(self.config(), env, Arc::new(net), fatal_error.clone()).await;
+        let started =
+            NodeServer::start(self.config(), env, Arc::new(net), fatal_error.clone()).await;
         match started {
             Ok(server) => {
                 self.trace.event(format_args!(
@@ -530,7 +531,7 @@ impl Draw for (StdRng, DiskSpeed) {
 }
 
 /// Shuts down the remaining tasks of an ended process, whose disk and network no longer work.
-async fn take_down(server: Arc<Server>) {
+async fn take_down(server: Arc<NodeServer>) {
     if let Some(groups) = server.groups() {
         let _ = tokio::time::timeout(Duration::from_secs(5), groups.close()).await;
     }
@@ -572,7 +573,7 @@ fn config(name: &str, host: Host, members: &[(String, Host)], sizes: Sizes) -> C
             .iter()
             .map(|(name, host)| (name.clone(), host.address()))
             .collect();
-        config.start = Start::Form(InitialCluster {
+        config.start = StartMode::Form(InitialCluster {
             members,
             token: "simulation".to_owned(),
         });

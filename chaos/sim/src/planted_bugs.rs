@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use journal_log::disk::{DiskSpace, File, Fs};
-use journal_server::raft::Flaw;
+use journal_server::raft::PlantedFlaw;
 
 /// A bug that the simulation should find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub enum PlantedBug {
     /// A follower delivers too early, a tail check ignores that followers deliver early, a node
     /// overlooks a fork, a minority begins an election, a conditional append overlooks an entry, a
     /// leader gives a heartbeat up after 160 ms, or a rule of a group's life is broken.
-    Raft(Flaw),
+    Raft(PlantedFlaw),
 }
 
 impl PlantedBug {
@@ -82,33 +82,42 @@ impl PlantedBug {
         ("quorum-read", PlantedBug::QuorumRead),
         (
             "announced-ignored",
-            PlantedBug::Raft(Flaw::AnnouncedIgnored),
+            PlantedBug::Raft(PlantedFlaw::AnnouncedIgnored),
         ),
         (
             "announced-answered",
-            PlantedBug::Raft(Flaw::AnnouncedAnswered),
+            PlantedBug::Raft(PlantedFlaw::AnnouncedAnswered),
         ),
-        ("unsynced-announced", PlantedBug::Raft(Flaw::Unsynced)),
-        ("earlier-term", PlantedBug::Raft(Flaw::EarlierTerm)),
+        (
+            "unsynced-announced",
+            PlantedBug::Raft(PlantedFlaw::Unsynced),
+        ),
+        ("earlier-term", PlantedBug::Raft(PlantedFlaw::EarlierTerm)),
         (
             "readers-uncompared",
-            PlantedBug::Raft(Flaw::ReadersUncompared),
+            PlantedBug::Raft(PlantedFlaw::ReadersUncompared),
         ),
-        ("minority-elects", PlantedBug::Raft(Flaw::MinorityElects)),
+        (
+            "minority-elects",
+            PlantedBug::Raft(PlantedFlaw::MinorityElects),
+        ),
         (
             "short-heartbeat-deadline",
-            PlantedBug::Raft(Flaw::ShortHeartbeatDeadline),
+            PlantedBug::Raft(PlantedFlaw::ShortHeartbeatDeadline),
         ),
-        ("queue-ignored", PlantedBug::Raft(Flaw::QueueIgnored)),
+        ("queue-ignored", PlantedBug::Raft(PlantedFlaw::QueueIgnored)),
         (
             "uncommitted-ignored",
-            PlantedBug::Raft(Flaw::UncommittedIgnored),
+            PlantedBug::Raft(PlantedFlaw::UncommittedIgnored),
         ),
         (
             "catalogue-unsynced",
-            PlantedBug::Raft(Flaw::CatalogueUnsynced),
+            PlantedBug::Raft(PlantedFlaw::CatalogueUnsynced),
         ),
-        ("uncommitted-done", PlantedBug::Raft(Flaw::UncommittedDone)),
+        (
+            "uncommitted-done",
+            PlantedBug::Raft(PlantedFlaw::UncommittedDone),
+        ),
     ];
 }
 

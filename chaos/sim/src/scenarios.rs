@@ -10,9 +10,9 @@ use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::Leadership;
 use journal_server::process::fatal::ExitReason;
-use journal_server::raft::Role;
+use journal_server::raft::RaftRole;
 use journal_server::raft::outcomes::AppendOutcomes;
-use journal_server::state::{Command, LEVEL};
+use journal_server::state::{ControlCommand, LEVEL};
 use local_cluster::check::history::Outcome;
 use prost::Message;
 use proto::state::Control;
@@ -728,7 +728,7 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     });
     cut_off(cluster, behind, false);
     let runs =
-        || group(cluster, node.host).is_some_and(|group| group.status().role != Role::Stopped);
+        || group(cluster, node.host).is_some_and(|group| group.status().role != RaftRole::Stopped);
     eventually("the leader's replica stops", || !runs()).await?;
     node.disk().heal();
     eventually("the replica runs again", runs).await?;
@@ -850,7 +850,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .context("the catalogue's leader does not run")?;
     catalogue
         .system()
-        .command(&Command::Quarantine { node: lost.0 })
+        .command(&ControlCommand::Quarantine { node: lost.0 })
         .await?;
     // The quarantined node must give up its leaderships, because a group cannot commit the exchange
     // of that node while the node leads it.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use journal_server::journal::Group;
-use journal_server::raft::Role;
+use journal_server::journal::RaftGroup;
+use journal_server::raft::RaftRole;
 
 use super::cluster::TestCluster;
 use super::wire::Host;
@@ -56,7 +56,7 @@ pub async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.recovers().await
 }
 
-pub fn group(cluster: &TestCluster, host: Host) -> Option<Arc<Group>> {
+pub fn group(cluster: &TestCluster, host: Host) -> Option<Arc<RaftGroup>> {
     cluster
         .world
         .node(host)
@@ -67,5 +67,5 @@ pub fn group(cluster: &TestCluster, host: Host) -> Option<Arc<Group>> {
 }
 
 pub fn leads(cluster: &TestCluster, host: Host) -> bool {
-    group(cluster, host).is_some_and(|group| group.status().role == Role::Leader)
+    group(cluster, host).is_some_and(|group| group.status().role == RaftRole::Leader)
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use journal_client::Connector;
-use journal_server::process::env::{Accepted, BoxedIo, Listener, Net};
+use journal_server::process::env::{AcceptedConnection, BoxedIo, Listener, Net};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -663,9 +663,9 @@ struct Accepting {
 
 #[async_trait]
 impl Listener for Accepting {
-    async fn accept(&mut self) -> io::Result<Accepted> {
+    async fn accept(&mut self) -> io::Result<AcceptedConnection> {
         match self.connections.recv().await {
-            Some((io, address)) => Ok(Accepted {
+            Some((io, address)) => Ok(AcceptedConnection {
                 io,
                 address,
                 has_tls: false,

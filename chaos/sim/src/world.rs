@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use journal_client::{AdminClient, ClientSettings, Cluster, NewJournal, RemoteJournal, TrimPolicy};
-use journal_server::raft::Role;
+use journal_server::raft::RaftRole;
 use proto::{JournalId, JournalName, NodeId, Position};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -157,7 +157,7 @@ impl World {
                 continue;
             };
             let status = group.status();
-            if status.role == Role::Leader {
+            if status.role == RaftRole::Leader {
                 best = best.max(Some((status.term, node.host)));
             }
         }

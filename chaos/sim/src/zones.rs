@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt};
 use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailFrom};
 use journal_log::{EntryKind, EntryStamp};
-use journal_server::journal::{Group, TailEnd};
+use journal_server::journal::{RaftGroup, TailEnd};
 use journal_server::raft::outcomes::AppendOutcomes;
 use local_cluster::check::history::{EntryId, Outcome};
 use proto::Position;
@@ -595,7 +595,7 @@ async fn check(cluster: &TestCluster, host: Host) -> Option<u64> {
         .await
 }
 
-fn running(cluster: &TestCluster, host: Host) -> anyhow::Result<Arc<Group>> {
+fn running(cluster: &TestCluster, host: Host) -> anyhow::Result<Arc<RaftGroup>> {
     group(cluster, host).with_context(|| format!("{host} does not run the journal"))
 }
 

@@ -14,7 +14,7 @@ use journal_client::{
     Refusal, RefusalReason, RemoteJournal, TailError, TcpConnector, TlsFiles, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
-use journal_server::identity::handshake::Handshake;
+use journal_server::identity::handshake::PeerHandshake;
 use local_cluster::{CertificateFiles, Cluster, Options, Timers, eventually};
 use proto::journal::CloseRequest;
 use proto::journal::journal_client::JournalClient;
@@ -415,7 +415,7 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     }
     let here = NodeId(status[0].node_id);
     let other = NodeId(status[1].node_id);
-    let valid = Handshake {
+    let valid = PeerHandshake {
         cluster: status[0].cluster_id.parse().unwrap(),
         from: other,
         to: here,
@@ -442,7 +442,7 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     let wrong = [
         (
             "of another cluster",
-            Handshake {
+            PeerHandshake {
                 cluster: ClusterId(7),
                 ..valid
             },
@@ -450,12 +450,12 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
         ),
         (
             "for another node",
-            Handshake { to: other, ..valid },
+            PeerHandshake { to: other, ..valid },
             RefusalReason::WrongCluster,
         ),
         (
             "of the node itself",
-            Handshake {
+            PeerHandshake {
                 from: here,
                 ..valid
             },
@@ -463,7 +463,7 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
         ),
         (
             "of a release that is too old",
-            Handshake { level: 0, ..valid },
+            PeerHandshake { level: 0, ..valid },
             RefusalReason::Invalid,
         ),
     ];
@@ -479,9 +479,9 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
 async fn call_as_a_node(
     cluster: &Cluster,
     who: &str,
-    handshake: Handshake,
+    handshake: PeerHandshake,
 ) -> [(&'static str, Option<RefusalReason>); 5] {
-    fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
+    fn stamped<T>(handshake: PeerHandshake, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         handshake.write(request.metadata_mut());
         request

@@ -23,11 +23,11 @@ use etcd_server::program;
 use etcd_server::program::{USAGE, adapter_process};
 use etcd_server::supervisor;
 use journal_log::disk::real::RealFs;
-use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, Start};
-use journal_server::process::env::{Accepted, BoxedIo, Env, Listener, Net};
-use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
+use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, StartMode};
+use journal_server::process::env::{AcceptedConnection, BoxedIo, Listener, Net, NodeEnv};
+use journal_server::process::fatal::{self, ExitReason, FatalError, FatalFailure};
 use journal_server::process::metrics::{handle, render};
-use journal_server::server::Server;
+use journal_server::server::NodeServer;
 use parking_lot::Mutex;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
@@ -233,11 +233,11 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
     let mut stop = signal(SignalKind::from_raw(STOP.as_raw()))?;
     fatal::exit_on_panic();
     let peers = Peers::new(&settings)?;
-    let env = Env {
+    let env = NodeEnv {
         net: Arc::new(PeerPort(peers.clone())),
-        ..Env::production(Arc::new(RealFs))
+        ..NodeEnv::production(Arc::new(RealFs))
     };
-    let server = Server::start(
+    let server = NodeServer::start(
         node_config(&settings, &plan)?,
         env,
         peers,
@@ -255,7 +255,7 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
             tracing::info!("the node has stopped");
             Ok(())
         }
-        exit => Err(Failure {
+        exit => Err(FatalFailure {
             exit,
             why: "a fatal error, see above".into(),
         }
@@ -281,7 +281,7 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
     tracing::error!("the node exits with an error: {error:#}");
     ExitCode::from(
         error
-            .downcast_ref::<Failure>()
+            .downcast_ref::<FatalFailure>()
             .map_or(ExitReason::Start, |failure| failure.exit) as u8,
     )
 }
@@ -300,14 +300,14 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     // The member list alone decides which nodes vote, as in etcd.
     config.replace_after = std::time::Duration::ZERO;
     config.start = if plan.forms_with.is_empty() {
-        Start::Join
+        StartMode::Join
     } else {
         let members = plan
             .forms_with
             .iter()
             .map(|address| (address.clone(), address.clone()))
             .collect();
-        Start::Form(InitialCluster {
+        StartMode::Form(InitialCluster {
             members,
             token: plan.token.clone(),
         })
@@ -360,7 +360,11 @@ impl Net for PeerPort {
     }
 }
 
-async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sender<Accepted>) {
+async fn admit(
+    queue: passed::Receiver,
+    peers: Arc<Peers>,
+    admitted: mpsc::Sender<AcceptedConnection>,
+) {
     loop {
         let Ok((stream, tag)) = queue.next().await else {
             tokio::time::sleep(ACCEPT_AGAIN).await;
@@ -377,7 +381,7 @@ async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sende
                 SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
             if let Ok((io, security)) = peers.admit(stream, tag == TLS).await {
                 // The connection is closed if the node has stopped, or accepts no more.
-                let _ = admitted.try_send(Accepted {
+                let _ = admitted.try_send(AcceptedConnection {
                     io: Box::new(io),
                     address,
                     has_tls: security.has_tls,
@@ -389,13 +393,13 @@ async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sende
 }
 
 struct Admitted {
-    connections: mpsc::Receiver<Accepted>,
+    connections: mpsc::Receiver<AcceptedConnection>,
     address: SocketAddr,
 }
 
 #[async_trait]
 impl Listener for Admitted {
-    async fn accept(&mut self) -> io::Result<Accepted> {
+    async fn accept(&mut self) -> io::Result<AcceptedConnection> {
         self.connections
             .recv()
             .await

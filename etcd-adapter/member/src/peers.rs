@@ -343,7 +343,7 @@ pub fn own_cluster(settings: &Settings) -> Option<OwnCluster> {
 }
 
 /// The nodes of the cluster, as the own node last knew them.
-pub fn nodes_in(file: &NodeFile) -> &[identity::Member] {
+pub fn nodes_in(file: &NodeFile) -> &[identity::NodeFileMember] {
     let latest = file
         .groups
         .get(&JournalId::SYSTEM)

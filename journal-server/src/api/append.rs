@@ -10,11 +10,11 @@ use proto::journal::{self as wire, append_reply};
 use tonic::{Status, Streaming};
 
 use super::denied;
-use crate::api::clients::{Charge, Charges};
-use crate::api::rules::Permission;
-use crate::journal::{AppendStream, Group, OfferedEntry};
+use crate::api::clients::{CallCharges, MemoryCharge};
+use crate::api::rules::StreamPermission;
+use crate::journal::{AppendStream, OfferedEntry, RaftGroup};
 use crate::process::metrics;
-use crate::raft::outcomes::Outcomes;
+use crate::raft::outcomes::OutcomeRun;
 use crate::refusal::{Refusal, RefusalReason};
 use journal_log::EntryStamp;
 
@@ -24,13 +24,13 @@ const COPIED_BYTES_MAX: usize = 8 << 10;
 
 struct Session {
     stream: AppendStream,
-    permission: Permission,
+    permission: StreamPermission,
     /// Whether entries may bring their own time and writer.
     may_copy: bool,
-    charges: Charges,
+    charges: CallCharges,
     /// The last message's charge on the client's memory budget. It is held while the message's
     /// entries wait for the node's budget of inflight bytes.
-    charge: Option<Charge>,
+    charge: Option<MemoryCharge>,
     requests: Streaming<wire::AppendRequest>,
     /// Replies that are due, in order.
     replies: std::collections::VecDeque<wire::AppendReply>,
@@ -43,11 +43,11 @@ struct Session {
 
 /// Serves the stream whose first message was `first`.
 pub fn serve(
-    group: &Arc<Group>,
-    permission: Permission,
+    group: &Arc<RaftGroup>,
+    permission: StreamPermission,
     writer: Arc<str>,
     may_copy: bool,
-    charges: Charges,
+    charges: CallCharges,
     mut first: wire::AppendRequest,
     requests: Streaming<wire::AppendRequest>,
 ) -> Result<impl Stream<Item = Result<wire::AppendReply, Status>> + Send + 'static, Refusal> {
@@ -213,16 +213,16 @@ pub(super) fn refused(journal: &str, why: &Refusal) {
         .increment(1);
 }
 
-fn outcome_out(journal: &str, run: Outcomes) -> append_reply::Outcome {
+fn outcome_out(journal: &str, run: OutcomeRun) -> append_reply::Outcome {
     match run {
-        Outcomes::Committed { first, last } => {
+        OutcomeRun::Committed { first, last } => {
             append_reply::Outcome::Committed(wire::Committed { first, last })
         }
-        Outcomes::Rejected { count, why } => append_reply::Outcome::Rejected(wire::Rejected {
+        OutcomeRun::Rejected { count, why } => append_reply::Outcome::Rejected(wire::Rejected {
             count,
             why: Some(why.into()),
         }),
-        Outcomes::Unknown { count, why } => {
+        OutcomeRun::Unknown { count, why } => {
             metrics::journal_append_unknown_total
                 .series([journal])
                 .increment(count);
@@ -241,9 +241,9 @@ mod tests {
     use tonic::codec::Codec;
 
     use super::*;
-    use crate::api::caller::Caller;
-    use crate::api::clients::{Budget, one_client};
-    use crate::api::rules::{Action, Rules};
+    use crate::api::caller::CallerIdentity;
+    use crate::api::clients::{BudgetKind, one_client};
+    use crate::api::rules::{AccessAction, AccessRules};
     use crate::journal::{NODE_INFLIGHT_BYTES, test_group};
 
     #[test]
@@ -266,8 +266,8 @@ mod tests {
     async fn a_message_that_waits_for_the_node_stays_charged_to_its_client() {
         let (shared, group) = test_group::open().await;
         let client = one_client();
-        let charges = Charges::default();
-        charges.add(client.try_charge(Budget::Requests, 1000).unwrap());
+        let charges = CallCharges::default();
+        charges.add(client.try_charge(BudgetKind::Requests, 1000).unwrap());
         let payload = Bytes::from_static(b"x");
         let entry = wire::Entry {
             crc: crc32fast::hash(&payload),
@@ -283,8 +283,8 @@ mod tests {
         };
         let decoder = BoundedCodec::<wire::AppendReply, wire::AppendRequest>::default().decoder();
         let no_more = Streaming::new_request(decoder, Empty::<Bytes>::new(), None, None);
-        let permission = Rules::open(None)
-            .permit(&Caller::Anonymous, Action::Append, "a")
+        let permission = AccessRules::open(None)
+            .permit(&CallerIdentity::Anonymous, AccessAction::Append, "a")
             .unwrap();
 
         let others = shared
@@ -309,7 +309,9 @@ mod tests {
             "{opened:?}"
         );
         assert!(
-            client.try_charge(Budget::Requests, usize::MAX).is_none(),
+            client
+                .try_charge(BudgetKind::Requests, usize::MAX)
+                .is_none(),
             "a waiting message must stay charged"
         );
         drop(others);
@@ -319,7 +321,9 @@ mod tests {
             "{committed:?}"
         );
         assert!(
-            client.try_charge(Budget::Requests, usize::MAX).is_some(),
+            client
+                .try_charge(BudgetKind::Requests, usize::MAX)
+                .is_some(),
             "the charge must end once Raft has the message"
         );
     }
@@ -340,8 +344,8 @@ mod tests {
         let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let decoder = BoundedCodec::<wire::AppendReply, wire::AppendRequest>::default().decoder();
         let requests = Streaming::new_request(decoder, Full::new(Bytes::from(body)), None, None);
-        let permission = Rules::open(None)
-            .permit(&Caller::Anonymous, Action::Append, "a")
+        let permission = AccessRules::open(None)
+            .permit(&CallerIdentity::Anonymous, AccessAction::Append, "a")
             .unwrap();
         let first = wire::AppendRequest {
             journal_id: 1,
@@ -352,7 +356,7 @@ mod tests {
             permission,
             Arc::default(),
             false,
-            Charges::default(),
+            CallCharges::default(),
             first,
             requests,
         )
@@ -395,8 +399,8 @@ mod tests {
         body.extend(message);
         let decoder = BoundedCodec::<wire::AppendReply, wire::AppendRequest>::default().decoder();
         let requests = Streaming::new_request(decoder, Full::new(Bytes::from(body)), None, None);
-        let permission = Rules::open(None)
-            .permit(&Caller::Anonymous, Action::Append, "a")
+        let permission = AccessRules::open(None)
+            .permit(&CallerIdentity::Anonymous, AccessAction::Append, "a")
             .unwrap();
         let first = wire::AppendRequest {
             journal_id: 1,
@@ -409,7 +413,7 @@ mod tests {
             permission,
             Arc::default(),
             false,
-            Charges::default(),
+            CallCharges::default(),
             first,
             requests,
         )

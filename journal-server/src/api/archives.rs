@@ -15,15 +15,19 @@ const OUTDATED: Duration = Duration::from_secs(30);
 /// Several members write one archive, and one of them may be unable to reach it. So the latest
 /// moment counts. But an archive can lose objects, so that moment must be confirmed again and again.
 #[derive(Debug, Clone, Copy)]
-pub struct Archived {
+pub struct BestArchiveReport {
     pub restorable_ms: u64,
     pub is_forked: bool,
     confirmed: Instant,
 }
 
-impl Archived {
-    pub fn after(known: Option<Archived>, report: ArchiveReport, now: Instant) -> Archived {
-        let reported = Archived {
+impl BestArchiveReport {
+    pub fn after(
+        known: Option<BestArchiveReport>,
+        report: ArchiveReport,
+        now: Instant,
+    ) -> BestArchiveReport {
+        let reported = BestArchiveReport {
             restorable_ms: report.restorable_ms.unwrap_or(0),
             is_forked: report.is_forked,
             confirmed: now,
@@ -54,7 +58,7 @@ mod tests {
                 is_forked: false,
             };
             let now = began + Duration::from_secs(second);
-            let shown = Archived::after(known, report, now);
+            let shown = BestArchiveReport::after(known, report, now);
             known = Some(shown);
             shown.restorable_ms
         };

@@ -1,6 +1,6 @@
 //! Authentication: a caller's identity is the names in the client certificate of its connection.
 //!
-//! A [`Caller`] is put into the extensions of every request, and the access rules are applied to
+//! A [`CallerIdentity`] is put into the extensions of every request, and the access rules are applied to
 //! it. The content of a request cannot change the caller.
 
 use std::fmt;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// The other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Caller {
+pub enum CallerIdentity {
     /// No TLS. Rules call it `anonymous`.
     Anonymous,
     /// The names in a certificate that the configured authority signed: first the common name, then
@@ -19,22 +19,22 @@ pub enum Caller {
 /// The name that rules use for a caller without a certificate.
 pub const ANONYMOUS: &str = "anonymous";
 
-impl Caller {
+impl CallerIdentity {
     /// Reads the names of a certificate whose signature was already verified.
-    pub fn of_certificate(der: &[u8]) -> Result<Caller, String> {
+    pub fn of_certificate(der: &[u8]) -> Result<CallerIdentity, String> {
         let names = journal_client::tls::names(der)?;
         if names.is_empty() {
             Err("the certificate has neither a common name nor an alternative name".into())
         } else {
-            Ok(Caller::Certified { names })
+            Ok(CallerIdentity::Certified { names })
         }
     }
 
     /// The writer name that this caller's entries are stamped with. Empty without a certificate.
     pub fn writer(&self) -> Arc<str> {
         match self {
-            Caller::Anonymous => Arc::default(),
-            Caller::Certified { names } => names
+            CallerIdentity::Anonymous => Arc::default(),
+            CallerIdentity::Certified { names } => names
                 .first()
                 .map_or_else(Arc::default, |name| name.as_str().into()),
         }
@@ -43,8 +43,8 @@ impl Caller {
     /// Every name that a rule may match.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let (anonymous, names) = match self {
-            Caller::Anonymous => (Some(ANONYMOUS), &[][..]),
-            Caller::Certified { names } => (None, &names[..]),
+            CallerIdentity::Anonymous => (Some(ANONYMOUS), &[][..]),
+            CallerIdentity::Certified { names } => (None, &names[..]),
         };
         anonymous
             .into_iter()
@@ -53,7 +53,7 @@ impl Caller {
 }
 
 /// The first name, which logs and refusals use.
-impl fmt::Display for Caller {
+impl fmt::Display for CallerIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.names().next().unwrap_or("nameless"))
     }
@@ -77,7 +77,7 @@ mod tests {
             .push(rcgen::DnType::CommonName, "b.example");
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
-        let caller = Caller::of_certificate(certificate.der()).unwrap();
+        let caller = CallerIdentity::of_certificate(certificate.der()).unwrap();
         assert_eq!(caller.to_string(), "b.example");
         assert_eq!(
             caller.names().collect::<Vec<_>>(),
@@ -87,13 +87,16 @@ mod tests {
 
     #[test]
     fn invalid_certificate_bytes_identify_no_caller() {
-        assert!(Caller::of_certificate(b"").is_err());
-        assert!(Caller::of_certificate(&[0x30; 64]).is_err());
+        assert!(CallerIdentity::of_certificate(b"").is_err());
+        assert!(CallerIdentity::of_certificate(&[0x30; 64]).is_err());
     }
 
     #[test]
     fn without_a_certificate_the_name_is_anonymous() {
-        assert_eq!(Caller::Anonymous.to_string(), ANONYMOUS);
-        assert_eq!(Caller::Anonymous.names().collect::<Vec<_>>(), [ANONYMOUS]);
+        assert_eq!(CallerIdentity::Anonymous.to_string(), ANONYMOUS);
+        assert_eq!(
+            CallerIdentity::Anonymous.names().collect::<Vec<_>>(),
+            [ANONYMOUS]
+        );
     }
 }

@@ -8,13 +8,14 @@ use proto::{JournalName, Lineage};
 use tonic::{Extensions, Request, Response, Status};
 
 use super::{ServiceGate, caller, journal_info, status_of};
-use crate::api::rules::Action;
+use crate::api::rules::AccessAction;
 use crate::identity::ClusterId;
-use crate::node::catalogue::Groups;
+use crate::node::catalogue::RaftGroups;
 use crate::node::retention;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
-    Command, FilledFrom, JournalRecord, Registered, Retention, Stage, Superseded, TrimPolicy,
+    ControlCommand, FilledFrom, JournalRecord, NameStage, RegisteredCheckpoint, Retention,
+    SupersededClusters, TrimPolicy,
 };
 
 /// Limit on the name and address of a superseded node, in bytes. The settings of a node allow less.
@@ -33,7 +34,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let new = self.new_record(&extensions, request)?;
         let groups = self.0.open()?.groups;
         let (id, record, created) = groups
-            .create(new, Command::CreateJournal)
+            .create(new, ControlCommand::CreateJournal)
             .await
             .map_err(status_of)?;
         Ok(Response::new(wire::CreateReply {
@@ -77,7 +78,10 @@ impl catalogue_server::Catalogue for CatalogueService {
         };
         let begun = context
             .groups
-            .create(new, |record| Command::BeginFilling { record, holder });
+            .create(new, |record| ControlCommand::BeginFilling {
+                record,
+                holder,
+            });
         let (id, record, _) = begun.await.map_err(status_of)?;
         Ok(Response::new(wire::BeginFillingReply {
             journal: Some(journal_info(id, Some(&record))),
@@ -101,21 +105,21 @@ impl catalogue_server::Catalogue for CatalogueService {
         for id in std::iter::once(id).chain((holder > 0).then_some(holder)) {
             context.allow(
                 &extensions,
-                Action::Administer,
+                AccessAction::Administer,
                 &context.name_for_rules(&extensions, id)?,
             )?;
         }
         let superseded = match superseded {
-            None => Superseded::default(),
+            None => SupersededClusters::default(),
             Some(superseded) => {
-                context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
+                context.allow(&extensions, AccessAction::Administer, JournalName::SYSTEM)?;
                 superseded_in(superseded, ClusterId(context.groups.shared().cluster()))?
             }
         };
         context
             .groups
             .system()
-            .command(&Command::Publish {
+            .command(&ControlCommand::Publish {
                 id,
                 holder,
                 superseded,
@@ -224,7 +228,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let retention = self.retention_in(request.retention, record()?.quota_bytes)?;
         groups
             .system()
-            .command(&Command::SetRetention { id, retention })
+            .command(&ControlCommand::SetRetention { id, retention })
             .await
             .map_err(status_of)?;
         let Retention { age_seconds, bytes } = retention;
@@ -280,7 +284,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         } = checkpoint.ok_or_else(|| invalid("the metadata of the checkpoint is missing"))?;
         let hash = <[u8; 16]>::try_from(&hash[..])
             .map_err(|_| invalid("the content hash is not 16 bytes long"))?;
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             position,
             end,
             bytes,
@@ -317,15 +321,15 @@ impl CatalogueService {
         let context = self.0.open()?;
         // A child journal has the rules of its parent, but it also takes a name that another
         // journal then cannot have.
-        context.allow(extensions, Action::Administer, name.as_str())?;
+        context.allow(extensions, AccessAction::Administer, name.as_str())?;
         // Such a journal may use the disk space that the whole cluster keeps for its adapters.
         if policy == TrimPolicy::Checkpointed {
-            context.allow(extensions, Action::Administer, JournalName::SYSTEM)?;
+            context.allow(extensions, AccessAction::Administer, JournalName::SYSTEM)?;
         }
         if request.parent != 0 {
             context.allow(
                 extensions,
-                Action::Administer,
+                AccessAction::Administer,
                 &context.name_for_rules(extensions, request.parent)?,
             )?;
         }
@@ -348,11 +352,11 @@ impl CatalogueService {
         &self,
         extensions: &Extensions,
         journal: u64,
-    ) -> Result<Arc<Groups>, Refusal> {
+    ) -> Result<Arc<RaftGroups>, Refusal> {
         let context = self.0.open()?;
         let name = context.name_for_rules(extensions, journal)?;
-        context.allow(extensions, Action::Trim, &name)?;
-        context.allow(extensions, Action::Append, &name)?;
+        context.allow(extensions, AccessAction::Trim, &name)?;
+        context.allow(extensions, AccessAction::Append, &name)?;
         Ok(context.groups)
     }
 
@@ -362,7 +366,7 @@ impl CatalogueService {
         &self,
         extensions: &Extensions,
         name: &str,
-    ) -> Result<(u64, Stage), Refusal> {
+    ) -> Result<(u64, NameStage), Refusal> {
         let context = self.0.open()?;
         let find = || {
             context
@@ -373,7 +377,7 @@ impl CatalogueService {
         // the journal exists.
         context.allow(
             extensions,
-            Action::Administer,
+            AccessAction::Administer,
             &context.asked_name_for_rules(extensions, name),
         )?;
         context.groups.caught_up().await?;
@@ -384,7 +388,7 @@ impl CatalogueService {
         // parent before catching up.
         context.allow(
             extensions,
-            Action::Administer,
+            AccessAction::Administer,
             &context.name_for_rules(extensions, id)?,
         )?;
         Ok((id, stage))
@@ -430,7 +434,7 @@ impl CatalogueService {
 }
 
 /// Checks what a recovery says that the cluster `own` supersedes.
-fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, Refusal> {
+fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<SupersededClusters, Refusal> {
     let wire::Superseded { clusters, nodes } = wire;
     let is_other = |text: &String| {
         text.parse::<ClusterId>()
@@ -443,8 +447,8 @@ fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, R
             "a superseded cluster needs a valid id, other than this cluster's",
         ));
     }
-    if clusters.len() > Superseded::CLUSTERS_MAX
-        || nodes.len() > Superseded::AWAITED_MAX
+    if clusters.len() > SupersededClusters::CLUSTERS_MAX
+        || nodes.len() > SupersededClusters::AWAITED_MAX
         || !nodes.iter().all(is_short)
     {
         return Err(Refusal::new(
@@ -452,7 +456,7 @@ fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, R
             "the list of superseded clusters or of their nodes is too long",
         ));
     }
-    Ok(Superseded {
+    Ok(SupersededClusters {
         clusters,
         awaited: nodes
             .into_iter()

@@ -2,7 +2,7 @@
 //! that are under way, and their turns on the runtime's thread (fair scheduling).
 //!
 //! A client is identified by the first name of its certificate or, without TLS, its address. Each
-//! client has a share of each of the node's memory budgets ([`Budget`]), so that a client's load
+//! client has a share of each of the node's memory budgets ([`BudgetKind`]), so that a client's load
 //! slows down only that client (backpressure), and the node's memory has a bound. Calls from other
 //! nodes of the cluster are not charged, because replication must not wait for clients.
 
@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::api::caller::Caller;
-use crate::journal::Intake;
+use crate::api::caller::CallerIdentity;
+use crate::journal::IntakePolicy;
 
 /// Connection limit for all clients together. Each connection uses a file descriptor, and some
 /// descriptors must be left for the segments.
@@ -52,7 +52,7 @@ type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 /// an adapter. The journal's policy chooses the budget, and not the caller's name, because an
 /// adapter may share its address or its certificate with other programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Budget {
+pub enum BudgetKind {
     /// Requests that are being received, or wait to be handled.
     Requests,
     /// Unsent answers, except those of the next budget.
@@ -61,26 +61,30 @@ pub enum Budget {
     CheckpointedReads,
 }
 
-/// The free bytes of each budget, in the order of `Budget::ALL`.
-type FreeBytes = [Arc<Semaphore>; Budget::ALL.len()];
+/// The free bytes of each budget, in the order of `BudgetKind::ALL`.
+type FreeBytes = [Arc<Semaphore>; BudgetKind::ALL.len()];
 
-impl Budget {
-    pub const ALL: [Budget; 3] = [Budget::Requests, Budget::Reads, Budget::CheckpointedReads];
+impl BudgetKind {
+    pub const ALL: [BudgetKind; 3] = [
+        BudgetKind::Requests,
+        BudgetKind::Reads,
+        BudgetKind::CheckpointedReads,
+    ];
 
     /// The budget for the runs of a journal.
-    pub fn of_runs(intake: Intake) -> Budget {
+    pub fn of_runs(intake: IntakePolicy) -> BudgetKind {
         if intake.is_checkpointed() {
-            Budget::CheckpointedReads
+            BudgetKind::CheckpointedReads
         } else {
-            Budget::Reads
+            BudgetKind::Reads
         }
     }
 
     /// The size of the budget for all clients together, in bytes.
     fn node_bytes(self) -> usize {
         match self {
-            Budget::Requests => 1 << 30,
-            Budget::Reads | Budget::CheckpointedReads => 512 << 20,
+            BudgetKind::Requests => 1 << 30,
+            BudgetKind::Reads | BudgetKind::CheckpointedReads => 512 << 20,
         }
     }
 
@@ -97,16 +101,16 @@ impl Budget {
 
 /// All clients of a node.
 #[derive(Debug)]
-pub struct Clients {
+pub struct ClientRegistry {
     bytes: FreeBytes,
     connections: Arc<AtomicUsize>,
     turn: NodeTurn,
-    known: Mutex<HashMap<String, Weak<Client>>>,
+    known: Mutex<HashMap<String, Weak<ClientAccount>>>,
 }
 
 /// One client, for as long as it has a connection.
 #[derive(Debug)]
-pub struct Client {
+pub struct ClientAccount {
     name: String,
     bytes: FreeBytes,
     node_bytes: FreeBytes,
@@ -120,7 +124,7 @@ pub struct Client {
 /// Bytes taken from the memory budgets of a client and of the node. Dropping the charge returns
 /// them.
 #[derive(Debug)]
-pub struct Charge {
+pub struct MemoryCharge {
     client: OwnedSemaphorePermit,
     node: OwnedSemaphorePermit,
 }
@@ -128,17 +132,17 @@ pub struct Charge {
 /// Counts a connection against the limits until this is dropped.
 #[derive(Debug)]
 pub struct ConnectionSlot {
-    pub client: Arc<Client>,
+    pub client: Arc<ClientAccount>,
     /// The flow control window: how many bytes the other end may send on this connection ahead of
     /// this node's reads.
     pub window_bytes: u32,
     all: Arc<AtomicUsize>,
 }
 
-impl Default for Clients {
+impl Default for ClientRegistry {
     fn default() -> Self {
-        let bytes = Budget::ALL.map(|budget| Arc::new(Semaphore::new(budget.node_bytes())));
-        Clients {
+        let bytes = BudgetKind::ALL.map(|budget| Arc::new(Semaphore::new(budget.node_bytes())));
+        ClientRegistry {
             bytes,
             connections: Arc::default(),
             turn: Arc::default(),
@@ -147,19 +151,20 @@ impl Default for Clients {
     }
 }
 
-impl Clients {
+impl ClientRegistry {
     /// The client that this caller belongs to. Counts no connection.
-    pub fn client(&self, caller: &Caller, address: IpAddr) -> Arc<Client> {
+    pub fn client(&self, caller: &CallerIdentity, address: IpAddr) -> Arc<ClientAccount> {
         let name = match caller {
-            Caller::Anonymous => address.to_string(),
-            Caller::Certified { names } => names.first().cloned().unwrap_or_default(),
+            CallerIdentity::Anonymous => address.to_string(),
+            CallerIdentity::Certified { names } => names.first().cloned().unwrap_or_default(),
         };
         let mut known = self.known.lock();
         known.retain(|_, client| client.strong_count() > 0);
         let client = known.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            Arc::new(Client {
+            Arc::new(ClientAccount {
                 name: name.clone(),
-                bytes: Budget::ALL.map(|budget| Arc::new(Semaphore::new(budget.client_bytes()))),
+                bytes: BudgetKind::ALL
+                    .map(|budget| Arc::new(Semaphore::new(budget.client_bytes()))),
                 node_bytes: self.bytes.clone(),
                 connections: AtomicUsize::new(0),
                 turn: tokio::sync::Mutex::new(()),
@@ -174,7 +179,7 @@ impl Clients {
     /// other nodes are counted here, too.
     pub fn admit(
         &self,
-        caller: &Caller,
+        caller: &CallerIdentity,
         address: IpAddr,
         is_peer: bool,
     ) -> Result<ConnectionSlot, String> {
@@ -205,42 +210,42 @@ impl Clients {
     }
 }
 
-impl Client {
+impl ClientAccount {
     /// The name in the client's certificate, or its IP address.
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// The free bytes of this client's share of a budget, and those of the whole node.
-    fn free(&self, budget: Budget) -> (Arc<Semaphore>, Arc<Semaphore>) {
+    fn free(&self, budget: BudgetKind) -> (Arc<Semaphore>, Arc<Semaphore>) {
         let index = budget as usize;
         (self.bytes[index].clone(), self.node_bytes[index].clone())
     }
 
     /// Takes this many bytes, if they are free.
-    pub fn try_charge(&self, budget: Budget, bytes: usize) -> Option<Charge> {
+    pub fn try_charge(&self, budget: BudgetKind, bytes: usize) -> Option<MemoryCharge> {
         let permits = budget.permits(bytes);
         let (client, node) = self.free(budget);
         let client = client.try_acquire_many_owned(permits).ok()?;
         let node = node.try_acquire_many_owned(permits).ok()?;
-        Some(Charge { client, node })
+        Some(MemoryCharge { client, node })
     }
 
     /// Takes this many bytes as soon as they are free. The client's own share is acquired before
     /// the node's budget, so that a client which used up its share takes nothing from the others
     /// while it waits.
-    pub async fn charge(self: Arc<Self>, budget: Budget, bytes: usize) -> Charge {
+    pub async fn charge(self: Arc<Self>, budget: BudgetKind, bytes: usize) -> MemoryCharge {
         let permits = budget.permits(bytes);
         let open = "the budget is never closed";
         let (client, node) = self.free(budget);
         let client = client.acquire_many_owned(permits).await.expect(open);
         let node = node.acquire_many_owned(permits).await.expect(open);
-        Charge { client, node }
+        MemoryCharge { client, node }
     }
 
     /// Whether no byte is free in this client's share of a budget, or in the node's. That holds
     /// whenever a call waits there, because a semaphore gives all free bytes to its first waiter.
-    pub fn is_used_up(&self, budget: Budget) -> bool {
+    pub fn is_used_up(&self, budget: BudgetKind) -> bool {
         let (client, node) = self.free(budget);
         client.available_permits() == 0 || node.available_permits() == 0
     }
@@ -282,9 +287,9 @@ impl Client {
     }
 }
 
-impl Charge {
+impl MemoryCharge {
     /// Adds another charge of the same client and budget.
-    pub fn merge(&mut self, other: Charge) {
+    pub fn merge(&mut self, other: MemoryCharge) {
         self.client.merge(other.client);
         self.node.merge(other.node);
     }
@@ -299,16 +304,16 @@ impl Charge {
 /// The part of a client's budget that the messages of one call hold. A request message holds its
 /// charge from the arrival of its first byte until the handler takes the message, or the call ends.
 ///
-/// A handler that charges its answers puts a second `Charges` into the extensions of its response.
+/// A handler that charges its answers puts a second `CallCharges` into the extensions of its response.
 /// That one holds the charge of each answer until the answer is encoded. `ChargedAnswer` then moves
-/// the charge to the encoded bytes. If the budget is not [`Budget::Reads`], the handler puts its
-/// `Budget` there, too.
+/// the charge to the encoded bytes. If the budget is not [`BudgetKind::Reads`], the handler puts its
+/// `BudgetKind` there, too.
 #[derive(Debug, Clone, Default)]
-pub struct Charges(Arc<Mutex<Option<Charge>>>);
+pub struct CallCharges(Arc<Mutex<Option<MemoryCharge>>>);
 
-impl Charges {
+impl CallCharges {
     /// Takes the charge out. Keep the charge for as long as you keep the charged messages.
-    pub fn take(&self) -> Option<Charge> {
+    pub fn take(&self) -> Option<MemoryCharge> {
         self.0.lock().take()
     }
 
@@ -316,7 +321,7 @@ impl Charges {
         self.0.lock().is_none()
     }
 
-    pub(super) fn add(&self, charge: Charge) {
+    pub(super) fn add(&self, charge: MemoryCharge) {
         match &mut *self.0.lock() {
             Some(all) => all.merge(charge),
             none => *none = Some(charge),
@@ -327,11 +332,11 @@ impl Charges {
 /// Bytes of an answer, with their charge on the client's budget.
 struct ChargedBytes {
     bytes: Bytes,
-    _charge: Charge,
+    _charge: MemoryCharge,
 }
 
 /// The same bytes, which hold the charge until they are dropped.
-pub(super) fn with_charge(bytes: Bytes, charge: Charge) -> Bytes {
+pub(super) fn with_charge(bytes: Bytes, charge: MemoryCharge) -> Bytes {
     Bytes::from_owner(ChargedBytes {
         bytes,
         _charge: charge,
@@ -353,10 +358,10 @@ impl Drop for ConnectionSlot {
 
 /// The only client of a node.
 #[cfg(test)]
-pub fn one_client() -> Arc<Client> {
+pub fn one_client() -> Arc<ClientAccount> {
     let address = std::net::Ipv4Addr::LOCALHOST.into();
-    Clients::default()
-        .admit(&Caller::Anonymous, address, false)
+    ClientRegistry::default()
+        .admit(&CallerIdentity::Anonymous, address, false)
         .unwrap()
         .client
         .clone()
@@ -366,8 +371,8 @@ pub fn one_client() -> Arc<Client> {
 mod tests {
     use super::*;
 
-    fn named(name: &str) -> Caller {
-        Caller::Certified {
+    fn named(name: &str) -> CallerIdentity {
+        CallerIdentity::Certified {
             names: vec![name.to_owned()],
         }
     }
@@ -376,20 +381,23 @@ mod tests {
 
     #[tokio::test]
     async fn one_client_cannot_use_up_the_budget_of_the_others() {
-        let clients = Clients::default();
+        let clients = ClientRegistry::default();
         let [greedy, other] =
             ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
         let held = greedy
             .client
-            .try_charge(Budget::Requests, usize::MAX)
+            .try_charge(BudgetKind::Requests, usize::MAX)
             .unwrap();
-        assert!(greedy.client.try_charge(Budget::Requests, 1).is_none());
-        let waits = greedy.client.clone().charge(Budget::Requests, usize::MAX);
+        assert!(greedy.client.try_charge(BudgetKind::Requests, 1).is_none());
+        let waits = greedy
+            .client
+            .clone()
+            .charge(BudgetKind::Requests, usize::MAX);
         tokio::pin!(waits);
         assert!(futures::poll!(&mut waits).is_pending());
         let _other = other
             .client
-            .try_charge(Budget::Requests, usize::MAX)
+            .try_charge(BudgetKind::Requests, usize::MAX)
             .expect("a waiting client must not hold the node's budget");
         drop(held);
         assert!(futures::poll!(&mut waits).is_ready());
@@ -397,15 +405,15 @@ mod tests {
 
     #[test]
     fn the_readers_of_many_programs_leave_writers_and_adapters_alone() {
-        let clients = Clients::default();
+        let clients = ClientRegistry::default();
         let programs = ["a", "b", "c", "d"].map(|name| clients.client(&named(name), ADDRESS));
         let _unsent = programs
             .each_ref()
-            .map(|program| program.try_charge(Budget::Reads, usize::MAX).unwrap());
+            .map(|program| program.try_charge(BudgetKind::Reads, usize::MAX).unwrap());
         let adapter = clients.client(&named("adapter"), ADDRESS);
         for client in [&adapter, &programs[0]] {
-            assert!(client.is_used_up(Budget::Reads));
-            for budget in [Budget::Requests, Budget::CheckpointedReads] {
+            assert!(client.is_used_up(BudgetKind::Reads));
+            for budget in [BudgetKind::Requests, BudgetKind::CheckpointedReads] {
                 assert!(
                     client.try_charge(budget, usize::MAX).is_some(),
                     "{budget:?}"
@@ -417,7 +425,7 @@ mod tests {
     #[tokio::test]
     async fn a_flood_of_calls_delays_neither_raft_nor_other_clients() {
         const CALLS: usize = 2000;
-        let clients = Clients::default();
+        let clients = ClientRegistry::default();
         let [greedy, other] =
             ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
         let served = Arc::new(AtomicUsize::new(0));
@@ -443,7 +451,7 @@ mod tests {
 
     #[test]
     fn connections_per_client_are_bounded() {
-        let clients = Clients::default();
+        let clients = ClientRegistry::default();
         let open: Vec<_> = (0..CLIENT_CONNECTIONS)
             .map(|_| clients.admit(&named("a"), ADDRESS, false).unwrap())
             .collect();
@@ -465,7 +473,7 @@ mod tests {
 
     #[test]
     fn clients_cannot_take_the_connections_of_other_nodes() {
-        let clients = Clients::default();
+        let clients = ClientRegistry::default();
         let admit =
             |name: usize, is_peer| clients.admit(&named(&name.to_string()), ADDRESS, is_peer);
         let _open: Vec<_> = (0..NODE_CONNECTIONS)

@@ -14,26 +14,26 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Archived, RetirementService, ServiceContext, ServiceGate, caller, checkpoints, denied,
+    BestArchiveReport, RetirementService, ServiceContext, ServiceGate, caller, checkpoints, denied,
     journal_info, show_only, status_of,
 };
-use crate::api::rules::{Action, Rules};
-use crate::journal::{Admission, Group, Leadership};
-use crate::node::Node;
-use crate::node::catalogue::Groups;
-use crate::node::checkpoints::{Trim, trim_of};
+use crate::api::rules::{AccessAction, AccessRules};
+use crate::journal::{Leadership, NodeAdmission, RaftGroup};
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
+use crate::node::checkpoints::{TrimDecision, trim_of};
 use crate::node::peer_disks::SILENCE;
-use crate::raft::{CommandError, Role};
+use crate::raft::{CommandError, RaftRole};
 use crate::refusal::{Refusal, RefusalReason};
-use crate::state::{Catalogue, Command, Member, MemberChange, Outcome};
+use crate::state::{Catalogue, CommandOutcome, ControlCommand, GroupMember, MemberChange};
 
 #[derive(Clone)]
 pub struct ClusterService {
     pub context: ServiceGate,
-    pub node: Arc<Node>,
+    pub node: Arc<LocalNode>,
     pub retirement: RetirementService,
     /// A node without a cluster has no context, but shows its status.
-    pub rules: Rules,
+    pub rules: AccessRules,
 }
 
 #[tonic::async_trait]
@@ -90,7 +90,10 @@ impl cluster_server::Cluster for ClusterService {
         } = request.get_ref();
         let mut archived = context.archives.lock();
         if catalogue.listed_as(name).is_some()
-            && context.rules.decide(asking, Action::Read, name).is_ok()
+            && context
+                .rules
+                .decide(asking, AccessAction::Read, name)
+                .is_ok()
         {
             archived.retain(|name, _| catalogue.listed_as(name).is_some());
             // A time in the future would hide a dead archiver.
@@ -100,7 +103,10 @@ impl cluster_server::Cluster for ClusterService {
                 is_forked: *is_archive_forked,
             };
             let known = archived.get(name).copied();
-            archived.insert(name.clone(), Archived::after(known, report, Instant::now()));
+            archived.insert(
+                name.clone(),
+                BestArchiveReport::after(known, report, Instant::now()),
+            );
         }
         for group in &mut status.groups {
             let known = group.journal.as_ref().and_then(|it| archived.get(&it.name));
@@ -111,7 +117,7 @@ impl cluster_server::Cluster for ClusterService {
         show_only(&mut status, context.rules.shows_all(asking), |id| {
             context.shows(asking, id)
         });
-        let member_status = |(node, member, role): (u64, &Member, MemberRole)| {
+        let member_status = |(node, member, role): (u64, &GroupMember, MemberRole)| {
             let zone = catalogue.members.get(&node).map(|record| &record.zone);
             wire::MemberStatus {
                 node_id: node,
@@ -145,7 +151,7 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<wire::ChangeMembersReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let context = self.context.open()?;
-        context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
+        context.allow(&extensions, AccessAction::Administer, JournalName::SYSTEM)?;
         let system = context.groups.system();
         // `caught_up` fails unless this node leads the catalogue. Check that first, because
         // `change_of` may already admit a joining node, which only the leader may do.
@@ -153,11 +159,11 @@ impl cluster_server::Cluster for ClusterService {
         let change = self.change_of(&context, request).await?;
         let node_id = change.node();
         match system
-            .command(&Command::ChangeMembers(change))
+            .command(&ControlCommand::ChangeMembers(change))
             .await
             .map_err(status_of)?
         {
-            Outcome::ChangeRecorded { id } => {
+            CommandOutcome::ChangeRecorded { id } => {
                 let message = format!(
                     "recorded at position {id}; every journal applies the change automatically"
                 );
@@ -179,7 +185,7 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<wire::RaiseLevelReply>, Status> {
         let (_, extensions, wire::RaiseLevelRequest { level }) = request.into_parts();
         let context = self.context.open()?;
-        context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
+        context.allow(&extensions, AccessAction::Administer, JournalName::SYSTEM)?;
         context.groups.caught_up().await?;
         if let Some(raise) = self.node.level_raise_to(&context.groups, level)? {
             context
@@ -203,7 +209,7 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<wire::TransferLeaderReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let context = self.context.open()?;
-        context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
+        context.allow(&extensions, AccessAction::Administer, JournalName::SYSTEM)?;
         let to = Some(request.to_node).filter(|node| *node != 0);
         let groups = match (request.journal_id, request.only_system) {
             (0, true) => vec![context.groups.system().clone()],
@@ -231,12 +237,12 @@ impl cluster_server::Cluster for ClusterService {
     }
 }
 
-fn leads(group: &Arc<Group>) -> bool {
+fn leads(group: &Arc<RaftGroup>) -> bool {
     group.transferable_term().is_some()
 }
 
 /// The display name of a member of the group.
-fn node_name(group: &Arc<Group>, node: u64) -> String {
+fn node_name(group: &Arc<RaftGroup>, node: u64) -> String {
     let name = group
         .status()
         .nodes
@@ -247,7 +253,7 @@ fn node_name(group: &Arc<Group>, node: u64) -> String {
 
 /// The journal with this id. If this node does not find the journal, its catalogue may lag behind,
 /// so it catches up and looks again. Only the catalogue's leader can do that; other nodes refuse.
-async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusal> {
+async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<RaftGroup>, Refusal> {
     match context.groups.get(id) {
         Err(refusal)
             if matches!(
@@ -263,13 +269,13 @@ async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusa
 }
 
 impl ClusterService {
-    fn group_status(&self, groups: &Groups, group: &Arc<Group>) -> wire::GroupStatus {
+    fn group_status(&self, groups: &RaftGroups, group: &Arc<RaftGroup>) -> wire::GroupStatus {
         let name = |node| node_name(groups.system(), node);
         let trim_waits_for = match trim_of(&self.node, groups, group) {
-            _ if group.status().role != Role::Leader => String::new(),
-            Trim::Done | Trim::Due(_) => String::new(),
-            Trim::WaitsForSecond => "a second checkpoint".to_owned(),
-            Trim::WaitsFor { checkpoint, nodes } => {
+            _ if group.status().role != RaftRole::Leader => String::new(),
+            TrimDecision::Done | TrimDecision::Due(_) => String::new(),
+            TrimDecision::WaitsForSecond => "a second checkpoint".to_owned(),
+            TrimDecision::WaitsFor { checkpoint, nodes } => {
                 let nodes: Vec<String> = nodes.into_iter().map(name).collect();
                 format!(
                     "node {} to have all of checkpoint {checkpoint}",
@@ -307,7 +313,7 @@ impl ClusterService {
         // the catalogue itself no longer lists that node. The group still has the node, because
         // `system` is the last group to remove a member.
         let members = context.groups.system().status().nodes;
-        let Some(Member { name, address, .. }) = old.and_then(|old| members.get(&old)) else {
+        let Some(GroupMember { name, address, .. }) = old.and_then(|old| members.get(&old)) else {
             return Ok(());
         };
         let back = format!(
@@ -435,7 +441,7 @@ impl ClusterService {
                     };
                     MemberChange::SetAddress {
                         node: set.node_id,
-                        member: Member {
+                        member: GroupMember {
                             name,
                             address: set.address,
                             kind: old.kind,
@@ -485,7 +491,7 @@ fn describe(change: &crate::state::PendingChange) -> String {
     )
 }
 
-fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
+fn group_status(group: &Arc<RaftGroup>) -> wire::GroupStatus {
     let progress = group.progress();
     let status = group.status();
     let log = group.replica().log();
@@ -493,7 +499,7 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
     let acknowledged = group.replica().acknowledged();
     let own = group.replica().node();
     let peers = match status.role {
-        Role::Leader => status
+        RaftRole::Leader => status
             .nodes
             .keys()
             .filter(|node| **node != own)
@@ -544,11 +550,11 @@ mod tests {
 
     #[test]
     fn a_new_voter_is_removed_only_without_a_healthy_original() {
-        let member = |name: &str| Member::separate(name, format!("{name}:1"));
+        let member = |name: &str| GroupMember::separate(name, format!("{name}:1"));
         let mut state = GroupState::Catalogue(Catalogue::default());
         state.apply(
             1,
-            &Command::Found {
+            &ControlCommand::Found {
                 members: (1..=3).map(|node| (node, member("n"))).collect(),
             },
         );
@@ -557,7 +563,7 @@ mod tests {
         for (at, old, new) in [(5, 2, 9), (6, 9, 10)] {
             state.apply(
                 at,
-                &Command::ChangeMembers(MemberChange::Replace {
+                &ControlCommand::ChangeMembers(MemberChange::Replace {
                     old,
                     new,
                     member: member("new"),

@@ -20,12 +20,12 @@ use super::journal::run_out;
 use super::{checkpoint_out, journal_info};
 use crate::config::ENTRY_BYTES_CEILING;
 use crate::identity::{ClusterId, DirLock};
-use crate::journal::Run;
-use crate::node::catalogue::Groups;
+use crate::journal::CommittedRun;
+use crate::node::catalogue::RaftGroups;
 use crate::raft::terms;
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{self, Catalogue, GroupState, Stage};
-use crate::stopped::{StoppedNode, Unreadable, WINDOW_BYTES, committed_of, end_of, state_of};
+use crate::state::{self, Catalogue, GroupState, NameStage};
+use crate::stopped::{StoppedNode, UnreadableData, WINDOW_BYTES, committed_of, end_of, state_of};
 
 /// Opens a journal in the data directory of a stopped node. With `locks`, no node can start there
 /// until the journal is dropped. This call and all reads block.
@@ -36,7 +36,7 @@ pub fn stopped_journal(
     locks: bool,
 ) -> anyhow::Result<RetiredJournal> {
     let failed = |status: Status| anyhow::anyhow!("{}", status.message());
-    let mut directory = Directory::stopped(fs, dir, locks).map_err(failed)?;
+    let mut directory = OpenDataDirectory::stopped(fs, dir, locks).map_err(failed)?;
     let described = directory
         .describe(name.as_str(), |_| true)
         .map_err(failed)?;
@@ -46,7 +46,7 @@ pub fn stopped_journal(
     )?)
 }
 
-struct Local(Mutex<Directory>);
+struct Local(Mutex<OpenDataDirectory>);
 
 #[tonic::async_trait]
 impl RetiredLogs for Local {
@@ -59,14 +59,14 @@ impl RetiredLogs for Local {
 }
 
 /// An open data directory. All its methods block.
-pub(super) struct Directory {
+pub(super) struct OpenDataDirectory {
     pub catalogue: Catalogue,
     cluster: ClusterId,
     logs: Logs,
 }
 
 enum Logs {
-    Running(Arc<Groups>),
+    Running(Arc<RaftGroups>),
     /// The lock keeps a node, `journal restore` and `journal repair` out.
     Stopped {
         node: StoppedNode,
@@ -75,18 +75,18 @@ enum Logs {
     },
 }
 
-impl Directory {
-    pub fn running(groups: Arc<Groups>) -> Directory {
+impl OpenDataDirectory {
+    pub fn running(groups: Arc<RaftGroups>) -> OpenDataDirectory {
         let catalogue = groups.with_catalogue(Catalogue::clone);
         let cluster = ClusterId(groups.shared().cluster());
-        Directory {
+        OpenDataDirectory {
             catalogue,
             cluster,
             logs: Logs::Running(groups),
         }
     }
 
-    pub fn stopped(fs: Arc<dyn Fs>, path: &Path, locks: bool) -> Result<Directory, Status> {
+    pub fn stopped(fs: Arc<dyn Fs>, path: &Path, locks: bool) -> Result<OpenDataDirectory, Status> {
         // Check first, because taking the lock would create a directory that an operator has just
         // deleted.
         fs.list(path).map_err(|error| unreadable(error.into()))?;
@@ -94,7 +94,7 @@ impl Directory {
         let _lock = lock.map_err(|error| Status::unavailable(error.to_string()))?;
         let (node, catalogue) = StoppedNode::with_catalogue(fs, path).map_err(unreadable)?;
         let cluster = ClusterId(node.ids.cluster);
-        Ok(Directory {
+        Ok(OpenDataDirectory {
             catalogue,
             cluster,
             logs: Logs::Stopped {
@@ -105,7 +105,7 @@ impl Directory {
         })
     }
 
-    fn log(&mut self, id: u64) -> Result<Log, Unreadable> {
+    fn log(&mut self, id: u64) -> Result<Log, UnreadableData> {
         Ok(match &mut self.logs {
             Logs::Running(groups) => groups.get(id)?.replica().log().clone(),
             Logs::Stopped { node, open, .. } => match open.entry(id) {
@@ -131,7 +131,7 @@ impl Directory {
             .ok_or_else(|| refusal::no_such_journal(format!("named `{name}` in this directory")))?;
         let journals = self.catalogue.journals.iter().filter(|(other, it)| {
             **other != id
-                && it.stage == Stage::Published
+                && it.stage == NameStage::Published
                 && it.checkpoint.is_none()
                 && may_read(**other)
         });
@@ -142,7 +142,7 @@ impl Directory {
         })
     }
 
-    fn describe_log(&mut self, id: u64) -> Result<wire::DescribeRetiredReply, Unreadable> {
+    fn describe_log(&mut self, id: u64) -> Result<wire::DescribeRetiredReply, UnreadableData> {
         let log = self.log(id)?;
         let (start, committed, closed_at) = match &self.logs {
             Logs::Running(groups) => {
@@ -150,7 +150,10 @@ impl Directory {
                 (progress.start, progress.tail, progress.closed_at)
             }
             Logs::Stopped { .. } => {
-                let state = state_of(&log, GroupState::Journal(state::Journal::default()))?;
+                let state = state_of(
+                    &log,
+                    GroupState::Journal(state::JournalGroupState::default()),
+                )?;
                 (state.start(), committed_of(&log), state.closed_at())
             }
         };
@@ -178,8 +181,8 @@ impl Directory {
                 Ok(pieces) if end_of(&pieces) >= registered.end => {
                     checkpoints.push(checkpoint_out(id, &checkpoint, &log));
                 }
-                Ok(_) | Err(Unreadable::Lasting(_)) => {}
-                Err(error @ Unreadable::Transient(_)) => return Err(error),
+                Ok(_) | Err(UnreadableData::Lasting(_)) => {}
+                Err(error @ UnreadableData::Transient(_)) => return Err(error),
             }
         }
         let description = wire::DescribeReply {
@@ -228,7 +231,7 @@ impl Directory {
         let to = entries.last().map_or(from, |last| last.id.position + 1);
         entries.retain(LogEntry::is_from_client);
         let term = log.last().map_or(0, |last| last.term);
-        let run = run_out(Run {
+        let run = run_out(CommittedRun {
             from,
             to,
             entries,
@@ -243,15 +246,15 @@ impl Directory {
 }
 
 /// A running node has not opened the log, for example because it is damaged.
-impl From<Refusal> for Unreadable {
-    fn from(refusal: Refusal) -> Unreadable {
-        Unreadable::Lasting(refusal.message)
+impl From<Refusal> for UnreadableData {
+    fn from(refusal: Refusal) -> UnreadableData {
+        UnreadableData::Lasting(refusal.message)
     }
 }
 
-fn unreadable(error: Unreadable) -> Status {
+fn unreadable(error: UnreadableData) -> Status {
     match error {
-        Unreadable::Lasting(why) => Refusal::new(RefusalReason::Invalid, why).into(),
-        Unreadable::Transient(why) => Status::unavailable(why),
+        UnreadableData::Lasting(why) => Refusal::new(RefusalReason::Invalid, why).into(),
+        UnreadableData::Transient(why) => Status::unavailable(why),
     }
 }

@@ -28,13 +28,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::api::caller::Caller;
-use crate::api::clients::{BUDGET_TIMEOUT, Budget, Charge, Charges, Client, Clients, with_charge};
-use crate::api::pages::{Pages, is_grpc};
-use crate::api::rules::Rules;
-use crate::api::stalls::{Silence, Unsent};
+use crate::api::caller::CallerIdentity;
+use crate::api::clients::{
+    BUDGET_TIMEOUT, BudgetKind, CallCharges, ClientAccount, ClientRegistry, MemoryCharge,
+    with_charge,
+};
+use crate::api::pages::{NodePages, is_grpc};
+use crate::api::rules::AccessRules;
+use crate::api::stalls::{RequestStallTimer, UnsentAnswers};
 use crate::api::{ServiceGate, entries};
-use crate::process::env::{Accepted, BoxedIo, Listener};
+use crate::process::env::{AcceptedConnection, BoxedIo, Listener};
 use crate::process::fatal::{self, FatalError};
 use crate::process::metrics;
 
@@ -64,21 +67,21 @@ const PEER_PATH: &str = "/journal.peer.v1.Peer/";
 
 /// Serves the connections of a listening socket.
 #[derive(Clone)]
-pub struct Front {
+pub struct NodeFrontend {
     /// The gRPC services, and the gate through which HTTP reaches the journals. `None` if this
     /// socket serves only the pages, because it asks for no certificate.
     pub routes: Option<(Routes, ServiceGate)>,
-    pub pages: Pages,
+    pub pages: NodePages,
     pub tls: Option<Arc<Reloading<rustls::ServerConfig>>>,
-    pub clients: Arc<Clients>,
+    pub clients: Arc<ClientRegistry>,
     pub handshakes: Arc<PendingHandshakes>,
     /// The clients whose TLS handshake is under way. A client has no name before its certificate is
     /// verified, so these clients take turns by address.
-    pub unverified: Arc<Clients>,
-    pub rules: Rules,
+    pub unverified: Arc<ClientRegistry>,
+    pub rules: AccessRules,
 }
 
-impl Front {
+impl NodeFrontend {
     pub async fn accept(
         self,
         mut listener: Box<dyn Listener>,
@@ -134,12 +137,12 @@ impl Front {
 
     async fn serve(
         self,
-        Accepted {
+        AcceptedConnection {
             io,
             address,
             has_tls,
             certificate,
-        }: Accepted,
+        }: AcceptedConnection,
         watcher: Watcher,
     ) {
         let address = address.ip();
@@ -147,11 +150,11 @@ impl Front {
         let (io, caller) = match &self.tls {
             None => {
                 // The listener has admitted the caller, so a certificate without a name passes.
-                let named = certificate.and_then(|der| Caller::of_certificate(&der).ok());
-                (io, named.unwrap_or(Caller::Anonymous))
+                let named = certificate.and_then(|der| CallerIdentity::of_certificate(&der).ok());
+                (io, named.unwrap_or(CallerIdentity::Anonymous))
             }
             Some(tls) => {
-                let client = self.unverified.client(&Caller::Anonymous, address);
+                let client = self.unverified.client(&CallerIdentity::Anonymous, address);
                 let secured = self.handshakes.run(
                     Some(address),
                     client.run(handshake(tls.clone(), io), || false),
@@ -189,7 +192,7 @@ impl Front {
             is_peer_connection: Arc::default(),
         };
         let is_peer_connection = executor.is_peer_connection.clone();
-        let unsent = Unsent::default();
+        let unsent = UnsentAnswers::default();
         let watched = unsent.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
             let is_peer_call = is_peer && request.uri().path().starts_with(PEER_PATH);
@@ -251,9 +254,9 @@ impl Front {
     async fn answer(
         self,
         mut request: http::Request<Incoming>,
-        caller: Caller,
-        client: Arc<Client>,
-        unsent: Unsent,
+        caller: CallerIdentity,
+        client: Arc<ClientAccount>,
+        unsent: UnsentAnswers,
         is_peer_call: bool,
         has_tls: bool,
     ) -> http::Response<tonic::body::Body> {
@@ -272,7 +275,7 @@ impl Front {
                 |response| response.map(essential_body),
             );
         }
-        let charges = Charges::default();
+        let charges = CallCharges::default();
         request.extensions_mut().insert(client.clone());
         request.extensions_mut().insert(charges.clone());
         let request = request.map(|body| BudgetedBody {
@@ -281,16 +284,20 @@ impl Front {
             charges,
             held: None,
             waits: None,
-            silence: Silence::default(),
+            silence: RequestStallTimer::default(),
         });
         if is_about_entries {
             let response = Box::pin(entries::answer(gate, has_tls, request)).await;
-            return response.map(|body| tonic::body::Body::new(unsent.watch(Budget::Reads, body)));
+            return response
+                .map(|body| tonic::body::Body::new(unsent.watch(BudgetKind::Reads, body)));
         }
         let answered = tower::Service::call(&mut routes, request).await;
         let (mut parts, body) = answered.unwrap_or_else(|never| match never {}).into_parts();
-        let budget = parts.extensions.remove::<Budget>().unwrap_or(Budget::Reads);
-        let body = match parts.extensions.remove::<Charges>() {
+        let budget = parts
+            .extensions
+            .remove::<BudgetKind>()
+            .unwrap_or(BudgetKind::Reads);
+        let body = match parts.extensions.remove::<CallCharges>() {
             Some(charges) => {
                 tonic::body::Body::new(unsent.watch(budget, ChargedAnswer { body, charges }))
             }
@@ -311,7 +318,7 @@ fn refuse(why: &str) {
 async fn handshake(
     tls: Arc<Reloading<rustls::ServerConfig>>,
     io: BoxedIo,
-) -> Result<(BoxedIo, Caller), BoxError> {
+) -> Result<(BoxedIo, CallerIdentity), BoxError> {
     let config = tls.for_connection().await;
     let accept = tokio_rustls::TlsAcceptor::from(config).accept(ReadAhead::new(io));
     let stream = tokio::time::timeout(LONG_DEADLINE, accept).await??;
@@ -320,16 +327,16 @@ async fn handshake(
         let certificate = connection
             .peer_certificates()
             .and_then(|chain| chain.first());
-        Caller::of_certificate(certificate.ok_or("no certificate was shown")?)?
+        CallerIdentity::of_certificate(certificate.ok_or("no certificate was shown")?)?
     };
     Ok((Box::new(stream), caller))
 }
 
-/// Runs the tasks of one connection under the fair scheduling of its client ([`Client::run`]).
+/// Runs the tasks of one connection under the fair scheduling of its client ([`ClientAccount::run`]).
 /// These tasks are the connection itself, and hyper's task for each call.
 #[derive(Clone)]
 struct Executor {
-    client: Arc<Client>,
+    client: Arc<ClientAccount>,
     /// Set once another node has made a call on this connection. From then on the connection's
     /// tasks do not wait for the turns of clients. The caller's name alone does not set the flag,
     /// because without TLS every caller passes as a node.
@@ -383,12 +390,12 @@ fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
 /// A request's body with backpressure: it is read only as far as its client's budget allows.
 struct BudgetedBody<B> {
     body: B,
-    client: Arc<Client>,
-    charges: Charges,
+    client: Arc<ClientAccount>,
+    charges: CallCharges,
     /// A frame that was read, but is not charged yet.
     held: Option<Frame<Bytes>>,
-    waits: Option<BoxFuture<'static, Option<Charge>>>,
-    silence: Silence,
+    waits: Option<BoxFuture<'static, Option<MemoryCharge>>>,
+    silence: RequestStallTimer,
 }
 
 impl<B> BudgetedBody<B> {
@@ -425,13 +432,13 @@ where
             };
             self.silence.on_received();
             let bytes = frame.data_ref().map_or(0, Bytes::len);
-            match self.client.try_charge(Budget::Requests, bytes) {
+            match self.client.try_charge(BudgetKind::Requests, bytes) {
                 Some(charge) => {
                     self.charges.add(charge);
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 None => {
-                    let charged = self.client.clone().charge(Budget::Requests, bytes);
+                    let charged = self.client.clone().charge(BudgetKind::Requests, bytes);
                     let charged = tokio::time::timeout(BUDGET_TIMEOUT, charged);
                     (self.held, self.waits) = (Some(frame), Some(charged.map(Result::ok).boxed()));
                 }
@@ -471,7 +478,7 @@ where
 /// flow control.
 struct ChargedAnswer<B> {
     body: B,
-    charges: Charges,
+    charges: CallCharges,
 }
 
 impl<B> hyper::body::Body for ChargedAnswer<B>
@@ -511,34 +518,34 @@ mod tests {
 
     use super::*;
     use crate::api::clients::one_client;
-    use crate::process::health::Health;
+    use crate::process::health::HealthRegistry;
     use crate::view::live::LiveView;
 
     /// A front that serves only pages, and allows four handshakes at once.
-    fn front(tls: Option<Arc<Reloading<rustls::ServerConfig>>>) -> Front {
+    fn front(tls: Option<Arc<Reloading<rustls::ServerConfig>>>) -> NodeFrontend {
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let cluster = Cluster::new(["127.0.0.1:1"], connector, ClientSettings::default()).unwrap();
-        Front {
+        NodeFrontend {
             routes: None,
-            pages: Pages {
-                health: Health::default(),
+            pages: NodePages {
+                health: HealthRegistry::default(),
                 metrics: crate::process::metrics::handle(),
                 live_view: LiveView::new(cluster.admin()),
                 hosts: Default::default(),
                 gate: None,
-                rules: Rules::open(None),
+                rules: AccessRules::open(None),
             },
             tls,
             clients: Arc::default(),
             handshakes: Arc::new(PendingHandshakes::new(4)),
             unverified: Arc::default(),
-            rules: Rules::open(Some(Vec::new())),
+            rules: AccessRules::open(Some(Vec::new())),
         }
     }
 
-    fn connect(front: &Front, graceful: &GracefulShutdown) -> DuplexStream {
+    fn connect(front: &NodeFrontend, graceful: &GracefulShutdown) -> DuplexStream {
         let (client, server) = tokio::io::duplex(1 << 16);
-        let accepted = Accepted {
+        let accepted = AcceptedConnection {
             io: Box::new(server),
             address: ([10, 0, 0, 1], 1).into(),
             has_tls: false,
@@ -624,28 +631,30 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_is_read_only_as_its_clients_budget_allows() {
         let client = one_client();
-        let charges = Charges::default();
+        let charges = CallCharges::default();
         let request = || BudgetedBody {
             body: Full::new(Bytes::from_static(b"message")),
             client: client.clone(),
             charges: charges.clone(),
             held: None,
             waits: None,
-            silence: Silence::default(),
+            silence: RequestStallTimer::default(),
         };
-        let all = client.try_charge(Budget::Requests, usize::MAX).unwrap();
+        let all = client.try_charge(BudgetKind::Requests, usize::MAX).unwrap();
         let mut waiting = request();
         let mut read = std::pin::pin!(waiting.frame());
         assert!(futures::poll!(&mut read).is_pending());
         drop(all);
         assert_eq!(read.await.unwrap().unwrap().into_data().unwrap(), "message");
         assert!(
-            client.try_charge(Budget::Requests, usize::MAX).is_none(),
+            client
+                .try_charge(BudgetKind::Requests, usize::MAX)
+                .is_none(),
             "the message must be charged"
         );
         drop(charges.take());
 
-        let _all = client.try_charge(Budget::Requests, usize::MAX).unwrap();
+        let _all = client.try_charge(BudgetKind::Requests, usize::MAX).unwrap();
         let refused = request().frame().await.unwrap().unwrap_err();
         assert!(
             refused.to_string().contains("hold all the memory"),
@@ -662,16 +671,16 @@ mod tests {
         let mut request = BudgetedBody {
             body: http_body_util::StreamBody::new(frames),
             client: client.clone(),
-            charges: Charges::default(),
+            charges: CallCharges::default(),
             held: None,
             waits: None,
-            silence: Silence::default(),
+            silence: RequestStallTimer::default(),
         };
         request.frame().await.unwrap().unwrap();
         let alone = tokio::time::timeout(10 * BUDGET_TIMEOUT, request.frame()).await;
         assert!(alone.is_err());
 
-        let mut waits = std::pin::pin!(client.clone().charge(Budget::Requests, usize::MAX));
+        let mut waits = std::pin::pin!(client.clone().charge(BudgetKind::Requests, usize::MAX));
         assert!(futures::poll!(&mut waits).is_pending());
         let read = tokio::time::timeout(BUDGET_TIMEOUT, request.frame()).await;
         let refused = read.unwrap().unwrap().unwrap_err();
@@ -683,8 +692,8 @@ mod tests {
     #[tokio::test]
     async fn an_answer_is_charged_until_its_bytes_are_sent() {
         let client = one_client();
-        let charges = Charges::default();
-        charges.add(client.try_charge(Budget::Reads, usize::MAX).unwrap());
+        let charges = CallCharges::default();
+        charges.add(client.try_charge(BudgetKind::Reads, usize::MAX).unwrap());
         let mut answer = ChargedAnswer {
             body: Full::new(Bytes::from_static(b"message")),
             charges,
@@ -693,10 +702,10 @@ mod tests {
         assert_eq!(unsent, "message");
         drop(answer);
         assert!(
-            client.try_charge(Budget::Reads, 1).is_none(),
+            client.try_charge(BudgetKind::Reads, 1).is_none(),
             "unsent bytes must stay charged"
         );
         drop(unsent);
-        assert!(client.try_charge(Budget::Reads, usize::MAX).is_some());
+        assert!(client.try_charge(BudgetKind::Reads, usize::MAX).is_some());
     }
 }

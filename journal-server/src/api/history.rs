@@ -9,9 +9,9 @@ use tonic::{Request, Response, Status};
 
 use super::ServiceContext;
 use super::journal::run_out;
-use crate::api::clients::{Budget, Charges, Client};
-use crate::api::rules::Action;
-use crate::journal::{Group, Run};
+use crate::api::clients::{BudgetKind, CallCharges, ClientAccount};
+use crate::api::rules::AccessAction;
+use crate::journal::{CommittedRun, RaftGroup};
 use crate::node::reach;
 use crate::raft::terms::checksum;
 
@@ -20,7 +20,7 @@ pub(super) async fn describe(
     request: Request<wire::DescribeHistoryRequest>,
 ) -> Result<Response<wire::HeldHistory>, Status> {
     let (_, extensions, request) = request.into_parts();
-    let journal = context.group(&extensions, Action::Read, request.journal_id)?;
+    let journal = context.group(&extensions, AccessAction::Read, request.journal_id)?;
     let held = reach::describe(&context.groups, &journal).await;
     Ok(Response::new(held.unwrap_or_default()))
 }
@@ -30,15 +30,15 @@ pub(super) async fn read(
     request: Request<wire::ReadHistoryRequest>,
 ) -> Result<Response<wire::TailReply>, Status> {
     let (_, extensions, request) = request.into_parts();
-    let journal = context.group(&extensions, Action::Read, request.journal_id)?;
+    let journal = context.group(&extensions, AccessAction::Read, request.journal_id)?;
     if let Some(mark) = request.mark {
         journal.find_mark(mark.into(), false).await?;
     }
     // Backpressure: the answer counts against the client's memory budget until it is sent.
     let max_bytes = journal.limits().tail_run_bytes;
-    let charges = Charges::default();
-    if let Some(client) = extensions.get::<Arc<Client>>().cloned() {
-        charges.add(client.charge(Budget::Reads, max_bytes).await);
+    let charges = CallCharges::default();
+    if let Some(client) = extensions.get::<Arc<ClientAccount>>().cloned() {
+        charges.add(client.charge(BudgetKind::Reads, max_bytes).await);
     }
     let checkpoint = Some(request.checkpoint_id).filter(|id| *id != 0);
     let positions = request.from..request.to;
@@ -64,7 +64,7 @@ pub(super) async fn read(
 
 /// Makes a run of the entries of the first term, as a tail stream does. Only the journal's own
 /// entries have a mark, and the pieces of a checkpoint have none.
-fn run_of(journal: &Group, mut entries: Vec<LogEntry>, has_mark: bool) -> Option<Run> {
+fn run_of(journal: &RaftGroup, mut entries: Vec<LogEntry>, has_mark: bool) -> Option<CommittedRun> {
     let first = entries.first()?.id;
     entries.retain(|entry| entry.id.term == first.term);
     let last = entries.last()?;
@@ -75,7 +75,7 @@ fn run_of(journal: &Group, mut entries: Vec<LogEntry>, has_mark: bool) -> Option
         ..mark
     });
     entries.retain(LogEntry::is_from_client);
-    Some(Run {
+    Some(CommittedRun {
         from: first.position,
         to,
         entries,

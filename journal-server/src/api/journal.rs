@@ -11,10 +11,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     ServiceContext, ServiceGate, append, caller, checkpoints, denied, journal_info, status_of,
 };
-use crate::api::clients::{Budget, Charge, Charges, Client};
-use crate::api::readers::Reader;
-use crate::api::rules::{Action, Permission};
-use crate::journal::{Group, Run, TailCursor, TailEnd};
+use crate::api::clients::{BudgetKind, CallCharges, ClientAccount, MemoryCharge};
+use crate::api::readers::TailReader;
+use crate::api::rules::{AccessAction, StreamPermission};
+use crate::journal::{CommittedRun, RaftGroup, TailCursor, TailEnd};
 use crate::raft::{ConfirmedTail, writers_out};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{JournalRecord, TrimPolicy};
@@ -45,11 +45,11 @@ impl journal_server::Journal for JournalService {
         let (group, permission) =
             self.0
                 .open()?
-                .group_for_stream(&extensions, Action::Append, id)?;
+                .group_for_stream(&extensions, AccessAction::Append, id)?;
         if let Some(mark) = first.mark {
             group.find_mark(mark.into(), false).await?;
         }
-        let charges = extensions.get::<Charges>().cloned().unwrap_or_default();
+        let charges = extensions.get::<CallCharges>().cloned().unwrap_or_default();
         let writer = caller(&extensions).writer();
         let may_copy = self.0.open()?.may_copy(caller(&extensions), id);
         let replies = append::serve(
@@ -65,11 +65,11 @@ impl journal_server::Journal for JournalService {
         let (_, extensions, request) = request.into_parts();
         let context = self.0.open()?;
         let (group, permission) =
-            context.group_for_stream(&extensions, Action::Read, request.journal_id)?;
+            context.group_for_stream(&extensions, AccessAction::Read, request.journal_id)?;
         let name = extensions
             .get()
-            .map_or("", |client: &Arc<Client>| client.name());
-        let charges = Charges::default();
+            .map_or("", |client: &Arc<ClientAccount>| client.name());
+        let charges = CallCharges::default();
         let reading = Reading {
             reader: context
                 .readers
@@ -84,7 +84,7 @@ impl journal_server::Journal for JournalService {
         response.extensions_mut().insert(charges);
         response
             .extensions_mut()
-            .insert(Budget::of_runs(group.intake()));
+            .insert(BudgetKind::of_runs(group.intake()));
         Ok(response)
     }
 
@@ -101,7 +101,7 @@ impl journal_server::Journal for JournalService {
         } else {
             self.0
                 .open()?
-                .group(&extensions, Action::Read, request.journal_id)?
+                .group(&extensions, AccessAction::Read, request.journal_id)?
         };
         let confirmed @ ConfirmedTail { start, tail, term } = if request.no_wait {
             group.check_tail_without_waiting().await?
@@ -129,7 +129,7 @@ impl journal_server::Journal for JournalService {
         let group = self
             .0
             .open()?
-            .group(&extensions, Action::Trim, request.journal_id)?;
+            .group(&extensions, AccessAction::Trim, request.journal_id)?;
         let record = self
             .0
             .open()?
@@ -150,7 +150,7 @@ impl journal_server::Journal for JournalService {
     ) -> Result<Response<wire::CloseReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let context = self.0.open()?;
-        let group = context.group(&extensions, Action::Administer, request.journal_id)?;
+        let group = context.group(&extensions, AccessAction::Administer, request.journal_id)?;
         // A checkpoint is not closed, because its readers expect it to stay as it was registered.
         let is_named = |it: &JournalRecord| it.checkpoint.is_none();
         if !context
@@ -227,13 +227,13 @@ fn why_not_trimmable(record: &JournalRecord) -> Option<&'static str> {
     }
 }
 
-fn describe(context: &ServiceContext, group: &Arc<Group>) -> wire::DescribeReply {
+fn describe(context: &ServiceContext, group: &Arc<RaftGroup>) -> wire::DescribeReply {
     let progress = group.progress();
     let status = group.status();
     let record = context
         .groups
         .with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
-    let address = |(node, member): (u64, crate::state::Member)| wire::NodeAddress {
+    let address = |(node, member): (u64, crate::state::GroupMember)| wire::NodeAddress {
         node_id: node,
         address: member.address,
     };
@@ -254,15 +254,15 @@ fn describe(context: &ServiceContext, group: &Arc<Group>) -> wire::DescribeReply
 
 /// One tail stream.
 struct Reading {
-    reader: Reader,
+    reader: TailReader,
     cursor: TailCursor,
-    permission: Permission,
+    permission: StreamPermission,
     context: ServiceGate,
-    client: Option<Arc<Client>>,
+    client: Option<Arc<ClientAccount>>,
     /// Each run is charged to the client's memory budget until it is sent. This field holds the
     /// charge until the run is encoded. The response body then takes the charge out and attaches it
     /// to the encoded bytes.
-    charges: Charges,
+    charges: CallCharges,
 }
 
 /// Sends runs, and finally a message that says why the stream ends. A failure of this node ends the
@@ -310,15 +310,15 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
 /// charge for an entry.
 pub(super) async fn charged(
     cursor: &mut TailCursor,
-    client: Option<&Arc<Client>>,
+    client: Option<&Arc<ClientAccount>>,
     cost: fn(&LogEntry) -> usize,
-) -> Result<(Run, Option<Charge>), TailEnd> {
+) -> Result<(CommittedRun, Option<MemoryCharge>), TailEnd> {
     let run = cursor.next().await?;
     let Some(client) = client else {
         return Ok((run, None));
     };
     let bytes: usize = run.entries.iter().map(cost).sum();
-    let budget = Budget::of_runs(cursor.intake());
+    let budget = BudgetKind::of_runs(cursor.intake());
     if let Some(charge) = client.try_charge(budget, bytes) {
         return Ok((run, Some(charge)));
     }
@@ -345,7 +345,7 @@ fn reply(kind: tail_reply::Kind) -> wire::TailReply {
     wire::TailReply { kind: Some(kind) }
 }
 
-pub(super) fn run_out(run: Run) -> wire::TailRun {
+pub(super) fn run_out(run: CommittedRun) -> wire::TailRun {
     let mut writers = WriterTable::default();
     let entry = |entry: LogEntry| wire::TailEntry {
         position: entry.id.position,
@@ -370,11 +370,11 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::api::caller::Caller;
+    use crate::api::caller::CallerIdentity;
     use crate::api::clients::one_client;
-    use crate::api::readers::Readers;
-    use crate::api::rules::Rules;
-    use crate::journal::{Intake, test_group};
+    use crate::api::readers::TailReaders;
+    use crate::api::rules::AccessRules;
+    use crate::journal::{IntakePolicy, test_group};
 
     #[tokio::test]
     async fn runs_of_a_tail_are_charged_to_its_client() {
@@ -386,10 +386,10 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(run.entries.len(), 1);
-        assert!(client.try_charge(Budget::Reads, usize::MAX).is_none());
+        assert!(client.try_charge(BudgetKind::Reads, usize::MAX).is_none());
         drop(charge);
 
-        let all = client.try_charge(Budget::Reads, usize::MAX).unwrap();
+        let all = client.try_charge(BudgetKind::Reads, usize::MAX).unwrap();
         cursor.go_back(run.from);
         let mut waits = std::pin::pin!(charged(&mut cursor, Some(&client), LogEntry::weight));
         assert!(
@@ -404,12 +404,12 @@ mod tests {
     async fn an_adapters_tail_does_not_wait_for_other_readers() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, vec![7; 1000].into()).await;
-        group.set_intake(Intake::Entries {
+        group.set_intake(IntakePolicy::Entries {
             quota_bytes: 0,
             policy: TrimPolicy::Checkpointed,
         });
         let client = one_client();
-        let _unsent = client.try_charge(Budget::Reads, usize::MAX).unwrap();
+        let _unsent = client.try_charge(BudgetKind::Reads, usize::MAX).unwrap();
         let mut cursor = group.tail(1);
         let read = charged(&mut cursor, Some(&client), LogEntry::weight);
         let read = tokio::time::timeout(local_cluster::PATIENCE, read).await;
@@ -425,7 +425,7 @@ mod tests {
         let mut cursor = group.tail(1);
         let small = cursor.next().await.unwrap();
         cursor.go_back(small.from);
-        let all = client.try_charge(Budget::Reads, usize::MAX).unwrap();
+        let all = client.try_charge(BudgetKind::Reads, usize::MAX).unwrap();
         let mut waits = Box::pin(charged(&mut cursor, Some(&client), LogEntry::weight));
         assert!(futures::poll!(&mut waits).is_pending());
         test_group::append(&group, vec![8; 100_000].into()).await;
@@ -447,14 +447,14 @@ mod tests {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, vec![7; 1000].into()).await;
         let client = one_client();
-        let charges = Charges::default();
+        let charges = CallCharges::default();
         let (_context, context) = watch::channel(None);
         let (_removed, removed) = watch::channel(false);
         let reading = Reading {
-            reader: Readers::default().begin(1, "", 1),
+            reader: TailReaders::default().begin(1, "", 1),
             cursor: group.tail(1),
-            permission: Rules::open(None)
-                .permit(&Caller::Anonymous, Action::Read, "a")
+            permission: AccessRules::open(None)
+                .permit(&CallerIdentity::Anonymous, AccessAction::Read, "a")
                 .unwrap(),
             context: ServiceGate::new(context, removed),
             client: Some(client.clone()),
@@ -464,10 +464,10 @@ mod tests {
         runs.next().await.unwrap().unwrap();
         assert!(futures::poll!(runs.next()).is_pending());
         assert!(
-            client.try_charge(Budget::Reads, usize::MAX).is_none(),
+            client.try_charge(BudgetKind::Reads, usize::MAX).is_none(),
             "an unsent run must stay charged"
         );
         drop(charges.take());
-        assert!(client.try_charge(Budget::Reads, usize::MAX).is_some());
+        assert!(client.try_charge(BudgetKind::Reads, usize::MAX).is_some());
     }
 }

@@ -20,13 +20,13 @@ pub mod rules;
 mod stalls;
 mod standard;
 
-pub use archives::Archived;
+pub use archives::BestArchiveReport;
 pub use catalogue::CatalogueService;
 pub use cluster::ClusterService;
 pub use directory::stopped_journal;
 pub use journal::JournalService;
 pub use peer::PeerService;
-pub use retirement::{RetiredLogs, RetirementService};
+pub use retirement::{RetiredDirectories, RetirementService};
 pub use standard::add_standard_services;
 
 use std::collections::BTreeMap;
@@ -40,16 +40,18 @@ use tokio::sync::watch;
 use tonic::service::Interceptor;
 use tonic::{Extensions, Request, Status};
 
-use crate::api::caller::Caller;
-use crate::api::readers::Readers;
-use crate::api::rules::{Action, Permission, Rules};
+use crate::api::caller::CallerIdentity;
+use crate::api::readers::TailReaders;
+use crate::api::rules::{AccessAction, AccessRules, StreamPermission};
 use crate::identity::handshake;
-use crate::journal::Group;
-use crate::node::catalogue::Groups;
+use crate::journal::RaftGroup;
+use crate::node::catalogue::RaftGroups;
 use crate::process::metrics;
 use crate::raft::CommandError;
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{Checkpoint, JournalRecord, Registered, Stage, TrimPolicy, stem};
+use crate::state::{
+    CatalogueCheckpoint, JournalRecord, NameStage, RegisteredCheckpoint, TrimPolicy, stem,
+};
 
 /// Replaces the reason of a trouble for a caller that may not see all journals, because a reason
 /// can name any journal.
@@ -92,7 +94,7 @@ impl ServiceGate {
     }
 
     /// Removes from a node's status everything that the caller may not see.
-    pub fn limit(&self, status: &mut NodeStatus, caller: &Caller) {
+    pub fn limit(&self, status: &mut NodeStatus, caller: &CallerIdentity) {
         let context = self.context.borrow().clone();
         let shows_all = context
             .as_ref()
@@ -129,16 +131,16 @@ impl Interceptor for ServiceGate {
 /// What every service needs: the groups, their access rules, and their readers.
 #[derive(Clone)]
 pub struct ServiceContext {
-    pub groups: Arc<Groups>,
-    pub rules: Rules,
-    pub readers: Readers,
+    pub groups: Arc<RaftGroups>,
+    pub rules: AccessRules,
+    pub readers: TailReaders,
     /// By the name of the journal.
-    pub archives: Arc<Mutex<BTreeMap<String, Archived>>>,
+    pub archives: Arc<Mutex<BTreeMap<String, BestArchiveReport>>>,
 }
 
 /// The caller that sent the request.
-fn caller(extensions: &Extensions) -> &Caller {
-    extensions.get().unwrap_or(&Caller::Anonymous)
+fn caller(extensions: &Extensions) -> &CallerIdentity {
+    extensions.get().unwrap_or(&CallerIdentity::Anonymous)
 }
 
 /// Counts a denial, and turns it into the refusal that the caller gets.
@@ -165,7 +167,12 @@ fn show_only(status: &mut NodeStatus, shows_all: bool, shows: impl Fn(u64) -> bo
 
 impl ServiceContext {
     /// Refuses the action unless the rules permit it to the caller.
-    fn allow(&self, extensions: &Extensions, action: Action, journal: &str) -> Result<(), Refusal> {
+    fn allow(
+        &self,
+        extensions: &Extensions,
+        action: AccessAction,
+        journal: &str,
+    ) -> Result<(), Refusal> {
         self.rules
             .decide(caller(extensions), action, journal)
             .map_err(denied)
@@ -181,7 +188,7 @@ impl ServiceContext {
     /// Whether the caller may learn that the journal exists. Other nodes always may, because they
     /// collect the status of all nodes to show it to operators. A `false` only leaves the journal
     /// out of a list and refuses no request, so it is not counted in `journal_denied_total`.
-    fn shows(&self, caller: &Caller, id: u64) -> bool {
+    fn shows(&self, caller: &CallerIdentity, id: u64) -> bool {
         self.rules.is_certified_node(caller) || {
             let name = self.groups.name_for_rules(id);
             name.is_some_and(|name| self.rules.decide_any(caller, &name).is_ok())
@@ -192,21 +199,21 @@ impl ServiceContext {
     fn group(
         &self,
         extensions: &Extensions,
-        action: Action,
+        action: AccessAction,
         id: u64,
-    ) -> Result<Arc<Group>, Refusal> {
+    ) -> Result<Arc<RaftGroup>, Refusal> {
         self.allow(extensions, action, &self.name_for_rules(extensions, id)?)?;
         self.groups.get(id)
     }
 
-    /// Like `group`, but also returns the [`Permission`], so that a stream can recheck it while the
+    /// Like `group`, but also returns the [`StreamPermission`], so that a stream can recheck it while the
     /// stream is open.
     fn group_for_stream(
         &self,
         extensions: &Extensions,
-        action: Action,
+        action: AccessAction,
         id: u64,
-    ) -> Result<(Arc<Group>, Permission), Refusal> {
+    ) -> Result<(Arc<RaftGroup>, StreamPermission), Refusal> {
         let name = self.name_for_rules(extensions, id)?;
         let permission = self
             .rules
@@ -216,22 +223,25 @@ impl ServiceContext {
     }
 
     /// The group with this id, if the caller has at least one permission for it.
-    fn any_group(&self, extensions: &Extensions, id: u64) -> Result<Arc<Group>, Refusal> {
+    fn any_group(&self, extensions: &Extensions, id: u64) -> Result<Arc<RaftGroup>, Refusal> {
         self.allow_any(extensions, &self.name_for_rules(extensions, id)?)?;
         self.groups.get(id)
     }
 
     /// Whether the caller may set the time and the writer of entries. Only an administrator may,
     /// and only in a filling, because audit logs rely on both.
-    fn may_copy(&self, caller: &Caller, id: u64) -> bool {
+    fn may_copy(&self, caller: &CallerIdentity, id: u64) -> bool {
         self.groups.with_catalogue(|catalogue| {
             let name = catalogue.name_for_rules(id);
             catalogue
                 .journals
                 .get(&id)
-                .is_some_and(|record| record.stage == Stage::Filling)
-                && name
-                    .is_some_and(|name| self.rules.decide(caller, Action::Administer, name).is_ok())
+                .is_some_and(|record| record.stage == NameStage::Filling)
+                && name.is_some_and(|name| {
+                    self.rules
+                        .decide(caller, AccessAction::Administer, name)
+                        .is_ok()
+                })
         })
     }
 
@@ -282,9 +292,9 @@ fn journal_info(id: u64, record: Option<&JournalRecord>) -> wire::JournalInfo {
         TrimPolicy::Checkpointed => wire::TrimPolicy::Checkpointed,
     };
     let stage = match record.map(|record| record.stage) {
-        None | Some(Stage::Published) => wire::Stage::Published,
-        Some(Stage::Filling) => wire::Stage::Filling,
-        Some(Stage::Replaced) => wire::Stage::Replaced,
+        None | Some(NameStage::Published) => wire::Stage::Published,
+        Some(NameStage::Filling) => wire::Stage::Filling,
+        Some(NameStage::Replaced) => wire::Stage::Replaced,
     };
     let filled_from = record.and_then(|record| record.filled_from);
     wire::JournalInfo {
@@ -312,15 +322,15 @@ fn journal_info(id: u64, record: Option<&JournalRecord>) -> wire::JournalInfo {
 }
 
 /// The checkpoints of a journal, with their sizes on this node's disk.
-fn checkpoints(groups: &Groups, journal: &Group) -> Vec<wire::Checkpoint> {
-    let checkpoints: Vec<(u64, Checkpoint)> = groups.with_catalogue(|catalogue| {
+fn checkpoints(groups: &RaftGroups, journal: &RaftGroup) -> Vec<wire::Checkpoint> {
+    let checkpoints: Vec<(u64, CatalogueCheckpoint)> = groups.with_catalogue(|catalogue| {
         catalogue
             .checkpoints(journal.id())
             .map(|(id, checkpoint)| (id, checkpoint.clone()))
             .collect()
     });
     let log = journal.replica().log();
-    let checkpoint = |(id, it): (u64, Checkpoint)| wire::Checkpoint {
+    let checkpoint = |(id, it): (u64, CatalogueCheckpoint)| wire::Checkpoint {
         disk_bytes: groups
             .get(id)
             .map_or(0, |group| group.replica().log().written_bytes()),
@@ -330,8 +340,12 @@ fn checkpoints(groups: &Groups, journal: &Group) -> Vec<wire::Checkpoint> {
 }
 
 /// `log` is that of the journal that the checkpoint belongs to.
-fn checkpoint_out(id: u64, checkpoint: &Checkpoint, log: &journal_log::Log) -> wire::Checkpoint {
-    let registered = |it: Registered| wire::RegisteredCheckpoint {
+fn checkpoint_out(
+    id: u64,
+    checkpoint: &CatalogueCheckpoint,
+    log: &journal_log::Log,
+) -> wire::Checkpoint {
+    let registered = |it: RegisteredCheckpoint| wire::RegisteredCheckpoint {
         position: it.position,
         end: it.end,
         bytes: it.bytes,

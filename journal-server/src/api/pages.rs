@@ -12,17 +12,17 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
 use tonic::body::Body;
 
-use crate::api::caller::Caller;
-use crate::api::rules::Rules;
+use crate::api::caller::CallerIdentity;
+use crate::api::rules::AccessRules;
 use crate::api::{REASON_HIDDEN, ServiceGate};
-use crate::process::health::{Health, Line};
+use crate::process::health::{HealthLine, HealthRegistry};
 use crate::view::hosts::PageHosts;
 use crate::view::live::{LiveView, PAGE_POLICY, page_with};
 
 /// Everything that the pages show.
 #[derive(Clone)]
-pub struct Pages {
-    pub health: Health,
+pub struct NodePages {
+    pub health: HealthRegistry,
     pub metrics: PrometheusHandle,
     pub live_view: LiveView,
     pub hosts: PageHosts,
@@ -30,7 +30,7 @@ pub struct Pages {
     pub gate: Option<ServiceGate>,
     /// Decides which callers get the metrics and the reasons of troubles. Both can name any
     /// journal.
-    pub rules: Rules,
+    pub rules: AccessRules,
 }
 
 /// Whether the request is a gRPC call, to be answered by a service. HTTP/1.1 does not count,
@@ -45,14 +45,14 @@ pub fn is_grpc<B>(request: &Request<B>) -> bool {
 #[derive(Serialize)]
 struct Report {
     ok: bool,
-    checks: Vec<Line>,
+    checks: Vec<HealthLine>,
 }
 
-impl Pages {
+impl NodePages {
     pub async fn answer<B>(
         &self,
         request: &Request<B>,
-        caller: &Caller,
+        caller: &CallerIdentity,
         has_tls: bool,
     ) -> Response<Body> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
@@ -108,7 +108,7 @@ impl Pages {
         request: &Request<B>,
         shows_all: bool,
         what: &str,
-        passes: fn(&Line) -> bool,
+        passes: fn(&HealthLine) -> bool,
     ) -> Response<Body> {
         let mut checks = self.health.report();
         if !shows_all {
@@ -183,27 +183,29 @@ mod tests {
 
     use super::*;
 
-    fn pages() -> Pages {
+    fn pages() -> NodePages {
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let cluster = Cluster::new(["127.0.0.1:1"], connector, ClientSettings::default()).unwrap();
-        let health = Health::default();
+        let health = HealthRegistry::default();
         let metrics = crate::process::metrics::handle();
-        Pages {
+        NodePages {
             health,
             metrics,
             live_view: LiveView::new(cluster.admin()),
             hosts: PageHosts::default(),
             gate: None,
-            rules: Rules::open(None),
+            rules: AccessRules::open(None),
         }
     }
 
-    async fn get(pages: &Pages, path: &str, accept: &str) -> (StatusCode, String) {
+    async fn get(pages: &NodePages, path: &str, accept: &str) -> (StatusCode, String) {
         let request = Request::get(path)
             .header(header::ACCEPT, accept)
             .body(())
             .unwrap();
-        let response = pages.answer(&request, &Caller::Anonymous, false).await;
+        let response = pages
+            .answer(&request, &CallerIdentity::Anonymous, false)
+            .await;
         let status = response.status();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         (status, String::from_utf8(body.to_vec()).unwrap())
@@ -241,8 +243,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_page_names_a_journal_to_a_caller_without_rules() {
-        let pages = Pages {
-            rules: Rules::parse("rules".as_ref(), "", None).unwrap(),
+        let pages = NodePages {
+            rules: AccessRules::parse("rules".as_ref(), "", None).unwrap(),
             ..pages()
         };
         let check = pages.health.check("entries of kubernetes");
@@ -268,7 +270,7 @@ mod tests {
         let post = Request::post("/livez").body(()).unwrap();
         assert_eq!(
             pages
-                .answer(&post, &Caller::Anonymous, false)
+                .answer(&post, &CallerIdentity::Anonymous, false)
                 .await
                 .status(),
             StatusCode::METHOD_NOT_ALLOWED

@@ -12,17 +12,17 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::{ServiceContext, ServiceGate, denied};
-use crate::api::caller::Caller;
-use crate::api::rules::Rules;
-use crate::identity::Identity;
-use crate::identity::handshake::Handshake;
-use crate::journal::Admission;
-use crate::journal::repair::registry::{Answer, Repairs};
-use crate::node::Node;
-use crate::node::retirement::Retirement;
+use crate::api::caller::CallerIdentity;
+use crate::api::rules::AccessRules;
+use crate::identity::NodeIdentity;
+use crate::identity::handshake::PeerHandshake;
+use crate::journal::NodeAdmission;
+use crate::journal::repair::registry::{RepairAnswer, RepairRegistry};
+use crate::node::LocalNode;
+use crate::node::retirement::NodeRetirement;
 use crate::process::disk::DiskHealth;
-use crate::process::offload::Offload;
-use crate::raft::{Malformed, RequestError, log_entry_out, writers_out};
+use crate::process::offload::BlockingOffload;
+use crate::raft::{MalformedMessage, RequestError, log_entry_out, writers_out};
 use crate::refusal::{Refusal, RefusalReason};
 use crate::state;
 use journal_log::WriterTable;
@@ -42,12 +42,12 @@ const CONTROL_CONCURRENCY: usize = 512;
 #[derive(Clone)]
 pub struct PeerService {
     pub context: ServiceGate,
-    pub identity: Identity,
-    pub rules: Rules,
-    pub node: Arc<Node>,
-    pub repairs: Arc<Repairs>,
-    pub retirement: Arc<Retirement>,
-    pub offload: Offload,
+    pub identity: NodeIdentity,
+    pub rules: AccessRules,
+    pub node: Arc<LocalNode>,
+    pub repairs: Arc<RepairRegistry>,
+    pub retirement: Arc<NodeRetirement>,
+    pub offload: BlockingOffload,
 }
 
 impl PeerService {
@@ -57,12 +57,14 @@ impl PeerService {
         extensions: &Extensions,
     ) -> Result<(NodeId, ServiceContext), Status> {
         self.admit_node(extensions)?;
-        let from = Handshake::check(metadata, &self.identity)?;
+        let from = PeerHandshake::check(metadata, &self.identity)?;
         Ok((from, self.context.open_to_nodes()?))
     }
 
     fn admit_node(&self, extensions: &Extensions) -> Result<(), Status> {
-        let caller = extensions.get::<Caller>().unwrap_or(&Caller::Anonymous);
+        let caller = extensions
+            .get::<CallerIdentity>()
+            .unwrap_or(&CallerIdentity::Anonymous);
         Ok(self.rules.decide_node(caller).map_err(denied)?)
     }
 }
@@ -106,7 +108,7 @@ impl peer_server::Peer for PeerService {
             async move {
                 let kind = match request.kind {
                     Some(kind) => service.control_one(&context, from, kind).await,
-                    None => Err(Malformed("the request is empty".to_owned()).into()),
+                    None => Err(MalformedMessage("the request is empty".to_owned()).into()),
                 };
                 let failed = |error: RequestError| control_reply::Kind::Failed(error.to_string());
                 let kind = Some(kind.unwrap_or_else(failed));
@@ -145,7 +147,7 @@ impl peer_server::Peer for PeerService {
         // entries to repair its log, and must get an answer even if this node cannot start its
         // groups because it is damaged, too.
         self.admit_node(request.extensions())?;
-        Handshake::check(request.metadata(), &self.identity)?;
+        PeerHandshake::check(request.metadata(), &self.identity)?;
         let wire::FetchRequest { group_id, from, to } = request.into_inner();
         let answer = self
             .repairs
@@ -292,7 +294,7 @@ where
     })
 }
 
-fn answer_out(answer: Answer) -> wire::FetchReply {
+fn answer_out(answer: RepairAnswer) -> wire::FetchReply {
     let mut writers = WriterTable::default();
     let entries = answer
         .entries

@@ -9,17 +9,17 @@ use proto::journal as wire;
 
 /// All tail streams of a node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Readers(Arc<Mutex<BTreeMap<u64, wire::Reader>>>);
+pub struct TailReaders(Arc<Mutex<BTreeMap<u64, wire::Reader>>>);
 
 /// One tail stream. Removed from the list when this is dropped.
 #[derive(Debug)]
-pub struct Reader {
-    readers: Readers,
+pub struct TailReader {
+    readers: TailReaders,
     number: u64,
 }
 
-impl Readers {
-    pub fn begin(&self, journal_id: u64, name: &str, next: u64) -> Reader {
+impl TailReaders {
+    pub fn begin(&self, journal_id: u64, name: &str, next: u64) -> TailReader {
         let mut readers = self.0.lock();
         let number = readers.last_key_value().map_or(0, |(last, _)| last + 1);
         readers.insert(
@@ -30,7 +30,7 @@ impl Readers {
                 next,
             },
         );
-        Reader {
+        TailReader {
             readers: self.clone(),
             number,
         }
@@ -41,7 +41,7 @@ impl Readers {
     }
 }
 
-impl Reader {
+impl TailReader {
     /// Records that all entries below `next` were sent to the reader.
     pub fn sent(&self, next: u64) {
         if let Some(reader) = self.readers.0.lock().get_mut(&self.number) {
@@ -50,7 +50,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for TailReader {
     fn drop(&mut self) {
         self.readers.0.lock().remove(&self.number);
     }

@@ -1,4 +1,4 @@
-//! The gRPC service `Retirement`: retires this node, and serves its logs to their very end, retired
+//! The gRPC service `NodeRetirement`: retires this node, and serves its logs to their very end, retired
 //! or not.
 //!
 //! No other service shows these ends, because they hold entries that may never have been committed.
@@ -14,13 +14,13 @@ use proto::journal::{self as wire, retirement_server};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::directory::Directory;
+use super::directory::OpenDataDirectory;
 use super::{caller, denied};
-use crate::api::clients::{Budget, Charges, Client};
-use crate::api::rules::{Action, Rules};
+use crate::api::clients::{BudgetKind, CallCharges, ClientAccount};
+use crate::api::rules::{AccessAction, AccessRules};
 use crate::identity::retired;
-use crate::node::retirement::Retirement;
-use crate::process::env::{BlockingMode, Env};
+use crate::node::retirement::NodeRetirement;
+use crate::process::env::{BlockingMode, NodeEnv};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::stopped::WINDOW_BYTES;
 
@@ -30,9 +30,9 @@ const IDLE: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub struct RetirementService {
-    pub retirement: Arc<Retirement>,
-    pub logs: Arc<RetiredLogs>,
-    pub rules: Rules,
+    pub retirement: Arc<NodeRetirement>,
+    pub logs: Arc<RetiredDirectories>,
+    pub rules: AccessRules,
 }
 
 impl RetirementService {
@@ -48,7 +48,7 @@ impl RetirementService {
     async fn with<T: Send + 'static>(
         &self,
         name: String,
-        work: impl FnOnce(&mut Directory) -> Result<T, Status> + Send + 'static,
+        work: impl FnOnce(&mut OpenDataDirectory) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let is_own = self
             .retirement
@@ -64,7 +64,7 @@ impl RetirementService {
             .ok_or_else(|| Refusal::new(RefusalReason::Invalid, "its logs are not open"))?;
         self.logs
             .env
-            .blocking(move || work(&mut Directory::running(groups)))
+            .blocking(move || work(&mut OpenDataDirectory::running(groups)))
             .await
     }
 }
@@ -77,7 +77,11 @@ impl retirement_server::Retirement for RetirementService {
     ) -> Result<Response<wire::RetireReply>, Status> {
         let (_, extensions, wire::RetireRequest { cluster_id, gone }) = request.into_parts();
         self.rules
-            .decide(caller(&extensions), Action::Administer, JournalName::SYSTEM)
+            .decide(
+                caller(&extensions),
+                AccessAction::Administer,
+                JournalName::SYSTEM,
+            )
             .map_err(denied)?;
         if self.retirement.belongs_to(&cluster_id) {
             self.retirement.on_request(&cluster_id, gone).await?;
@@ -110,10 +114,12 @@ impl retirement_server::Retirement for RetirementService {
             request.into_parts();
         let rules = self.rules.clone();
         let caller = caller(&extensions).clone();
-        rules.decide(&caller, Action::Read, &name).map_err(denied)?;
-        let describe = move |open: &mut Directory| {
+        rules
+            .decide(&caller, AccessAction::Read, &name)
+            .map_err(denied)?;
+        let describe = move |open: &mut OpenDataDirectory| {
             open.describe(&name, |other| {
-                rules.decide(&caller, Action::Read, other).is_ok()
+                rules.decide(&caller, AccessAction::Read, other).is_ok()
             })
         };
         self.with(directory, describe).await.map(Response::new)
@@ -135,17 +141,17 @@ impl retirement_server::Retirement for RetirementService {
         let rules = self.rules.clone();
         let caller = caller(&extensions).clone();
         // Backpressure: the answer counts against the client's memory budget until it is sent.
-        let charges = Charges::default();
-        if let Some(client) = extensions.get::<Arc<Client>>().cloned() {
-            charges.add(client.charge(Budget::Reads, WINDOW_BYTES).await);
+        let charges = CallCharges::default();
+        if let Some(client) = extensions.get::<Arc<ClientAccount>>().cloned() {
+            charges.add(client.charge(BudgetKind::Reads, WINDOW_BYTES).await);
         }
-        let read = move |open: &mut Directory| {
+        let read = move |open: &mut OpenDataDirectory| {
             let name = open
                 .catalogue
                 .name_for_rules(journal_id)
                 .ok_or_else(|| refusal::no_such_journal(journal_id))?;
             rules
-                .decide(&caller, Action::Read, name)
+                .decide(&caller, AccessAction::Read, name)
                 .map_err(|_| denied(rules.deny_id(&caller, journal_id)))?;
             open.read(journal_id, from)
         };
@@ -156,18 +162,18 @@ impl retirement_server::Retirement for RetirementService {
 }
 
 /// The retired directories of this node.
-pub struct RetiredLogs {
-    env: Env,
+pub struct RetiredDirectories {
+    env: NodeEnv,
     data_dir: PathBuf,
     listed: parking_lot::Mutex<Vec<wire::RetiredDirectory>>,
     /// By name. Locked during each use, because opening a log writes to it, and so must not happen
     /// twice at once.
-    open: Arc<tokio::sync::Mutex<BTreeMap<String, (Directory, Instant)>>>,
+    open: Arc<tokio::sync::Mutex<BTreeMap<String, (OpenDataDirectory, Instant)>>>,
 }
 
-impl RetiredLogs {
-    pub async fn find(env: Env, data_dir: &Path) -> std::io::Result<Arc<RetiredLogs>> {
-        let logs = RetiredLogs {
+impl RetiredDirectories {
+    pub async fn find(env: NodeEnv, data_dir: &Path) -> std::io::Result<Arc<RetiredDirectories>> {
+        let logs = RetiredDirectories {
             env,
             data_dir: data_dir.to_owned(),
             listed: Default::default(),
@@ -206,7 +212,7 @@ impl RetiredLogs {
         &self,
         name: String,
         is_own: bool,
-        work: impl FnOnce(&mut Directory) -> Result<T, Status> + Send + 'static,
+        work: impl FnOnce(&mut OpenDataDirectory) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         // This also keeps a name such as `..` from reaching the logs of the running node.
         if !is_own && !self.listed().iter().any(|directory| directory.name == name) {
@@ -228,9 +234,10 @@ impl RetiredLogs {
         let work = move || {
             let (directory, used) = match open.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => {
-                    entry.insert((Directory::stopped(fs, &path, locks)?, Instant::now()))
-                }
+                Entry::Vacant(entry) => entry.insert((
+                    OpenDataDirectory::stopped(fs, &path, locks)?,
+                    Instant::now(),
+                )),
             };
             let result = work(directory);
             *used = Instant::now();

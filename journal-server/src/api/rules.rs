@@ -24,12 +24,12 @@ use journal_client::tls::matches;
 use proto::JournalName;
 use serde::Deserialize;
 
-use crate::api::caller::Caller;
+use crate::api::caller::CallerIdentity;
 
 /// An action that a caller needs permission for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub enum AccessAction {
     Append,
     Read,
     Trim,
@@ -38,23 +38,23 @@ pub enum Action {
     Administer,
 }
 
-impl fmt::Display for Action {
+impl fmt::Display for AccessAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Action::Append => "append to",
-            Action::Read => "read",
-            Action::Trim => "trim",
-            Action::Administer => "administer",
+            AccessAction::Append => "append to",
+            AccessAction::Read => "read",
+            AccessAction::Trim => "trim",
+            AccessAction::Administer => "administer",
         })
     }
 }
 
-impl Action {
-    pub const ALL: [Action; 4] = [
-        Action::Append,
-        Action::Read,
-        Action::Trim,
-        Action::Administer,
+impl AccessAction {
+    pub const ALL: [AccessAction; 4] = [
+        AccessAction::Append,
+        AccessAction::Read,
+        AccessAction::Trim,
+        AccessAction::Administer,
     ];
 }
 
@@ -65,7 +65,7 @@ pub struct AccessDenied(String);
 
 /// The rules in force, shared by all requests.
 #[derive(Debug, Clone)]
-pub struct Rules {
+pub struct AccessRules {
     source: Option<Arc<PathBuf>>,
     table: Arc<ArcSwap<Table>>,
     /// A caller counts as a node if a name in its certificate matches one of these patterns. `None`
@@ -73,10 +73,10 @@ pub struct Rules {
     peer_names: Arc<Option<Vec<String>>>,
 }
 
-impl Rules {
-    /// Permits every action to every caller. Only [`Rules::decide_node`] can still refuse.
-    pub fn open(peer_names: Option<Vec<String>>) -> Rules {
-        Rules {
+impl AccessRules {
+    /// Permits every action to every caller. Only [`AccessRules::decide_node`] can still refuse.
+    pub fn open(peer_names: Option<Vec<String>>) -> AccessRules {
+        AccessRules {
             source: None,
             table: Arc::new(ArcSwap::from_pointee(Table::Open)),
             peer_names: Arc::new(peer_names),
@@ -88,9 +88,9 @@ impl Rules {
         path: &Path,
         text: &str,
         peer_names: Option<Vec<String>>,
-    ) -> Result<Rules, String> {
+    ) -> Result<AccessRules, String> {
         let table = Table::parse(path, text)?;
-        Ok(Rules {
+        Ok(AccessRules {
             source: Some(Arc::new(path.to_owned())),
             table: Arc::new(ArcSwap::from_pointee(table)),
             peer_names: Arc::new(peer_names),
@@ -106,8 +106,8 @@ impl Rules {
     /// Whether the caller may do this to the journal of this name.
     pub fn decide(
         &self,
-        caller: &Caller,
-        action: Action,
+        caller: &CallerIdentity,
+        action: AccessAction,
         journal: &str,
     ) -> Result<(), AccessDenied> {
         if self.table.load().permits(caller, action, journal) {
@@ -121,17 +121,17 @@ impl Rules {
         }
     }
 
-    /// Like [`Rules::decide`], but returns a [`Permission`] that a stream can check again while it
+    /// Like [`AccessRules::decide`], but returns a [`StreamPermission`] that a stream can check again while it
     /// is open.
     pub fn permit(
         &self,
-        caller: &Caller,
-        action: Action,
+        caller: &CallerIdentity,
+        action: AccessAction,
         journal: &str,
-    ) -> Result<Permission, AccessDenied> {
+    ) -> Result<StreamPermission, AccessDenied> {
         let by = self.table.load_full();
         self.decide(caller, action, journal)?;
-        Ok(Permission {
+        Ok(StreamPermission {
             rules: self.clone(),
             by,
             caller: caller.clone(),
@@ -143,9 +143,9 @@ impl Rules {
     /// Whether the caller has at least one permission for the journal of this name. Any permission
     /// is enough to look the journal up, because a client needs the journal's name, start, tail and
     /// leader before it can perform any action.
-    pub fn decide_any(&self, caller: &Caller, journal: &str) -> Result<(), AccessDenied> {
+    pub fn decide_any(&self, caller: &CallerIdentity, journal: &str) -> Result<(), AccessDenied> {
         let table = self.table.load();
-        if Action::ALL
+        if AccessAction::ALL
             .into_iter()
             .any(|action| table.permits(caller, action, journal))
         {
@@ -160,7 +160,7 @@ impl Rules {
     }
 
     /// The refusal for a caller that gave a journal's id, and must not learn its name.
-    pub fn deny_id(&self, caller: &Caller, id: u64) -> AccessDenied {
+    pub fn deny_id(&self, caller: &CallerIdentity, id: u64) -> AccessDenied {
         AccessDenied(format!(
             "`{caller}` may do nothing with journal {id}: no rule in {} permits it",
             self.source()
@@ -169,14 +169,14 @@ impl Rules {
 
     /// Whether the caller may learn the name of every journal: it is a node, or has a rule for the
     /// journals `*`.
-    pub fn shows_all(&self, caller: &Caller) -> bool {
+    pub fn shows_all(&self, caller: &CallerIdentity) -> bool {
         self.is_certified_node(caller) || self.decide_any(caller, "*").is_ok()
     }
 
     /// Whether the caller may see the nodes, with their addresses, paths and versions: it counts as
     /// a node, or some rule names it. An authority may sign for programs that have nothing to do
     /// with the journal.
-    pub fn decide_status(&self, caller: &Caller) -> Result<(), AccessDenied> {
+    pub fn decide_status(&self, caller: &CallerIdentity) -> Result<(), AccessDenied> {
         let has_rule = match &**self.table.load() {
             Table::Open => true,
             Table::Rules(rules) => rules.iter().any(|rule| rule.names(caller)),
@@ -191,8 +191,8 @@ impl Rules {
     }
 
     /// Whether the caller has proved that it is a node of this cluster.
-    pub fn is_certified_node(&self, caller: &Caller) -> bool {
-        *caller != Caller::Anonymous && self.decide_node(caller).is_ok()
+    pub fn is_certified_node(&self, caller: &CallerIdentity) -> bool {
+        *caller != CallerIdentity::Anonymous && self.decide_node(caller).is_ok()
     }
 
     fn source(&self) -> String {
@@ -203,11 +203,11 @@ impl Rules {
     }
 
     /// Whether the caller may call as a node of this cluster.
-    pub fn decide_node(&self, caller: &Caller) -> Result<(), AccessDenied> {
+    pub fn decide_node(&self, caller: &CallerIdentity) -> Result<(), AccessDenied> {
         let Some(patterns) = self.peer_names.as_ref() else {
             return Ok(());
         };
-        let certified = matches!(caller, Caller::Certified { .. });
+        let certified = matches!(caller, CallerIdentity::Certified { .. });
         if certified
             && caller
                 .names()
@@ -235,16 +235,16 @@ fn hint(journal: &str) -> &'static str {
 /// The permission of a stream. It is checked repeatedly, because streams stay open for weeks and
 /// rules change.
 #[derive(Debug)]
-pub struct Permission {
-    rules: Rules,
+pub struct StreamPermission {
+    rules: AccessRules,
     /// The rules that granted this permission.
     by: Arc<Table>,
-    caller: Caller,
-    action: Action,
+    caller: CallerIdentity,
+    action: AccessAction,
     journal: String,
 }
 
-impl Permission {
+impl StreamPermission {
     /// Whether the permission still holds. While the same rules are in force, this only compares
     /// two pointers.
     pub fn check(&mut self) -> Result<(), AccessDenied> {
@@ -275,12 +275,12 @@ struct File {
 #[serde(deny_unknown_fields)]
 struct Rule {
     who: Vec<String>,
-    may: Vec<Action>,
+    may: Vec<AccessAction>,
     journals: Vec<String>,
 }
 
 impl Rule {
-    fn names(&self, caller: &Caller) -> bool {
+    fn names(&self, caller: &CallerIdentity) -> bool {
         caller
             .names()
             .any(|name| self.who.iter().any(|pattern| matches(pattern, name)))
@@ -309,7 +309,7 @@ impl Table {
         Ok(Table::Rules(file.rule))
     }
 
-    fn permits(&self, caller: &Caller, action: Action, journal: &str) -> bool {
+    fn permits(&self, caller: &CallerIdentity, action: AccessAction, journal: &str) -> bool {
         let rules = match self {
             Table::Open => return true,
             Table::Rules(rules) => rules,
@@ -356,19 +356,19 @@ mod tests {
         journals = ["*"]
     "#;
 
-    fn rules() -> Rules {
-        Rules::parse(Path::new("rules.toml"), TEXT, None).unwrap()
+    fn rules() -> AccessRules {
+        AccessRules::parse(Path::new("rules.toml"), TEXT, None).unwrap()
     }
 
-    fn named(name: &str) -> Caller {
-        Caller::Certified {
+    fn named(name: &str) -> CallerIdentity {
+        CallerIdentity::Certified {
             names: name.split('|').map(str::to_owned).collect(),
         }
     }
 
     #[test]
     fn what_no_rule_permits_is_refused() {
-        use Action::*;
+        use AccessAction::*;
         let table = [
             ("adapter-1", Append, "kubernetes", true),
             ("adapter-1", Read, "k8s-events", true),
@@ -398,10 +398,14 @@ mod tests {
                 "{who} wants to {action} {journal}"
             );
         }
-        assert!(rules().decide(&Caller::Anonymous, Read, "public").is_ok());
         assert!(
             rules()
-                .decide(&Caller::Anonymous, Read, "kubernetes")
+                .decide(&CallerIdentity::Anonymous, Read, "public")
+                .is_ok()
+        );
+        assert!(
+            rules()
+                .decide(&CallerIdentity::Anonymous, Read, "kubernetes")
                 .is_err()
         );
     }
@@ -409,7 +413,7 @@ mod tests {
     #[test]
     fn a_refusal_names_caller_action_and_journal() {
         let refusal = rules()
-            .decide(&named("adapter-1|x"), Action::Append, "audit")
+            .decide(&named("adapter-1|x"), AccessAction::Append, "audit")
             .unwrap_err()
             .to_string();
         assert_eq!(
@@ -417,7 +421,7 @@ mod tests {
             "`adapter-1` may not append to journal `audit`: no rule in rules.toml permits it"
         );
         let refusal = rules()
-            .decide(&named("auditor"), Action::Administer, "system")
+            .decide(&named("auditor"), AccessAction::Administer, "system")
             .unwrap_err()
             .to_string();
         assert!(
@@ -437,12 +441,13 @@ mod tests {
             .split("```")
             .next()
             .unwrap();
-        let rules = Rules::parse(Path::new("rules.toml"), example, None).unwrap();
+        let rules = AccessRules::parse(Path::new("rules.toml"), example, None).unwrap();
         let permits =
             |who: &str, action, journal| rules.decide(&named(who), action, journal).is_ok();
         let writer = "journal:program:audit-writer";
         assert!(
-            permits(writer, Action::Append, "audit") && !permits(writer, Action::Read, "audit")
+            permits(writer, AccessAction::Append, "audit")
+                && !permits(writer, AccessAction::Read, "audit")
         );
     }
 
@@ -450,7 +455,7 @@ mod tests {
     fn any_permission_is_enough_to_find_a_journal_and_none_is_not() {
         let text = "[[rule]]\nwho = [\"writer\"]\nmay = [\"append\"]\njournals = [\"audit\"]\n\
                     [[rule]]\nwho = [\"janitor\"]\nmay = [\"trim\"]\njournals = [\"*\"]";
-        let rules = Rules::parse(Path::new("rules.toml"), text, None).unwrap();
+        let rules = AccessRules::parse(Path::new("rules.toml"), text, None).unwrap();
         let table = [
             ("writer", "audit", true),
             ("writer", "other", false),
@@ -479,11 +484,11 @@ mod tests {
     fn a_permission_ends_with_the_rules_that_gave_it() {
         let rules = rules();
         let mut permission = rules
-            .permit(&named("adapter-1"), Action::Append, "kubernetes")
+            .permit(&named("adapter-1"), AccessAction::Append, "kubernetes")
             .unwrap();
         assert!(
             rules
-                .permit(&named("adapter-1"), Action::Append, "audit")
+                .permit(&named("adapter-1"), AccessAction::Append, "audit")
                 .is_err()
         );
         rules
@@ -503,16 +508,22 @@ mod tests {
 
     #[test]
     fn without_a_rule_file_all_is_permitted() {
-        let rules = Rules::open(None);
-        for caller in [Caller::Anonymous, named("x")] {
-            rules.decide(&caller, Action::Administer, "system").unwrap();
+        let rules = AccessRules::open(None);
+        for caller in [CallerIdentity::Anonymous, named("x")] {
+            rules
+                .decide(&caller, AccessAction::Administer, "system")
+                .unwrap();
         }
     }
 
     #[test]
     fn an_empty_rule_file_denies_all() {
-        let rules = Rules::parse(Path::new("r"), "", None).unwrap();
-        assert!(rules.decide(&named("ops"), Action::Read, "a").is_err());
+        let rules = AccessRules::parse(Path::new("r"), "", None).unwrap();
+        assert!(
+            rules
+                .decide(&named("ops"), AccessAction::Read, "a")
+                .is_err()
+        );
     }
 
     #[test]
@@ -529,32 +540,32 @@ mod tests {
             let problem = rules.replace(path, bad).unwrap_err();
             assert!(problem.contains("rules.toml"), "{problem}");
             rules
-                .decide(&named("ops"), Action::Administer, "system")
+                .decide(&named("ops"), AccessAction::Administer, "system")
                 .unwrap();
         }
         rules.replace(path, "").unwrap();
         assert!(
             rules
-                .decide(&named("ops"), Action::Administer, "system")
+                .decide(&named("ops"), AccessAction::Administer, "system")
                 .is_err()
         );
     }
 
     #[test]
     fn only_a_certificate_with_a_nodes_name_counts_as_a_node() {
-        let rules = Rules::open(Some(vec!["journal-*.example".into(), "10.0.0.1".into()]));
+        let rules = AccessRules::open(Some(vec!["journal-*.example".into(), "10.0.0.1".into()]));
         rules.decide_node(&named("journal-a.example")).unwrap();
         rules.decide_node(&named("x|10.0.0.1")).unwrap();
         for unknown in [
-            Caller::Anonymous,
+            CallerIdentity::Anonymous,
             named("adapter-1"),
             named("journal-a.example.evil"),
         ] {
             let refusal = rules.decide_node(&unknown).unwrap_err().to_string();
             assert!(refusal.contains("tls-peer-names"), "{refusal}");
         }
-        Rules::open(None)
-            .decide_node(&Caller::Anonymous)
+        AccessRules::open(None)
+            .decide_node(&CallerIdentity::Anonymous)
             .expect("plaintext proves no names");
     }
 

@@ -12,7 +12,7 @@
 //! cannot block others for ever. A budget serves its waiters in order, so the moving reader soon
 //! waits, too. The lines that an idle HTTP reader gets need no budget, but are too short to count.
 //!
-//! A request that stops halfway holds memory, too. [`Silence`] finds it, and only that call ends.
+//! A request that stops halfway holds memory, too. [`RequestStallTimer`] finds it, and only that call ends.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,7 +25,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 
-use super::clients::{Budget, Client};
+use super::clients::{BudgetKind, ClientAccount};
 
 /// Largest slice of an answer, in bytes. It is small beside a socket's buffers, and large enough
 /// that slicing costs little.
@@ -43,24 +43,24 @@ const SILENT_CHECKS: u32 = 5;
 
 /// How long a half-received request has got no byte.
 #[derive(Debug, Default)]
-pub(super) struct Silence {
+pub(super) struct RequestStallTimer {
     next_check: Option<Pin<Box<Sleep>>>,
     checks: u32,
 }
 
-impl Silence {
+impl RequestStallTimer {
     pub fn on_received(&mut self) {
         self.checks = 0;
     }
 
     /// Ready once this client's request must be refused, because others wait for its memory.
-    pub fn poll_stalled(&mut self, cx: &mut Context<'_>, client: &Client) -> Poll<()> {
+    pub fn poll_stalled(&mut self, cx: &mut Context<'_>, client: &ClientAccount) -> Poll<()> {
         loop {
             let begin = || Box::pin(tokio::time::sleep(SILENCE_CHECK_EVERY));
             ready!(self.next_check.get_or_insert_with(begin).as_mut().poll(cx));
             self.next_check = None;
             self.checks = self.checks.saturating_add(1);
-            if self.checks >= SILENT_CHECKS && client.is_used_up(Budget::Requests) {
+            if self.checks >= SILENT_CHECKS && client.is_used_up(BudgetKind::Requests) {
                 return Poll::Ready(());
             }
         }
@@ -69,7 +69,7 @@ impl Silence {
 
 /// The unsent answers of one connection, by their budget. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Unsent([Arc<Mutex<Progress>>; Budget::ALL.len()]);
+pub(super) struct UnsentAnswers([Arc<Mutex<Progress>>; BudgetKind::ALL.len()]);
 
 #[derive(Debug, Default)]
 struct Progress {
@@ -80,9 +80,9 @@ struct Progress {
     idle_checks: u32,
 }
 
-impl Unsent {
+impl UnsentAnswers {
     /// Watches the body of an answer whose bytes are charged to `budget`.
-    pub fn watch<B>(&self, budget: Budget, body: B) -> Sliced<B> {
+    pub fn watch<B>(&self, budget: BudgetKind, body: B) -> Sliced<B> {
         Sliced {
             body,
             slices: VecDeque::new(),
@@ -91,10 +91,10 @@ impl Unsent {
     }
 
     /// Returns once the connection of this client must be closed.
-    pub async fn stalled(&self, client: &Client) {
+    pub async fn stalled(&self, client: &ClientAccount) {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
-            for budget in Budget::ALL {
+            for budget in BudgetKind::ALL {
                 let idle_checks = self.0[budget as usize].lock().check();
                 if idle_checks >= STALLED_CHECKS && client.is_used_up(budget) {
                     return;
@@ -221,7 +221,11 @@ mod tests {
     }
 
     /// An answer that holds its charge, as those of tail streams do.
-    fn answer(unsent: &Unsent, client: &Client, budget: Budget) -> Sliced<Full<Bytes>> {
+    fn answer(
+        unsent: &UnsentAnswers,
+        client: &ClientAccount,
+        budget: BudgetKind,
+    ) -> Sliced<Full<Bytes>> {
         let charge = client.try_charge(budget, ANSWER_BYTES).unwrap();
         unsent.watch(budget, Full::new(with_charge(content().into(), charge)))
     }
@@ -229,13 +233,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_reader_is_evicted_only_when_another_one_waits() {
         let client = one_client();
-        let unsent = Unsent::default();
-        let mut answer = answer(&unsent, &client, Budget::Reads);
+        let unsent = UnsentAnswers::default();
+        let mut answer = answer(&unsent, &client, BudgetKind::Reads);
         answer.frame().await.unwrap().unwrap();
         let mut stalled = pin!(unsent.stalled(&client));
         assert!(timeout(HOUR, &mut stalled).await.is_err());
 
-        let mut waits = pin!(client.clone().charge(Budget::Reads, usize::MAX));
+        let mut waits = pin!(client.clone().charge(BudgetKind::Reads, usize::MAX));
         assert!(futures::poll!(&mut waits).is_pending());
         timeout(2 * CHECK_EVERY, stalled).await.unwrap();
         drop(answer);
@@ -245,9 +249,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_or_idle_reader_is_never_evicted() {
         let client = one_client();
-        let unsent = Unsent::default();
-        let mut answer = answer(&unsent, &client, Budget::Reads);
-        let mut waits = pin!(client.clone().charge(Budget::Reads, usize::MAX));
+        let unsent = UnsentAnswers::default();
+        let mut answer = answer(&unsent, &client, BudgetKind::Reads);
+        let mut waits = pin!(client.clone().charge(BudgetKind::Reads, usize::MAX));
         assert!(futures::poll!(&mut waits).is_pending());
         let mut stalled = pin!(unsent.stalled(&client));
         let mut received = Vec::new();
@@ -266,15 +270,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_reader_does_not_protect_stalled_ones_beside_it() {
         let client = one_client();
-        let unsent = Unsent::default();
-        let mut answer = answer(&unsent, &client, Budget::Reads);
+        let unsent = UnsentAnswers::default();
+        let mut answer = answer(&unsent, &client, BudgetKind::Reads);
         answer.frame().await.unwrap().unwrap();
-        let mut waits = pin!(client.clone().charge(Budget::Reads, usize::MAX));
+        let mut waits = pin!(client.clone().charge(BudgetKind::Reads, usize::MAX));
         assert!(futures::poll!(&mut waits).is_pending());
         let mut stalled = pin!(unsent.stalled(&client));
         for _ in 0..2 * STALLED_CHECKS {
             let line = Full::new(Bytes::from_static(b"{\"to\":7}\n"));
-            let mut idle = unsent.watch(Budget::Reads, line);
+            let mut idle = unsent.watch(BudgetKind::Reads, line);
             idle.frame().await.unwrap().unwrap();
             if timeout(CHECK_EVERY, &mut stalled).await.is_ok() {
                 return;
@@ -286,10 +290,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pause_of_the_node_evicts_no_reader() {
         let client = one_client();
-        let unsent = Unsent::default();
-        let mut answer = answer(&unsent, &client, Budget::Reads);
+        let unsent = UnsentAnswers::default();
+        let mut answer = answer(&unsent, &client, BudgetKind::Reads);
         answer.frame().await.unwrap().unwrap();
-        let mut waits = pin!(client.clone().charge(Budget::Reads, usize::MAX));
+        let mut waits = pin!(client.clone().charge(BudgetKind::Reads, usize::MAX));
         assert!(futures::poll!(&mut waits).is_pending());
         let mut stalled = pin!(unsent.stalled(&client));
         assert!(futures::poll!(&mut stalled).is_pending());
@@ -300,10 +304,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn readers_of_other_journals_evict_no_adapter() {
         let client = one_client();
-        let unsent = Unsent::default();
-        let mut answer = answer(&unsent, &client, Budget::CheckpointedReads);
+        let unsent = UnsentAnswers::default();
+        let mut answer = answer(&unsent, &client, BudgetKind::CheckpointedReads);
         answer.frame().await.unwrap().unwrap();
-        let _all = client.try_charge(Budget::Reads, usize::MAX).unwrap();
+        let _all = client.try_charge(BudgetKind::Reads, usize::MAX).unwrap();
         assert!(timeout(HOUR, unsent.stalled(&client)).await.is_err());
     }
 }

@@ -24,8 +24,8 @@ use proto::{NODE_FILES, ProtocolFile};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::api::clients::{Budget, Charges, Client};
-use crate::process::health::Health;
+use crate::api::clients::{BudgetKind, CallCharges, ClientAccount};
+use crate::process::health::HealthRegistry;
 
 /// Size limit of a request, in bytes. A request holds only a name.
 const REQUEST_BYTES_MAX: usize = 1024;
@@ -40,7 +40,7 @@ const SERVICES: [&str; 5] = [
     health_server::SERVICE_NAME,
 ];
 
-pub fn add_standard_services(routes: Routes, health: Health) -> Routes {
+pub fn add_standard_services(routes: Routes, health: HealthRegistry) -> Routes {
     routes
         .add_service(
             health_server::HealthServer::new(health).max_decoding_message_size(REQUEST_BYTES_MAX),
@@ -57,7 +57,7 @@ pub fn add_standard_services(routes: Routes, health: Health) -> Routes {
 
 /// The empty name stands for the node, and has the meaning of `/readyz`, because probes ask for it.
 /// The journal's service also serves on a node that cannot vote.
-fn status_of(health: &Health, service: &str) -> ServingStatus {
+fn status_of(health: &HealthRegistry, service: &str) -> ServingStatus {
     let serves = match service {
         "" => health.ready(),
         journal_server::SERVICE_NAME => health.serves(),
@@ -71,7 +71,7 @@ fn status_of(health: &Health, service: &str) -> ServingStatus {
 }
 
 #[tonic::async_trait]
-impl health_server::Health for Health {
+impl health_server::Health for HealthRegistry {
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(
@@ -144,18 +144,18 @@ impl v1alpha::ServerReflection for Reflection {
 /// its question.
 fn reflect(request: Questions) -> Response<Answers> {
     let (_, extensions, questions) = request.into_parts();
-    let client = extensions.get::<Arc<Client>>().cloned();
-    let received = extensions.get::<Charges>().cloned();
-    let unsent = Charges::default();
+    let client = extensions.get::<Arc<ClientAccount>>().cloned();
+    let received = extensions.get::<CallCharges>().cloned();
+    let unsent = CallCharges::default();
     let over_budget = "this client has too many unread answers";
     let charges = unsent.clone();
     let answers = questions.map(move |question| {
-        drop(received.as_ref().map(Charges::take));
+        drop(received.as_ref().map(CallCharges::take));
         let answer = answer(question?);
         if let Some(client) = &client {
             charges.add(
                 client
-                    .try_charge(Budget::Reads, answer.encoded_len())
+                    .try_charge(BudgetKind::Reads, answer.encoded_len())
                     .ok_or_else(|| Status::resource_exhausted(over_budget))?,
             );
         }
@@ -216,7 +216,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_cannot_vote_is_unready_but_serves() {
-        let health = Health::default();
+        let health = HealthRegistry::default();
         let check = health.check("vote");
         let request = Request::new(HealthCheckRequest::default());
         let mut changes = health_server::Health::watch(&health, request)

@@ -53,7 +53,7 @@ pub struct Config {
     pub dial: BTreeMap<String, String>,
     /// A second, plaintext listener for health and metrics only.
     pub metrics_listen: Option<SocketAddr>,
-    pub start: Start,
+    pub start: StartMode,
     pub tls: Option<Tls>,
     pub rules: Option<PathBuf>,
     pub log: LoggingConfig,
@@ -65,7 +65,7 @@ pub struct Config {
     pub disk_quota: Option<u64>,
     /// How long the node keeps history. Zero turns it off.
     pub history: Duration,
-    pub slow_disk: SlowDisk,
+    pub slow_disk: SlowDiskThresholds,
     pub scrub: Scrub,
     pub raft: Raft,
     /// How long a member may be unready before this node, as the catalogue's leader, replaces it.
@@ -82,7 +82,7 @@ pub struct Config {
 /// How a node with an empty data directory starts. A node that already belongs to a cluster ignores
 /// this setting.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Start {
+pub enum StartMode {
     /// No flag was given: the data directory must belong to a cluster already.
     Resume,
     /// Forms a cluster with exactly these nodes.
@@ -131,7 +131,7 @@ impl Limits {
 
 /// Thresholds for the disk's latency, which is the time that one write takes to reach the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SlowDisk {
+pub struct SlowDiskThresholds {
     /// From this latency on, the node logs a warning.
     pub degraded: Duration,
     /// From this latency on, the node transfers its leaderships.
@@ -141,10 +141,10 @@ pub struct SlowDisk {
     pub failed: Duration,
 }
 
-impl SlowDisk {
+impl SlowDiskThresholds {
     /// A disk is degraded at a tenth of `slow`, and has failed at ten times `slow`.
-    fn around(slow: Duration) -> SlowDisk {
-        SlowDisk {
+    fn around(slow: Duration) -> SlowDiskThresholds {
+        SlowDiskThresholds {
             degraded: slow / 10,
             slow,
             failed: slow.saturating_mul(10),
@@ -210,7 +210,8 @@ fn build(
     let space_low = given
         .get("space-low", values::threshold)
         .unwrap_or_default();
-    let slow_disk = SlowDisk::around(given.get("disk-slow", values::duration).unwrap_or_default());
+    let slow_disk =
+        SlowDiskThresholds::around(given.get("disk-slow", values::duration).unwrap_or_default());
     let scrub = Scrub {
         bytes_per_second: given.get("scrub-rate", values::size).unwrap_or_default(),
         every: given
@@ -336,7 +337,7 @@ fn build_tls(given: &mut GivenValues) -> Option<Tls> {
     })
 }
 
-fn build_start(given: &mut GivenValues, name: &str) -> Start {
+fn build_start(given: &mut GivenValues, name: &str) -> StartMode {
     let join = given.get("join", values::boolean).unwrap_or(false);
     let token = given.get("cluster-token", values::text);
     let listed = given.list("initial-cluster", values::member);
@@ -346,7 +347,11 @@ fn build_start(given: &mut GivenValues, name: &str) -> Start {
                 .problems
                 .push("cluster-token: it belongs to initial-cluster, which is not set".into());
         }
-        return if join { Start::Join } else { Start::Resume };
+        return if join {
+            StartMode::Join
+        } else {
+            StartMode::Resume
+        };
     }
     if join {
         given.problems.push(
@@ -386,7 +391,7 @@ fn build_start(given: &mut GivenValues, name: &str) -> Start {
         )),
         _ => {}
     }
-    Start::Form(InitialCluster {
+    StartMode::Form(InitialCluster {
         members,
         token: token.unwrap_or_default(),
     })
@@ -396,14 +401,14 @@ fn build_start(given: &mut GivenValues, name: &str) -> Start {
 /// `--initial-cluster`, otherwise the first listen address.
 fn build_advertise(
     given: &mut GivenValues,
-    start: &Start,
+    start: &StartMode,
     name: &str,
     listen: &[SocketAddr],
 ) -> String {
     let advertised = given.get("advertise", values::address);
     let listed = match start {
-        Start::Form(initial) => initial.members.get(name).cloned(),
-        Start::Resume | Start::Join => None,
+        StartMode::Form(initial) => initial.members.get(name).cloned(),
+        StartMode::Resume | StartMode::Join => None,
     };
     match (advertised, listed) {
         (Some(advertised), Some(listed)) if advertised != listed => {
@@ -463,7 +468,12 @@ fn check_limits(limits: &Limits, problems: &mut Vec<String>) {
     }
 }
 
-fn check_times(disk: &SlowDisk, raft: &Raft, reload: Duration, problems: &mut Vec<String>) {
+fn check_times(
+    disk: &SlowDiskThresholds,
+    raft: &Raft,
+    reload: Duration,
+    problems: &mut Vec<String>,
+) {
     if disk.slow.is_zero() {
         problems.push("disk-slow: it must be above zero".into());
     }
@@ -524,7 +534,7 @@ mod tests {
         let config = load(&REQUIRED).unwrap();
         assert_eq!(config.listen, ["127.0.0.1:7400".parse().unwrap()]);
         assert_eq!(config.advertise, "127.0.0.1:7400");
-        assert_eq!(config.start, Start::Resume);
+        assert_eq!(config.start, StartMode::Resume);
         assert_eq!(config.tls, None);
         assert_eq!(config.replace_after, Duration::from_secs(30));
         assert_eq!(config.history, Duration::from_secs(24 * 3600));
@@ -578,7 +588,7 @@ mod tests {
         let config = load_with(&[], &variables).unwrap();
         assert_eq!(config.name, "b");
         assert_eq!(config.limits.entry_bytes, 65536);
-        assert_eq!(config.start, Start::Join);
+        assert_eq!(config.start, StartMode::Join);
         assert_eq!(config.listen.len(), 2);
     }
 
@@ -591,7 +601,7 @@ mod tests {
         ];
         assert_eq!(
             load_with(&REQUIRED, &variables).unwrap().start,
-            Start::Resume
+            StartMode::Resume
         );
     }
 
@@ -608,7 +618,7 @@ mod tests {
         ]);
         let config = load(&args).unwrap();
         assert_eq!(config.advertise, "h1:7400");
-        let Start::Form(initial) = config.start else {
+        let StartMode::Form(initial) = config.start else {
             panic!("{:?}", config.start)
         };
         assert_eq!(initial.token, "t");

@@ -11,14 +11,14 @@ use journal_log::disk::Fs;
 use prost::Message;
 use proto::journal::Fork;
 
-use super::Identity;
+use super::NodeIdentity;
 
 /// The name of the file, which holds an encoded [`Fork`].
 pub(super) const FILE: &str = "forked";
 /// Limit on the bytes that are read from the file. It holds little more than the name of a journal.
 const BYTES_MAX: u64 = 4096;
 
-impl Identity {
+impl NodeIdentity {
     /// The fork that was recorded before this process started.
     pub fn fork(&self) -> Option<&Fork> {
         self.0.fork.as_ref()

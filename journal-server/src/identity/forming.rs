@@ -28,7 +28,7 @@ use proto::tool::JOURNAL_TOOL;
 use proto::{NodeId, NodeKind};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Cluster, ClusterId, Member, NodeFile, Origin};
+use super::{ClusterId, JoinedCluster, NodeFile, NodeFileMember, NodeOrigin};
 use crate::config::InitialCluster;
 
 /// A hash of the list and its token: equal on all nodes that were given the same list and token.
@@ -66,11 +66,11 @@ pub struct ProbeAnswer {
 
 /// An invitation to become a member of a cluster, as received from another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Offer {
+pub struct MembershipOffer {
     pub from: NodeId,
     pub cluster: ClusterId,
     pub list_hash: u64,
-    pub members: Vec<Member>,
+    pub members: Vec<NodeFileMember>,
     /// True if the cluster is already running, so that the invited node joins it instead of helping
     /// to form it.
     pub join: bool,
@@ -78,22 +78,22 @@ pub struct Offer {
 
 /// The next step of a node that forms a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum FormingStep {
     /// Nothing can be done now, for this reason. Ask again later.
     Wait(String),
     /// Generate a cluster id, and write it and these members durably to the node file, with
-    /// [`Origin::Forming`].
-    Record(Vec<Member>),
+    /// [`NodeOrigin::Forming`].
+    Record(Vec<NodeFileMember>),
     /// Offer the recorded cluster to these members.
-    Offer(Vec<Member>),
-    /// No member needs an offer from this node any more. If the node file still says `Forming`,
-    /// change that durably to [`Origin::Formed`].
+    Offer(Vec<NodeFileMember>),
+    /// No member needs an offer from this node any more. If the node file still says `FormingState`,
+    /// change that durably to [`NodeOrigin::Formed`].
     Settle,
 }
 
 /// One node's view of the forming. State that must survive a crash is in the node file, not here.
 #[derive(Debug)]
-pub struct Forming {
+pub struct FormingState {
     name: String,
     kind: NodeKind,
     list: InitialCluster,
@@ -102,9 +102,9 @@ pub struct Forming {
     settled: BTreeSet<NodeId>,
 }
 
-impl Forming {
-    pub fn new(name: &str, kind: NodeKind, list: &InitialCluster) -> Forming {
-        Forming {
+impl FormingState {
+    pub fn new(name: &str, kind: NodeKind, list: &InitialCluster) -> FormingState {
+        FormingState {
             name: name.to_owned(),
             kind,
             hash: list_hash(list),
@@ -133,47 +133,48 @@ impl Forming {
         self.settled.insert(node);
     }
 
-    pub fn next(&self, file: &NodeFile) -> Step {
+    pub fn next(&self, file: &NodeFile) -> FormingStep {
         match &file.cluster {
-            Some(cluster) if cluster.origin == Origin::Forming => {
-                let due = |member: &&Member| {
+            Some(cluster) if cluster.origin == NodeOrigin::Forming => {
+                let due = |member: &&NodeFileMember| {
                     member.node_id != file.node_id && !self.settled.contains(&member.node_id)
                 };
-                let open: Vec<Member> = cluster.members.iter().filter(due).cloned().collect();
+                let open: Vec<NodeFileMember> =
+                    cluster.members.iter().filter(due).cloned().collect();
                 if open.is_empty() {
-                    Step::Settle
+                    FormingStep::Settle
                 } else {
-                    Step::Offer(open)
+                    FormingStep::Offer(open)
                 }
             }
-            Some(_) => Step::Settle,
+            Some(_) => FormingStep::Settle,
             None => self.gather(file.node_id),
         }
     }
 
-    fn gather(&self, own: NodeId) -> Step {
+    fn gather(&self, own: NodeId) -> FormingStep {
         let mut members = Vec::new();
         let mut seen = BTreeSet::new();
         for (name, address) in &self.list.members {
             let (node_id, kind) = match (*name == self.name, self.answers.get(name)) {
                 (true, _) => (own, self.kind),
                 (false, None) => {
-                    return Step::Wait(format!("{name} ({address}) has not answered yet"));
+                    return FormingStep::Wait(format!("{name} ({address}) has not answered yet"));
                 }
                 (false, Some(Err(why))) => {
-                    return Step::Wait(format!("{name} ({address}) does not answer: {why}"));
+                    return FormingStep::Wait(format!("{name} ({address}) does not answer: {why}"));
                 }
                 (false, Some(Ok(probed))) => match self.objection_to(name, address, probed) {
-                    Some(objection) => return Step::Wait(objection),
+                    Some(objection) => return FormingStep::Wait(objection),
                     None => (probed.node_id, probed.kind),
                 },
             };
             if !seen.insert(node_id) {
-                return Step::Wait(format!(
+                return FormingStep::Wait(format!(
                     "{name} ({address}) has id {node_id}, as does another listed node"
                 ));
             }
-            members.push(Member {
+            members.push(NodeFileMember {
                 node_id,
                 name: name.clone(),
                 address: address.clone(),
@@ -182,9 +183,9 @@ impl Forming {
             });
         }
         if first(&self.list) == self.name {
-            Step::Record(members)
+            FormingStep::Record(members)
         } else {
-            Step::Wait(format!(
+            FormingStep::Wait(format!(
                 "all nodes have answered; waiting for {} to form the cluster",
                 first(&self.list)
             ))
@@ -220,7 +221,7 @@ pub fn take(
     file: &mut NodeFile,
     name: &str,
     list: Option<&InitialCluster>,
-    offer: &Offer,
+    offer: &MembershipOffer,
 ) -> Result<(), String> {
     if let Some(cluster) = &file.cluster {
         return if cluster.id == offer.cluster {
@@ -238,12 +239,12 @@ pub fn take(
     if !offer.join {
         check_forming_offer(file.node_id, name, list, offer)?;
     }
-    file.cluster = Some(Cluster {
+    file.cluster = Some(JoinedCluster {
         id: offer.cluster,
         origin: if offer.join {
-            Origin::Joined
+            NodeOrigin::Joined
         } else {
-            Origin::Formed
+            NodeOrigin::Formed
         },
         list_hash: offer.list_hash,
         members: offer.members.clone(),
@@ -255,7 +256,7 @@ fn check_forming_offer(
     own: NodeId,
     name: &str,
     list: Option<&InitialCluster>,
-    offer: &Offer,
+    offer: &MembershipOffer,
 ) -> Result<(), String> {
     let Some(list) = list else {
         return Err(
@@ -336,12 +337,12 @@ mod tests {
         nodes: BTreeMap<String, Node>,
         drawn: u64,
         /// Offers that were sent and may arrive at any time, or never.
-        under_way: Vec<(String, Offer)>,
+        under_way: Vec<(String, MembershipOffer)>,
     }
 
     struct Node {
         file: NodeFile,
-        forming: Forming,
+        forming: FormingState,
     }
 
     #[derive(Debug, Clone)]
@@ -397,14 +398,14 @@ mod tests {
                 name.into(),
                 Node {
                     file,
-                    forming: Forming::new(name, NodeKind::Separate, &self.list),
+                    forming: FormingState::new(name, NodeKind::Separate, &self.list),
                 },
             );
         }
 
         fn restart(&mut self, name: &str) {
             self.nodes.get_mut(name).unwrap().forming =
-                Forming::new(name, NodeKind::Separate, &self.list);
+                FormingState::new(name, NodeKind::Separate, &self.list);
         }
 
         fn probe(&mut self, from: &str, to: &str, lost: bool) {
@@ -433,22 +434,22 @@ mod tests {
             let hash = list_hash(&self.list);
             let node = self.nodes.get_mut(name).unwrap();
             let step = node.forming.next(&node.file);
-            let change: Option<Cluster> = match step {
-                Step::Wait(_) => None,
-                Step::Record(members) => {
+            let change: Option<JoinedCluster> = match step {
+                FormingStep::Wait(_) => None,
+                FormingStep::Record(members) => {
                     let id = ClusterId(drawn.into());
-                    Some(Cluster {
+                    Some(JoinedCluster {
                         id,
-                        origin: Origin::Forming,
+                        origin: NodeOrigin::Forming,
                         list_hash: hash,
                         members,
                     })
                 }
-                Step::Offer(members) => {
+                FormingStep::Offer(members) => {
                     let cluster = node.file.cluster.clone().unwrap();
                     let from = node.file.node_id;
                     for member in members {
-                        let offer = Offer {
+                        let offer = MembershipOffer {
                             from,
                             cluster: cluster.id,
                             list_hash: hash,
@@ -459,9 +460,9 @@ mod tests {
                     }
                     None
                 }
-                Step::Settle => node.file.cluster.clone().map(|mut cluster| {
-                    if cluster.origin == Origin::Forming {
-                        cluster.origin = Origin::Formed;
+                FormingStep::Settle => node.file.cluster.clone().map(|mut cluster| {
+                    if cluster.origin == NodeOrigin::Forming {
+                        cluster.origin = NodeOrigin::Formed;
                     }
                     cluster
                 }),
@@ -586,7 +587,7 @@ mod tests {
             }
             world.settle();
             let origins: Vec<_> = world.nodes.values().map(|n| n.file.cluster.as_ref().map(|c| c.origin)).collect();
-            prop_assert!(origins.iter().all(|origin| *origin == Some(Origin::Formed)), "{origins:?}");
+            prop_assert!(origins.iter().all(|origin| *origin == Some(NodeOrigin::Formed)), "{origins:?}");
             prop_assert_eq!(world.with_majority().len(), 1);
         }
 
@@ -617,7 +618,7 @@ mod tests {
             world.settle();
             let node = &world.nodes[wiped];
             assert_eq!(node.file.cluster, None);
-            let Step::Wait(why) = node.forming.next(&node.file) else {
+            let FormingStep::Wait(why) = node.forming.next(&node.file) else {
                 panic!("{wiped} does not wait")
             };
             assert!(
@@ -669,33 +670,35 @@ mod tests {
             ),
         ];
         for (answer, expected) in table {
-            let mut forming = Forming::new("a", NodeKind::Separate, &list);
-            let Step::Wait(why) = forming.next(&file) else {
+            let mut forming = FormingState::new("a", NodeKind::Separate, &list);
+            let FormingStep::Wait(why) = forming.next(&file) else {
                 panic!("the node forms a cluster without the others")
             };
             assert!(why.contains("b (b:1) has not answered yet"), "{why}");
             forming.on_answer("b", Ok(valid_answer(2, "b")));
             forming.on_answer("c", answer);
-            let Step::Wait(why) = forming.next(&file) else {
+            let FormingStep::Wait(why) = forming.next(&file) else {
                 panic!("it forms in spite of: {expected}")
             };
             assert!(why.contains(expected), "{why}");
             forming.on_answer("c", Ok(valid_answer(3, "c")));
-            assert!(matches!(forming.next(&file), Step::Record(members) if members.len() == 3));
+            assert!(
+                matches!(forming.next(&file), FormingStep::Record(members) if members.len() == 3)
+            );
         }
     }
 
     #[test]
     fn an_offer_must_name_this_data_directory() {
         let list = list(&["a", "b"]);
-        let member = |id: u64, name: &str| Member {
+        let member = |id: u64, name: &str| NodeFileMember {
             node_id: NodeId(id),
             name: name.into(),
             address: format!("{name}:1"),
             voter: true,
             kind: NodeKind::Separate,
         };
-        let good = Offer {
+        let good = MembershipOffer {
             from: NodeId(1),
             cluster: ClusterId(5),
             list_hash: list_hash(&list),
@@ -704,42 +707,42 @@ mod tests {
         };
         let table = [
             (
-                Offer {
+                MembershipOffer {
                     from: NodeId(2),
                     ..good.clone()
                 },
                 "only a may offer",
             ),
             (
-                Offer {
+                MembershipOffer {
                     list_hash: 0,
                     ..good.clone()
                 },
                 "another initial-cluster",
             ),
             (
-                Offer {
+                MembershipOffer {
                     members: vec![member(1, "a"), member(9, "b")],
                     ..good.clone()
                 },
                 "whose data directory is gone",
             ),
             (
-                Offer {
+                MembershipOffer {
                     members: vec![member(1, "a")],
                     ..good.clone()
                 },
                 "not those of initial-cluster",
             ),
             (
-                Offer {
+                MembershipOffer {
                     members: vec![member(1, "a"), member(2, "b"), member(2, "b")],
                     ..good.clone()
                 },
                 "not those of",
             ),
             (
-                Offer {
+                MembershipOffer {
                     cluster: ClusterId(0),
                     ..good.clone()
                 },
@@ -764,7 +767,7 @@ mod tests {
         );
         take(&mut file, "b", Some(&list), &good).unwrap();
         take(&mut file, "b", Some(&list), &good).expect("a repeated offer is accepted");
-        let other = Offer {
+        let other = MembershipOffer {
             cluster: ClusterId(6),
             ..good
         };
@@ -773,7 +776,7 @@ mod tests {
                 .unwrap_err()
                 .contains("belongs to cluster")
         );
-        let join = Offer {
+        let join = MembershipOffer {
             join: true,
             ..other
         };
@@ -785,7 +788,7 @@ mod tests {
 
     #[test]
     fn a_node_without_a_cluster_accepts_an_offer_to_join() {
-        let offer = Offer {
+        let offer = MembershipOffer {
             from: NodeId(1),
             cluster: ClusterId(5),
             list_hash: 0,
@@ -795,7 +798,7 @@ mod tests {
         for list in [None, Some(list(&["a", "b"]))] {
             let mut file = NodeFile::new(NodeId(2));
             take(&mut file, "b", list.as_ref(), &offer).unwrap();
-            assert_eq!(file.cluster.unwrap().origin, Origin::Joined);
+            assert_eq!(file.cluster.unwrap().origin, NodeOrigin::Joined);
         }
     }
 }

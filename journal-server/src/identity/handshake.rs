@@ -11,7 +11,7 @@ use journal_client::{Refusal, RefusalReason};
 use proto::NodeId;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-use super::{ClusterId, Identity};
+use super::{ClusterId, NodeIdentity};
 
 const CLUSTER: &str = proto::CLUSTER_METADATA;
 const FROM: &str = "journal-from";
@@ -25,14 +25,14 @@ const LEVEL_MIN: u32 = 1;
 
 /// The metadata of a call from one node to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Handshake {
+pub struct PeerHandshake {
     pub cluster: ClusterId,
     pub from: NodeId,
     pub to: NodeId,
     pub level: u32,
 }
 
-impl Handshake {
+impl PeerHandshake {
     /// Writes the metadata of a request.
     pub fn write(&self, metadata: &mut MetadataMap) {
         metadata.insert(CLUSTER, hex(self.cluster));
@@ -42,7 +42,7 @@ impl Handshake {
     }
 
     /// Checks the metadata of a request to `identity`'s node, and returns the calling node.
-    pub fn check(metadata: &MetadataMap, identity: &Identity) -> Result<NodeId, Refusal> {
+    pub fn check(metadata: &MetadataMap, identity: &NodeIdentity) -> Result<NodeId, Refusal> {
         let cluster: ClusterId = read(metadata, CLUSTER)?;
         let from: NodeId = read(metadata, FROM)?;
         let to: NodeId = read(metadata, TO)?;
@@ -75,7 +75,7 @@ impl Handshake {
 
 /// Checks that a client's request is meant for this node's cluster. A request that names no cluster
 /// is accepted, because a new client does not know its cluster yet.
-pub fn check_client(metadata: &MetadataMap, identity: &Identity) -> Result<(), Refusal> {
+pub fn check_client(metadata: &MetadataMap, identity: &NodeIdentity) -> Result<(), Refusal> {
     let theirs = metadata.get(CLUSTER).map(|value| {
         value
             .to_str()

@@ -2,7 +2,7 @@
 //!
 //! The id is a random number drawn when the directory is created. An empty directory is therefore
 //! always a new node. Raft needs this, because a node with a wiped disk has forgotten its votes,
-//! and could vote twice in one term if it kept its old id. [`Identity`] owns the node file, which
+//! and could vote twice in one term if it kept its old id. [`NodeIdentity`] owns the node file, which
 //! stores the identity; nothing else writes that file. [`forming`] decides how a cluster is formed,
 //! `crate::node::forming` sends the messages for that, and [`handshake`] is the metadata of every
 //! call between nodes. [`retired`] sets the data of a lost cluster aside.
@@ -23,8 +23,8 @@ use std::sync::Arc;
 use proto::{JournalId, NodeId};
 use tokio::sync::{Mutex, watch};
 
-use crate::process::env::Env;
-pub use node_file::{Cluster, Member, NodeFile, NodeFileError, Origin};
+use crate::process::env::NodeEnv;
+pub use node_file::{JoinedCluster, NodeFile, NodeFileError, NodeFileMember, NodeOrigin};
 
 /// The id of a cluster: a random number drawn when the cluster is formed. It never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,11 +123,11 @@ impl Drop for DirLock {
 
 /// The contents of the node file. All changes to the file go through this handle.
 #[derive(Debug, Clone)]
-pub struct Identity(Arc<Inner>);
+pub struct NodeIdentity(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    env: Env,
+    env: NodeEnv,
     dir: PathBuf,
     node_id: NodeId,
     /// Held while the file is written, so that changes are made one after the other.
@@ -136,9 +136,9 @@ struct Inner {
     fork: Option<proto::journal::Fork>,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Reads the data directory, or creates a new node in an empty one. Blocks.
-    pub fn open(env: Env, dir: &Path) -> Result<Identity, IdentityError> {
+    pub fn open(env: NodeEnv, dir: &Path) -> Result<NodeIdentity, IdentityError> {
         env.fs.create_dir(dir).map_err(unusable(dir))?;
         let path = dir.join("node");
         let file = match NodeFile::load_and_repair(&*env.fs, &path) {
@@ -171,7 +171,7 @@ impl Identity {
                 });
             }
         }
-        Ok(Identity(Arc::new(Inner {
+        Ok(NodeIdentity(Arc::new(Inner {
             fork: fork::load(&*env.fs, dir).map_err(unusable(&dir.join(fork::FILE)))?,
             env,
             dir: dir.to_owned(),
@@ -196,7 +196,7 @@ impl Identity {
     }
 
     /// The cluster, once there is one.
-    pub fn cluster(&self) -> Option<Cluster> {
+    pub fn cluster(&self) -> Option<JoinedCluster> {
         self.0.file.borrow().cluster.clone()
     }
 
@@ -211,7 +211,7 @@ impl Identity {
 
     /// Waits until the node belongs to a cluster. Only then can the catalogue's group (`system`) be
     /// opened.
-    pub async fn in_cluster(&self) -> Cluster {
+    pub async fn in_cluster(&self) -> JoinedCluster {
         let mut changes = self.0.file.subscribe();
         let file = changes
             .wait_for(|file| file.cluster.is_some())
@@ -257,7 +257,11 @@ impl Identity {
     }
 
     /// Records the last committed members of an opened group.
-    pub async fn note_members(&self, group: JournalId, members: Vec<Member>) -> io::Result<()> {
+    pub async fn note_members(
+        &self,
+        group: JournalId,
+        members: Vec<NodeFileMember>,
+    ) -> io::Result<()> {
         self.change(|file| {
             if let Some(known) = file.groups.get_mut(&group) {
                 *known = members;
@@ -295,7 +299,7 @@ fn group_dir(dir: &Path, group: JournalId) -> PathBuf {
 }
 
 /// Whether the directory has an entry that `is_kind` accepts.
-fn holds(env: &Env, dir: &Path, is_kind: impl Fn(&Path) -> bool) -> io::Result<bool> {
+fn holds(env: &NodeEnv, dir: &Path, is_kind: impl Fn(&Path) -> bool) -> io::Result<bool> {
     match env.fs.list(dir) {
         Ok(paths) => Ok(paths.iter().any(|path| is_kind(path))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -304,7 +308,7 @@ fn holds(env: &Env, dir: &Path, is_kind: impl Fn(&Path) -> bool) -> io::Result<b
 }
 
 /// Draws a random node id other than zero, because zero means "no node" on the wire.
-fn draw_node_id(env: &Env) -> NodeId {
+fn draw_node_id(env: &NodeEnv) -> NodeId {
     loop {
         match env.rng.next_u64() {
             0 => continue,

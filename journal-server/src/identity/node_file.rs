@@ -41,30 +41,30 @@ use journal_log::disk::Fs;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFile {
     pub node_id: NodeId,
-    pub cluster: Option<Cluster>,
+    pub cluster: Option<JoinedCluster>,
     /// The Raft groups whose directories must exist, each with its last known committed members.
     /// The members are stored here because the repair of a damaged log must find peers before the
     /// group can start.
-    pub groups: BTreeMap<JournalId, Vec<Member>>,
+    pub groups: BTreeMap<JournalId, Vec<NodeFileMember>>,
 }
 
 /// The cluster that the node belongs to. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cluster {
+pub struct JoinedCluster {
     pub id: ClusterId,
-    pub origin: Origin,
+    pub origin: NodeOrigin,
     /// Hash of the `--initial-cluster` and `--cluster-token` values with which the cluster was
     /// formed; 0 for a node that joined.
     pub list_hash: u64,
     /// The members that formed the cluster. Only these nodes initialise `system` (the catalogue's
     /// Raft group), and each of them uses exactly this set as the voters. On a node that joined
     /// later, this field holds the nodes to contact instead.
-    pub members: Vec<Member>,
+    pub members: Vec<NodeFileMember>,
 }
 
 /// How the node became a member of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub enum NodeOrigin {
     /// This node is the first in `--initial-cluster`, so it offers the new cluster to the other
     /// initial members. Some of them have yet to confirm that they accepted the offer.
     Forming,
@@ -73,7 +73,7 @@ pub enum Origin {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct NodeFileMember {
     pub node_id: NodeId,
     pub name: String,
     pub address: String,
@@ -122,7 +122,7 @@ impl NodeFile {
 
     /// This node as the cluster knows it. `None` until the node has stored a membership that lists
     /// it.
-    pub fn own(&self) -> Option<&Member> {
+    pub fn own(&self) -> Option<&NodeFileMember> {
         let founders = self.cluster.iter().flat_map(|cluster| &cluster.members);
         let mut members = self.groups.values().flatten().chain(founders);
         members.find(|member| member.node_id == self.node_id)
@@ -218,9 +218,9 @@ impl NodeFile {
             None => out.push(0),
             Some(cluster) => {
                 out.push(match cluster.origin {
-                    Origin::Forming => 1,
-                    Origin::Formed => 2,
-                    Origin::Joined => 3,
+                    NodeOrigin::Forming => 1,
+                    NodeOrigin::Formed => 2,
+                    NodeOrigin::Joined => 3,
                 });
                 out.extend_from_slice(&cluster.id.0.to_le_bytes());
                 out.extend_from_slice(&cluster.list_hash.to_le_bytes());
@@ -238,14 +238,14 @@ impl NodeFile {
         let node_id = NodeId(body.u64()?);
         let origin = match body.u8()? {
             0 => None,
-            1 => Some(Origin::Forming),
-            2 => Some(Origin::Formed),
-            3 => Some(Origin::Joined),
+            1 => Some(NodeOrigin::Forming),
+            2 => Some(NodeOrigin::Formed),
+            3 => Some(NodeOrigin::Joined),
             _ => return Err(NodeFileError::Damaged("its origin is unknown")),
         };
         let cluster = match origin {
             None => None,
-            Some(origin) => Some(Cluster {
+            Some(origin) => Some(JoinedCluster {
                 id: ClusterId(u128::from_le_bytes(body.array()?)),
                 origin,
                 list_hash: body.u64()?,
@@ -304,7 +304,7 @@ fn encode_count(count: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-fn encode_members(members: &[Member], out: &mut Vec<u8>) {
+fn encode_members(members: &[NodeFileMember], out: &mut Vec<u8>) {
     encode_count(members.len(), out);
     for member in members {
         out.extend_from_slice(&member.node_id.0.to_le_bytes());
@@ -368,7 +368,7 @@ impl<'a> Reader<'a> {
         String::from_utf8(bytes.to_vec()).map_err(|_| NodeFileError::Damaged("a text is not UTF-8"))
     }
 
-    fn members(&mut self) -> Result<Vec<Member>, NodeFileError> {
+    fn members(&mut self) -> Result<Vec<NodeFileMember>, NodeFileError> {
         let mut members = Vec::new();
         for _ in 0..self.u32()? {
             let node_id = NodeId(self.u64()?);
@@ -376,7 +376,7 @@ impl<'a> Reader<'a> {
             if flags & !(VOTER | MANAGED) != 0 {
                 return Err(NodeFileError::Damaged("a member has an unknown flag"));
             }
-            members.push(Member {
+            members.push(NodeFileMember {
                 node_id,
                 voter: flags & VOTER != 0,
                 kind: if flags & MANAGED == 0 {
@@ -398,7 +398,7 @@ mod tests {
     use journal_log::disk::fault::FaultDisk;
     use proptest::prelude::*;
 
-    fn any_member() -> impl Strategy<Value = Member> {
+    fn any_member() -> impl Strategy<Value = NodeFileMember> {
         let kind = prop_oneof![Just(NodeKind::Separate), Just(NodeKind::Managed)];
         (
             any::<u64>(),
@@ -407,7 +407,7 @@ mod tests {
             any::<bool>(),
             kind,
         )
-            .prop_map(|(id, name, address, voter, kind)| Member {
+            .prop_map(|(id, name, address, voter, kind)| NodeFileMember {
                 node_id: NodeId(id),
                 name,
                 address,
@@ -416,18 +416,18 @@ mod tests {
             })
     }
 
-    fn any_members() -> impl Strategy<Value = Vec<Member>> {
+    fn any_members() -> impl Strategy<Value = Vec<NodeFileMember>> {
         proptest::collection::vec(any_member(), 0..5)
     }
 
     fn any_file() -> impl Strategy<Value = NodeFile> {
         let origin = prop_oneof![
-            Just(Origin::Forming),
-            Just(Origin::Formed),
-            Just(Origin::Joined)
+            Just(NodeOrigin::Forming),
+            Just(NodeOrigin::Formed),
+            Just(NodeOrigin::Joined)
         ];
         let cluster = (any::<u128>(), origin, any::<u64>(), any_members()).prop_map(
-            |(id, origin, list_hash, members)| Cluster {
+            |(id, origin, list_hash, members)| JoinedCluster {
                 id: ClusterId(id),
                 origin,
                 list_hash,
@@ -485,7 +485,7 @@ mod tests {
     /// Files of the first version must be readable for ever.
     #[test]
     fn the_format_is_the_documented_one() {
-        let member = |id, voter, kind| Member {
+        let member = |id, voter, kind| NodeFileMember {
             node_id: NodeId(id),
             name: "a".into(),
             address: "h:1".into(),
@@ -494,9 +494,9 @@ mod tests {
         };
         let file = NodeFile {
             node_id: NodeId(0x0102_0304_0506_0708),
-            cluster: Some(Cluster {
+            cluster: Some(JoinedCluster {
                 id: ClusterId(9),
-                origin: Origin::Formed,
+                origin: NodeOrigin::Formed,
                 list_hash: 10,
                 members: vec![
                     member(11, true, NodeKind::Separate),

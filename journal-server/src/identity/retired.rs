@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use journal_log::disk::Fs;
 use proto::{JournalId, NodeId, journal as wire};
 
-use super::{ClusterId, Identity, IdentityError, NodeFile, NodeFileError, draw_node_id, fork};
-use crate::process::env::Env;
+use super::{ClusterId, IdentityError, NodeFile, NodeFileError, NodeIdentity, draw_node_id, fork};
+use crate::process::env::NodeEnv;
 
 /// The retired directory of this name in the data directory `dir`.
 pub fn path(dir: &Path, name: &str) -> PathBuf {
@@ -37,7 +37,7 @@ fn path_for(dir: &Path, file: &NodeFile) -> Option<PathBuf> {
     ))
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Step 1. `end` gets the result, and must end the process, because even after an error the
     /// next start may retire. Once the write has begun, `end` is called even if the caller is
     /// cancelled.
@@ -59,7 +59,7 @@ impl Identity {
 }
 
 /// Step 2, if step 1 was done. Returns the node file to start with. Blocks.
-pub(super) fn finish(env: &Env, dir: &Path, file: NodeFile) -> Result<NodeFile, IdentityError> {
+pub(super) fn finish(env: &NodeEnv, dir: &Path, file: NodeFile) -> Result<NodeFile, IdentityError> {
     let Some(to) = path_for(dir, &file) else {
         return Ok(file);
     };
@@ -158,29 +158,29 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::identity::{Cluster, Origin};
+    use crate::identity::{JoinedCluster, NodeOrigin};
     use crate::process::env::BlockingMode;
 
     const DIR: &str = "/data";
     const SEGMENT: &str = "groups/0/0000000000000001.seg";
 
-    fn start(disk: &FaultDisk) -> Result<Identity, IdentityError> {
-        Identity::open(
-            Env {
+    fn start(disk: &FaultDisk) -> Result<NodeIdentity, IdentityError> {
+        NodeIdentity::open(
+            NodeEnv {
                 blocking_mode: BlockingMode::Tasks,
-                ..Env::production(disk.mount())
+                ..NodeEnv::production(disk.mount())
             },
             Path::new(DIR),
         )
     }
 
     /// Starts a node of cluster 7 with one log.
-    async fn join(disk: &FaultDisk) -> Identity {
+    async fn join(disk: &FaultDisk) -> NodeIdentity {
         let identity = start(disk).unwrap();
         let fs = disk.mount();
-        let cluster = Cluster {
+        let cluster = JoinedCluster {
             id: ClusterId(7),
-            origin: Origin::Joined,
+            origin: NodeOrigin::Joined,
             list_hash: 0,
             members: Vec::new(),
         };

@@ -27,10 +27,10 @@ use proto::ENTRY_OVERHEAD_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
-use super::condition::Condition;
-use super::{Group, Leadership, NODE_INFLIGHT_BYTES};
+use super::condition::AppendCondition;
+use super::{Leadership, NODE_INFLIGHT_BYTES, RaftGroup};
 use crate::process::metrics::{self, Histogram};
-use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
+use crate::raft::outcomes::{AppendOutcomes, EntryResources, OutcomeRun, UncommittedOutcome};
 use crate::refusal::{self, Refusal, RefusalReason};
 use journal_log::{EntryKind, EntryStamp};
 
@@ -62,15 +62,15 @@ impl OfferedEntry {
 
 /// How long the stages of an append take. The time that an entry spends in the leader's own log is
 /// missing here, because the log has its own metric for that.
-pub(super) struct Stages {
+pub(super) struct AppendStageTimers {
     admission: Histogram,
     commit: Histogram,
     answer: Histogram,
 }
 
-impl Stages {
-    pub fn of(journal: &str) -> Stages {
-        Stages {
+impl AppendStageTimers {
+    pub fn of(journal: &str) -> AppendStageTimers {
+        AppendStageTimers {
             admission: metrics::journal_append_admission_seconds.series([journal]),
             commit: metrics::journal_append_commit_seconds.series([journal]),
             answer: metrics::journal_append_answer_seconds.series([journal]),
@@ -79,11 +79,11 @@ impl Stages {
 }
 
 pub struct AppendStream {
-    group: Arc<Group>,
+    group: Arc<RaftGroup>,
     /// The name in the client's certificate. Each entry of the stream is stamped with this name.
     writer: Arc<str>,
     term: u64,
-    condition: Option<Condition>,
+    condition: Option<AppendCondition>,
     leadership: watch::Receiver<Leadership>,
     outcomes: Arc<AppendOutcomes>,
     /// One pair for each client message whose entries went to Raft and are not all answered yet:
@@ -142,7 +142,7 @@ impl Drop for UndecidedMessage {
     }
 }
 
-impl Group {
+impl RaftGroup {
     /// Opens an append stream for `writer`, if this node leads.
     pub fn append(self: &Arc<Self>, writer: Arc<str>) -> Result<AppendStream, Refusal> {
         drop(self.hold_open()?);
@@ -193,7 +193,7 @@ impl AppendStream {
     /// With a position, the stream admits an entry only if every client entry at or above `at` is
     /// its own.
     pub fn conditional(mut self, at: Option<u64>) -> AppendStream {
-        self.condition = at.map(Condition::new);
+        self.condition = at.map(AppendCondition::new);
         self
     }
 
@@ -463,14 +463,14 @@ impl AppendStream {
 
     fn settle_open(&self) {
         let why = "the leadership ended before the entry was decided".to_owned();
-        self.outcomes.settle_open(&Settled::Unknown(why));
+        self.outcomes.settle_open(&UncommittedOutcome::Unknown(why));
     }
 
     /// Takes the outcomes that can be answered now, in order.
-    pub fn take(&mut self) -> Vec<Outcomes> {
+    pub fn take(&mut self) -> Vec<OutcomeRun> {
         let mut runs = self.outcomes.take();
         let rejection = runs.iter().find_map(|run| match run {
-            Outcomes::Rejected { why, .. } => Some(why.clone()),
+            OutcomeRun::Rejected { why, .. } => Some(why.clone()),
             _ => None,
         });
         if let (Some(why), None) = (rejection, &self.ended) {
@@ -484,7 +484,7 @@ impl AppendStream {
         self.answered += answered;
         debug_assert!(self.answered <= self.issued, "an entry is answered twice");
         for run in &runs {
-            if let Outcomes::Committed { last, .. } = *run {
+            if let OutcomeRun::Committed { last, .. } = *run {
                 assert_promise!(
                     last < self.group.progress().tail,
                     "position {last} is acknowledged, but a tail check would miss it"
@@ -492,7 +492,7 @@ impl AppendStream {
             }
         }
         if let Some(last) = runs.last() {
-            self.measure(matches!(last, Outcomes::Committed { .. }));
+            self.measure(matches!(last, OutcomeRun::Committed { .. }));
         }
         runs
     }
@@ -505,25 +505,25 @@ impl Drop for AppendStream {
     }
 }
 
-fn count(run: &Outcomes) -> u64 {
+fn count(run: &OutcomeRun) -> u64 {
     match run {
-        Outcomes::Committed { first, last } => last - first + 1,
-        Outcomes::Rejected { count, .. } | Outcomes::Unknown { count, .. } => *count,
+        OutcomeRun::Committed { first, last } => last - first + 1,
+        OutcomeRun::Rejected { count, .. } | OutcomeRun::Unknown { count, .. } => *count,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::Intake;
-    use crate::journal::test_group::{self, Clocks};
+    use crate::journal::IntakePolicy;
+    use crate::journal::test_group::{self, TestClocks};
     use crate::state::TrimPolicy;
 
     #[tokio::test]
     async fn no_stream_opens_before_its_entries_can_get_a_time() {
-        let (_shared, group) = test_group::open_with(Clocks::NotHeard).await;
+        let (_shared, group) = test_group::open_with(TestClocks::NotHeard).await;
         let refusal_with = |policy| {
-            group.set_intake(Intake::Entries {
+            group.set_intake(IntakePolicy::Entries {
                 quota_bytes: 0,
                 policy,
             });

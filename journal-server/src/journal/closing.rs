@@ -3,7 +3,7 @@
 //! **No client entry follows the closing entry.** Entries are acknowledged and delivered when they
 //! are committed, which is before they are applied, so they must be kept out of the log:
 //!
-//! - The leader that proposes the closing entry holds `Group::proposals` exclusively, and append
+//! - The leader that proposes the closing entry holds `RaftGroup::proposals` exclusively, and append
 //!   streams hold it shared while they propose. So Raft has received all earlier entries of this
 //!   leader first. The lock is released only once the closing entry is applied, or was rejected
 //!   before it reached the log, or its term is over. Raft rejects entries of a stream whose term is
@@ -11,7 +11,7 @@
 //! - A later leader serves no client until it has applied an entry of its own term
 //!   (`leadership.rs`). If the closing entry is in its log, it has then applied that entry, too.
 //!
-//! **No tail is confirmed after [`Group::end`] has returned**, so no read misses a write to the
+//! **No tail is confirmed after [`RaftGroup::end`] has returned**, so no read misses a write to the
 //! replacement. Only a leader that has applied the closing entry returns. Earlier leaders get no
 //! confirmation from a majority, and later leaders have applied the entry.
 
@@ -20,14 +20,14 @@ use std::sync::Arc;
 use journal_log::{EntryKind, EntryStamp, LogEntry};
 use tokio::sync::RwLockReadGuard;
 
-use super::{Group, Leadership};
+use super::{Leadership, RaftGroup};
 use crate::raft::CommandError;
-use crate::raft::outcomes::{AppendOutcomes, Outcomes};
+use crate::raft::outcomes::{AppendOutcomes, OutcomeRun};
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{self, Command};
+use crate::state::{self, ControlCommand};
 
-impl Group {
-    /// Closes the journal as its leader, and returns the final tail. Idempotent. ([`Group::close`]
+impl RaftGroup {
+    /// Closes the journal as its leader, and returns the final tail. Idempotent. ([`RaftGroup::close`]
     /// only stops the group on this node.)
     pub async fn end(self: &Arc<Self>) -> Result<u64, CommandError> {
         let exclusive = self.proposals.clone().write_owned().await;
@@ -59,7 +59,7 @@ impl Group {
         let mut progress = self.progress.watch();
         let mut status = self.replica.watch_status();
         let outcomes = Arc::new(AppendOutcomes::default());
-        let body = state::encode_command(&Command::Close);
+        let body = state::encode_command(&ControlCommand::Close);
         let entry = (
             outcomes.issue(0, Arc::new(())),
             EntryKind::Control,
@@ -81,7 +81,7 @@ impl Group {
                 );
                 return Ok(tail);
             }
-            if let Some(Outcomes::Rejected { why, .. }) = outcomes.take().pop() {
+            if let Some(OutcomeRun::Rejected { why, .. }) = outcomes.take().pop() {
                 return Err(why.into());
             }
             if self.status().term > term {
@@ -112,7 +112,10 @@ impl Group {
 /// Whether this entry closes its journal.
 pub(super) fn is_closing(entry: &LogEntry) -> bool {
     entry.kind == EntryKind::Control
-        && matches!(state::decode_command(&entry.body), Ok(Command::Close))
+        && matches!(
+            state::decode_command(&entry.body),
+            Ok(ControlCommand::Close)
+        )
 }
 
 #[cfg(test)]

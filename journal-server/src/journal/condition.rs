@@ -4,11 +4,11 @@
 //! The check is optimistic. No stream waits for another one, because the transport may stop polling
 //! a stream at any await, and a lock that such a stream held would stop all writers of the journal.
 //!
-//! 1. At its first entry, the stream notes `Activity::count`, which rises before or as any stream
+//! 1. At its first entry, the stream notes `AppendActivity::count`, which rises before or as any stream
 //!    gives Raft an entry. If an unconditional stream is in the middle of a message, that is a
 //!    conflict already.
 //! 2. It waits until Raft has worked off its queue. Every entry that the noted count covers is then
-//!    in the log, or is rejected. (`Group::undecided` cannot tell that, because it also falls when
+//!    in the log, or is rejected. (`RaftGroup::undecided` cannot tell that, because it also falls when
 //!    a client goes away.)
 //! 3. It reads the log from `at` to its end, committed or not. A client entry there is a conflict.
 //! 4. It puts each entry into Raft's queue in one step with a check that only this stream has
@@ -26,8 +26,8 @@ use std::sync::Arc;
 
 use journal_log::EntryKind;
 
-use super::Group;
-use crate::raft::outcomes::{AppendOutcomes, Settled};
+use super::RaftGroup;
+use crate::raft::outcomes::{AppendOutcomes, UncommittedOutcome};
 use crate::raft::{Proposal, is_planted, reading};
 use crate::refusal::{Refusal, RefusalReason};
 
@@ -40,7 +40,7 @@ const SCAN_BYTES: usize = 64 << 10;
 
 /// What the append streams of a group have given to Raft.
 #[derive(Default)]
-pub(super) struct Activity {
+pub(super) struct AppendActivity {
     /// Rises before each unconditional message, and with each conditional entry.
     count: u64,
     /// Number of unconditional messages that are being given to Raft now.
@@ -48,7 +48,7 @@ pub(super) struct Activity {
 }
 
 /// While this guard lives, an unconditional stream may give entries to Raft.
-pub(super) struct Unconditional<'a>(&'a Group);
+pub(super) struct Unconditional<'a>(&'a RaftGroup);
 
 impl Drop for Unconditional<'_> {
     fn drop(&mut self) {
@@ -56,7 +56,7 @@ impl Drop for Unconditional<'_> {
     }
 }
 
-impl Group {
+impl RaftGroup {
     /// Makes the next entry of every conditional stream a conflict.
     pub(super) fn begin_unconditional(&self) -> Unconditional<'_> {
         let mut activity = self.activity.lock();
@@ -67,16 +67,16 @@ impl Group {
 }
 
 /// The condition of one stream.
-pub(super) struct Condition {
+pub(super) struct AppendCondition {
     at: u64,
-    /// The value of `Activity::count` while the condition holds. `None` until the log is checked.
+    /// The value of `AppendActivity::count` while the condition holds. `None` until the log is checked.
     count: Option<u64>,
 }
 
-impl Condition {
-    pub fn new(at: u64) -> Condition {
+impl AppendCondition {
+    pub fn new(at: u64) -> AppendCondition {
         // Position 0 never holds a client entry, and is below the start of every journal.
-        Condition {
+        AppendCondition {
             at: at.max(1),
             count: None,
         }
@@ -84,7 +84,7 @@ impl Condition {
 
     /// Steps 1 to 3. After the stream's first entry, it only spares the admission of entries that
     /// step 4 would reject.
-    pub async fn check(&mut self, group: &Group) -> Result<(), Refusal> {
+    pub async fn check(&mut self, group: &RaftGroup) -> Result<(), Refusal> {
         let count = {
             let activity = group.activity.lock();
             if activity.unconditional > 0 || self.count.is_some_and(|count| count != activity.count)
@@ -103,7 +103,7 @@ impl Condition {
         Ok(())
     }
 
-    async fn scan(&self, group: &Group) -> Result<(), Refusal> {
+    async fn scan(&self, group: &RaftGroup) -> Result<(), Refusal> {
         let log = group.replica.log();
         let at = self.at;
         let mut end = log.last().map_or(0, |last| last.position + 1);
@@ -169,7 +169,7 @@ impl Condition {
     /// Step 4. At the first conflict, rejects that entry and all later ones.
     pub async fn propose(
         &mut self,
-        group: &Group,
+        group: &RaftGroup,
         term: u64,
         entries: Vec<Proposal>,
         outcomes: &Arc<AppendOutcomes>,
@@ -198,7 +198,7 @@ impl Condition {
                 // when it is dropped.
                 let why = self.overtaken();
                 for slot in [slot].into_iter().chain(entries.map(|entry| entry.0)) {
-                    outcomes.settle(slot, Settled::Rejected(why.clone()));
+                    outcomes.settle(slot, UncommittedOutcome::Rejected(why.clone()));
                 }
                 return Err(why);
             }
@@ -225,7 +225,7 @@ mod tests {
 
     use super::*;
     use crate::journal::{AppendStream, OfferedEntry, test_group};
-    use crate::raft::outcomes::Outcomes;
+    use crate::raft::outcomes::OutcomeRun;
 
     /// More entries than a task gives to Raft in one poll.
     const LONG: usize = 1000;
@@ -242,11 +242,11 @@ mod tests {
         ]
     }
 
-    fn open(group: &Arc<Group>, at: Option<u64>) -> AppendStream {
+    fn open(group: &Arc<RaftGroup>, at: Option<u64>) -> AppendStream {
         group.append(Arc::default()).unwrap().conditional(at)
     }
 
-    async fn refusal_at(group: &Arc<Group>, at: u64) -> Option<RefusalReason> {
+    async fn refusal_at(group: &Arc<RaftGroup>, at: u64) -> Option<RefusalReason> {
         let mut stream = open(group, Some(at));
         stream.offer(entries(1)).await;
         stream.ended().map(|(why, _)| why.reason)
@@ -268,7 +268,7 @@ mod tests {
     #[tokio::test]
     async fn an_entry_that_arrives_during_the_check_is_a_conflict() {
         let (_shared, group) = test_group::open().await;
-        let mut condition = Condition::new(group.progress().tail);
+        let mut condition = AppendCondition::new(group.progress().tail);
         condition.check(&group).await.unwrap();
         assert_eq!(refusal_at(&group, condition.at).await, None);
         let outcomes = Arc::new(AppendOutcomes::default());
@@ -283,7 +283,7 @@ mod tests {
             .propose(&group, group.status().term, vec![entry], &outcomes)
             .await
             .unwrap_err();
-        assert_eq!(outcomes.take(), [Outcomes::Rejected { count: 1, why }]);
+        assert_eq!(outcomes.take(), [OutcomeRun::Rejected { count: 1, why }]);
     }
 
     /// The ordinary entry must not wait for the stalled stream, and no entry of that stream may
@@ -300,8 +300,8 @@ mod tests {
         stalled.await;
         let outcomes = stream.take();
         let [
-            Outcomes::Committed { first, last },
-            Outcomes::Rejected { count, why },
+            OutcomeRun::Committed { first, last },
+            OutcomeRun::Rejected { count, why },
         ] = &outcomes[..]
         else {
             panic!("{outcomes:?}")
@@ -340,14 +340,16 @@ mod tests {
             .log()
             .append((at..end).map(blank).collect(), Box::new(drop));
         assert_eq!(
-            Condition::new(at)
+            AppendCondition::new(at)
                 .scan(&group)
                 .await
                 .map_err(|why| why.reason),
             Err(RefusalReason::Conflict)
         );
         assert_eq!(
-            Condition::new(end - SCAN_POSITIONS_MAX).scan(&group).await,
+            AppendCondition::new(end - SCAN_POSITIONS_MAX)
+                .scan(&group)
+                .await,
             Ok(())
         );
     }

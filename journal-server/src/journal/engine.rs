@@ -2,7 +2,7 @@
 //! appends and syncs entries. The keeper preallocates segments and deletes trimmed ones.
 //!
 //! The code that starts an engine must also close it. Nothing may open the directory again before
-//! [`Engine::close`] has returned, because two writers would destroy the log.
+//! [`LogEngine::close`] has returned, because two writers would destroy the log.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -11,27 +11,27 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
-use super::Shared;
-use crate::process::env::{BlockingMode, Env};
+use super::SharedGroupResources;
+use crate::process::env::{BlockingMode, NodeEnv};
 use journal_log::{self, Log, LogWriter, SegmentKeeper, WriteBatch};
 
-pub(super) struct Engine {
-    env: Env,
+pub(super) struct LogEngine {
+    env: NodeEnv,
     pub log: Log,
     threads: Mutex<Vec<JoinHandle<()>>>,
     drivers: TaskTracker,
 }
 
-impl Engine {
+impl LogEngine {
     /// Starts the writer and the keeper. After an error neither runs.
     pub async fn start(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedGroupResources>,
         id: u64,
         log: Log,
         writer: LogWriter,
         keeper: SegmentKeeper,
-    ) -> std::io::Result<Engine> {
-        let engine = Engine {
+    ) -> std::io::Result<LogEngine> {
+        let engine = LogEngine {
             env: shared.env.clone(),
             log,
             threads: Mutex::default(),

@@ -11,7 +11,7 @@
 //! order to free space. A `Free` journal frees its space by a trim, so its entries never pass its
 //! quota, or use the space that the adapters need on a full disk.
 
-use super::Admission;
+use super::NodeAdmission;
 use super::append::OfferedEntry;
 use crate::process::env::WallClock;
 use crate::refusal::{Refusal, RefusalReason};
@@ -22,7 +22,7 @@ use crate::state::{JournalRecord, TrimPolicy};
 const LOG_OVERHEAD_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Intake {
+pub enum IntakePolicy {
     /// `quota_bytes` limits the journal's disk space on each node. With 0, only the disk limits the
     /// journal.
     Entries {
@@ -35,35 +35,35 @@ pub enum Intake {
     Closed,
 }
 
-impl Default for Intake {
-    fn default() -> Intake {
-        Intake::Entries {
+impl Default for IntakePolicy {
+    fn default() -> IntakePolicy {
+        IntakePolicy::Entries {
             quota_bytes: 0,
             policy: TrimPolicy::Free,
         }
     }
 }
 
-impl From<&JournalRecord> for Intake {
-    fn from(record: &JournalRecord) -> Intake {
+impl From<&JournalRecord> for IntakePolicy {
+    fn from(record: &JournalRecord) -> IntakePolicy {
         match &record.checkpoint {
-            None => Intake::Entries {
+            None => IntakePolicy::Entries {
                 quota_bytes: record.quota_bytes,
                 policy: record.policy,
             },
-            Some(checkpoint) if checkpoint.registered.is_some() => Intake::Closed,
-            Some(checkpoint) => Intake::Pieces {
+            Some(checkpoint) if checkpoint.registered.is_some() => IntakePolicy::Closed,
+            Some(checkpoint) => IntakePolicy::Pieces {
                 bytes_max: checkpoint.bytes_max,
             },
         }
     }
 }
 
-impl Intake {
+impl IntakePolicy {
     /// The time for the entries that are admitted now. A journal that has or may get a limit by age
     /// needs the time of a majority (`node/clocks.rs`). The other journals do not wait for it,
     /// because their times delete nothing.
-    pub fn time_ms(self, clock: &WallClock, admission: &dyn Admission) -> Result<u64, Refusal> {
+    pub fn time_ms(self, clock: &WallClock, admission: &dyn NodeAdmission) -> Result<u64, Refusal> {
         let unknown = || {
             Refusal::new(
                 RefusalReason::NotReady,
@@ -71,7 +71,7 @@ impl Intake {
             )
         };
         match self {
-            Intake::Entries {
+            IntakePolicy::Entries {
                 policy: TrimPolicy::Free,
                 ..
             } => admission.time_ms(clock).ok_or_else(unknown),
@@ -82,8 +82,8 @@ impl Intake {
     /// Whether the journal has the policy `Checkpointed`. The journal of a checkpoint has it, too.
     pub fn is_checkpointed(self) -> bool {
         match self {
-            Intake::Entries { policy, .. } => policy == TrimPolicy::Checkpointed,
-            Intake::Pieces { .. } | Intake::Closed => true,
+            IntakePolicy::Entries { policy, .. } => policy == TrimPolicy::Checkpointed,
+            IntakePolicy::Pieces { .. } | IntakePolicy::Closed => true,
         }
     }
 
@@ -92,9 +92,9 @@ impl Intake {
         entry.urgent && self.is_checkpointed()
     }
 
-    /// Whether the journal's quota is used up. `written_bytes` is as for [`Intake::admit`].
+    /// Whether the journal's quota is used up. `written_bytes` is as for [`IntakePolicy::admit`].
     pub fn is_over_quota(self, written_bytes: impl Fn() -> u64) -> bool {
-        matches!(self, Intake::Entries { quota_bytes, .. } if quota_bytes > 0 && written_bytes() >= quota_bytes)
+        matches!(self, IntakePolicy::Entries { quota_bytes, .. } if quota_bytes > 0 && written_bytes() >= quota_bytes)
     }
 
     /// Admits an entry, or returns why not. `written_bytes` is the disk space that the journal's
@@ -103,23 +103,23 @@ impl Intake {
         self,
         entry: &OfferedEntry,
         written_bytes: impl Fn() -> u64,
-        admission: &dyn Admission,
+        admission: &dyn NodeAdmission,
     ) -> Result<(), Refusal> {
         let bytes = entry.payload.len();
         let urgent = self.is_urgent(entry);
         match self {
-            Intake::Entries { .. } if !self.is_over_quota(&written_bytes) => {
+            IntakePolicy::Entries { .. } if !self.is_over_quota(&written_bytes) => {
                 admission.admit(urgent, bytes)
             }
-            Intake::Entries { .. } if urgent => admission.admit_urgent(bytes),
-            Intake::Entries { .. } => {
+            IntakePolicy::Entries { .. } if urgent => admission.admit_urgent(bytes),
+            IntakePolicy::Entries { .. } => {
                 admission.admit(false, bytes)?;
                 Err(Refusal::new(
                     RefusalReason::Quota,
                     "the journal's quota of disk space is used up: trim the journal or raise its quota",
                 ))
             }
-            Intake::Pieces { bytes_max } => {
+            IntakePolicy::Pieces { bytes_max } => {
                 if written_bytes()
                     >= bytes_max
                         .saturating_add(bytes_max / 64)
@@ -132,7 +132,7 @@ impl Intake {
                 }
                 admission.admit_piece()
             }
-            Intake::Closed => Err(Refusal::new(
+            IntakePolicy::Closed => Err(Refusal::new(
                 RefusalReason::Invalid,
                 "the checkpoint is registered, and takes no more entries",
             )),
@@ -143,13 +143,13 @@ impl Intake {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Checkpoint, Registered};
+    use crate::state::{CatalogueCheckpoint, RegisteredCheckpoint};
 
     /// A disk that is low on space: ordinary entries are refused, and urgent entries have reached
     /// their rate limit.
     struct LowOnSpace;
 
-    impl Admission for LowOnSpace {
+    impl NodeAdmission for LowOnSpace {
         fn may_lead(&self, _: u64) -> bool {
             true
         }
@@ -174,24 +174,24 @@ mod tests {
     #[test]
     fn checkpoints_are_admitted_where_entries_are_refused() {
         let checkpoint = |registered| {
-            let checkpoint = Some(Checkpoint {
+            let checkpoint = Some(CatalogueCheckpoint {
                 bytes_max: 64 << 20,
                 begun_ms: 0,
                 registered,
             });
-            Intake::from(&JournalRecord {
+            IntakePolicy::from(&JournalRecord {
                 checkpoint,
                 ..JournalRecord::default()
             })
         };
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             position: 9,
             end: 2,
             bytes: 1,
             hash: [0; 16],
             time_ms: 0,
         };
-        let journal = Intake::from(&JournalRecord {
+        let journal = IntakePolicy::from(&JournalRecord {
             quota_bytes: 100,
             policy: TrimPolicy::Checkpointed,
             ..JournalRecord::default()
@@ -242,7 +242,7 @@ mod tests {
             (TrimPolicy::Checkpointed, RefusalReason::Rate),
             (TrimPolicy::Free, RefusalReason::OutOfSpace),
         ] {
-            let intake = Intake::Entries {
+            let intake = IntakePolicy::Entries {
                 quota_bytes: 100,
                 policy,
             };

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::process::metrics;
 use crate::raft::progress::ProgressTracker;
-use crate::raft::{Replica, ReplicaStatus, Role, Timing};
+use crate::raft::{RaftReplica, RaftRole, RaftTiming, ReplicaStatus};
 use crate::refusal::{self, Refusal};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum Leadership {
     Not(Refusal),
 }
 
-pub(super) struct Handle {
+pub(super) struct LeadershipHandle {
     leadership: watch::Receiver<Leadership>,
     transfer: Arc<watch::Sender<Option<Refusal>>>,
 }
@@ -40,7 +40,7 @@ impl Drop for TransferGuard {
     }
 }
 
-impl Handle {
+impl LeadershipHandle {
     pub fn get(&self) -> Leadership {
         self.leadership.borrow().clone()
     }
@@ -66,11 +66,11 @@ impl Handle {
 
 pub(super) fn new(
     metrics_label: String,
-    replica: Arc<Replica>,
+    replica: Arc<RaftReplica>,
     progress: Arc<ProgressTracker>,
-    timing: Timing,
+    timing: RaftTiming,
     stop: CancellationToken,
-) -> (Handle, impl Future<Output = ()> + Send) {
+) -> (LeadershipHandle, impl Future<Output = ()> + Send) {
     let (publish, leadership) = watch::channel(Leadership::Not(refusal::not_leader(None)));
     let transfer = Arc::new(watch::Sender::new(None));
     let changes = metrics::journal_leader_changes_total.series([&metrics_label]);
@@ -84,7 +84,7 @@ pub(super) fn new(
         changes,
     );
     (
-        Handle {
+        LeadershipHandle {
             leadership,
             transfer,
         },
@@ -93,9 +93,9 @@ pub(super) fn new(
 }
 
 async fn follow(
-    replica: Arc<Replica>,
+    replica: Arc<RaftReplica>,
     progress: Arc<ProgressTracker>,
-    timing: Timing,
+    timing: RaftTiming,
     stop: CancellationToken,
     publish: watch::Sender<Leadership>,
     mut transfer: watch::Receiver<Option<Refusal>>,
@@ -113,7 +113,7 @@ async fn follow(
             timing,
             transfer.borrow_and_update().clone(),
         );
-        let leads = status.role == Role::Leader;
+        let leads = status.role == RaftRole::Leader;
         if status.leader.is_some() && status.term > last_led {
             last_led = status.term;
             changes.increment(1);
@@ -157,7 +157,7 @@ async fn follow(
 /// majority (`quorum_age_ms`) is older than the lease. If the quorum is lost
 /// already, returns the time until the next check. Never zero, because the caller's loop would then
 /// starve the other tasks.
-fn until_lost(quorum_age_ms: Option<u64>, timing: Timing) -> Duration {
+fn until_lost(quorum_age_ms: Option<u64>, timing: RaftTiming) -> Duration {
     let left = quorum_age_ms.and_then(|age| (timing.lease_ms() + 1).checked_sub(age));
     Duration::from_millis(left.filter(|left| *left > 0).unwrap_or(timing.heartbeat_ms))
 }
@@ -166,10 +166,10 @@ fn decide(
     status: &ReplicaStatus,
     frozen: Option<String>,
     progress: &ProgressTracker,
-    timing: Timing,
+    timing: RaftTiming,
     transfer: Option<Refusal>,
 ) -> Leadership {
-    if status.role != Role::Leader {
+    if status.role != RaftRole::Leader {
         let leader = status
             .leader
             .as_ref()
@@ -203,13 +203,13 @@ mod tests {
 
     #[test]
     fn a_frozen_leader_serves_no_client_and_can_hand_over() {
-        let timing = Timing {
+        let timing = RaftTiming {
             heartbeat_ms: 200,
             election_ms_min: 500,
             election_ms_max: 1000,
         };
         let status = ReplicaStatus {
-            role: Role::Leader,
+            role: RaftRole::Leader,
             term: 3,
             quorum_age_ms: Some(0),
             ..ReplicaStatus::default()
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn a_second_transfer_does_not_end_the_protection_of_the_first() {
         let (_, leadership) = watch::channel(Leadership::Leading { term: 3 });
-        let handle = Handle {
+        let handle = LeadershipHandle {
             leadership,
             transfer: Arc::default(),
         };
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn the_leader_sleeps_until_its_quorum_may_be_lost() {
-        let timing = Timing {
+        let timing = RaftTiming {
             heartbeat_ms: 100,
             election_ms_min: 400,
             election_ms_max: 800,

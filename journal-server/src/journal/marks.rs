@@ -9,8 +9,8 @@ use std::time::Duration;
 use proto::BranchMark;
 use tokio::time::Instant;
 
-use super::Group;
-use crate::raft::{ConfirmedTail, Role, terms};
+use super::RaftGroup;
+use crate::raft::{ConfirmedTail, RaftRole, terms};
 use crate::refusal::{self, Refusal, RefusalReason};
 
 /// Longest pause before a node that is behind a reader checks again whether it has become the
@@ -20,7 +20,7 @@ const RECHECK: Duration = Duration::from_millis(200);
 /// the reader so.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-impl Group {
+impl RaftGroup {
     /// Returns once the committed entries of this node are known to include the branch of `mark`.
     /// A node that is behind the mark and does not lead refuses. With `may_wait`, it first waits a
     /// moment to catch up.
@@ -75,7 +75,7 @@ impl Group {
             .or((position >= confirmed.tail).then_some(confirmed.tail))
         {
             None => Ok(()),
-            Some(position) if self.status().role == Role::Leader => Err(forked(position)),
+            Some(position) if self.status().role == RaftRole::Leader => Err(forked(position)),
             Some(_) => Err(refusal::not_leader(None)),
         }
     }

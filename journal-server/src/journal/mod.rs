@@ -21,12 +21,14 @@ mod tail;
 pub(crate) mod test_group;
 
 pub use append::{AppendStream, OfferedEntry};
-pub use intake::Intake;
+pub use intake::IntakePolicy;
 pub use leadership::Leadership;
 pub use read_from::ReadFrom;
-pub use repair::Pace;
-pub use shared::{Admission, Limits, NODE_INFLIGHT_BYTES, RINGS_MAX, Shared};
-pub use tail::{Run, TailCursor, TailEnd};
+pub use repair::ScrubPace;
+pub use shared::{
+    GroupLimits, NODE_INFLIGHT_BYTES, NodeAdmission, RINGS_MAX, SharedGroupResources,
+};
+pub use tail::{CommittedRun, TailCursor, TailEnd};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,27 +43,29 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity;
-use crate::journal::engine::Engine;
+use crate::journal::engine::LogEngine;
 use crate::journal::repair::HoleFiller;
-use crate::journal::successor::Candidates;
-use crate::process::fatal::{ExitReason, Failure};
-use crate::raft::progress::{Progress, ProgressTracker};
-use crate::raft::{self, CommandError, ConfirmedTail, Parts, Replica, ReplicaStatus, Role};
+use crate::journal::successor::SuccessorCandidates;
+use crate::process::fatal::{ExitReason, FatalFailure};
+use crate::raft::progress::{ProgressTracker, ReadablePositions};
+use crate::raft::{
+    self, CommandError, ConfirmedTail, RaftReplica, RaftRole, ReplicaParts, ReplicaStatus,
+};
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{Command, GroupState, Member, Outcome};
+use crate::state::{CommandOutcome, ControlCommand, GroupMember, GroupState};
 use journal_log::{self, Log, LogOptions, LogWriter, OpenedLog, OwnerIds, SegmentKeeper};
 
-pub struct Group {
+pub struct RaftGroup {
     id: u64,
-    replica: Arc<Replica>,
+    replica: Arc<RaftReplica>,
     progress: Arc<ProgressTracker>,
-    shared: Arc<Shared>,
-    leadership: leadership::Handle,
-    checks: check::Handle,
-    follower_checks: check::Handle,
+    shared: Arc<SharedGroupResources>,
+    leadership: leadership::LeadershipHandle,
+    checks: check::TailCheckHandle,
+    follower_checks: check::TailCheckHandle,
     /// These have rounds of their own, because those of `checks` may all be waiting for a disk.
-    no_wait_checks: check::Handle,
-    intake: Mutex<Intake>,
+    no_wait_checks: check::TailCheckHandle,
+    intake: Mutex<IntakePolicy>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
     /// Number of client messages that have at least one entry which Raft has received but not
@@ -70,32 +74,32 @@ pub struct Group {
     /// Keeps client entries from following the closing entry: see `closing.rs`.
     proposals: Arc<RwLock<()>>,
     /// Orders conditional appends against all others: see `condition.rs`.
-    activity: Mutex<condition::Activity>,
+    activity: Mutex<condition::AppendActivity>,
     /// When this node last gave client entries to Raft.
     appended: Mutex<Option<Instant>>,
-    stages: append::Stages,
+    stages: append::AppendStageTimers,
     /// Cancelled when this group is closed or the node stops.
     stop: CancellationToken,
-    engine: Engine,
+    engine: LogEngine,
     hole_filler: Arc<HoleFiller>,
 }
 
 /// Those parts of a group that can fail to start.
 struct Running {
-    replica: Arc<Replica>,
+    replica: Arc<RaftReplica>,
     progress: Arc<ProgressTracker>,
     hole_filler: Arc<HoleFiller>,
 }
 
-/// Lets the caller of [`Group::open`] cancel the call, and learn what the call is waiting for.
-pub struct Opening<'a> {
+/// Lets the caller of [`RaftGroup::open`] cancel the call, and learn what the call is waiting for.
+pub struct GroupOpening<'a> {
     /// Cancels the call while it waits for a repair.
     pub give_up: &'a CancellationToken,
     /// Called with the reason why the call waits.
-    pub on_wait: &'a repair::OnWait,
+    pub on_wait: &'a repair::WaitCallback,
 }
 
-impl Group {
+impl RaftGroup {
     /// Opens the group from its directory, which is created if it does not exist. If the group is
     /// new and this node is among `voters`, this node initialises the group with these voters.
     /// Members that join later never initialise it. A damaged log is repaired first, however long
@@ -103,30 +107,32 @@ impl Group {
     /// group's log, and `genesis` is the replicated state of a new group. `lost` receives the ids
     /// of followers that lost entries which they had acknowledged.
     pub async fn open(
-        shared: Arc<Shared>,
+        shared: Arc<SharedGroupResources>,
         id: u64,
         mut options: LogOptions,
         genesis: GroupState,
-        voters: BTreeMap<u64, Member>,
+        voters: BTreeMap<u64, GroupMember>,
         lost: mpsc::Sender<u64>,
-        opening: Opening<'_>,
-    ) -> anyhow::Result<Arc<Group>> {
+        opening: GroupOpening<'_>,
+    ) -> anyhow::Result<Arc<RaftGroup>> {
         loop {
             let (log, writer, keeper) = open_log(&shared, id, &options, &opening).await?;
             // Record the group in the node file. If the group's directory is missing at a later
             // start, the node then knows that the log was lost, and that the group is not new.
             shared.identity.note_opened(JournalId(id)).await?;
-            let engine = Engine::start(&shared, id, log, writer, keeper).await?;
+            let engine = LogEngine::start(&shared, id, log, writer, keeper).await?;
             let stop = shared.stop.child_token();
             let genesis = genesis.clone();
             let voters = voters.clone();
             let lost = lost.clone();
-            match Group::run(&shared, id, genesis, voters, lost, &engine, stop.clone()).await {
+            match RaftGroup::run(&shared, id, genesis, voters, lost, &engine, stop.clone()).await {
                 Ok(running) => {
                     let label = options
                         .metrics_label
                         .map_or_else(|| id.to_string(), str::to_owned);
-                    return Ok(Group::assemble(shared, id, label, running, engine, stop));
+                    return Ok(RaftGroup::assemble(
+                        shared, id, label, running, engine, stop,
+                    ));
                 }
                 Err(error) => {
                     let damaged = !engine.log.holes().is_empty();
@@ -152,12 +158,12 @@ impl Group {
     }
 
     async fn run(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedGroupResources>,
         id: u64,
         genesis: GroupState,
-        voters: BTreeMap<u64, Member>,
+        voters: BTreeMap<u64, GroupMember>,
         lost: mpsc::Sender<u64>,
-        engine: &Engine,
+        engine: &LogEngine,
         stop: CancellationToken,
     ) -> anyhow::Result<Running> {
         let log = engine.log.clone();
@@ -168,7 +174,7 @@ impl Group {
         if is_founder && begins_later {
             raft::begin_log(&log, &genesis, &voters).await?;
         }
-        let parts = Parts {
+        let parts = ReplicaParts {
             group: id,
             node: shared.node(),
             log: log.clone(),
@@ -183,7 +189,7 @@ impl Group {
         // is filled, and Raft reads the log while it starts.
         let hole_filler = HoleFiller::new(shared, id, log, progress.clone());
         shared.tasks.spawn(hole_filler.clone().run(stop));
-        let replica = Arc::new(Replica::start(parts).await?);
+        let replica = Arc::new(RaftReplica::start(parts).await?);
         hole_filler.set_replica(replica.clone());
         shared.peers.forks().add(&replica);
         if is_founder
@@ -201,13 +207,13 @@ impl Group {
     }
 
     fn assemble(
-        shared: Arc<Shared>,
+        shared: Arc<SharedGroupResources>,
         id: u64,
         metrics_label: String,
         running: Running,
-        engine: Engine,
+        engine: LogEngine,
         stop: CancellationToken,
-    ) -> Arc<Group> {
+    ) -> Arc<RaftGroup> {
         let Running {
             replica,
             progress,
@@ -280,7 +286,7 @@ impl Group {
         shared
             .tasks
             .spawn(report_stop(shared.clone(), replica.clone(), stop.clone()));
-        Arc::new(Group {
+        Arc::new(RaftGroup {
             id,
             replica,
             progress,
@@ -293,7 +299,7 @@ impl Group {
             proposals: Arc::default(),
             activity: Mutex::default(),
             appended: Mutex::default(),
-            stages: append::Stages::of(&metrics_label),
+            stages: append::AppendStageTimers::of(&metrics_label),
             metrics_label,
             shared,
             stop,
@@ -311,11 +317,11 @@ impl Group {
         self.engine.log.name()
     }
 
-    pub fn replica(&self) -> &Arc<Replica> {
+    pub fn replica(&self) -> &Arc<RaftReplica> {
         &self.replica
     }
 
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ReadablePositions {
         self.progress.get()
     }
 
@@ -339,13 +345,13 @@ impl Group {
         match self.leadership() {
             Leadership::Leading { term } => Some(term),
             Leadership::Not(_) if self.replica.frozen().is_some() => Some(self.status())
-                .filter(|status| status.role == Role::Leader)
+                .filter(|status| status.role == RaftRole::Leader)
                 .map(|status| status.term),
             Leadership::Transferring(_) | Leadership::Not(_) => None,
         }
     }
 
-    pub fn limits(&self) -> Limits {
+    pub fn limits(&self) -> GroupLimits {
         self.shared.limits
     }
 
@@ -356,16 +362,16 @@ impl Group {
     /// the process must be restarted instead.
     pub fn is_to_be_reopened(&self) -> bool {
         let log = self.replica.log();
-        let stopped = self.replica.status().role == Role::Stopped && !self.stop.is_cancelled();
+        let stopped = self.replica.status().role == RaftRole::Stopped && !self.stop.is_cancelled();
         self.hole_filler.recovered()
             || (stopped && log.holes().is_empty() && log.failed().is_none())
     }
 
-    pub fn set_intake(&self, intake: Intake) {
+    pub fn set_intake(&self, intake: IntakePolicy) {
         *self.intake.lock() = intake;
     }
 
-    pub fn intake(&self) -> Intake {
+    pub fn intake(&self) -> IntakePolicy {
         *self.intake.lock()
     }
 
@@ -386,12 +392,15 @@ impl Group {
         self.check_tail_by(&self.checks).await
     }
 
-    /// Like [`Group::check_tail`], but refuses with `Syncing` instead of waiting for a disk.
+    /// Like [`RaftGroup::check_tail`], but refuses with `Syncing` instead of waiting for a disk.
     pub async fn check_tail_without_waiting(&self) -> Result<ConfirmedTail, Refusal> {
         self.check_tail_by(&self.no_wait_checks).await
     }
 
-    async fn check_tail_by(&self, checks: &check::Handle) -> Result<ConfirmedTail, Refusal> {
+    async fn check_tail_by(
+        &self,
+        checks: &check::TailCheckHandle,
+    ) -> Result<ConfirmedTail, Refusal> {
         drop(self.hold_open()?);
         if let Leadership::Not(refusal) | Leadership::Transferring(refusal) = self.leadership() {
             return Err(refusal);
@@ -401,7 +410,7 @@ impl Group {
         Ok(tail)
     }
 
-    /// Like [`Group::check_tail`], but a follower answers, too, if it and the leader are a
+    /// Like [`RaftGroup::check_tail`], but a follower answers, too, if it and the leader are a
     /// majority.
     pub async fn check_tail_anywhere(&self) -> Result<ConfirmedTail, Refusal> {
         match self.check_tail().await {
@@ -427,7 +436,7 @@ impl Group {
     }
 
     /// Executes a control command as the leader.
-    pub async fn command(&self, command: &Command) -> Result<Outcome, CommandError> {
+    pub async fn command(&self, command: &ControlCommand) -> Result<CommandOutcome, CommandError> {
         if let Leadership::Not(refusal) = self.leadership() {
             return Err(refusal.into());
         }
@@ -441,24 +450,25 @@ impl Group {
             return Err(Refusal::new(RefusalReason::NotReady, message).into());
         }
         let outcome = self.replica.command(command).await?;
-        if let (Outcome::Refused(_), Some(frozen)) = (&outcome, self.replica.frozen()) {
+        if let (CommandOutcome::Refused(_), Some(frozen)) = (&outcome, self.replica.frozen()) {
             // This node has met an entry above its feature level, and executes no commands any more
             // (its state is frozen). So its refusal is not the real outcome: the other members may
             // execute the command.
             return Err(CommandError::Unknown(frozen));
         }
         match outcome {
-            Outcome::Refused(refused) => {
+            CommandOutcome::Refused(refused) => {
                 let reason = match &refused {
-                    crate::state::Refused::NoSuchJournal => RefusalReason::NoSuchJournal,
-                    crate::state::Refused::Exists | crate::state::Refused::OtherHolder => {
-                        RefusalReason::Exists
+                    crate::state::CommandRefused::NoSuchJournal => RefusalReason::NoSuchJournal,
+                    crate::state::CommandRefused::Exists
+                    | crate::state::CommandRefused::OtherHolder => RefusalReason::Exists,
+                    crate::state::CommandRefused::Closed => RefusalReason::Closed,
+                    crate::state::CommandRefused::ChangeUnderWay(_)
+                    | crate::state::CommandRefused::OtherCheckpoint(_) => {
+                        RefusalReason::ChangeUnderWay
                     }
-                    crate::state::Refused::Closed => RefusalReason::Closed,
-                    crate::state::Refused::ChangeUnderWay(_)
-                    | crate::state::Refused::OtherCheckpoint(_) => RefusalReason::ChangeUnderWay,
-                    crate::state::Refused::OtherMembers => RefusalReason::NotReady,
-                    crate::state::Refused::Invalid(_) => RefusalReason::Invalid,
+                    crate::state::CommandRefused::OtherMembers => RefusalReason::NotReady,
+                    crate::state::CommandRefused::Invalid(_) => RefusalReason::Invalid,
                 };
                 Err(Refusal::new(reason, refused.to_string()).into())
             }
@@ -484,8 +494,8 @@ impl Group {
         if before <= start && self.is_full() {
             return Ok(start);
         }
-        match self.command(&Command::Trim { before }).await? {
-            Outcome::Trimmed { start } => Ok(start),
+        match self.command(&ControlCommand::Trim { before }).await? {
+            CommandOutcome::Trimmed { start } => Ok(start),
             other => Err(CommandError::Unknown(format!(
                 "unexpected result of the trim: {other:?}"
             ))),
@@ -513,7 +523,7 @@ impl Group {
             *id != self.shared.node() && !self.replica.acknowledged().is_quarantined(*id)
         });
         let last = self.replica.log().last().map_or(0, |last| last.position);
-        let candidates = Candidates {
+        let candidates = SuccessorCandidates {
             voters,
             matched: status.matched.clone(),
             last,
@@ -555,7 +565,7 @@ impl Group {
         let moved = async {
             loop {
                 let now = self.status();
-                if now.term > term && now.role != Role::Leader && now.leader.is_some() {
+                if now.term > term && now.role != RaftRole::Leader && now.leader.is_some() {
                     return now.leader.map(|(id, _)| id);
                 }
                 if !changes.changed().await {
@@ -606,10 +616,10 @@ impl Group {
 
 /// Opens the log in the group's directory, and repairs it first if it is damaged.
 async fn open_log(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedGroupResources>,
     id: u64,
     options: &LogOptions,
-    opening: &Opening<'_>,
+    opening: &GroupOpening<'_>,
 ) -> anyhow::Result<(Log, LogWriter, SegmentKeeper)> {
     let dir = shared.identity.group_dir(JournalId(id));
     let ids = OwnerIds {
@@ -648,7 +658,7 @@ async fn open_log(
 /// Applies trims to this node's log. Whenever a trim moves the journal's start, this task takes a
 /// Raft snapshot there and purges the entries below the start.
 async fn follow_trims(
-    replica: Arc<Replica>,
+    replica: Arc<RaftReplica>,
     progress: Arc<ProgressTracker>,
     stop: CancellationToken,
 ) {
@@ -695,9 +705,9 @@ async fn follow_trims(
 /// repaired before the group runs, when Raft cannot name the members yet. So the repair reads from
 /// the node file whom to ask for entries.
 async fn note_members(
-    shared: Arc<Shared>,
+    shared: Arc<SharedGroupResources>,
     id: u64,
-    replica: Arc<Replica>,
+    replica: Arc<RaftReplica>,
     progress: Arc<ProgressTracker>,
     stop: CancellationToken,
 ) {
@@ -731,14 +741,14 @@ async fn note_members(
             None => {}
         }
         let voters = |node: &u64| status.configs.iter().any(|config| config.contains(node));
-        let member = |(node, member): (&u64, &Member)| identity::Member {
+        let member = |(node, member): (&u64, &GroupMember)| identity::NodeFileMember {
             node_id: NodeId(*node),
             name: member.name.clone(),
             address: member.address.clone(),
             voter: voters(node),
             kind: member.kind,
         };
-        let members: Vec<identity::Member> = status.nodes.iter().map(member).collect();
+        let members: Vec<identity::NodeFileMember> = status.nodes.iter().map(member).collect();
         if !members.is_empty()
             && let Err(error) = shared.identity.note_members(JournalId(id), members).await
         {
@@ -763,11 +773,11 @@ async fn note_members(
 /// Reports a failed write or sync of the log, which makes the whole node exit.
 async fn report_failure(
     log: journal_log::Log,
-    failed: mpsc::Sender<Failure>,
+    failed: mpsc::Sender<FatalFailure>,
     stop: CancellationToken,
 ) {
     if let Some(why) = stop.run_until_cancelled(log.failure()).await {
-        drop(failed.try_send(Failure {
+        drop(failed.try_send(FatalFailure {
             exit: ExitReason::FailedDisk,
             why,
         }));
@@ -776,10 +786,14 @@ async fn report_failure(
 
 /// Waits until this replica has stopped by itself. Then makes the node recheck its groups, so that
 /// the node can open the group again.
-async fn report_stop(shared: Arc<Shared>, replica: Arc<Replica>, stop: CancellationToken) {
+async fn report_stop(
+    shared: Arc<SharedGroupResources>,
+    replica: Arc<RaftReplica>,
+    stop: CancellationToken,
+) {
     let mut changes = replica.watch_status();
     let stopped =
-        async { while replica.status().role != Role::Stopped && changes.changed().await {} };
+        async { while replica.status().role != RaftRole::Stopped && changes.changed().await {} };
     if stop.run_until_cancelled(stopped).await.is_some() {
         shared.recheck_groups.notify_one();
     }

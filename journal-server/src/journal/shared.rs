@@ -1,7 +1,7 @@
 //! The resources that all groups of a node share, and the limits on their memory.
 //!
 //! Two limits give clients backpressure: [`NODE_INFLIGHT_BYTES`] on the undecided entries of the
-//! whole node, and `Limits::stream_bytes` on the unanswered entries of each append stream. At
+//! whole node, and `GroupLimits::stream_bytes` on the unanswered entries of each append stream. At
 //! either limit the node reads no more entries from a stream.
 
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::repair::Pace;
-use super::repair::registry::Repairs;
-use crate::identity::Identity;
+use super::repair::ScrubPace;
+use super::repair::registry::RepairRegistry;
+use crate::identity::NodeIdentity;
 use crate::process::disk::history::HistoryFiles;
-use crate::process::env::{Env, WallClock};
-use crate::process::fatal::Failure;
-use crate::process::health::Health;
+use crate::process::env::{NodeEnv, WallClock};
+use crate::process::fatal::FatalFailure;
+use crate::process::health::HealthRegistry;
 use crate::process::latencies::RecentLatencies;
-use crate::process::offload::Offload;
-use crate::raft::{Peers, Timing};
+use crate::process::offload::BlockingOffload;
+use crate::raft::{PeerConnections, RaftTiming};
 use crate::refusal::Refusal;
 use journal_log::LogOptions;
 
@@ -35,14 +35,14 @@ pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 pub const RINGS_MAX: usize = 16;
 
 /// The resources that all groups of a node share.
-pub struct Shared {
-    pub env: Env,
-    pub identity: Identity,
+pub struct SharedGroupResources {
+    pub env: NodeEnv,
+    pub identity: NodeIdentity,
     pub options: LogOptions,
-    pub timing: Timing,
-    pub peers: Arc<Peers>,
-    pub admission: Arc<dyn Admission>,
-    pub limits: Limits,
+    pub timing: RaftTiming,
+    pub peers: Arc<PeerConnections>,
+    pub admission: Arc<dyn NodeAdmission>,
+    pub limits: GroupLimits,
     /// The unused part of [`NODE_INFLIGHT_BYTES`].
     pub inflight: Arc<Semaphore>,
     /// Recent append latencies of all journals that this node leads: the same times as
@@ -52,11 +52,11 @@ pub struct Shared {
     pub stop: CancellationToken,
     /// Groups report a failure here if only a new process can recover from it. The node then closes
     /// its sockets and exits.
-    pub failed: mpsc::Sender<Failure>,
-    pub health: Health,
-    pub repairs: Arc<Repairs>,
+    pub failed: mpsc::Sender<FatalFailure>,
+    pub health: HealthRegistry,
+    pub repairs: Arc<RepairRegistry>,
     pub history: Arc<HistoryFiles>,
-    pub scrub: Pace,
+    pub scrub: ScrubPace,
     /// Notified when the groups that run here should be compared with the catalogue again.
     pub recheck_groups: Notify,
     /// The feature level in force, according to this node's copy of the catalogue. The value may be
@@ -64,7 +64,7 @@ pub struct Shared {
     pub level: AtomicU32,
 }
 
-impl Shared {
+impl SharedGroupResources {
     pub fn node(&self) -> u64 {
         self.identity.node_id().0
     }
@@ -73,14 +73,14 @@ impl Shared {
         self.identity.cluster_id().map_or(0, |id| id.0)
     }
 
-    pub fn offload(&self) -> Offload {
-        Offload::of(self.env.blocking_mode)
+    pub fn offload(&self) -> BlockingOffload {
+        BlockingOffload::of(self.env.blocking_mode)
     }
 }
 
 /// Decisions that a group delegates to the node, because they depend on the disks of the node and
 /// of its peers.
-pub trait Admission: Send + Sync + 'static {
+pub trait NodeAdmission: Send + Sync + 'static {
     /// Whether a leadership may be transferred to this peer.
     fn may_lead(&self, node: u64) -> bool;
 
@@ -117,7 +117,7 @@ pub trait Admission: Send + Sync + 'static {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct GroupLimits {
     pub entry_bytes: usize,
     /// Limit on the unanswered bytes of one append stream. At the limit, the node stops reading
     /// entries from that stream (flow control).
@@ -125,9 +125,9 @@ pub struct Limits {
     pub tail_run_bytes: usize,
 }
 
-impl Default for Limits {
+impl Default for GroupLimits {
     fn default() -> Self {
-        Limits {
+        GroupLimits {
             entry_bytes: 4 << 20,
             stream_bytes: 8 << 20,
             tail_run_bytes: 1 << 20,

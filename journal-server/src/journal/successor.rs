@@ -15,7 +15,7 @@ const LAG_MAX: u64 = 4096;
 
 /// The voters and their replication progress, from which a leader chooses a successor.
 #[derive(Debug, Clone, Default)]
-pub struct Candidates {
+pub struct SuccessorCandidates {
     /// The voters, without the leader and without quarantined nodes.
     pub voters: BTreeSet<u64>,
     /// The last position that each follower has acknowledged to this leader, in its term.
@@ -24,7 +24,7 @@ pub struct Candidates {
     pub last: u64,
 }
 
-impl Candidates {
+impl SuccessorCandidates {
     /// Chooses the successor, which must be a voter that passes `is_healthy` and is nearly caught
     /// up. If a node is `requested`, only that node is considered. Otherwise the one with the
     /// longest log is chosen.
@@ -82,8 +82,8 @@ impl Candidates {
 mod tests {
     use super::*;
 
-    fn candidates(matched: &[(u64, u64)]) -> Candidates {
-        Candidates {
+    fn candidates(matched: &[(u64, u64)]) -> SuccessorCandidates {
+        SuccessorCandidates {
             voters: BTreeSet::from([2, 3, 4]),
             matched: matched.iter().copied().collect(),
             last: 10_000,

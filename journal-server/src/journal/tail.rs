@@ -1,5 +1,5 @@
 //! Tail streams: read a journal from a position on, then follow new commits. Any node serves them.
-//! A stream consists of runs ([`Run`]), and each run begins where the previous one ended.
+//! A stream consists of runs ([`CommittedRun`]), and each run begins where the previous one ended.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use proto::BranchMark;
 use tokio::sync::watch;
 
 use super::closing::is_closing;
-use super::{Group, Intake};
-use crate::raft::progress::Progress;
+use super::{IntakePolicy, RaftGroup};
+use crate::raft::progress::ReadablePositions;
 use crate::raft::terms::checksum;
 use crate::refusal::Refusal;
 use journal_log::{EntryKind, LogEntry};
@@ -17,7 +17,7 @@ use journal_log::{EntryKind, LogEntry};
 /// The positions `[from, to)` of a journal, with all client entries among them. Positions that hold
 /// Raft's own entries or control entries do not appear in `entries`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
+pub struct CommittedRun {
     pub from: u64,
     pub to: u64,
     pub entries: Vec<LogEntry>,
@@ -48,15 +48,15 @@ pub enum TailEnd {
 }
 
 pub struct TailCursor {
-    group: Arc<Group>,
-    progress: watch::Receiver<Progress>,
+    group: Arc<RaftGroup>,
+    progress: watch::Receiver<ReadablePositions>,
     next: u64,
     /// The reader's mark, until it is found in this node's branch.
     mark: Option<BranchMark>,
     _reader: Arc<()>,
 }
 
-impl Group {
+impl RaftGroup {
     /// A cursor at `from`. With 0, it begins at the journal's start, and its first run is empty.
     pub fn tail(self: &Arc<Self>, from: u64) -> TailCursor {
         TailCursor {
@@ -76,12 +76,12 @@ impl TailCursor {
     }
 
     /// The kind of the journal that the cursor reads.
-    pub fn intake(&self) -> Intake {
+    pub fn intake(&self) -> IntakePolicy {
         self.group.intake()
     }
 
     /// Returns the next run as soon as there is one.
-    pub async fn next(&mut self) -> Result<Run, TailEnd> {
+    pub async fn next(&mut self) -> Result<CommittedRun, TailEnd> {
         // Compare before reporting a gap, because a reader answers a gap by dropping what it has
         // read.
         if let Some(mark) = self.mark {
@@ -101,7 +101,7 @@ impl TailCursor {
                 .map_or(1, |purged| purged.position + 1);
             if self.next == 0 {
                 self.next = progress.start;
-                return Ok(Run {
+                return Ok(CommittedRun {
                     from: self.next,
                     to: self.next,
                     entries: Vec::new(),
@@ -166,7 +166,7 @@ impl TailCursor {
     }
 
     /// Reads the next run. The run covers no position if the closing entry is next.
-    async fn read(&mut self, progress: Progress) -> std::io::Result<Run> {
+    async fn read(&mut self, progress: ReadablePositions) -> std::io::Result<CommittedRun> {
         let from = self.next;
         let max_bytes = self.group.shared.limits.tail_run_bytes;
         let log = self.group.replica.log();
@@ -210,7 +210,7 @@ impl TailCursor {
             |entry: &LogEntry| matches!(entry.kind, EntryKind::Entry | EntryKind::Urgent);
         let entries = read.into_iter().filter(is_entry).collect();
         self.next = to;
-        Ok(Run {
+        Ok(CommittedRun {
             from,
             to,
             entries,

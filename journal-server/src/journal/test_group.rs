@@ -15,36 +15,36 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    Admission, Group, Leadership, Limits, NODE_INFLIGHT_BYTES, OfferedEntry, Opening, Pace, Shared,
-    repair,
+    GroupLimits, GroupOpening, Leadership, NODE_INFLIGHT_BYTES, NodeAdmission, OfferedEntry,
+    RaftGroup, ScrubPace, SharedGroupResources, repair,
 };
-use crate::identity::Identity;
+use crate::identity::NodeIdentity;
 use crate::process::disk::history::HistoryFiles;
-use crate::process::env::{BlockingMode, Env, WallClock};
-use crate::process::fatal::Failure;
-use crate::process::health::Health;
-use crate::raft::{Timing, fake_peer};
+use crate::process::env::{BlockingMode, NodeEnv, WallClock};
+use crate::process::fatal::FatalFailure;
+use crate::process::health::HealthRegistry;
+use crate::raft::{RaftTiming, fake_peer};
 use crate::refusal::Refusal;
-use crate::state::{GroupState, Journal, Member};
+use crate::state::{GroupMember, GroupState, JournalGroupState};
 
 /// Whether the node has heard the clocks of a majority.
-pub enum Clocks {
+pub enum TestClocks {
     Heard,
     NotHeard,
 }
 
 /// Admits every entry, as if disk space were unlimited.
-struct AdmitAll(Clocks);
+struct AdmitAll(TestClocks);
 
-impl Admission for AdmitAll {
+impl NodeAdmission for AdmitAll {
     fn may_lead(&self, _: u64) -> bool {
         true
     }
 
     fn time_ms(&self, clock: &WallClock) -> Option<u64> {
         match self.0 {
-            Clocks::Heard => Some(clock.now_ms()),
-            Clocks::NotHeard => None,
+            TestClocks::Heard => Some(clock.now_ms()),
+            TestClocks::NotHeard => None,
         }
     }
 
@@ -63,39 +63,41 @@ impl Admission for AdmitAll {
 
 /// Returns the resources that a node's groups share, and a voter list that contains only this node.
 /// `failed` receives the failures that only a new process can recover from.
-pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Member>) {
-    let env = Env {
+pub fn shared(
+    failed: mpsc::Sender<FatalFailure>,
+) -> (Arc<SharedGroupResources>, BTreeMap<u64, GroupMember>) {
+    let env = NodeEnv {
         blocking_mode: BlockingMode::Tasks,
-        ..Env::production(FaultDisk::new(1).mount())
+        ..NodeEnv::production(FaultDisk::new(1).mount())
     };
-    let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();
-    let member = Member::separate("n1", "n1:1");
+    let identity = NodeIdentity::open(env.clone(), Path::new("/node")).unwrap();
+    let member = GroupMember::separate("n1", "n1:1");
     let voters = BTreeMap::from([(identity.node_id().0, member)]);
     let history = HistoryFiles::new(&env, Path::new("/node"), 1, Duration::ZERO);
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(SharedGroupResources {
         env,
         identity,
         options: LogOptions {
             preallocate: false,
             ..LogOptions::default()
         },
-        timing: Timing {
+        timing: RaftTiming {
             heartbeat_ms: 200,
             election_ms_min: 500,
             election_ms_max: 1000,
         },
         peers: Arc::new(fake_peer::peers()),
-        admission: Arc::new(AdmitAll(Clocks::Heard)),
-        limits: Limits::default(),
+        admission: Arc::new(AdmitAll(TestClocks::Heard)),
+        limits: GroupLimits::default(),
         inflight: Arc::new(Semaphore::new(NODE_INFLIGHT_BYTES)),
         append_latencies: Default::default(),
         tasks: TaskTracker::new(),
         stop: CancellationToken::new(),
         failed,
-        health: Health::default(),
+        health: HealthRegistry::default(),
         repairs: Arc::default(),
         history,
-        scrub: Pace::new(0, Duration::ZERO),
+        scrub: ScrubPace::new(0, Duration::ZERO),
         recheck_groups: Notify::new(),
         level: AtomicU32::new(1),
     });
@@ -103,21 +105,21 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
 }
 
 /// Opens the journal, and waits until this node leads it.
-pub async fn open() -> (Arc<Shared>, Arc<Group>) {
-    open_with(Clocks::Heard).await
+pub async fn open() -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
+    open_with(TestClocks::Heard).await
 }
 
-pub async fn open_with(clocks: Clocks) -> (Arc<Shared>, Arc<Group>) {
+pub async fn open_with(clocks: TestClocks) -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
     let (mut shared, voters) = shared(mpsc::channel(1).0);
     Arc::get_mut(&mut shared).unwrap().admission = Arc::new(AdmitAll(clocks));
-    let on_wait: repair::OnWait = Arc::new(|_| ());
-    let opening = Opening {
+    let on_wait: repair::WaitCallback = Arc::new(|_| ());
+    let opening = GroupOpening {
         give_up: &shared.stop,
         on_wait: &on_wait,
     };
     let options = shared.options.clone();
-    let genesis = GroupState::Journal(Journal::default());
-    let opened = Group::open(
+    let genesis = GroupState::Journal(JournalGroupState::default());
+    let opened = RaftGroup::open(
         shared.clone(),
         1,
         options,
@@ -136,7 +138,7 @@ pub async fn open_with(clocks: Clocks) -> (Arc<Shared>, Arc<Group>) {
 }
 
 /// Appends an entry, and waits until it is committed.
-pub async fn append(group: &Arc<Group>, payload: Bytes) {
+pub async fn append(group: &Arc<RaftGroup>, payload: Bytes) {
     let mut stream = group.append(Arc::default()).unwrap();
     stream
         .offer(vec![OfferedEntry {

@@ -21,15 +21,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::journal::{Group, Intake, Leadership, Opening, Shared};
-use crate::node::reach::{self, Memory};
+use crate::journal::{GroupOpening, IntakePolicy, Leadership, RaftGroup, SharedGroupResources};
+use crate::node::reach::{self, HistoryMemo};
 use crate::node::synced_catalogue::CatalogueSyncs;
-use crate::process::fatal::{ExitReason, Failure};
-use crate::process::health::Check;
+use crate::process::fatal::{ExitReason, FatalFailure};
+use crate::process::health::HealthCheck;
 use crate::raft::CommandError;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
-    Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage, TrimPolicy,
+    Catalogue, CommandOutcome, ControlCommand, GroupMember, GroupState, JournalGroupState,
+    JournalRecord, NameStage, TrimPolicy,
 };
 use journal_log::LogOptions;
 
@@ -59,10 +60,10 @@ const CHECKPOINT_RING_BYTES: usize = 1 << 20;
 /// The label `journal` of the metrics of all checkpoints.
 const CHECKPOINTS_LABEL: &str = "checkpoints";
 
-pub struct Groups {
-    shared: Arc<Shared>,
-    system: Arc<Group>,
-    journals: RwLock<BTreeMap<u64, Arc<Group>>>,
+pub struct RaftGroups {
+    shared: Arc<SharedGroupResources>,
+    system: Arc<RaftGroup>,
+    journals: RwLock<BTreeMap<u64, Arc<RaftGroup>>>,
     /// The journals that the catalogue lists but that do not run on this node: the reason for each,
     /// by journal id.
     closed: Arc<RwLock<BTreeMap<u64, String>>>,
@@ -76,7 +77,7 @@ pub struct Groups {
     /// Set once the node stops: its groups are being closed, or are closed.
     closing: AtomicBool,
     lost: mpsc::Sender<u64>,
-    pub reach: Memory,
+    pub reach: HistoryMemo,
     pub syncs: CatalogueSyncs,
 }
 
@@ -95,11 +96,11 @@ struct Stops {
     /// When the replica may be opened again. `None` while it runs.
     due: Option<Instant>,
     opened: Instant,
-    check: Check,
+    check: HealthCheck,
 }
 
 impl Stops {
-    fn new(check: Check) -> Stops {
+    fn new(check: HealthCheck) -> Stops {
         Stops {
             count: 0,
             backoff: Backoff::RESTART,
@@ -137,21 +138,21 @@ impl Stops {
     }
 }
 
-impl Groups {
+impl RaftGroups {
     /// Opens `system` (the catalogue's group) and every journal that the catalogue lists, and
     /// follows the catalogue from then on. `voters` are the members that the cluster was formed
     /// with, empty on a node that joins.
     pub async fn start(
-        shared: Arc<Shared>,
-        voters: BTreeMap<u64, Member>,
-    ) -> anyhow::Result<Arc<Groups>> {
+        shared: Arc<SharedGroupResources>,
+        voters: BTreeMap<u64, GroupMember>,
+    ) -> anyhow::Result<Arc<RaftGroups>> {
         let (lost, lost_nodes) = mpsc::channel(16);
         let id = JournalId::SYSTEM.0;
         let genesis = GroupState::Catalogue(Catalogue::default());
         let waiting = shared.health.check("system");
-        let on_wait: crate::journal::repair::OnWait =
+        let on_wait: crate::journal::repair::WaitCallback =
             Arc::new(move |why| waiting.not_ready(Trouble::DAMAGED, format!("system: {why}")));
-        let opening = Opening {
+        let opening = GroupOpening {
             give_up: &shared.stop,
             on_wait: &on_wait,
         };
@@ -159,7 +160,7 @@ impl Groups {
             name: JournalName::SYSTEM.into(),
             ..shared.options.clone()
         };
-        let system = Group::open(
+        let system = RaftGroup::open(
             shared.clone(),
             id,
             options,
@@ -170,7 +171,7 @@ impl Groups {
         )
         .await?;
         drop(on_wait);
-        let groups = Arc::new(Groups {
+        let groups = Arc::new(RaftGroups {
             shared: shared.clone(),
             syncs: CatalogueSyncs::new(shared.clone(), system.clone()),
             system,
@@ -181,7 +182,7 @@ impl Groups {
             stops: Mutex::default(),
             closing: AtomicBool::new(false),
             lost,
-            reach: Memory::default(),
+            reach: HistoryMemo::default(),
         });
         *groups.with_files.lock() = groups.on_disk().await?;
         groups.follow_once().await;
@@ -201,11 +202,11 @@ impl Groups {
         Ok(groups)
     }
 
-    pub fn shared(&self) -> &Arc<Shared> {
+    pub fn shared(&self) -> &Arc<SharedGroupResources> {
         &self.shared
     }
 
-    pub fn system(&self) -> &Arc<Group> {
+    pub fn system(&self) -> &Arc<RaftGroup> {
         &self.system
     }
 
@@ -243,7 +244,7 @@ impl Groups {
         }
     }
 
-    pub fn get(&self, id: u64) -> Result<Arc<Group>, Refusal> {
+    pub fn get(&self, id: u64) -> Result<Arc<RaftGroup>, Refusal> {
         if self.closing.load(Ordering::Acquire) {
             return Err(refusal::shutting_down());
         }
@@ -281,7 +282,7 @@ impl Groups {
     }
 
     /// All groups that run here, `system` first.
-    pub fn all(&self) -> Vec<Arc<Group>> {
+    pub fn all(&self) -> Vec<Arc<RaftGroup>> {
         let journals = self.journals.read();
         std::iter::once(self.system.clone())
             .chain(journals.values().cloned())
@@ -299,7 +300,7 @@ impl Groups {
     pub async fn create(
         &self,
         new: JournalRecord,
-        command: impl FnOnce(JournalRecord) -> Command,
+        command: impl FnOnce(JournalRecord) -> ControlCommand,
     ) -> Result<(u64, JournalRecord, bool), CommandError> {
         self.caught_up().await?;
         self.check_space_for(&new)?;
@@ -315,7 +316,7 @@ impl Groups {
             ..new
         });
         let (id, created) = match self.system.command(&create).await? {
-            Outcome::Journal { id, created } => (id, created),
+            CommandOutcome::Journal { id, created } => (id, created),
             other => {
                 return Err(CommandError::Unknown(format!(
                     "unexpected result of creating a journal: {other:?}"
@@ -344,10 +345,10 @@ impl Groups {
 
     /// Deletes the journal that was found in this stage. A filling is not deleted if it is
     /// published meanwhile.
-    pub async fn delete(&self, id: u64, stage: Stage) -> Result<(), CommandError> {
+    pub async fn delete(&self, id: u64, stage: NameStage) -> Result<(), CommandError> {
         let command = match stage {
-            Stage::Filling => Command::AbandonFilling { id },
-            Stage::Published | Stage::Replaced => Command::DeleteJournal { id },
+            NameStage::Filling => ControlCommand::AbandonFilling { id },
+            NameStage::Published | NameStage::Replaced => ControlCommand::DeleteJournal { id },
         };
         self.system.command(&command).await.map(drop)
     }
@@ -358,7 +359,7 @@ impl Groups {
         quota_bytes: u64,
     ) -> Result<JournalRecord, CommandError> {
         self.system
-            .command(&Command::SetQuota { id, quota_bytes })
+            .command(&ControlCommand::SetQuota { id, quota_bytes })
             .await?;
         let record = self.with_catalogue(|catalogue| catalogue.journals.get(&id).cloned());
         record.ok_or_else(|| refusal::no_such_journal(id).into())
@@ -422,7 +423,7 @@ impl Groups {
             let why =
                 "the replica of `system` stopped, and only a restart of this node can reopen it"
                     .to_owned();
-            drop(self.shared.failed.try_send(Failure {
+            drop(self.shared.failed.try_send(FatalFailure {
                 exit: ExitReason::Start,
                 why,
             }));
@@ -438,7 +439,7 @@ impl Groups {
                     group.close().await;
                     self.begin_opening(*id, record);
                 }
-                Some(group) => group.set_intake(Intake::from(record)),
+                Some(group) => group.set_intake(IntakePolicy::from(record)),
                 None if self.openings.lock().contains_key(id) => {}
                 None => self.begin_opening(*id, record),
             }
@@ -503,7 +504,7 @@ impl Groups {
     }
 
     /// Whether a replica that stopped by itself may be opened again now.
-    fn may_reopen(&self, group: &Group, name: &str) -> bool {
+    fn may_reopen(&self, group: &RaftGroup, name: &str) -> bool {
         let new = || {
             Stops::new(
                 self.shared
@@ -557,9 +558,9 @@ impl Groups {
         record: &JournalRecord,
         give_up: &CancellationToken,
         reported: watch::Sender<bool>,
-    ) -> Option<Arc<Group>> {
+    ) -> Option<Arc<RaftGroup>> {
         let reported = Arc::new(reported);
-        let on_wait: crate::journal::repair::OnWait = {
+        let on_wait: crate::journal::repair::WaitCallback = {
             let closed = self.closed.clone();
             let reported = reported.clone();
             Arc::new(move |why| {
@@ -569,11 +570,11 @@ impl Groups {
         };
         let mut backoff = Backoff::RESTART;
         loop {
-            let genesis = GroupState::Journal(Journal {
+            let genesis = GroupState::Journal(JournalGroupState {
                 start: record.first,
                 closed_at: None,
             });
-            let opening = Opening {
+            let opening = GroupOpening {
                 give_up,
                 on_wait: &on_wait,
             };
@@ -584,7 +585,7 @@ impl Groups {
                     .then(|| self.shared.history.taker_for(id)),
                 ..log_options(&self.shared.options, record)
             };
-            match Group::open(
+            match RaftGroup::open(
                 self.shared.clone(),
                 id,
                 options,
@@ -597,7 +598,7 @@ impl Groups {
             {
                 Ok(group) => {
                     tracing::info!(journal = record.name, id, "journal opened");
-                    group.set_intake(Intake::from(record));
+                    group.set_intake(IntakePolicy::from(record));
                     return Some(group);
                 }
                 Err(_) if give_up.is_cancelled() => return None,
@@ -615,7 +616,7 @@ impl Groups {
                     // Recovery after the restart then determines what is on the disk.
                     if ExitReason::of(&error) == ExitReason::FailedDisk {
                         let why = format!("journal {id} cannot be opened: {error:#}");
-                        drop(self.shared.failed.try_send(Failure {
+                        drop(self.shared.failed.try_send(FatalFailure {
                             exit: ExitReason::FailedDisk,
                             why,
                         }));
@@ -680,7 +681,7 @@ impl Groups {
     pub async fn hand_over(&self, may_lead: impl Fn(u64) -> bool + Sync) -> bool {
         let may_lead = &may_lead;
         let failed = &AtomicBool::new(false);
-        let hand_over = async |group: Arc<Group>| {
+        let hand_over = async |group: Arc<RaftGroup>| {
             if group.transferable_term().is_some()
                 && let Err(refusal) = group.transfer(None, may_lead).await
             {
@@ -702,7 +703,7 @@ impl Groups {
     /// know which other nodes support that level, so it chooses the successor at random. With a
     /// fixed choice, two nodes without that level could pass the leadership to each other for ever.
     async fn transfer_frozen(&self) {
-        let transfer = async |group: Arc<Group>| {
+        let transfer = async |group: Arc<RaftGroup>| {
             let own = self.shared.node();
             let others: Vec<u64> = group
                 .status()
@@ -732,7 +733,7 @@ impl Groups {
                 }
             }
         };
-        let leads_frozen = |group: &Arc<Group>| {
+        let leads_frozen = |group: &Arc<RaftGroup>| {
             group.replica().frozen().is_some() && group.transferable_term().is_some()
         };
         let groups = self.all().into_iter().filter(leads_frozen);
@@ -741,7 +742,7 @@ impl Groups {
             .await;
     }
 
-    /// Stops all groups. From now on [`Groups::get`] refuses every group, so that clients go to
+    /// Stops all groups. From now on [`RaftGroups::get`] refuses every group, so that clients go to
     /// another node.
     pub async fn close(&self) {
         self.closing.store(true, Ordering::Release);
@@ -796,7 +797,7 @@ async fn wait_for_openings(attempts: Vec<watch::Receiver<bool>>) {
 
 /// Periodically transfers the leaderships of groups whose state is frozen here, until the node
 /// stops.
-async fn transfer_frozen(groups: Arc<Groups>) {
+async fn transfer_frozen(groups: Arc<RaftGroups>) {
     let stop = groups.shared.stop.clone();
     while stop
         .run_until_cancelled(tokio::time::sleep(TRANSFER_FROZEN_EVERY))
@@ -818,7 +819,7 @@ pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
 }
 
 /// Follows the catalogue until the node stops.
-async fn follow(groups: Arc<Groups>) {
+async fn follow(groups: Arc<RaftGroups>) {
     let mut state = groups.system.replica().watch_state();
     let stop = groups.shared.stop.clone();
     let mut backoff = Backoff::RESTART;
@@ -845,14 +846,14 @@ mod tests {
 
     use super::*;
     use crate::journal::test_group;
-    use crate::process::health::Health;
+    use crate::process::health::HealthRegistry;
 
     /// When the replica of `system` stops, only a new process can open it again.
     #[tokio::test]
     async fn a_node_without_its_catalogue_is_restarted() {
         let (failed, mut failures) = mpsc::channel(1);
         let (shared, voters) = test_group::shared(failed);
-        let groups = Groups::start(shared.clone(), voters).await.unwrap();
+        let groups = RaftGroups::start(shared.clone(), voters).await.unwrap();
         groups.system().replica().shutdown().await;
         let failure = tokio::time::timeout(PATIENCE, failures.recv()).await;
         let failure = failure
@@ -864,7 +865,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn livez_fails_after_five_stops_of_a_replica_in_a_row() {
-        let health = Health::default();
+        let health = HealthRegistry::default();
         let mut stops = Stops::new(health.check("replica of journal a"));
         for stop in 1..=5 {
             assert!(health.live(), "before stop {stop}");

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::Trouble;
 use tokio::time::Instant;
 
-use crate::node::catalogue::Groups;
+use crate::node::catalogue::RaftGroups;
 use crate::node::peer_disks::SILENCE;
 use crate::raft::ReplicaStatus;
 
@@ -61,7 +61,7 @@ impl Change {
 
 /// What this node last observed.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(super) struct ChangeLogger {
     members: BTreeMap<u64, Contact>,
     lacks_majority: bool,
     /// The term of the last leader that was reported for each journal.
@@ -76,13 +76,13 @@ struct Contact {
     lost: bool,
 }
 
-impl Changes {
+impl ChangeLogger {
     /// Compares the cluster with its state at the last call, and logs the differences. `system` is
     /// the status of the catalogue's Raft group.
     pub fn log_changes(
         &mut self,
         system: &ReplicaStatus,
-        groups: &Groups,
+        groups: &RaftGroups,
         answers: impl Fn(u64) -> bool,
     ) {
         let mut changes = self.of_members(groups.shared().node(), system, &answers, Instant::now());
@@ -195,12 +195,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::state::Member;
+    use crate::state::GroupMember;
 
     const MOMENT: Duration = Duration::from_millis(500);
 
-    fn member(id: u64) -> Member {
-        Member::separate(format!("n{id}"), format!("h{id}:1"))
+    fn member(id: u64) -> GroupMember {
+        GroupMember::separate(format!("n{id}"), format!("h{id}:1"))
     }
 
     fn status(term: u64, leader: Option<u64>) -> ReplicaStatus {
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_lost_node_is_logged_once_and_once_when_it_returns() {
-        let mut changes = Changes::default();
+        let mut changes = ChangeLogger::default();
         let start = Instant::now();
         let mut observe = |after: Duration, answering: &[u64]| {
             changes.of_members(
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn each_new_leader_of_a_journal_is_reported_once() {
-        let mut changes = Changes::default();
+        let mut changes = ChangeLogger::default();
         let mut observe = |term, leader| {
             changes.of_leaders([(7, "audit".to_owned(), status(term, leader))].into_iter())
         };

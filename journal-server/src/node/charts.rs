@@ -7,8 +7,8 @@ use std::time::Duration;
 use proto::journal::LatencyHistory;
 use tokio::time::Instant;
 
-use crate::node::Node;
-use crate::node::catalogue::Groups;
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
 
 /// Shortest time between two samples.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -16,16 +16,16 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// megabyte.
 const SAMPLES: usize = 180;
 
-pub(super) struct Sample {
+pub(super) struct ChartSample {
     sync_p99_us: u64,
     append_p99_us: u64,
     /// The size of each journal on disk, without preallocated space.
     written_bytes: BTreeMap<u64, u64>,
 }
 
-impl Sample {
-    pub fn take(node: &Node, groups: &Groups, now: Instant) -> Sample {
-        Sample {
+impl ChartSample {
+    pub fn take(node: &LocalNode, groups: &RaftGroups, now: Instant) -> ChartSample {
+        ChartSample {
             sync_p99_us: node.disk.sync_times().p99.as_micros() as u64,
             append_p99_us: groups
                 .shared()
@@ -44,11 +44,11 @@ impl Sample {
 }
 
 #[derive(Default)]
-pub struct Charts(VecDeque<(Instant, Sample)>);
+pub struct ChartSamples(VecDeque<(Instant, ChartSample)>);
 
-impl Charts {
+impl ChartSamples {
     /// Takes a sample if one is due.
-    pub(super) fn sample_if_due(&mut self, now: Instant, take: impl FnOnce() -> Sample) {
+    pub(super) fn sample_if_due(&mut self, now: Instant, take: impl FnOnce() -> ChartSample) {
         if self
             .0
             .back()
@@ -99,10 +99,10 @@ mod tests {
 
     #[test]
     fn a_quarter_of_an_hour_is_kept_and_yields_the_growth_of_journals() {
-        let mut charts = Charts::default();
+        let mut charts = ChartSamples::default();
         let start = Instant::now();
         for second in 0..3600 {
-            charts.sample_if_due(start + Duration::from_secs(second), || Sample {
+            charts.sample_if_due(start + Duration::from_secs(second), || ChartSample {
                 sync_p99_us: second,
                 append_p99_us: 2 * second,
                 written_bytes: [(1, 1000 * second), (2, 7_000_000 - second)].into(),

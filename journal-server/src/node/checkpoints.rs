@@ -19,13 +19,15 @@ use futures::{StreamExt, stream};
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
-use crate::journal::{Group, Leadership};
-use crate::node::Node;
-use crate::node::catalogue::Groups;
+use crate::journal::{Leadership, RaftGroup};
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
 use crate::process::disk::CheckpointSizes;
 use crate::raft::CommandError;
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{BeginCheckpoint, Catalogue, Command, Outcome, Registered};
+use crate::state::{
+    BeginCheckpoint, Catalogue, CommandOutcome, ControlCommand, RegisteredCheckpoint,
+};
 
 /// Interval at which the journals that this node leads are trimmed as far as possible.
 const TRIM_EVERY: Duration = Duration::from_millis(500);
@@ -45,7 +47,7 @@ const COMMIT_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a journal's checkpoints allow a trim now, or what the trim waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trim {
+pub enum TrimDecision {
     /// There is nothing to trim.
     Done,
     /// The entries below this position can be trimmed.
@@ -59,7 +61,7 @@ pub enum Trim {
     },
 }
 
-impl Groups {
+impl RaftGroups {
     /// Begins a checkpoint; returns the id of the journal that stores its pieces. Works only on the
     /// catalogue's leader.
     pub async fn begin_checkpoint(
@@ -86,10 +88,10 @@ impl Groups {
         };
         match self
             .system()
-            .command(&Command::BeginCheckpoint(begin))
+            .command(&ControlCommand::BeginCheckpoint(begin))
             .await?
         {
-            Outcome::Journal { id, .. } => {
+            CommandOutcome::Journal { id, .. } => {
                 let journal = self.name_of(journal);
                 tracing::info!(
                     journal,
@@ -111,7 +113,7 @@ impl Groups {
         &self,
         journal: u64,
         id: u64,
-        registered: Registered,
+        registered: RegisteredCheckpoint,
     ) -> Result<(), CommandError> {
         self.caught_up().await?;
         let belongs =
@@ -129,14 +131,14 @@ impl Groups {
             .await?;
         self.await_commit(id, registered.end).await?;
         self.check_last_piece(id, registered.end).await?;
-        let registered = Registered {
+        let registered = RegisteredCheckpoint {
             time_ms: self.shared().env.wall_clock.now_ms(),
             ..registered
         };
         self.system()
-            .command(&Command::FinishCheckpoint { id, registered })
+            .command(&ControlCommand::FinishCheckpoint { id, registered })
             .await?;
-        let Registered {
+        let RegisteredCheckpoint {
             position, bytes, ..
         } = registered;
         tracing::info!(
@@ -249,7 +251,7 @@ impl Groups {
 
 /// Whether this node holds the whole checkpoint: all its entries below `end` are committed and
 /// synced here, none is purged, and none is known to be damaged.
-pub(super) fn is_complete(checkpoint: &Group, end: u64) -> bool {
+pub(super) fn is_complete(checkpoint: &RaftGroup, end: u64) -> bool {
     let log = checkpoint.replica().log();
     let durable = log.durable().map_or(0, |last| last.position + 1);
     checkpoint.progress().tail.min(durable) >= end
@@ -259,31 +261,31 @@ pub(super) fn is_complete(checkpoint: &Group, end: u64) -> bool {
 
 /// Decides how far this journal can be trimmed now. The result is valid only on the journal's
 /// leader, which does the trimming.
-pub fn trim_of(node: &Node, groups: &Groups, journal: &Group) -> Trim {
+pub fn trim_of(node: &LocalNode, groups: &RaftGroups, journal: &RaftGroup) -> TrimDecision {
     let synced = groups.syncs.latest();
     let catalogue = synced.catalogue();
     let has_one = catalogue
         .checkpoints(journal.id())
         .any(|(_, it)| it.registered.is_some());
     match catalogue.trim_point(journal.id()) {
-        _ if journal.progress().closed_at.is_some() => Trim::Done,
-        None if has_one => Trim::WaitsForSecond,
-        None => Trim::Done,
-        Some((before, _)) if before <= journal.progress().start => Trim::Done,
+        _ if journal.progress().closed_at.is_some() => TrimDecision::Done,
+        None if has_one => TrimDecision::WaitsForSecond,
+        None => TrimDecision::Done,
+        Some((before, _)) if before <= journal.progress().start => TrimDecision::Done,
         Some((before, checkpoint)) => {
             let nodes = node.lack_checkpoint(checkpoint, groups);
             if nodes.is_empty() {
-                Trim::Due(before)
+                TrimDecision::Due(before)
             } else {
-                Trim::WaitsFor { checkpoint, nodes }
+                TrimDecision::WaitsFor { checkpoint, nodes }
             }
         }
     }
 }
 
 /// Trims each journal that this node leads as far as its checkpoints allow, until the node stops.
-pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken) {
-    let trim_one = async |(journal, before): (Arc<Group>, u64)| {
+pub async fn trim(node: Arc<LocalNode>, groups: Arc<RaftGroups>, stop: CancellationToken) {
+    let trim_one = async |(journal, before): (Arc<RaftGroup>, u64)| {
         let name = journal.name();
         match tokio::time::timeout(STEP_MAX, journal.trim(before)).await {
             Ok(Ok(start)) => {
@@ -321,8 +323,10 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
             .into_iter()
             .filter(|group| matches!(group.leadership(), Leadership::Leading { .. }));
         let due = led.filter_map(|journal| match trim_of(&node, &groups, &journal) {
-            Trim::Due(before) => Some((journal, before)),
-            Trim::Done | Trim::WaitsForSecond | Trim::WaitsFor { .. } => None,
+            TrimDecision::Due(before) => Some((journal, before)),
+            TrimDecision::Done | TrimDecision::WaitsForSecond | TrimDecision::WaitsFor { .. } => {
+                None
+            }
         });
         let due: Vec<_> = due.collect();
         stream::iter(due).for_each_concurrent(TRIMS, trim_one).await;
@@ -333,7 +337,7 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
 /// urgent entries are refused. Such a checkpoint gets no further pieces, and it holds the space
 /// that deletes need, without which no later checkpoint would be smaller. It is replaced by one
 /// with a `bytes_max` of 0, which shows that it has no writer.
-async fn discard_unfinished(groups: &Groups) {
+async fn discard_unfinished(groups: &RaftGroups) {
     for (journal, _) in groups
         .checkpoint_sizes()
         .into_iter()
@@ -365,7 +369,7 @@ async fn discard_unfinished(groups: &Groups) {
 
 /// Whether a journal has used up its quota. A sixteenth less is enough, because the leader of the
 /// journal, which enforces the quota, may hold slightly more bytes than this node.
-fn is_at_quota(groups: &Groups, journal: u64) -> bool {
+fn is_at_quota(groups: &RaftGroups, journal: u64) -> bool {
     let quota = groups.with_catalogue(|catalogue| {
         catalogue
             .journals
@@ -382,14 +386,14 @@ fn is_at_quota(groups: &Groups, journal: u64) -> bool {
 /// can be trimmed up to the newest one. Called on the catalogue's leader. `is_short` means that the
 /// disks refuse all journals' entries. Without this deletion, no space would be freed until the
 /// next checkpoint is registered, and the disk might lack the space to write that checkpoint.
-async fn keep_newest(groups: &Groups, is_short: bool) {
+async fn keep_newest(groups: &RaftGroups, is_short: bool) {
     for journal in groups.with_catalogue(Catalogue::trimmable_further) {
         if !is_short && !is_at_quota(groups, journal) {
             continue;
         }
         match groups
             .system()
-            .command(&Command::KeepNewestCheckpoint { journal })
+            .command(&ControlCommand::KeepNewestCheckpoint { journal })
             .await
         {
             Ok(_) => {

@@ -5,9 +5,9 @@
 //! An entry's age is the difference of two times. It seems too high if the entry's time is behind,
 //! or if the present time is ahead. So each of the two is bounded from its dangerous side:
 //!
-//! - [`Clocks::stamp`] gives an entry a time that a majority of the clocks *has not passed* by more
+//! - [`MajorityClock::stamp`] gives an entry a time that a majority of the clocks *has not passed* by more
 //!   than [`TOLERANCE_MS`]. That holds for every entry, because a limit may be set later.
-//! - [`Clocks::old_below`] counts back from a time that a majority of the clocks *has reached*.
+//! - [`MajorityClock::old_below`] counts back from a time that a majority of the clocks *has reached*.
 //!
 //! While fewer than a majority of the clocks are wrong, each of these majorities has a right one.
 //! So the entry was admitted no later than its time plus the tolerance, and the present is no
@@ -37,14 +37,14 @@ const TOLERANCE_MS: u64 = 2000;
 
 /// Both clocks of this node at one moment.
 #[derive(Debug, Clone, Copy)]
-pub struct Now {
+pub struct ClockReading {
     at: Instant,
     time_ms: u64,
 }
 
-impl Now {
-    pub fn of(clock: &WallClock) -> Now {
-        Now {
+impl ClockReading {
+    pub fn of(clock: &WallClock) -> ClockReading {
+        ClockReading {
             at: Instant::now(),
             time_ms: clock.now_ms(),
         }
@@ -54,19 +54,19 @@ impl Now {
 /// Another node's clock showed `time_ms` at some moment after `asked`.
 #[derive(Debug)]
 struct Reading {
-    asked: Now,
+    asked: ClockReading,
     time_ms: u64,
 }
 
 impl Reading {
-    fn is_recent(&self, now: Now) -> bool {
+    fn is_recent(&self, now: ClockReading) -> bool {
         now.at.saturating_duration_since(self.asked.at) < SILENCE
     }
 
     /// The latest time that this clock can show now. Both local clocks measure the time since the
     /// question, because the monotonic one stands still while a machine is suspended, and the time
     /// of day may be set back.
-    fn latest(&self, now: Now) -> u64 {
+    fn latest(&self, now: ClockReading) -> u64 {
         let monotonic_ms = now.at.saturating_duration_since(self.asked.at).as_millis() as u64;
         self.time_ms
             .saturating_add(monotonic_ms.max(now.time_ms.saturating_sub(self.asked.time_ms)))
@@ -74,19 +74,19 @@ impl Reading {
 }
 
 #[derive(Debug, Default)]
-pub struct Clocks {
+pub struct MajorityClock {
     /// The other voters. `None` until they are known, because this node alone would otherwise count
     /// as a majority.
     voters: Option<BTreeSet<u64>>,
     readings: BTreeMap<u64, Reading>,
 }
 
-impl Clocks {
+impl MajorityClock {
     pub fn set_voters(&mut self, voters: BTreeSet<u64>) {
         self.voters = Some(voters);
     }
 
-    pub fn on_answer(&mut self, node: u64, asked: Now, time_ms: u64) {
+    pub fn on_answer(&mut self, node: u64, asked: ClockReading, time_ms: u64) {
         self.readings.insert(node, Reading { asked, time_ms });
     }
 
@@ -103,7 +103,7 @@ impl Clocks {
     }
 
     /// The time for an entry that is admitted now. `None` until a majority has answered once.
-    pub fn stamp(&self, now: Now) -> Option<u64> {
+    pub fn stamp(&self, now: ClockReading) -> Option<u64> {
         let (readings, needed) = self.others()?;
         // An old reading counts only where the majority needs it. Late answers must not stop the
         // appends, but a dead node's reading is only as right as the local clocks that advance it.
@@ -126,7 +126,7 @@ impl Clocks {
 
     /// An entry with a time below the result is older than `age_ms`. `None` unless a majority has
     /// answered recently.
-    pub fn old_below(&self, now: Now, age_ms: u64) -> Option<u64> {
+    pub fn old_below(&self, now: ClockReading, age_ms: u64) -> Option<u64> {
         let (readings, needed) = self.others()?;
         let recent = readings.iter().filter(|reading| reading.is_recent(now));
         let mut times: Vec<u64> = recent
@@ -156,9 +156,9 @@ mod tests {
 
     /// A node whose clock shows `own`, and which has just heard these clocks. `None` stands for a
     /// voter that is down.
-    fn node(own: u64, others: &[Option<u64>]) -> (Clocks, Now) {
-        let mut clocks = Clocks::default();
-        let now = Now {
+    fn node(own: u64, others: &[Option<u64>]) -> (MajorityClock, ClockReading) {
+        let mut clocks = MajorityClock::default();
+        let now = ClockReading {
             at: Instant::now(),
             time_ms: own,
         };
@@ -205,7 +205,7 @@ mod tests {
             );
         }
         assert_eq!(
-            Clocks::default().stamp(node(RIGHT, &[]).1),
+            MajorityClock::default().stamp(node(RIGHT, &[]).1),
             None,
             "the voters are not known yet"
         );
@@ -214,11 +214,11 @@ mod tests {
     #[test]
     fn old_readings_stamp_entries_but_delete_none() {
         let (clocks, asked) = node(RIGHT, &[Some(RIGHT); 2]);
-        let set_back = Now {
+        let set_back = ClockReading {
             at: asked.at + Duration::from_millis(HOUR),
             time_ms: 0,
         };
-        let resumed = Now {
+        let resumed = ClockReading {
             at: asked.at,
             time_ms: RIGHT + HOUR,
         };
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn a_dead_voter_does_not_confirm_a_wrong_clock() {
         let (mut clocks, asked) = node(RIGHT, &[Some(RIGHT); 2]);
-        let now = Now {
+        let now = ClockReading {
             at: asked.at + SILENCE,
             ..asked
         };

@@ -21,11 +21,11 @@ use proto::tool::TOOL;
 use proto::{JournalId, NodeId, NodeKind, Trouble};
 use tokio::time::{Instant, sleep};
 
-use crate::node::catalogue::Groups;
-use crate::node::retirement::Retirement;
+use crate::node::catalogue::RaftGroups;
+use crate::node::retirement::NodeRetirement;
 use crate::process::fatal::ExitReason;
-use crate::process::health::Check;
-use crate::raft::forks::Contradiction;
+use crate::process::health::HealthCheck;
+use crate::raft::forks::BranchContradiction;
 
 /// Pause between two comparisons, and half of the longest wait for an answer.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +50,7 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
 }
 
 /// Runs while the node's groups run.
-pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Check) {
+pub async fn watch(retirement: Arc<NodeRetirement>, groups: Arc<RaftGroups>, check: HealthCheck) {
     let peers = &groups.shared().peers;
     let config = &retirement.config;
     let may_heal = !config.replace_after.is_zero() && config.kind == NodeKind::Separate;
@@ -72,7 +72,7 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
         let found = answers
             .iter()
             .flat_map(|(node, answer)| peers.forks().compare(*node, &answer.branches));
-        let by_majority: Vec<Contradiction> = found.filter(|it| it.has_majority).collect();
+        let by_majority: Vec<BranchContradiction> = found.filter(|it| it.has_majority).collect();
         let met = peers.forks().met();
         match met.first_key_value() {
             None => check.ok(),
@@ -107,7 +107,7 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
 }
 
 /// Runs in place of the groups on a node that has started with a recorded fork.
-pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
+pub async fn keep(retirement: &NodeRetirement, fork: &Fork, check: HealthCheck) {
     let kind = retirement.config.kind;
     let afterwards = match kind {
         NodeKind::Separate => "",
@@ -161,7 +161,7 @@ impl Since {
 }
 
 /// Exchanges branches with all members. Returns the answers by node id.
-async fn ask(groups: &Groups) -> Vec<(u64, Comparison)> {
+async fn ask(groups: &RaftGroups) -> Vec<(u64, Comparison)> {
     let peers = &groups.shared().peers;
     let mut members = groups.system().status().nodes;
     members.remove(&groups.shared().node());
@@ -210,7 +210,7 @@ fn works_without_this_node(answers: &[(u64, Comparison)]) -> bool {
     })
 }
 
-fn describe(groups: &Groups, node: u64, found: &Contradiction) -> String {
+fn describe(groups: &RaftGroups, node: u64, found: &BranchContradiction) -> String {
     let name = groups
         .system()
         .status()
@@ -227,9 +227,9 @@ fn describe(groups: &Groups, node: u64, found: &Contradiction) -> String {
 
 /// Names a journal of clients if one has forked, because its next generation ends the fork.
 /// Otherwise any later generation does.
-fn fork_of(groups: &Groups, found: &[Contradiction]) -> Fork {
+fn fork_of(groups: &RaftGroups, found: &[BranchContradiction]) -> Fork {
     groups.with_catalogue(|catalogue| {
-        let record = |it: &Contradiction| {
+        let record = |it: &BranchContradiction| {
             catalogue
                 .journals
                 .get(&it.group)

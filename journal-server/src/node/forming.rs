@@ -11,47 +11,49 @@ use proto::tool::JOURNAL_TOOL;
 use proto::{NodeId, NodeKind, Trouble};
 use tonic::metadata::MetadataMap;
 
-use crate::config::{InitialCluster, Start};
-use crate::identity::forming::{self as plan, Offer, ProbeAnswer, Step};
-use crate::identity::{Cluster, ClusterId, Identity, Member, Origin, handshake};
+use crate::config::{InitialCluster, StartMode};
+use crate::identity::forming::{self as plan, FormingStep, MembershipOffer, ProbeAnswer};
+use crate::identity::{
+    ClusterId, JoinedCluster, NodeFileMember, NodeIdentity, NodeOrigin, handshake,
+};
 use crate::process::env::Rng;
-use crate::process::health::Check;
-use crate::raft::Dial;
+use crate::process::health::HealthCheck;
+use crate::raft::PeerDialer;
 use crate::refusal::{Refusal, RefusalReason};
 
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// One node's part in forming a cluster and in letting others join.
 #[derive(Clone)]
-pub struct Forming(Arc<Inner>);
+pub struct ClusterFormer(Arc<Inner>);
 
 struct Inner {
-    identity: Identity,
+    identity: NodeIdentity,
     name: String,
     kind: NodeKind,
     address: String,
     list: Option<InitialCluster>,
-    dial: Arc<dyn Dial>,
+    dial: Arc<dyn PeerDialer>,
     rng: Rng,
 }
 
-impl Forming {
+impl ClusterFormer {
     pub fn new(
-        identity: Identity,
+        identity: NodeIdentity,
         name: &str,
         kind: NodeKind,
         address: &str,
-        start: &Start,
-        dial: Arc<dyn Dial>,
+        start: &StartMode,
+        dial: Arc<dyn PeerDialer>,
         rng: Rng,
     ) -> Self {
         let list = match start {
-            Start::Form(list) => Some(list.clone()),
-            Start::Join | Start::Resume => None,
+            StartMode::Form(list) => Some(list.clone()),
+            StartMode::Join | StartMode::Resume => None,
         };
         let name = name.to_owned();
         let address = address.to_owned();
-        Forming(Arc::new(Inner {
+        ClusterFormer(Arc::new(Inner {
             identity,
             name,
             kind,
@@ -95,14 +97,14 @@ impl Forming {
                 "the offer's cluster id cannot be read",
             )
         })?;
-        let member = |m: wire::Member| Member {
+        let member = |m: wire::Member| NodeFileMember {
             node_id: NodeId(m.node_id),
             kind: m.kind(),
             name: m.name,
             address: m.address,
             voter: true,
         };
-        let offer = Offer {
+        let offer = MembershipOffer {
             from,
             cluster,
             list_hash: request.list_hash,
@@ -155,7 +157,7 @@ impl Forming {
     pub async fn admit(
         &self,
         address: &str,
-        members: Vec<Member>,
+        members: Vec<NodeFileMember>,
         level: u32,
     ) -> Result<ProbeAnswer, Refusal> {
         let not_ready =
@@ -188,7 +190,7 @@ impl Forming {
 
     /// Forms the cluster that `--initial-cluster` lists, or waits until a cluster admits this node.
     /// Returns once there is no message left to send.
-    pub async fn run(self, check: Check) {
+    pub async fn run(self, check: HealthCheck) {
         let Some(list) = self.0.list.clone() else {
             if self.0.identity.cluster().is_none() {
                 check.not_ready(
@@ -199,11 +201,11 @@ impl Forming {
             self.0.identity.in_cluster().await;
             return;
         };
-        let mut forming = plan::Forming::new(&self.0.name, self.0.kind, &list);
+        let mut forming = plan::FormingState::new(&self.0.name, self.0.kind, &list);
         let mut last_reason = String::new();
         loop {
             match forming.next(&self.0.identity.file()) {
-                Step::Wait(why) => {
+                FormingStep::Wait(why) => {
                     check.not_ready(Trouble::NO_CLUSTER, format!("forming the cluster: {why}"));
                     if why != last_reason {
                         tracing::info!("forming the cluster: {why}");
@@ -218,11 +220,11 @@ impl Forming {
                     }
                     tokio::time::sleep(ASK_AGAIN).await;
                 }
-                Step::Record(members) => {
+                FormingStep::Record(members) => {
                     let id = ClusterId(self.0.rng.next_u128() | 1);
-                    let cluster = Cluster {
+                    let cluster = JoinedCluster {
                         id,
-                        origin: Origin::Forming,
+                        origin: NodeOrigin::Forming,
                         list_hash: self.list_hash(),
                         members,
                     };
@@ -238,7 +240,7 @@ impl Forming {
                         tokio::time::sleep(ASK_AGAIN).await;
                     }
                 }
-                Step::Offer(members) => {
+                FormingStep::Offer(members) => {
                     let Some(cluster) = self.0.identity.cluster() else {
                         continue;
                     };
@@ -266,14 +268,14 @@ impl Forming {
                     }
                     tokio::time::sleep(ASK_AGAIN).await;
                 }
-                Step::Settle => {
+                FormingStep::Settle => {
                     let settle = |file: &mut crate::identity::NodeFile| {
                         if let Some(cluster) = file
                             .cluster
                             .as_mut()
-                            .filter(|c| c.origin == Origin::Forming)
+                            .filter(|c| c.origin == NodeOrigin::Forming)
                         {
-                            cluster.origin = Origin::Formed;
+                            cluster.origin = NodeOrigin::Formed;
                         }
                     };
                     match self.0.identity.change(settle).await {
@@ -286,8 +288,8 @@ impl Forming {
         }
     }
 
-    fn offer_out(&self, cluster: ClusterId, members: &[Member]) -> wire::OfferRequest {
-        let member = |m: &Member| wire::Member {
+    fn offer_out(&self, cluster: ClusterId, members: &[NodeFileMember]) -> wire::OfferRequest {
+        let member = |m: &NodeFileMember| wire::Member {
             node_id: m.node_id.0,
             name: m.name.clone(),
             address: m.address.clone(),
@@ -366,22 +368,22 @@ mod tests {
     use local_cluster::eventually;
 
     use super::*;
-    use crate::process::env::{BlockingMode, Env};
-    use crate::process::health::Health;
-    use crate::raft::fake_peer::Plain;
+    use crate::process::env::{BlockingMode, NodeEnv};
+    use crate::process::health::HealthRegistry;
+    use crate::raft::fake_peer::PlaintextDialer;
 
     /// The node that offers the cluster must not wait for all members, because one of them may
     /// never accept the offer, for example if its disk is lost.
     #[tokio::test]
     async fn the_first_node_is_ready_before_all_took_its_offer() {
         const NOWHERE: &str = "127.0.0.1:1";
-        let env = Env {
+        let env = NodeEnv {
             blocking_mode: BlockingMode::Tasks,
-            ..Env::production(FaultDisk::new(1).mount())
+            ..NodeEnv::production(FaultDisk::new(1).mount())
         };
-        let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();
+        let identity = NodeIdentity::open(env.clone(), Path::new("/node")).unwrap();
         let nodes = [(identity.node_id(), "a"), (NodeId(2), "b")];
-        let member = |(node_id, name): (NodeId, &str)| Member {
+        let member = |(node_id, name): (NodeId, &str)| NodeFileMember {
             node_id,
             name: name.into(),
             address: NOWHERE.into(),
@@ -389,9 +391,9 @@ mod tests {
             kind: NodeKind::Separate,
         };
         let members = nodes.map(member).to_vec();
-        let cluster = Cluster {
+        let cluster = JoinedCluster {
             id: ClusterId(1),
-            origin: Origin::Forming,
+            origin: NodeOrigin::Forming,
             list_hash: 0,
             members,
         };
@@ -402,21 +404,21 @@ mod tests {
         let members = nodes
             .map(|(_, name)| (name.to_owned(), NOWHERE.to_owned()))
             .into();
-        let start = Start::Form(InitialCluster {
+        let start = StartMode::Form(InitialCluster {
             members,
             token: String::new(),
         });
-        let forming = Forming::new(
+        let forming = ClusterFormer::new(
             identity,
             "a",
             NodeKind::Separate,
             NOWHERE,
             &start,
-            Arc::new(Plain),
+            Arc::new(PlaintextDialer),
             env.rng,
         );
 
-        let health = Health::default();
+        let health = HealthRegistry::default();
         let check = health.check("cluster");
         check.not_ready(
             Trouble::NO_CLUSTER,

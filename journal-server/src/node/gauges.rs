@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::journal::{Group, Intake, Leadership};
-use crate::node::Node;
-use crate::node::catalogue::Groups;
-use crate::node::checkpoints::{Trim, trim_of};
+use crate::journal::{IntakePolicy, Leadership, RaftGroup};
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
+use crate::node::checkpoints::{TrimDecision, trim_of};
 use crate::process::metrics::{self, Gauge};
 use crate::state::TrimPolicy;
 
@@ -14,7 +14,7 @@ use crate::state::TrimPolicy;
 /// gauge, so obsolete gauges are set to 0. The groups that hold checkpoints have no gauges, because
 /// a new such group is created every few minutes, and their gauges would pile up.
 #[derive(Default)]
-pub struct Gauges {
+pub struct GroupGauges {
     groups: BTreeMap<u64, OfGroup>,
 }
 
@@ -40,8 +40,8 @@ struct OfCheckpoints {
     trim_waits: Gauge,
 }
 
-impl Gauges {
-    pub fn update(&mut self, node: &Node, groups: &Groups) {
+impl GroupGauges {
+    pub fn update(&mut self, node: &LocalNode, groups: &RaftGroups) {
         let step_ms = groups
             .with_catalogue(|catalogue| catalogue.steps.last().map_or(0, |step| step.time_ms));
         metrics::journal_exchange_step_seconds
@@ -50,7 +50,7 @@ impl Gauges {
         let running = groups.all();
         for group in running
             .iter()
-            .filter(|group| matches!(group.intake(), Intake::Entries { .. }))
+            .filter(|group| matches!(group.intake(), IntakePolicy::Entries { .. }))
         {
             let of_group = self
                 .groups
@@ -96,7 +96,7 @@ impl OfGroup {
         self.names.entry(name.clone()).or_insert_with(info).set(1.0);
     }
 
-    fn update(&mut self, group: &Group) {
+    fn update(&mut self, group: &RaftGroup) {
         let progress = group.progress();
         let status = group.status();
         let leads = matches!(
@@ -109,7 +109,7 @@ impl OfGroup {
         self.start.set(progress.start as f64);
         self.committed.set(progress.tail as f64);
         self.applied.set(progress.applied as f64);
-        if let Intake::Entries { quota_bytes, .. } = group.intake() {
+        if let IntakePolicy::Entries { quota_bytes, .. } = group.intake() {
             self.quota.set(quota_bytes as f64);
         }
         self.lags.values().for_each(|lag| lag.set(0.0));
@@ -127,7 +127,7 @@ impl OfGroup {
         }
     }
 
-    fn update_checkpoints(&mut self, node: &Node, groups: &Groups, group: &Group) {
+    fn update_checkpoints(&mut self, node: &LocalNode, groups: &RaftGroups, group: &RaftGroup) {
         let id = group.id();
         let (is_checkpointed, newest) = groups.with_catalogue(|catalogue| {
             let policy = catalogue.journals.get(&id).map(|record| record.policy);
@@ -160,7 +160,7 @@ impl OfGroup {
                 tail_bytes as f64
             });
         let waits = matches!(group.leadership(), Leadership::Leading { .. })
-            && matches!(trim_of(node, groups, group), Trim::WaitsFor { .. });
+            && matches!(trim_of(node, groups, group), TrimDecision::WaitsFor { .. });
         gauges.trim_waits.set(f64::from(u8::from(waits)));
     }
 

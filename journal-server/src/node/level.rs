@@ -5,12 +5,12 @@ use journal_service::level::LevelSupport;
 use tokio::time::Instant;
 
 use crate::journal::Leadership;
-use crate::node::Node;
-use crate::node::catalogue::Groups;
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
 use crate::refusal::{Refusal, RefusalReason};
-use crate::state::{Catalogue, Command};
+use crate::state::{Catalogue, ControlCommand};
 
-impl Node {
+impl LocalNode {
     /// The name and the newest level of each member. The level is `None` if the member has not
     /// reported recently.
     ///
@@ -41,9 +41,9 @@ impl Node {
     /// level, once that is due and this node leads the catalogue.
     pub(super) fn level_raise(
         &self,
-        groups: &Groups,
+        groups: &RaftGroups,
         support: &mut LevelSupport,
-    ) -> Option<Command> {
+    ) -> Option<ControlCommand> {
         let leads = matches!(groups.system().leadership(), Leadership::Leading { .. });
         groups.with_catalogue(|catalogue| {
             // `None` is the minimum as soon as one member is silent.
@@ -60,7 +60,11 @@ impl Node {
 
     /// The command that raises the level to `level` without the wait. `None` if that level is in
     /// force already.
-    pub fn level_raise_to(&self, groups: &Groups, level: u32) -> Result<Option<Command>, Refusal> {
+    pub fn level_raise_to(
+        &self,
+        groups: &RaftGroups,
+        level: u32,
+    ) -> Result<Option<ControlCommand>, Refusal> {
         groups.with_catalogue(|catalogue| {
             if level <= catalogue.level {
                 return Ok(None);
@@ -89,8 +93,8 @@ impl Node {
     }
 }
 
-fn raise(catalogue: &Catalogue, level: u32) -> Command {
-    Command::RaiseLevel {
+fn raise(catalogue: &Catalogue, level: u32) -> ControlCommand {
+    ControlCommand::RaiseLevel {
         level,
         members: catalogue.members.keys().copied().collect(),
     }

@@ -21,14 +21,14 @@ const BROKEN_AFTER: Duration = Duration::from_secs(10);
 /// Only answers count, because a leader needs connections that it opens itself, and a link may fail
 /// in one direction.
 #[derive(Debug, Default)]
-pub struct Links {
+pub struct PeerReachability {
     /// When each member last answered this node, and which members it reached then, including
     /// itself.
     answers: BTreeMap<u64, (Instant, BTreeSet<u64>)>,
     worse_since: Option<Instant>,
 }
 
-impl Links {
+impl PeerReachability {
     pub fn on_answer(&mut self, node: u64, reaches: &[u64], now: Instant) {
         self.answers
             .insert(node, (now, reaches.iter().copied().chain([node]).collect()));
@@ -83,7 +83,7 @@ mod tests {
     fn a_leader_gives_way_only_to_a_node_that_keeps_reaching_more() {
         // Node 1 gets answers only from node 3, which reaches these members in each second.
         let transfers = |reaches: fn(u64) -> &'static [u64]| {
-            let mut links = Links::default();
+            let mut links = PeerReachability::default();
             let start = Instant::now();
             let gives_way = |second: &u64| {
                 let now = start + Duration::from_secs(*second);

@@ -12,16 +12,16 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::Node;
-use crate::node::catalogue::Groups;
-use crate::node::changes::Changes;
-use crate::node::charts::Sample;
-use crate::node::clocks::Now;
-use crate::node::gauges::Gauges;
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
+use crate::node::changes::ChangeLogger;
+use crate::node::charts::ChartSample;
+use crate::node::clocks::ClockReading;
+use crate::node::gauges::GroupGauges;
 use crate::node::peer_disks::SILENCE;
-use crate::node::readiness::{self, Readiness};
-use crate::process::disk::{Disk, DiskHealth};
-use crate::process::health::Check;
+use crate::node::readiness::{self, ReadinessChecks};
+use crate::process::disk::{DiskHealth, NodeDisk};
+use crate::process::health::HealthCheck;
 
 /// Interval at which nodes exchange health reports.
 pub(super) const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,17 +47,17 @@ impl Exchange {
 /// readiness, and transfers leaderships away when the disk is slow or short of space, a link is
 /// broken, or this node leads too many journals. Runs until the node stops.
 pub async fn run(
-    node: Arc<Node>,
-    groups: Arc<Groups>,
-    disk: Disk,
-    starting: Check,
+    node: Arc<LocalNode>,
+    groups: Arc<RaftGroups>,
+    disk: NodeDisk,
+    starting: HealthCheck,
     stop: CancellationToken,
 ) {
     let mut transfers = disk.transfers();
     let mut space_levels = disk.space_levels();
-    let mut changes = Changes::default();
-    let mut gauges = Gauges::default();
-    let mut readiness = Readiness::new(&node.health, starting);
+    let mut changes = ChangeLogger::default();
+    let mut gauges = GroupGauges::default();
+    let mut readiness = ReadinessChecks::new(&node.health, starting);
     let mut transfer_requested = false;
     let mut support = LevelSupport::default();
     let mut raising: Option<JoinHandle<()>> = None;
@@ -83,7 +83,7 @@ pub async fn run(
             let began = Instant::now();
             let task = groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
-                let asked = Now::of(&own_groups.shared().env.wall_clock);
+                let asked = ClockReading::of(&own_groups.shared().env.wall_clock);
                 if let Ok(control_reply::Kind::Health(health)) =
                     peer.control(health, LONG_DEADLINE).await
                 {
@@ -153,7 +153,7 @@ pub async fn run(
         let now = Instant::now();
         node.charts
             .lock()
-            .sample_if_due(now, || Sample::take(&node, &groups, now));
+            .sample_if_due(now, || ChartSample::take(&node, &groups, now));
         if let Some(raise) = node.level_raise(&groups, &mut support)
             && raising.as_ref().is_none_or(JoinHandle::is_finished)
         {

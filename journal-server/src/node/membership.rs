@@ -22,10 +22,10 @@ use proto::journal::{CheckTailRequest, journal_client::JournalClient};
 use proto::peer::{ProposeRequest, peer_client::PeerClient};
 use tokio::sync::mpsc;
 
-use crate::journal::{Group, Leadership};
-use crate::node::catalogue::{Groups, next_change};
-use crate::raft::{CommandError, Role};
-use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
+use crate::journal::{Leadership, RaftGroup};
+use crate::node::catalogue::{RaftGroups, next_change};
+use crate::raft::{CommandError, RaftRole};
+use crate::state::{self, Catalogue, CommandOutcome, ControlCommand, GroupView, MemberStep};
 
 /// Longest time between two runs of the reconciler while no change of members is under way.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ const VERSIONS_BYTES_MAX: usize = 1 << 20;
 /// again. The wait is bounded because it holds up the membership changes of all groups.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
+pub async fn reconcile(groups: Arc<RaftGroups>, mut lost: mpsc::Receiver<u64>) {
     let stop = groups.shared().stop.clone();
     let mut catalogue = groups.system().replica().watch_state();
     let mut system_leadership = groups.system().watch_leadership();
@@ -59,7 +59,7 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
             biased;
             () = stop.cancelled() => return,
             node = lost.recv() => if let Some(node) = node {
-                report(&groups, Command::Quarantine { node }).await;
+                report(&groups, ControlCommand::Quarantine { node }).await;
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
@@ -70,14 +70,14 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
 
 /// Runs the reconciler once, over every group that this node leads. Returns true if there is more
 /// to do soon.
-async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
+async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
     // `get` fails only if the node is stopping, and then there is nothing to do.
     let Ok(system) = groups.get(JournalId::SYSTEM.0) else {
         return Ok(false);
     };
     report_lost_entries(groups).await;
     redial_moved_members(groups);
-    let with_term = |group: Arc<Group>| match group.leadership() {
+    let with_term = |group: Arc<RaftGroup>| match group.leadership() {
         Leadership::Leading { term } => Some((group, term)),
         Leadership::Transferring(_) | Leadership::Not(_) => None,
     };
@@ -87,7 +87,7 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
         // often while a change is under way.
         return Ok(groups.with_catalogue(|catalogue| catalogue.change.is_some()));
     };
-    if system.status().role == Role::Stopped {
+    if system.status().role == RaftRole::Stopped {
         // The replica of `system` has stopped, so this node no longer learns of membership changes.
         transfer_leaderships(groups, one).await;
         return Ok(false);
@@ -133,14 +133,14 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
 
 /// A leader that has lost its quorum through a wrong address can take no step that corrects the
 /// address. So it connects to the addresses that the catalogue has now.
-fn redial_moved_members(groups: &Groups) {
+fn redial_moved_members(groups: &RaftGroups) {
     groups.with_catalogue(|catalogue| {
         for group in groups.all().iter().filter(|_| catalogue.change.is_some()) {
             let status = group.status();
             for (node, record) in catalogue
                 .members
                 .iter()
-                .filter(|_| status.role == Role::Leader)
+                .filter(|_| status.role == RaftRole::Leader)
             {
                 if status
                     .nodes
@@ -155,10 +155,13 @@ fn redial_moved_members(groups: &Groups) {
 }
 
 /// Records the members that the cluster was formed with. The first leader of `system` does this.
-async fn record_initial_members(groups: &Groups) -> anyhow::Result<()> {
+async fn record_initial_members(groups: &RaftGroups) -> anyhow::Result<()> {
     if groups.with_catalogue(|catalogue| catalogue.members.is_empty()) {
         let members = groups.system().status().nodes;
-        groups.system().command(&Command::Found { members }).await?;
+        groups
+            .system()
+            .command(&ControlCommand::Found { members })
+            .await?;
     }
     Ok(())
 }
@@ -166,7 +169,7 @@ async fn record_initial_members(groups: &Groups) -> anyhow::Result<()> {
 /// Trims `system` once it holds many versions of the catalogue. Each version is a copy of the whole
 /// catalogue, so older versions are never read. But until they are trimmed, they stay in memory,
 /// and the log writes them again into every new segment.
-async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
+async fn trim_old_versions(groups: &RaftGroups) -> anyhow::Result<()> {
     let system = groups.system();
     let log = system.replica().log();
     let versions = log.versions();
@@ -191,7 +194,7 @@ async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
 /// If this node has detected that another node lost acknowledged entries, reports that node to the
 /// catalogue. Every run of the reconciler does so until the catalogue lists that node as
 /// quarantined. The report is repeated because the catalogue may have had no leader to record it.
-async fn report_lost_entries(groups: &Groups) {
+async fn report_lost_entries(groups: &RaftGroups) {
     let found: BTreeSet<u64> = groups
         .all()
         .iter()
@@ -201,13 +204,13 @@ async fn report_lost_entries(groups: &Groups) {
         groups.with_catalogue(|it| it.members.contains_key(node) && !it.quarantined.contains(node))
     };
     for node in found.into_iter().filter(is_unreported) {
-        report(groups, Command::Quarantine { node }).await;
+        report(groups, ControlCommand::Quarantine { node }).await;
     }
 }
 
 /// The current tail of the catalogue, confirmed by a quorum round of its group (ReadIndex). None
 /// while no leader is known.
-pub(super) async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
+pub(super) async fn catalogue_tail(groups: &RaftGroups) -> anyhow::Result<Option<u64>> {
     let system = groups.system();
     if let Ok(tail) = system.check_tail().await.map(|confirmed| confirmed.tail) {
         return Ok(Some(tail));
@@ -230,7 +233,7 @@ pub(super) async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64
 /// chosen at random, because with a fixed choice, two nodes with the same problem could pass the
 /// leaderships to each other for ever. `led` is any group that this node leads, and its voters are
 /// the candidates.
-async fn transfer_leaderships(groups: &Groups, led: &Group) {
+async fn transfer_leaderships(groups: &RaftGroups, led: &RaftGroup) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
     others.remove(&groups.shared().node());
@@ -255,8 +258,8 @@ async fn transfer_leaderships(groups: &Groups, led: &Group) {
 /// Takes steps in `term` until the group has the members of the catalogue or must wait. Returns true
 /// if there is more to do soon.
 async fn steps(
-    groups: &Arc<Groups>,
-    group: &Arc<Group>,
+    groups: &Arc<RaftGroups>,
+    group: &Arc<RaftGroup>,
     term: u64,
     catalogue: &Catalogue,
 ) -> anyhow::Result<bool> {
@@ -315,7 +318,7 @@ fn successors(own: u64, group: JournalId, view: &GroupView, step: &MemberStep) -
 /// Tries to transfer the leadership. Returns false if each of the `successors` has a slow disk or is
 /// silent. A leader must not wait for a healthy successor, because this change may be the one that
 /// replaces the slow disks. The others elect a new leader once it has removed itself.
-async fn give_way(groups: &Groups, group: &Group, mut successors: BTreeSet<u64>) -> bool {
+async fn give_way(groups: &RaftGroups, group: &RaftGroup, mut successors: BTreeSet<u64>) -> bool {
     successors.retain(|node| groups.shared().admission.may_lead(*node));
     if successors.is_empty() {
         return false;
@@ -328,8 +331,8 @@ async fn give_way(groups: &Groups, group: &Group, mut successors: BTreeSet<u64>)
 
 /// Tells the catalogue that the group has completed the pending change, if it waits for that.
 async fn report_done(
-    groups: &Groups,
-    group: &Group,
+    groups: &RaftGroups,
+    group: &RaftGroup,
     term: u64,
     catalogue: &Catalogue,
 ) -> anyhow::Result<()> {
@@ -352,7 +355,7 @@ async fn report_done(
         change = change_id,
         "change of members completed"
     );
-    let reconciled = Command::ChangeReconciled {
+    let reconciled = ControlCommand::ChangeReconciled {
         change_id,
         group_id,
     };
@@ -362,10 +365,10 @@ async fn report_done(
 
 /// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next
 /// run proposes it again.
-async fn report(groups: &Groups, command: Command) {
+async fn report(groups: &RaftGroups, command: ControlCommand) {
     let answer = async {
         match groups.system().command(&command).await {
-            Ok(Outcome::Refused(why)) => anyhow::bail!("{why}"),
+            Ok(CommandOutcome::Refused(why)) => anyhow::bail!("{why}"),
             Ok(_) => return Ok(()),
             Err(CommandError::Unknown(why)) => anyhow::bail!("{why}"),
             Err(CommandError::Refused(_)) => {}

@@ -35,44 +35,44 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::identity::{Identity, Member};
-use crate::journal::repair::registry::Repairs;
-use crate::journal::{Admission, Group};
-use crate::node::catalogue::Groups;
-use crate::node::charts::Charts;
-use crate::node::clocks::{Clocks, Now};
-use crate::node::exchange::checks::Checks;
-use crate::node::forming::Forming;
+use crate::identity::{NodeFileMember, NodeIdentity};
+use crate::journal::repair::registry::RepairRegistry;
+use crate::journal::{NodeAdmission, RaftGroup};
+use crate::node::catalogue::RaftGroups;
+use crate::node::charts::ChartSamples;
+use crate::node::clocks::{ClockReading, MajorityClock};
+use crate::node::exchange::checks::FailureDetector;
+use crate::node::forming::ClusterFormer;
 use crate::node::last_resort::LastResort;
-use crate::node::links::Links;
+use crate::node::links::PeerReachability;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
-use crate::node::spread::{Counts, Spread};
-use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
+use crate::node::spread::{LeaderBalancer, LeaderCounts};
+use crate::process::disk::{DiskHealth, NodeDisk, SpaceLevel, UrgentRateLimit};
 use crate::process::env::WallClock;
-use crate::process::health::{Check, Health};
+use crate::process::health::{HealthCheck, HealthRegistry};
 use crate::process::metrics::{self, Counter};
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{Stage, TrimPolicy};
+use crate::state::{NameStage, TrimPolicy};
 
-pub struct Node {
+pub struct LocalNode {
     name: String,
     kind: NodeKind,
     zone: String,
     /// Set if this node leads only as a last resort.
     last_resort: Option<Mutex<LastResort>>,
-    spread: Mutex<Spread>,
+    spread: Mutex<LeaderBalancer>,
     address: String,
-    identity: Identity,
-    pub disk: Disk,
-    health: Health,
-    pub forming: Forming,
-    repairs: Arc<Repairs>,
+    identity: NodeIdentity,
+    pub disk: NodeDisk,
+    health: HealthRegistry,
+    pub forming: ClusterFormer,
+    repairs: Arc<RepairRegistry>,
     started: Instant,
     peer_disks: Mutex<PeerDisks>,
-    clocks: Mutex<Clocks>,
-    links: Mutex<Links>,
-    checks: Mutex<Checks>,
-    pub charts: Mutex<Charts>,
+    clocks: Mutex<MajorityClock>,
+    links: Mutex<PeerReachability>,
+    checks: Mutex<FailureDetector>,
+    pub charts: Mutex<ChartSamples>,
     removal: RemovalStatus,
     urgent: Urgent,
     handover: Handover,
@@ -138,17 +138,17 @@ impl Urgent {
     }
 }
 
-impl Node {
+impl LocalNode {
     pub fn new(
         config: &Config,
         address: &str,
-        identity: Identity,
-        disk: Disk,
-        health: Health,
-        forming: Forming,
-        repairs: Arc<Repairs>,
-    ) -> Arc<Node> {
-        Arc::new(Node {
+        identity: NodeIdentity,
+        disk: NodeDisk,
+        health: HealthRegistry,
+        forming: ClusterFormer,
+        repairs: Arc<RepairRegistry>,
+    ) -> Arc<LocalNode> {
+        Arc::new(LocalNode {
             name: config.name.clone(),
             kind: config.kind,
             zone: config.zone.clone(),
@@ -164,7 +164,7 @@ impl Node {
             peer_disks: Mutex::default(),
             clocks: Mutex::default(),
             links: Mutex::default(),
-            checks: Mutex::new(Checks::new(config.replace_after)),
+            checks: Mutex::new(FailureDetector::new(config.replace_after)),
             charts: Mutex::default(),
             removal: RemovalStatus::default(),
             urgent: Urgent::new(),
@@ -174,7 +174,7 @@ impl Node {
 
     /// Marks this node as not ready, so that clients go to another node. The mark stays until the
     /// returned check is dropped.
-    pub fn stopping(&self) -> Check {
+    pub fn stopping(&self) -> HealthCheck {
         let check = self.health.check("stop");
         check.not_ready(Trouble::STOPPING, "this node is stopping");
         check
@@ -183,7 +183,7 @@ impl Node {
     /// Transfers all leaderships, unless no other node can be elected. The peers are asked first,
     /// because the report of one that has just stopped is still recent, and a transfer to it would
     /// wait for seconds.
-    pub async fn transfer_before_stop(&self, groups: &Groups) {
+    pub async fn transfer_before_stop(&self, groups: &RaftGroups) {
         let leads = groups
             .all()
             .iter()
@@ -204,7 +204,7 @@ impl Node {
     }
 
     /// The health report that this node sends to its peers.
-    pub fn health_report(&self, groups: &Groups) -> NodeHealth {
+    pub fn health_report(&self, groups: &RaftGroups) -> NodeHealth {
         NodeHealth {
             space_level: self.disk.space_level() as u32,
             free_bytes: self.disk.space().free_bytes,
@@ -221,7 +221,7 @@ impl Node {
 
     /// The health report as an answer to `node`. It also tells `node` whether it still belongs to
     /// the cluster.
-    pub fn answer(&self, node: NodeId, groups: &Groups) -> NodeHealth {
+    pub fn answer(&self, node: NodeId, groups: &RaftGroups) -> NodeHealth {
         // Read `applied` before the catalogue, so that `you_left` reflects every entry below that
         // position.
         let catalogue_applied = groups.system().progress().applied;
@@ -293,7 +293,7 @@ impl Node {
 
     /// The voters that must still receive this checkpoint before the entries that it covers are
     /// trimmed.
-    fn lack_checkpoint(&self, checkpoint: u64, groups: &Groups) -> BTreeSet<u64> {
+    fn lack_checkpoint(&self, checkpoint: u64, groups: &RaftGroups) -> BTreeSet<u64> {
         let mut nodes = self
             .peer_disks
             .lock()
@@ -333,7 +333,7 @@ impl Node {
 
     /// If only this node is short of disk space, transfers its leaderships to nodes that have
     /// enough.
-    async fn transfer_when_short_of_space(&self, groups: &Groups) {
+    async fn transfer_when_short_of_space(&self, groups: &RaftGroups) {
         let failed = self
             .peer_disks
             .lock()
@@ -346,13 +346,13 @@ impl Node {
 
     /// If another voter reaches members that this node does not, transfers this node's leaderships
     /// there.
-    async fn transfer_around_broken_link(&self, groups: &Groups) {
+    async fn transfer_around_broken_link(&self, groups: &RaftGroups) {
         let mut better = self
             .links
             .lock()
             .better_leaders(groups.shared().node(), Instant::now());
         better.retain(|id| self.peer_disks.lock().has_space_to_lead(*id));
-        let has_successor = |group: &Arc<Group>| {
+        let has_successor = |group: &Arc<RaftGroup>| {
             group.transferable_term().is_some()
                 && group
                     .status()
@@ -371,7 +371,7 @@ impl Node {
 
     /// If this node leads only as a last resort, transfers its leaderships to a voter that is fit
     /// to lead.
-    async fn transfer_as_last_resort(&self, groups: &Groups) {
+    async fn transfer_as_last_resort(&self, groups: &RaftGroups) {
         let Some(last_resort) = &self.last_resort else {
             return;
         };
@@ -406,10 +406,10 @@ impl Node {
     }
 
     /// If this node leads too many of the adapters' journals, transfers one of them.
-    async fn transfer_to_spread_leaders(&self, groups: &Groups) {
+    async fn transfer_to_spread_leaders(&self, groups: &RaftGroups) {
         let own = groups.shared().node();
         let journals = adapters_journals(groups);
-        let mut counts = Counts::new();
+        let mut counts = LeaderCounts::new();
         for (leader, _) in journals.iter().filter_map(|group| group.status().leader) {
             *counts.entry(leader).or_default() += 1;
         }
@@ -433,7 +433,7 @@ impl Node {
 
     /// The other voters that no rule would make give a leadership away again. There are none during
     /// a change of the members, because any voter may be the one that leaves.
-    fn fit_to_share(&self, groups: &Groups) -> BTreeSet<u64> {
+    fn fit_to_share(&self, groups: &RaftGroups) -> BTreeSet<u64> {
         if groups.with_catalogue(|catalogue| catalogue.change.is_some()) {
             return BTreeSet::new();
         }
@@ -510,20 +510,23 @@ impl Node {
     pub async fn admit_joining(
         &self,
         address: &str,
-        groups: &Groups,
-    ) -> Result<(u64, crate::state::Member), Refusal> {
+        groups: &RaftGroups,
+    ) -> Result<(u64, crate::state::GroupMember), Refusal> {
         let (members, level) = groups.with_catalogue(|catalogue| {
-            let members = catalogue.members.iter().map(|(node, record)| Member {
-                node_id: NodeId(*node),
-                name: record.member.name.clone(),
-                address: record.member.address.clone(),
-                voter: record.voter,
-                kind: record.member.kind,
-            });
+            let members = catalogue
+                .members
+                .iter()
+                .map(|(node, record)| NodeFileMember {
+                    node_id: NodeId(*node),
+                    name: record.member.name.clone(),
+                    address: record.member.address.clone(),
+                    voter: record.voter,
+                    kind: record.member.kind,
+                });
             (members.collect(), catalogue.level)
         });
         let joining = self.forming.admit(address, members, level).await?;
-        let member = crate::state::Member {
+        let member = crate::state::GroupMember {
             name: joining.name,
             address: address.to_owned(),
             kind: joining.kind,
@@ -535,14 +538,14 @@ impl Node {
 /// The journals that adapters write and that run on this node, the oldest first. Checkpoints and
 /// fillings are left out, because they are written only for a short time. So are the closed journals
 /// that restores leave behind, for which the journal in use must not pause.
-fn adapters_journals(groups: &Groups) -> Vec<Arc<Group>> {
+fn adapters_journals(groups: &RaftGroups) -> Vec<Arc<RaftGroup>> {
     let mut journals = groups.all();
     journals.retain(|group| group.progress().closed_at.is_none());
     groups.with_catalogue(|catalogue| {
         journals.retain(|group| {
             catalogue.journals.get(&group.id()).is_some_and(|record| {
                 record.policy == TrimPolicy::Checkpointed
-                    && record.stage == Stage::Published
+                    && record.stage == NameStage::Published
                     && record.checkpoint.is_none()
             })
         });
@@ -550,7 +553,7 @@ fn adapters_journals(groups: &Groups) -> Vec<Arc<Group>> {
     journals
 }
 
-impl Admission for Node {
+impl NodeAdmission for LocalNode {
     fn may_lead(&self, node: u64) -> bool {
         self.peer_disks.lock().may_lead(node)
     }
@@ -570,7 +573,7 @@ impl Admission for Node {
     }
 
     fn time_ms(&self, clock: &WallClock) -> Option<u64> {
-        self.clocks.lock().stamp(Now::of(clock))
+        self.clocks.lock().stamp(ClockReading::of(clock))
     }
 
     fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal> {

@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 use proto::journal::{self as wire, HeldHistory, Span};
 use tokio::sync::oneshot;
 
-use crate::journal::Group;
-use crate::node::catalogue::Groups;
+use crate::journal::RaftGroup;
+use crate::node::catalogue::RaftGroups;
 use crate::node::checkpoints::is_complete;
-use crate::process::disk::history::{Kept, bytes_of};
-use crate::state::{JournalRecord, Registered, TrimPolicy};
+use crate::process::disk::history::{HistoryFile, bytes_of};
+use crate::state::{JournalRecord, RegisteredCheckpoint, TrimPolicy};
 
 /// A checkpoint is kept once the entries since the last kept one take this many times its size, or
 /// span this part of the setting `history`. That bounds the replay of any one moment, and what is
@@ -34,11 +34,11 @@ const PROBE_BYTES: usize = 4096;
 const PROBED_POSITIONS: u64 = 1024;
 
 /// A registered checkpoint, with the id of its journal.
-type OfJournal = (u64, Registered);
+type OfJournal = (u64, RegisteredCheckpoint);
 
 /// What this node remembers about the history, besides its files.
 #[derive(Default)]
-pub struct Memory {
+pub struct HistoryMemo {
     /// The registered checkpoints of the last catalogue, by id. The catalogue forgets a checkpoint
     /// when it deletes it, which is when the history needs its record.
     registered: Mutex<BTreeMap<u64, OfJournal>>,
@@ -48,7 +48,7 @@ pub struct Memory {
     described: Mutex<BTreeMap<u64, HeldHistory>>,
 }
 
-impl Memory {
+impl HistoryMemo {
     /// The checkpoints that were deleted since the last call, although their journal stays.
     pub(super) fn deleted_checkpoints(
         &self,
@@ -79,12 +79,12 @@ pub(super) fn has_history(record: &JournalRecord) -> bool {
     record.policy == TrimPolicy::Checkpointed && record.checkpoint.is_none()
 }
 
-fn is_with_history(groups: &Groups, journal: &Group) -> bool {
+fn is_with_history(groups: &RaftGroups, journal: &RaftGroup) -> bool {
     groups.with_catalogue(|it| it.journals.get(&journal.id()).is_some_and(has_history))
 }
 
 /// Keeps the history in this node's status current. Never returns.
-pub async fn run(groups: Arc<Groups>) {
+pub async fn run(groups: Arc<RaftGroups>) {
     loop {
         let mut described = BTreeMap::new();
         for journal in groups.all() {
@@ -99,7 +99,11 @@ pub async fn run(groups: Arc<Groups>) {
 
 /// Closes the group of a deleted checkpoint, and notes its segments for [`keep_checkpoint`] if a
 /// checkpoint is due in the history.
-pub(super) async fn close_checkpoint(groups: &Groups, pieces: &Group, checkpoint: OfJournal) {
+pub(super) async fn close_checkpoint(
+    groups: &RaftGroups,
+    pieces: &RaftGroup,
+    checkpoint: OfJournal,
+) {
     let (journal, registered) = checkpoint;
     let shared = groups.shared();
     let mut is_kept = false;
@@ -130,7 +134,7 @@ pub(super) async fn close_checkpoint(groups: &Groups, pieces: &Group, checkpoint
 }
 
 /// Moves the segments of a closed checkpoint into the history, if they are due there.
-pub(super) async fn keep_checkpoint(groups: &Groups, id: u64) {
+pub(super) async fn keep_checkpoint(groups: &RaftGroups, id: u64) {
     let Some(((journal, registered), segments)) = groups.reach.to_keep.lock().remove(&id) else {
         return;
     };
@@ -145,9 +149,9 @@ pub(super) async fn keep_checkpoint(groups: &Groups, id: u64) {
 
 /// Whether the history needs this checkpoint. `spans` are the journal's positions on this node.
 fn is_due(
-    files: &[Kept],
+    files: &[HistoryFile],
     spans: &[Span],
-    new: Registered,
+    new: RegisteredCheckpoint,
     age: Duration,
     limit_bytes: u64,
 ) -> bool {
@@ -158,7 +162,8 @@ fn is_due(
     let is_reached = spans
         .iter()
         .any(|it| it.from <= next && new.position < it.to);
-    let is_between = |file: &&Kept| file.checkpoint.is_none() && file.segment.positions.end > next;
+    let is_between =
+        |file: &&HistoryFile| file.checkpoint.is_none() && file.segment.positions.end > next;
     let entry_bytes = bytes_of(files.iter().filter(is_between));
     let time = Duration::from_millis(new.time_ms.abs_diff(last.time_ms));
     // Otherwise a small limit would delete the only checkpoint, and all entries after it would be
@@ -170,7 +175,7 @@ fn is_due(
         || time >= age / SPACING
 }
 
-fn span_of(file: &Kept) -> Span {
+fn span_of(file: &HistoryFile) -> Span {
     Span {
         from: file.segment.positions.start,
         to: file.segment.positions.end,
@@ -178,7 +183,7 @@ fn span_of(file: &Kept) -> Span {
 }
 
 /// The checkpoints that have all their pieces in these files, oldest first, each with its id.
-fn whole_checkpoints(files: &[Kept]) -> Vec<(u64, Registered)> {
+fn whole_checkpoints(files: &[HistoryFile]) -> Vec<(u64, RegisteredCheckpoint)> {
     let whole = files
         .chunk_by(|one, next| one.checkpoint == next.checkpoint)
         .filter_map(|pieces| {
@@ -191,7 +196,7 @@ fn whole_checkpoints(files: &[Kept]) -> Vec<(u64, Registered)> {
 }
 
 /// The files of a journal's history, and all positions of the journal that this node holds.
-async fn held_entries(groups: &Groups, journal: &Group) -> (Vec<Kept>, Vec<Span>) {
+async fn held_entries(groups: &RaftGroups, journal: &RaftGroup) -> (Vec<HistoryFile>, Vec<Span>) {
     let history = groups.shared().history.clone();
     let progress = journal.progress();
     // Look at the log first, so that a segment that moves meanwhile is seen at least once.
@@ -213,11 +218,11 @@ async fn held_entries(groups: &Groups, journal: &Group) -> (Vec<Kept>, Vec<Span>
 }
 
 /// What this node holds of a journal. `None` for a journal without history.
-pub async fn describe(groups: &Groups, journal: &Group) -> Option<HeldHistory> {
+pub async fn describe(groups: &RaftGroups, journal: &RaftGroup) -> Option<HeldHistory> {
     if !is_with_history(groups, journal) {
         return None;
     }
-    let mut checkpoints: BTreeMap<u64, Registered> = groups.with_catalogue(|catalogue| {
+    let mut checkpoints: BTreeMap<u64, RegisteredCheckpoint> = groups.with_catalogue(|catalogue| {
         let listed = catalogue.checkpoints(journal.id());
         let registered = listed.filter_map(|(id, it)| Some((id, it.registered?)));
         registered.collect()
@@ -240,7 +245,7 @@ pub async fn describe(groups: &Groups, journal: &Group) -> Option<HeldHistory> {
     })
 }
 
-fn checkpoint_out((id, it): (u64, Registered)) -> wire::Checkpoint {
+fn checkpoint_out((id, it): (u64, RegisteredCheckpoint)) -> wire::Checkpoint {
     wire::Checkpoint {
         id,
         bytes_max: it.bytes,
@@ -258,7 +263,7 @@ fn checkpoint_out((id, it): (u64, Registered)) -> wire::Checkpoint {
 }
 
 /// The time of the first entry of a journal that begins at position 1.
-async fn first_ms(groups: &Groups, journal: &Group) -> Option<u64> {
+async fn first_ms(groups: &RaftGroups, journal: &RaftGroup) -> Option<u64> {
     let known = groups.reach.described(journal.id());
     if let Some(known) = known.filter(|known| known.first_ms > 0) {
         return Some(known.first_ms);
@@ -278,8 +283,8 @@ async fn first_ms(groups: &Groups, journal: &Group) -> Option<u64> {
 /// Reads committed entries of a journal, trimmed or not, or the pieces of its deleted `checkpoint`.
 /// The result is empty if this node does not hold the first of the `positions`.
 pub async fn read(
-    groups: &Groups,
-    journal: &Group,
+    groups: &RaftGroups,
+    journal: &RaftGroup,
     checkpoint: Option<u64>,
     positions: Range<u64>,
     max_bytes: usize,
@@ -297,8 +302,8 @@ pub async fn read(
 }
 
 async fn read_once(
-    groups: &Groups,
-    journal: &Group,
+    groups: &RaftGroups,
+    journal: &RaftGroup,
     checkpoint: Option<u64>,
     mut positions: Range<u64>,
     max_bytes: usize,
@@ -330,7 +335,7 @@ async fn read_once(
                 return entries;
             }
         }
-        let holds = |file: &Kept| {
+        let holds = |file: &HistoryFile| {
             file.checkpoint.map(|(id, _)| id) == checkpoint
                 && file.segment.positions.contains(&from)
         };
@@ -350,7 +355,7 @@ mod tests {
     /// All files and checkpoints have the same size, and each position takes a millisecond.
     #[test]
     fn a_checkpoint_is_kept_only_where_a_replay_needs_it() {
-        let is_due_at = |position: u64, files: &[Kept], age_ms: u64| {
+        let is_due_at = |position: u64, files: &[HistoryFile], age_ms: u64| {
             let (_, new) = checkpoint(position).checkpoint.unwrap();
             let held = files.iter().filter(|file| file.checkpoint.is_none());
             let spans = Span::joined(held.map(span_of).collect());

@@ -11,10 +11,10 @@ use std::time::Duration;
 use proto::{JournalId, MemberRole, Trouble};
 use tokio::time::Instant;
 
-use crate::journal::{Group, Leadership};
-use crate::node::catalogue::Groups;
-use crate::process::health::{Check, Health};
-use crate::raft::{ReplicaStatus, Role};
+use crate::journal::{Leadership, RaftGroup};
+use crate::node::catalogue::RaftGroups;
+use crate::process::health::{HealthCheck, HealthRegistry};
+use crate::raft::{RaftRole, ReplicaStatus};
 use crate::refusal::{self, RefusalReason};
 use crate::state::{Catalogue, JournalRecord};
 
@@ -28,17 +28,17 @@ const REASONS_MAX: usize = 3;
 
 /// Holds a separate health check for each current trouble, because a check can report only one
 /// trouble, and every trouble must appear in the metrics and raise its alert.
-pub struct Readiness {
-    checks: BTreeMap<Trouble, Check>,
-    vote: Check,
+pub struct ReadinessChecks {
+    checks: BTreeMap<Trouble, HealthCheck>,
+    vote: HealthCheck,
     unready_since: Option<Instant>,
 }
 
-impl Readiness {
+impl ReadinessChecks {
     /// `starting` is the health check that has kept the node unready during its start.
-    pub fn new(health: &Health, starting: Check) -> Readiness {
+    pub fn new(health: &HealthRegistry, starting: HealthCheck) -> ReadinessChecks {
         let checks = BTreeMap::from([(Trouble::STARTING, starting)]);
-        Readiness {
+        ReadinessChecks {
             checks,
             vote: health.check("vote"),
             unready_since: None,
@@ -48,7 +48,7 @@ impl Readiness {
     /// A missing vote is reported only while there are no `troubles`, because they explain it.
     pub fn update(
         &mut self,
-        health: &Health,
+        health: &HealthRegistry,
         troubles: BTreeMap<Trouble, String>,
         missing_vote: Option<String>,
     ) {
@@ -78,7 +78,7 @@ impl Readiness {
 }
 
 /// Why clients should not be sent to this node. Empty if it serves.
-pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> {
+pub fn troubles(is_removed: bool, groups: &RaftGroups) -> BTreeMap<Trouble, String> {
     let only = |trouble, why: &str| BTreeMap::from([(trouble, why.to_owned())]);
     if is_removed {
         return only(Trouble::NODE_REMOVED, &refusal::removed().message);
@@ -128,7 +128,7 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
 
 /// Why this node lacks a vote that it should have. `None` for a spare, and for a node that votes in
 /// every journal.
-pub fn missing_vote(groups: &Groups) -> Option<String> {
+pub fn missing_vote(groups: &RaftGroups) -> Option<String> {
     let statuses = groups
         .all()
         .into_iter()
@@ -215,10 +215,10 @@ fn by_trouble(reasons: impl Iterator<Item = (Trouble, String)>) -> BTreeMap<Trou
 }
 
 /// Why a group that runs here cannot serve clients. None if it can.
-fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
+fn trouble_of(group: &RaftGroup) -> Option<(Trouble, String)> {
     let status = group.status();
-    let leads = status.role == Role::Leader;
-    if status.role == Role::Stopped {
+    let leads = status.role == RaftRole::Leader;
+    if status.role == RaftRole::Stopped {
         let why = format!(
             "it has stopped on this node: {}",
             status.fatal.unwrap_or_default()
@@ -251,12 +251,12 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Member, MemberRecord};
+    use crate::state::{GroupMember, MemberRecord};
 
     #[test]
     fn only_a_spare_is_ready_without_a_vote_in_every_group() {
         // Node 11 is the successor of node 1, and node 4 is a spare.
-        let member = |id: u64| Member::separate(format!("n{}", id % 10), String::new());
+        let member = |id: u64| GroupMember::separate(format!("n{}", id % 10), String::new());
         let all = [1, 2, 3, 4, 11];
         let is_ready = |own, listed: &[u64], system: &[&[u64]], journal: &[&[u64]]| {
             let members = all
@@ -309,8 +309,8 @@ mod tests {
 
     #[test]
     fn each_trouble_of_the_journals_is_reported_until_it_ends() {
-        let health = Health::default();
-        let mut readiness = Readiness::new(&health, health.check("groups"));
+        let health = HealthRegistry::default();
+        let mut readiness = ReadinessChecks::new(&health, health.check("groups"));
         let upgrade = Trouble::UPGRADE_NEEDED;
         let leader = Trouble::NO_LEADER;
         let mut report = |reasons: &[(Trouble, &str)]| {

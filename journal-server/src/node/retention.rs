@@ -16,10 +16,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::journal::{Group, Leadership};
-use crate::node::Node;
-use crate::node::catalogue::Groups;
-use crate::node::clocks::Now;
+use crate::journal::{Leadership, RaftGroup};
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
+use crate::node::clocks::ClockReading;
 use crate::node::membership::catalogue_tail;
 use crate::raft::reading::read;
 use crate::state::Retention;
@@ -47,7 +47,7 @@ pub fn trimmed_at(limit_bytes: u64) -> u64 {
 }
 
 /// Trims the journals that this node leads to their limits. Never returns.
-pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
+pub async fn run(node: Arc<LocalNode>, groups: Arc<RaftGroups>) {
     // For each journal, the limits of its last search for old entries, and when the next search is
     // due.
     let mut searches: BTreeMap<u64, (Retention, Instant)> = BTreeMap::new();
@@ -101,7 +101,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
     }
 }
 
-fn limits_of(groups: &Groups, id: u64) -> Retention {
+fn limits_of(groups: &RaftGroups, id: u64) -> Retention {
     groups.with_catalogue(|catalogue| {
         catalogue
             .journals
@@ -112,9 +112,9 @@ fn limits_of(groups: &Groups, id: u64) -> Retention {
 }
 
 async fn trim(
-    node: &Node,
-    groups: &Groups,
-    journal: &Group,
+    node: &LocalNode,
+    groups: &RaftGroups,
+    journal: &RaftGroup,
     limits: Retention,
     by_age: bool,
 ) -> anyhow::Result<()> {
@@ -130,7 +130,7 @@ async fn trim(
         })
         .await?;
     }
-    let now = Now::of(&groups.shared().env.wall_clock);
+    let now = ClockReading::of(&groups.shared().env.wall_clock);
     let age_ms = limits.age_seconds.saturating_mul(1000);
     let old_below = node.clocks.lock().old_below(now, age_ms);
     let by_age = by_age && age_ms > 0;
@@ -168,8 +168,8 @@ async fn trim(
 /// Finds the position in `range` at which the times of the entries reach `time_ms`. The result is
 /// the start of `range`, or directly follows an older entry.
 pub async fn find_time(
-    groups: &Groups,
-    journal: &Group,
+    groups: &RaftGroups,
+    journal: &RaftGroup,
     range: Range<u64>,
     time_ms: u64,
 ) -> anyhow::Result<u64> {
@@ -181,8 +181,8 @@ pub async fn find_time(
 
 /// The position of the first client entry in `range`, if its time is before `time_ms`.
 async fn first_if_before(
-    groups: &Groups,
-    journal: &Group,
+    groups: &RaftGroups,
+    journal: &RaftGroup,
     mut range: Range<u64>,
     time_ms: u64,
 ) -> anyhow::Result<Option<u64>> {

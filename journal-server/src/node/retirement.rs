@@ -28,16 +28,16 @@ use proto::{NodeId, NodeKind, Trouble, journal as wire};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::{Config, Start};
+use crate::config::{Config, StartMode};
 use crate::identity::forming::list_hash;
-use crate::identity::{Identity, retired};
-use crate::journal::{Group, Leadership};
-use crate::node::Node;
-use crate::node::catalogue::Groups;
+use crate::identity::{NodeIdentity, retired};
+use crate::journal::{Leadership, RaftGroup};
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
 use crate::process::fatal::{ExitReason, FatalError};
-use crate::raft::{Dial, Role, lease};
+use crate::raft::{PeerDialer, RaftRole, lease};
 use crate::refusal::{Refusal, RefusalReason};
-use crate::state::{Catalogue, Command, MemberChange, Stage};
+use crate::state::{Catalogue, ControlCommand, MemberChange, NameStage};
 
 /// A node retires on request only after this many leases without a leader, so never during an
 /// election.
@@ -50,30 +50,30 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on the leaders that a node remembers. More nodes than this never lead at the same time.
 const LEADERS_MAX: usize = 16;
 
-pub struct Retirement {
+pub struct NodeRetirement {
     pub(super) config: Config,
-    pub(super) identity: Identity,
+    pub(super) identity: NodeIdentity,
     /// A client whose endpoint is this node.
     pub(super) admin: AdminClient,
     pub(super) fatal_error: FatalError,
-    groups: watch::Receiver<Option<Arc<Groups>>>,
+    groups: watch::Receiver<Option<Arc<RaftGroups>>>,
     /// When this node last saw each node lead: see `SeenLeader` in `journal.proto`.
     leaders: Mutex<BTreeMap<u64, Instant>>,
     /// Logs that this node has refused to retire for an older generation.
     stays: Once,
 }
 
-impl Retirement {
+impl NodeRetirement {
     pub fn new(
         config: Config,
-        identity: Identity,
+        identity: NodeIdentity,
         admin: AdminClient,
         fatal_error: FatalError,
-        groups: watch::Receiver<Option<Arc<Groups>>>,
-    ) -> Arc<Retirement> {
+        groups: watch::Receiver<Option<Arc<RaftGroups>>>,
+    ) -> Arc<NodeRetirement> {
         let leaders = Mutex::default();
         let stays = Once::new();
-        Arc::new(Retirement {
+        Arc::new(NodeRetirement {
             config,
             identity,
             admin,
@@ -84,7 +84,7 @@ impl Retirement {
         })
     }
 
-    pub fn groups(&self) -> Option<Arc<Groups>> {
+    pub fn groups(&self) -> Option<Arc<RaftGroups>> {
         self.groups.borrow().clone()
     }
 
@@ -109,7 +109,7 @@ impl Retirement {
 
     /// Adds what a [`NodeSurvey`] needs to this node's status.
     pub fn describe(&self, status: &mut wire::StatusReply) {
-        if let Start::Form(list) = &self.config.start {
+        if let StartMode::Form(list) = &self.config.start {
             let named = |(name, address)| wire::NamedNode {
                 name,
                 address,
@@ -134,10 +134,10 @@ impl Retirement {
     fn note_leaders(&self) {
         let Some(groups) = self.groups() else { return };
         let quorum_age_ms_max = lease(self.config.raft.election_max).as_millis() as u64;
-        let leader = |group: &Group| {
+        let leader = |group: &RaftGroup| {
             let status = group.status();
             let is_seen = match status.role {
-                Role::Leader => status
+                RaftRole::Leader => status
                     .quorum_age_ms
                     .is_some_and(|age| age <= quorum_age_ms_max),
                 _ => group
@@ -214,7 +214,7 @@ impl Retirement {
             let published = catalogue
                 .journals
                 .values()
-                .filter(|it| it.stage == Stage::Published && it.generation > 0);
+                .filter(|it| it.stage == NameStage::Published && it.generation > 0);
             let generations = published.map(|it| Generation {
                 name: it.name.clone(),
                 generation: it.generation,
@@ -284,7 +284,7 @@ impl Retirement {
 
     /// Notes the leaders, and probes the addresses at which old or new nodes may be. Runs until the
     /// node stops.
-    pub async fn run(self: Arc<Self>, node: Arc<Node>, dial: Arc<dyn Dial>) {
+    pub async fn run(self: Arc<Self>, node: Arc<LocalNode>, dial: Arc<dyn PeerDialer>) {
         if self.config.kind == NodeKind::Managed {
             return;
         }
@@ -314,7 +314,7 @@ impl Retirement {
 
     /// Probes the awaited nodes, and the members that do not answer, because a node of another
     /// cluster may have the address of such a member.
-    async fn probe(&self, node: &Node, groups: &Groups, dial: &dyn Dial) {
+    async fn probe(&self, node: &LocalNode, groups: &RaftGroups, dial: &dyn PeerDialer) {
         let awaited = groups.with_catalogue(|catalogue| catalogue.superseded.awaited.clone());
         let members = groups.system().status().nodes.into_iter();
         let silent =
@@ -350,7 +350,7 @@ impl Retirement {
         }
     }
 
-    async fn probe_one(&self, dial: &dyn Dial, address: &str) -> Option<ProbeReply> {
+    async fn probe_one(&self, dial: &dyn PeerDialer, address: &str) -> Option<ProbeReply> {
         let request = ProbeRequest {
             supersession: self.supersession(),
             ..ProbeRequest::default()
@@ -366,7 +366,12 @@ impl Retirement {
     }
 }
 
-async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> anyhow::Result<()> {
+async fn add_spare(
+    node: &LocalNode,
+    groups: &RaftGroups,
+    address: &str,
+    name: &str,
+) -> anyhow::Result<()> {
     anyhow::ensure!(
         matches!(groups.system().leadership(), Leadership::Leading { .. }),
         "this node does not lead"
@@ -378,7 +383,7 @@ async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> a
         "a member has its name"
     );
     let (id, member) = node.admit_joining(address, groups).await?;
-    let add = Command::ChangeMembers(MemberChange::AddLearner { node: id, member });
+    let add = ControlCommand::ChangeMembers(MemberChange::AddLearner { node: id, member });
     // A leader that loses its quorum may never learn the outcome, and must go on probing.
     timeout(PROBE_INTERVAL, groups.system().command(&add)).await??;
     Ok(())
@@ -386,7 +391,7 @@ async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> a
 
 /// The membership in force in this group, committed or not. `None` on a node that has received none
 /// yet.
-fn members(system: &Group) -> Option<wire::Members> {
+fn members(system: &RaftGroup) -> Option<wire::Members> {
     let status = system.status();
     let log = system.replica().log();
     let at = status.members_at?;

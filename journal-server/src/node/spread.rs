@@ -17,21 +17,21 @@ use tokio::time::Instant;
 const UNEVEN_FOR: Duration = Duration::from_secs(60);
 
 /// The number of journals that each node leads. A node that leads none may be missing.
-pub type Counts = BTreeMap<u64, usize>;
+pub type LeaderCounts = BTreeMap<u64, usize>;
 
 #[derive(Debug, Default)]
-pub struct Spread {
+pub struct LeaderBalancer {
     /// The voters that should take a leadership from this node, and since when.
     wanted_since: BTreeMap<u64, Instant>,
 }
 
-impl Spread {
+impl LeaderBalancer {
     /// Returns the voter that should now take one leadership from `own`, among those that are `fit`
     /// to lead. The wait then begins anew for all, which also limits the rate of failed transfers.
     pub fn successor(
         &mut self,
         own: u64,
-        counts: &Counts,
+        counts: &LeaderCounts,
         fit: &BTreeSet<u64>,
         now: Instant,
     ) -> Option<u64> {
@@ -64,9 +64,9 @@ mod tests {
     /// Runs all nodes for ten minutes, and returns the second, the giver and the taker of each
     /// transfer. `is_fit` gets a node and the second.
     fn transfers(leading: &[usize], is_fit: fn(u64, u64) -> bool) -> Vec<(u64, u64, u64)> {
-        let mut counts: Counts = (1..).zip(leading.iter().copied()).collect();
+        let mut counts: LeaderCounts = (1..).zip(leading.iter().copied()).collect();
         let nodes: Vec<u64> = counts.keys().copied().collect();
-        let mut spreads: BTreeMap<u64, Spread> = BTreeMap::new();
+        let mut spreads: BTreeMap<u64, LeaderBalancer> = BTreeMap::new();
         let mut transfers = Vec::new();
         let start = Instant::now();
         for second in 0..600 {

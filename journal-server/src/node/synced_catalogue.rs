@@ -15,7 +15,7 @@ use std::sync::Arc;
 use journal_client::assert_promise;
 use tokio::sync::watch;
 
-use crate::journal::{Group, Shared};
+use crate::journal::{RaftGroup, SharedGroupResources};
 use crate::state::{Catalogue, GroupState};
 
 /// A state of the catalogue that no restart of this node takes back. Cheap to clone.
@@ -43,13 +43,13 @@ impl SyncedCatalogue {
 
 /// Follows the syncs of the catalogue's log.
 pub struct CatalogueSyncs {
-    shared: Arc<Shared>,
-    system: Arc<Group>,
+    shared: Arc<SharedGroupResources>,
+    system: Arc<RaftGroup>,
     synced: Arc<watch::Sender<SyncedCatalogue>>,
 }
 
 impl CatalogueSyncs {
-    pub fn new(shared: Arc<Shared>, system: Arc<Group>) -> CatalogueSyncs {
+    pub fn new(shared: Arc<SharedGroupResources>, system: Arc<RaftGroup>) -> CatalogueSyncs {
         let empty = SyncedCatalogue {
             applied: 0,
             state: Arc::new(GroupState::Catalogue(Catalogue::default())),

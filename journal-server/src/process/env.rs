@@ -2,7 +2,7 @@
 //! threads. Timeouts and measurements use tokio's clock, which can be paused; wall-clock time is
 //! only for display, and for a journal's limit by age (`node/clocks.rs`).
 //!
-//! Other modules must open sockets and draw random numbers through [`Env`], because a simulation
+//! Other modules must open sockets and draw random numbers through [`NodeEnv`], because a simulation
 //! has to be repeatable from its seed.
 
 use std::fmt::{self, Debug};
@@ -25,12 +25,12 @@ use journal_log::disk::Fs;
 
 /// The environment of one server.
 #[derive(Debug, Clone)]
-pub struct Env {
+pub struct NodeEnv {
     pub fs: Arc<dyn Fs>,
     pub net: Arc<dyn Net>,
     pub rng: Rng,
     pub blocking_mode: BlockingMode,
-    pub pace: Pace,
+    pub pace: SimulatedDiskPace,
     /// The time of day that entries are stamped with. No decision may depend on it.
     pub wall_clock: WallClock,
     /// The newest feature level that the node announces. The simulator upgrades a node by raising
@@ -40,15 +40,15 @@ pub struct Env {
     pub level_wait: Duration,
 }
 
-impl Env {
+impl NodeEnv {
     /// The real network and the system's random numbers, with the given disk.
-    pub fn production(fs: Arc<dyn Fs>) -> Env {
-        Env {
+    pub fn production(fs: Arc<dyn Fs>) -> NodeEnv {
+        NodeEnv {
             fs,
             net: Arc::new(Tcp),
             rng: Rng::from_system(),
             blocking_mode: BlockingMode::Threads,
-            pace: Pace::default(),
+            pace: SimulatedDiskPace::default(),
             wall_clock: WallClock::default(),
             level: LEVEL,
             level_wait: journal_service::level::WAIT,
@@ -80,11 +80,11 @@ impl Env {
 /// group, because each log has a writer of its own. Not used with threads, because real disks have
 /// a latency of their own.
 #[derive(Clone)]
-pub struct Pace(Arc<dyn Fn(u64) -> Duration + Send + Sync>);
+pub struct SimulatedDiskPace(Arc<dyn Fn(u64) -> Duration + Send + Sync>);
 
-impl Pace {
-    pub fn new(next: impl Fn(u64) -> Duration + Send + Sync + 'static) -> Pace {
-        Pace(Arc::new(next))
+impl SimulatedDiskPace {
+    pub fn new(next: impl Fn(u64) -> Duration + Send + Sync + 'static) -> SimulatedDiskPace {
+        SimulatedDiskPace(Arc::new(next))
     }
 
     pub fn next(&self, group: u64) -> Duration {
@@ -92,14 +92,14 @@ impl Pace {
     }
 }
 
-impl Default for Pace {
+impl Default for SimulatedDiskPace {
     /// Zero latency.
-    fn default() -> Pace {
-        Pace::new(|_| Duration::ZERO)
+    fn default() -> SimulatedDiskPace {
+        SimulatedDiskPace::new(|_| Duration::ZERO)
     }
 }
 
-impl Debug for Pace {
+impl Debug for SimulatedDiskPace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pace")
     }
@@ -121,7 +121,7 @@ pub trait Net: Debug + Send + Sync + 'static {
 }
 
 /// A new connection.
-pub struct Accepted {
+pub struct AcceptedConnection {
     pub io: BoxedIo,
     /// The address of the other end.
     pub address: SocketAddr,
@@ -134,7 +134,7 @@ pub struct Accepted {
 
 #[async_trait]
 pub trait Listener: Send + 'static {
-    async fn accept(&mut self) -> io::Result<Accepted>;
+    async fn accept(&mut self) -> io::Result<AcceptedConnection>;
     fn local_address(&self) -> io::Result<SocketAddr>;
 }
 
@@ -157,11 +157,11 @@ impl Net for Tcp {
 
 #[async_trait]
 impl Listener for TcpListener {
-    async fn accept(&mut self) -> io::Result<Accepted> {
+    async fn accept(&mut self) -> io::Result<AcceptedConnection> {
         let (stream, peer) = TcpListener::accept(self).await?;
         stream.set_nodelay(true)?;
         let address = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        Ok(Accepted {
+        Ok(AcceptedConnection {
             io: Box::new(stream),
             address,
             has_tls: false,

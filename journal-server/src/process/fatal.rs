@@ -77,7 +77,7 @@ impl ExitReason {
 /// Why the process has to end.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
-pub struct Failure {
+pub struct FatalFailure {
     pub exit: ExitReason,
     pub why: String,
 }
@@ -88,7 +88,7 @@ pub struct FatalError(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    failure: Mutex<Option<Failure>>,
+    failure: Mutex<Option<FatalFailure>>,
     set: CancellationToken,
     /// Whether a failure starts a watchdog thread, which ends the process after `EXIT_TIMEOUT`.
     has_watchdog: bool,
@@ -112,7 +112,7 @@ impl FatalError {
             if failure.is_some() {
                 return;
             }
-            *failure = Some(Failure {
+            *failure = Some(FatalFailure {
                 exit,
                 why: why.clone(),
             });
@@ -132,13 +132,13 @@ impl FatalError {
     }
 
     /// Waits for the failure.
-    pub async fn failed(&self) -> Failure {
+    pub async fn failed(&self) -> FatalFailure {
         self.0.set.cancelled().await;
         self.failure()
             .expect("it is stored before the token is cancelled")
     }
 
-    pub fn failure(&self) -> Option<Failure> {
+    pub fn failure(&self) -> Option<FatalFailure> {
         self.0.failure.lock().clone()
     }
 
@@ -361,7 +361,7 @@ mod tests {
         let failure = waiter.await.unwrap();
         assert_eq!(
             failure,
-            Failure {
+            FatalFailure {
                 exit: ExitReason::FailedDisk,
                 why: "EIO".into()
             }

@@ -13,10 +13,10 @@ use proto::Trouble;
 
 use crate::process::metrics;
 
-/// The registry of health checks. A part of the node registers with [`Health::check`], and
-/// unregisters by dropping the [`Check`].
+/// The registry of health checks. A part of the node registers with [`HealthRegistry::check`], and
+/// unregisters by dropping the [`HealthCheck`].
 #[derive(Debug, Clone, Default)]
-pub struct Health(Arc<Mutex<BTreeMap<String, State>>>);
+pub struct HealthRegistry(Arc<Mutex<BTreeMap<String, State>>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
@@ -29,14 +29,14 @@ enum State {
 
 /// The entry of one part in the registry.
 #[derive(Debug)]
-pub struct Check {
-    health: Health,
+pub struct HealthCheck {
+    health: HealthRegistry,
     name: String,
 }
 
 /// A line of the report.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Line {
+pub struct HealthLine {
     pub name: String,
     pub live: bool,
     pub ready: bool,
@@ -58,11 +58,11 @@ impl State {
     }
 }
 
-impl Health {
+impl HealthRegistry {
     /// Registers a check with this name. The check is initially ready, and replaces an existing
     /// check of the same name.
-    pub fn check(&self, name: impl Into<String>) -> Check {
-        let check = Check {
+    pub fn check(&self, name: impl Into<String>) -> HealthCheck {
+        let check = HealthCheck {
             health: self.clone(),
             name: name.into(),
         };
@@ -70,13 +70,13 @@ impl Health {
         check
     }
 
-    pub fn report(&self) -> Vec<Line> {
+    pub fn report(&self) -> Vec<HealthLine> {
         let lines = self.0.lock();
         lines
             .iter()
             .map(|(name, state)| {
                 let (trouble, reason) = state.trouble().unzip();
-                Line {
+                HealthLine {
                     name: name.clone(),
                     live: !matches!(state, State::NotLive(..)),
                     ready: matches!(state, State::Ok | State::Degraded(..)),
@@ -137,7 +137,7 @@ impl Health {
     }
 }
 
-impl Check {
+impl HealthCheck {
     pub fn ok(&self) {
         self.set(State::Ok);
     }
@@ -168,7 +168,7 @@ impl Check {
     }
 }
 
-impl Drop for Check {
+impl Drop for HealthCheck {
     fn drop(&mut self) {
         self.health.replace(&self.name, None);
     }
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_worst_check_decides_liveness_and_readiness() {
-        let health = Health::default();
+        let health = HealthRegistry::default();
         let disk = health.check("disk");
         let group = health.check("group kubernetes");
         assert!(health.live() && health.ready() && health.troubles().is_empty());

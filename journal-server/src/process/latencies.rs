@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// A summary of latencies. All fields are 0 if nothing was measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Latencies {
+pub struct LatencySummary {
     pub p50: Duration,
     pub p99: Duration,
     pub max: Duration,
@@ -46,14 +46,14 @@ impl RecentLatencies {
             .saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
     }
 
-    pub fn get(&mut self, now: Instant) -> Latencies {
+    pub fn get(&mut self, now: Instant) -> LatencySummary {
         self.rotate(now);
         let mut both = self.current.clone();
         both.add(&self.previous).expect("they have the same bounds");
         if both.is_empty() {
-            Latencies::default()
+            LatencySummary::default()
         } else {
-            Latencies {
+            LatencySummary {
                 p50: Duration::from_micros(both.value_at_quantile(0.5)),
                 p99: Duration::from_micros(both.value_at_quantile(0.99)),
                 max: Duration::from_micros(both.max()),
@@ -84,7 +84,7 @@ mod tests {
         let mut recent = RecentLatencies::default();
         let start = Instant::now();
         let seconds = Duration::from_secs;
-        assert_eq!(recent.get(start), Latencies::default());
+        assert_eq!(recent.get(start), LatencySummary::default());
         recent.record(start, Duration::from_micros(100));
         recent.record(start + seconds(29), Duration::from_micros(50));
         let early = recent.get(start + seconds(59));
@@ -92,6 +92,6 @@ mod tests {
             (early.p50, early.max),
             (Duration::from_micros(50), Duration::from_micros(100))
         );
-        assert_eq!(recent.get(start + seconds(90)), Latencies::default());
+        assert_eq!(recent.get(start + seconds(90)), LatencySummary::default());
     }
 }

@@ -7,16 +7,16 @@ use std::io;
 use crate::process::env::BlockingMode;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Offload {
+pub enum BlockingOffload {
     Pool,
     Inline,
 }
 
-impl Offload {
-    pub fn of(blocking_mode: BlockingMode) -> Offload {
+impl BlockingOffload {
+    pub fn of(blocking_mode: BlockingMode) -> BlockingOffload {
         match blocking_mode {
-            BlockingMode::Threads => Offload::Pool,
-            BlockingMode::Tasks => Offload::Inline,
+            BlockingMode::Threads => BlockingOffload::Pool,
+            BlockingMode::Tasks => BlockingOffload::Inline,
         }
     }
 
@@ -25,8 +25,8 @@ impl Offload {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            Offload::Inline => work(),
-            Offload::Pool => match tokio::task::spawn_blocking(work).await {
+            BlockingOffload::Inline => work(),
+            BlockingOffload::Pool => match tokio::task::spawn_blocking(work).await {
                 Ok(result) => result,
                 Err(error) => Err(io::Error::other(format!("a blocking task died: {error}"))),
             },

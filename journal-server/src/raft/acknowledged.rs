@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use super::errors::RequestError;
 use super::quarantine::QuarantinedNodes;
-use super::types::{self, Vote};
+use super::types::{self, RaftVote};
 
 /// What followers acknowledged to this node as a leader, and which followers have lost acknowledged
 /// entries. There is one instance per group.
 #[derive(Debug, Default)]
-pub struct Acknowledged {
+pub struct AcknowledgedByFollowers {
     inner: Mutex<BTreeMap<u64, Follower>>,
     /// The nodes that are quarantined in all groups, as far as this node knows.
     everywhere: Arc<QuarantinedNodes>,
@@ -33,11 +33,11 @@ struct Follower {
     quarantined: bool,
 }
 
-impl Acknowledged {
-    pub(super) fn new(everywhere: Arc<QuarantinedNodes>) -> Acknowledged {
-        Acknowledged {
+impl AcknowledgedByFollowers {
+    pub(super) fn new(everywhere: Arc<QuarantinedNodes>) -> AcknowledgedByFollowers {
+        AcknowledgedByFollowers {
             everywhere,
-            ..Acknowledged::default()
+            ..AcknowledgedByFollowers::default()
         }
     }
 
@@ -111,7 +111,7 @@ impl Acknowledged {
     }
 
     /// Refuses a vote if the candidate or `voter` is quarantined: see [`super::quarantine`].
-    pub(super) fn check_election(&self, vote: &Vote, voter: u64) -> Result<(), RequestError> {
+    pub(super) fn check_election(&self, vote: &RaftVote, voter: u64) -> Result<(), RequestError> {
         let candidate = types::segment_vote(vote).node;
         match [candidate, voter]
             .into_iter()
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_follower_that_lost_acknowledged_entries_is_quarantined() {
-        let acknowledged = Acknowledged::default();
+        let acknowledged = AcknowledgedByFollowers::default();
         assert!(
             !acknowledged.quarantine(2, 4),
             "it has acknowledged nothing"
@@ -160,7 +160,7 @@ mod tests {
         let (publish, copy) = watch::channel(catalogue(&[]));
         let everywhere = Arc::new(QuarantinedNodes::new(1));
         everywhere.follow(copy);
-        let acknowledged = Acknowledged::new(everywhere);
+        let acknowledged = AcknowledgedByFollowers::new(everywhere);
         acknowledged.matched(2, 4, LogId::new(4, 10));
         assert!(acknowledged.quarantine(2, 4));
         assert_eq!(acknowledged.detected_losses(), [2]);
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn acknowledgements_of_an_earlier_term_do_not_count() {
-        let acknowledged = Acknowledged::default();
+        let acknowledged = AcknowledgedByFollowers::default();
         acknowledged.matched(2, 4, LogId::new(4, 10));
         assert_eq!(acknowledged.last_of(2, 5), None);
         acknowledged.matched(2, 5, LogId::new(5, 8));

@@ -27,17 +27,17 @@ use futures::stream::FuturesUnordered;
 use journal_client::Backoff;
 use proto::peer::{self, control_reply, control_request};
 
-use super::acknowledged::Acknowledged;
+use super::acknowledged::AcknowledgedByFollowers;
 use super::types::is_majority;
-use super::{Peers, ReplicaStatus};
+use super::{PeerConnections, ReplicaStatus};
 use crate::refusal::{self, Refusal};
 
 /// The leader that asks for confirmation.
 pub(super) struct LeaderClaim<'a> {
     pub group: u64,
     pub node: u64,
-    pub peers: &'a Peers,
-    pub acknowledged: &'a Acknowledged,
+    pub peers: &'a PeerConnections,
+    pub acknowledged: &'a AcknowledgedByFollowers,
     /// How long to wait for each answer.
     pub timeout: Duration,
 }
@@ -123,7 +123,7 @@ impl LeaderClaim<'_> {
     }
 }
 
-impl super::Replica {
+impl super::RaftReplica {
     /// The other nodes that could win an election now. They are those of `is_reachable`, except the
     /// ones whose connection fails within `wait`, because they have just stopped. The result is
     /// empty if no majority is left.
@@ -179,7 +179,7 @@ mod tests {
 
     use super::*;
     use crate::raft::fake_peer::{self, FakePeer};
-    use crate::state::Member;
+    use crate::state::GroupMember;
 
     const TERM: u64 = 5;
 
@@ -187,8 +187,8 @@ mod tests {
     struct Scene {
         others: Vec<FakePeer>,
         status: ReplicaStatus,
-        peers: Peers,
-        acknowledged: Arc<Acknowledged>,
+        peers: PeerConnections,
+        acknowledged: Arc<AcknowledgedByFollowers>,
     }
 
     impl Scene {
@@ -204,7 +204,7 @@ mod tests {
                 ..ReplicaStatus::default()
             };
             for (id, other) in (2..).zip(&others) {
-                let member = Member::separate(format!("n{id}"), other.serve().await);
+                let member = GroupMember::separate(format!("n{id}"), other.serve().await);
                 status.nodes.insert(id, member);
             }
             Scene {
@@ -269,10 +269,12 @@ mod tests {
     async fn a_voter_that_failed_is_asked_again_while_another_is_frozen() {
         let mut scene = Scene::new(2, &[&[1, 2, 3]]).await;
         let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let frozen = Member::separate("n3".to_owned(), frozen.local_addr().unwrap().to_string());
+        let frozen =
+            GroupMember::separate("n3".to_owned(), frozen.local_addr().unwrap().to_string());
         scene.status.nodes.insert(3, frozen);
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let proxied = Member::separate("n2".to_owned(), proxy.local_addr().unwrap().to_string());
+        let proxied =
+            GroupMember::separate("n2".to_owned(), proxy.local_addr().unwrap().to_string());
         let behind_proxy = scene.status.nodes.insert(2, proxied).unwrap().address;
         scene.promised(2, TERM);
         let _proxy = tokio::spawn(async move {

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::runtime::{next_seed, on_grid};
-use super::{Replica, Role};
+use super::{RaftReplica, RaftRole};
 
 /// An election takes this many saves of a vote, one after the other: the candidate's, the voters',
 /// and the winner's.
@@ -53,7 +53,7 @@ impl VoteSaves {
     }
 }
 
-impl Replica {
+impl RaftReplica {
     /// Calls elections until Raft stops.
     pub async fn run_election_timer(&self) {
         let mut changes = self.watch_status();
@@ -65,9 +65,9 @@ impl Replica {
         loop {
             self.raft
                 .runtime_config()
-                .elect(status.role == Role::Leader);
+                .elect(status.role == RaftRole::Leader);
             let heard_term = self.contact.heard().map_or(0, |(term, _)| term);
-            let own_term = if status.role == Role::Leader {
+            let own_term = if status.role == RaftRole::Leader {
                 status.term
             } else {
                 0
@@ -88,14 +88,14 @@ impl Replica {
                     Some(on_grid(since + timeout + backoff))
                 }
             };
-            let wake = due().filter(|_| status.role != Role::Leader);
+            let wake = due().filter(|_| status.role != RaftRole::Leader);
             tokio::select! {
                 biased;
                 runs = changes.changed() => {
                     if !runs {
                         return;
                     }
-                    if status.role == Role::Leader {
+                    if status.role == RaftRole::Leader {
                         last_event = Instant::now();
                     }
                     status = self.status();

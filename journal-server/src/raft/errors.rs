@@ -5,19 +5,19 @@ use std::time::Duration;
 use openraft::errors::{Fatal, RaftError};
 use proto::NodeId;
 
-use super::forks::Contradiction;
-use super::types::{Malformed, TypeConfig};
+use super::forks::BranchContradiction;
+use super::types::{MalformedMessage, TypeConfig};
 use crate::refusal::Refusal;
 
 /// Why this node has not served a peer's request.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedMessage),
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error(transparent)]
-    Forked(#[from] Contradiction),
+    Forked(#[from] BranchContradiction),
     #[error("{0} is quarantined, and takes part in no election")]
     Quarantined(NodeId),
     #[error("the leader and this follower are no majority")]

@@ -13,7 +13,7 @@ use proto::peer::{self, append_entries_reply, control_reply, control_request, pe
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::peers::{Dial, Peers, SenderIdentity};
+use super::peers::{PeerConnections, PeerDialer, SenderIdentity};
 use crate::identity::ClusterId;
 
 /// Answers heartbeats. Also answers leadership confirmations, once `promise` has set the answer.
@@ -89,9 +89,9 @@ impl FakePeer {
 }
 
 /// The peers of node 1, over plain connections.
-pub fn peers() -> Peers {
-    Peers::new(
-        Arc::new(Plain),
+pub fn peers() -> PeerConnections {
+    PeerConnections::new(
+        Arc::new(PlaintextDialer),
         SenderIdentity {
             cluster: ClusterId(1),
             node: NodeId(1),
@@ -101,9 +101,9 @@ pub fn peers() -> Peers {
 }
 
 /// Connections without TLS.
-pub struct Plain;
+pub struct PlaintextDialer;
 
-impl Dial for Plain {
+impl PeerDialer for PlaintextDialer {
     fn channel(&self, address: &str) -> Channel {
         tonic::transport::Endpoint::from_shared(format!("http://{address}"))
             .unwrap()

@@ -12,7 +12,7 @@ use openraft::raft::AppendEntriesRequest;
 use proto::peer;
 use tokio::sync::Semaphore;
 
-use super::notices::Announcer;
+use super::notices::NoticeAnnouncer;
 use super::types::{self, TypeConfig};
 
 /// Limits how many append requests a group may have in flight to one follower (flow control). The
@@ -27,33 +27,33 @@ const COMMIT_LINGER: Duration = Duration::from_micros(1);
 const UNAWAITED_COMMIT_LINGER: Duration = Duration::from_millis(100);
 
 /// Flow control of one stream: how many requests may still be sent, and how many wait for a reply.
-pub struct Window {
+pub struct SendWindow {
     pub free: Semaphore,
     pub in_flight: AtomicUsize,
 }
 
 /// The requests of one stream, sent as its window allows.
-pub struct Feed<S> {
+pub struct ReplicationFeed<S> {
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: stream::Fuse<S>,
-    window: Arc<Window>,
-    announcer: Arc<Announcer>,
+    window: Arc<SendWindow>,
+    announcer: Arc<NoticeAnnouncer>,
     /// The last entry that may change the follower's state when it is applied. Its commit is never
     /// held back for long.
-    last_control: Option<types::LogId>,
+    last_control: Option<types::RaftLogId>,
     /// The commit index that was sent last.
-    committed: Option<types::LogId>,
+    committed: Option<types::RaftLogId>,
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> ReplicationFeed<S> {
     pub(super) fn new(
         first: AppendEntriesRequest<TypeConfig>,
         input: S,
-        window: Arc<Window>,
-        announcer: Arc<Announcer>,
+        window: Arc<SendWindow>,
+        announcer: Arc<NoticeAnnouncer>,
     ) -> Self {
         let last_control = first.prev_log_id;
-        Feed {
+        ReplicationFeed {
             first: Some(first),
             input: input.fuse(),
             window,
@@ -100,7 +100,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
         let is_clients = |payload: &_| {
             matches!(
                 payload,
-                EntryPayload::Normal(types::Data {
+                EntryPayload::Normal(types::EntryPayloadData {
                     kind: EntryKind::Entry | EntryKind::Urgent,
                     ..
                 })
@@ -207,16 +207,16 @@ pub(super) mod tests {
     #[test]
     fn requests_in_flight_are_bounded() {
         use futures::FutureExt;
-        let window = Arc::new(Window {
+        let window = Arc::new(SendWindow {
             free: Semaphore::new(PIPELINE),
             in_flight: AtomicUsize::new(0),
         });
         let input = stream::iter((2..).map(request));
-        let mut feed = Feed::new(
+        let mut feed = ReplicationFeed::new(
             request(1),
             input,
             window.clone(),
-            Announcer::new(Arc::default(), 2, 1, None),
+            NoticeAnnouncer::new(Arc::default(), 2, 1, None),
         );
         let mut taken = || {
             feed.next()
@@ -252,13 +252,13 @@ pub(super) mod tests {
                 entries: vec![entry],
                 ..request(1)
             };
-            let window = Arc::new(Window {
+            let window = Arc::new(SendWindow {
                 free: Semaphore::new(PIPELINE),
                 in_flight: AtomicUsize::new(0),
             });
-            let announcer = Announcer::new(Arc::default(), 2, 1, None);
+            let announcer = NoticeAnnouncer::new(Arc::default(), 2, 1, None);
             announcer.on_reply(None, has_readers);
-            let mut feed = Feed::new(
+            let mut feed = ReplicationFeed::new(
                 first,
                 stream::iter([commit]).chain(stream::pending()),
                 window,

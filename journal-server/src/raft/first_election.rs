@@ -17,9 +17,9 @@ use proto::peer::{PollReply, Vote};
 use tokio::time::{Instant, sleep};
 
 use super::types::is_majority;
-use super::{Replica, Role};
+use super::{RaftReplica, RaftRole};
 
-impl Replica {
+impl RaftReplica {
     /// Polls the voters until this node has heard a leader or leads, or until the election timer
     /// has taken over.
     pub async fn elect_first_leader(&self, reluctance: impl Fn() -> u32) {
@@ -31,7 +31,7 @@ impl Replica {
         let until = Instant::now() + 2 * self.election_timeout;
         while Instant::now() < until && self.contact.heard().is_none() {
             let status = &self.status();
-            if matches!(status.role, Role::Leader | Role::Stopped) {
+            if matches!(status.role, RaftRole::Leader | RaftRole::Stopped) {
                 return;
             }
             let mut others = self.voters(status);

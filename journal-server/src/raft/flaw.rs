@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::runtime::next_seed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flaw {
+pub enum PlantedFlaw {
     /// A tail check ignores what the leader has announced.
     AnnouncedIgnored,
     /// A tail check returns what the leader has announced, without waiting until it is committed.
@@ -34,7 +34,7 @@ pub enum Flaw {
 }
 
 thread_local! {
-    static PLANTED: Cell<Option<Flaw>> = const { Cell::new(None) };
+    static PLANTED: Cell<Option<PlantedFlaw>> = const { Cell::new(None) };
     static SUSPECTS_IN: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -51,7 +51,7 @@ pub(super) fn wrong_suspicion() -> Option<Duration> {
         .then(|| Duration::from_millis(next_seed() % 1000))
 }
 
-impl Flaw {
+impl PlantedFlaw {
     /// Gives this flaw to all replicas that run on this thread.
     pub fn plant(self) {
         PLANTED.set(Some(self));

@@ -15,10 +15,10 @@ use proto::peer::{self, control_reply, control_request};
 
 use super::errors::RequestError;
 use super::types::is_majority;
-use super::{ConfirmedTail, Replica, Role};
+use super::{ConfirmedTail, RaftReplica, RaftRole};
 use crate::refusal::{self, Refusal};
 
-impl Replica {
+impl RaftReplica {
     /// The leader's half of the tail check of `follower`.
     pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, RequestError> {
         let status = self.status();
@@ -35,7 +35,10 @@ impl Replica {
         let term = status.term;
         let announced_tail = self.notices.announced_tail(term);
         let acknowledged = self.acknowledged.last_of(follower, term);
-        if status.role != Role::Leader || progress.applied_term != term || self.own_term() != term {
+        if status.role != RaftRole::Leader
+            || progress.applied_term != term
+            || self.own_term() != term
+        {
             return Err(refusal::not_leader(None).into());
         }
         let acknowledged = acknowledged.map(|id| peer::LogId {

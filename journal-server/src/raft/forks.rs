@@ -14,12 +14,12 @@ use proto::peer::Branch;
 use proto::{JournalId, NodeId, Trouble};
 
 use super::terms::contradiction;
-use super::{Replica, Role};
+use super::{RaftReplica, RaftRole};
 
 /// Where the branch of another node contradicts the branch of this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the branches of group {group} differ from position {position} on")]
-pub struct Contradiction {
+pub struct BranchContradiction {
     pub group: u64,
     pub position: u64,
     /// The other node leads this group with a majority.
@@ -28,19 +28,19 @@ pub struct Contradiction {
 
 /// The branches of this node's groups, and the nodes that contradict them.
 #[derive(Default)]
-pub struct Forks {
-    replicas: Mutex<BTreeMap<u64, Weak<Replica>>>,
-    met: Mutex<BTreeMap<u64, Contradiction>>,
+pub struct ForkDetector {
+    replicas: Mutex<BTreeMap<u64, Weak<RaftReplica>>>,
+    met: Mutex<BTreeMap<u64, BranchContradiction>>,
 }
 
-impl Forks {
-    pub fn add(&self, replica: &Arc<Replica>) {
+impl ForkDetector {
+    pub fn add(&self, replica: &Arc<RaftReplica>) {
         let mut replicas = self.replicas.lock();
         replicas.retain(|_, replica| replica.strong_count() > 0);
         replicas.insert(replica.group, Arc::downgrade(replica));
     }
 
-    fn replica(&self, group: u64) -> Option<Arc<Replica>> {
+    fn replica(&self, group: u64) -> Option<Arc<RaftReplica>> {
         self.replicas.lock().get(&group)?.upgrade()
     }
 
@@ -75,7 +75,7 @@ impl Forks {
     }
 
     /// Refuses a message from `node` if it carries a contradicting branch.
-    pub(super) fn check(&self, node: u64, branches: &[Branch]) -> Result<(), Contradiction> {
+    pub(super) fn check(&self, node: u64, branches: &[Branch]) -> Result<(), BranchContradiction> {
         match self.find(node, branches).first() {
             Some(found) => Err(*found),
             None => Ok(()),
@@ -83,7 +83,7 @@ impl Forks {
     }
 
     /// Compares with all branches of `node`, and forgets an earlier contradiction that has ended.
-    pub fn compare(&self, node: u64, branches: &[Branch]) -> Vec<Contradiction> {
+    pub fn compare(&self, node: u64, branches: &[Branch]) -> Vec<BranchContradiction> {
         let found = self.find(node, branches);
         if found.is_empty() {
             self.met.lock().remove(&node);
@@ -91,11 +91,11 @@ impl Forks {
         found
     }
 
-    fn find(&self, node: u64, branches: &[Branch]) -> Vec<Contradiction> {
+    fn find(&self, node: u64, branches: &[Branch]) -> Vec<BranchContradiction> {
         let contradicts = |theirs: &Branch| {
             let replica = self.replica(theirs.group_id)?;
             let position = contradiction(&replica.branch(), replica.own_term(), theirs)?;
-            let found = Contradiction {
+            let found = BranchContradiction {
                 group: theirs.group_id,
                 position,
                 has_majority: theirs.has_majority,
@@ -115,13 +115,13 @@ impl Forks {
     }
 
     /// The nodes whose branch contradicted this node's at the last comparison.
-    pub fn met(&self) -> BTreeMap<u64, Contradiction> {
+    pub fn met(&self) -> BTreeMap<u64, BranchContradiction> {
         self.met.lock().clone()
     }
 
     /// Refuses a question from `node` if its branch has contradicted this node's. The term of this
     /// node says nothing about a leader of another branch.
-    pub fn check_met(&self, node: u64) -> Result<(), Contradiction> {
+    pub fn check_met(&self, node: u64) -> Result<(), BranchContradiction> {
         match self.met.lock().get(&node) {
             Some(found) => Err(*found),
             None => Ok(()),
@@ -133,12 +133,12 @@ impl Forks {
     }
 }
 
-impl Replica {
+impl RaftReplica {
     fn branch(&self) -> Branch {
         // Read the tail before the terms, so that the terms cover it.
         let progress = self.progress.get();
         let status = self.status();
-        let has_majority = status.role == Role::Leader
+        let has_majority = status.role == RaftRole::Leader
             && progress.tail_term == status.term
             && status
                 .quorum_age_ms

@@ -13,12 +13,12 @@ use openraft::storage::{Snapshot, SnapshotMeta};
 use proto::peer::{self, append_entries_reply::Outcome};
 use tokio::time::{Instant, timeout};
 
-use super::Replica;
+use super::RaftReplica;
 use super::errors::RequestError;
-use super::forks::Forks;
-use super::notices::Delivery;
+use super::forks::ForkDetector;
+use super::notices::NoticeDelivery;
 use super::state_machine::SnapshotData;
-use super::types::{self, Malformed, StoredMembership, TypeConfig, malformed};
+use super::types::{self, MalformedMessage, StoredMembership, TypeConfig, malformed};
 use crate::state;
 
 /// Limits how many requests of one stream may wait for their replies. A correct peer has a few in
@@ -31,7 +31,7 @@ pub trait ReplicationAdmission: Send + Sync + 'static {
     fn takes(&self, entries: &[peer::LogEntry]) -> Result<(), peer::Full>;
 }
 
-impl Replica {
+impl RaftReplica {
     /// Serves one replication stream. The first reply reports this node's term and the durable end
     /// of its log.
     ///
@@ -52,7 +52,7 @@ impl Replica {
         // is `None`, and the leader would conclude that this node has lost entries.
         let peer::ConfirmReply { term, last } = self.confirm();
         let opened = (term, Outcome::Opened(peer::Opened { last }));
-        let delivery = Delivery::new(self.progress.clone());
+        let delivery = NoticeDelivery::new(self.progress.clone());
         // A notice is no request, so it neither reaches openraft nor gets a reply.
         let requests = requests.filter({
             let delivery = delivery.clone();
@@ -262,7 +262,7 @@ impl Replica {
     }
 }
 
-impl Replica {
+impl RaftReplica {
     fn election_in(
         &self,
         request: peer::VoteRequest,
@@ -286,10 +286,10 @@ impl Replica {
     /// bad one would be loaded again at every start.
     fn check_snapshot(
         &self,
-        vote: &types::Vote,
+        vote: &types::RaftVote,
         at: journal_log::LogId,
         state: &[u8],
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), MalformedMessage> {
         let progress = self.progress.get();
         if at.term > types::segment_vote(vote).term
             || (at.term > progress.tail_term && at.position < progress.tail)
@@ -318,7 +318,7 @@ impl Replica {
     /// fails an assertion, in builds that include openraft's assertions.
     async fn remove_conflicts(
         &self,
-        vote: types::Vote,
+        vote: types::RaftVote,
         at: journal_log::LogId,
     ) -> Result<(), RequestError> {
         let bounds = self.log.term_bounds();
@@ -350,7 +350,7 @@ impl Replica {
 /// Refuses a message that carries a contradicting branch. The vote in the message names its
 /// sender.
 fn compare(
-    forks: &Forks,
+    forks: &ForkDetector,
     vote: Option<peer::Vote>,
     branches: &[peer::Branch],
 ) -> Result<(), RequestError> {
@@ -359,7 +359,7 @@ fn compare(
 
 fn request_in(
     group: u64,
-    forks: &Forks,
+    forks: &ForkDetector,
     request: peer::AppendEntries,
 ) -> Result<AppendEntriesRequest<TypeConfig>, RequestError> {
     compare(forks, request.vote, &request.branches)?;
@@ -388,7 +388,7 @@ fn request_in(
 
 /// Decodes a vote, and refuses it unless it is the vote of an elected leader. openraft asserts that
 /// only leaders send entries or snapshots.
-fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
+fn leader_in(vote: Option<peer::Vote>) -> Result<types::RaftVote, MalformedMessage> {
     match types::vote_in(vote)? {
         vote if types::segment_vote(&vote).committed => Ok(vote),
         vote => Err(malformed(format!(
@@ -400,7 +400,7 @@ fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
 /// Checks that the entries have consecutive positions, that their terms never fall, and that no
 /// term exceeds the leader's. Without this check, openraft would accept such entries and the log
 /// would then refuse them, which stops this replica.
-fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malformed> {
+fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), MalformedMessage> {
     let mut last = request.prev_log_id.as_ref().map(types::segment_id);
     let term_max = types::segment_vote(&request.vote).term;
     for entry in &request.entries {
@@ -434,7 +434,7 @@ fn result_out(result: AppendResult<TypeConfig>) -> Outcome {
     }
 }
 
-fn vote_in(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malformed> {
+fn vote_in(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, MalformedMessage> {
     let mut vote = VoteRequest::new(
         types::vote_in(request.vote)?,
         types::maybe_id_in(request.last)?,
@@ -463,11 +463,11 @@ mod tests {
 
     use super::*;
     use crate::identity::ClusterId;
-    use crate::process::offload::Offload;
-    use crate::raft::fake_peer::{FakePeer, Plain};
+    use crate::process::offload::BlockingOffload;
+    use crate::raft::fake_peer::{FakePeer, PlaintextDialer};
     use crate::raft::progress::ProgressTracker;
-    use crate::raft::{Parts, Peers, SenderIdentity, Timing, begin_log};
-    use crate::state::{Command, GroupState, Journal, Member};
+    use crate::raft::{PeerConnections, RaftTiming, ReplicaParts, SenderIdentity, begin_log};
+    use crate::state::{ControlCommand, GroupMember, GroupState, JournalGroupState};
     use journal_log::disk::fault::FaultDisk;
     use journal_log::{
         self, EntryKind, Log, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterTable,
@@ -490,43 +490,46 @@ mod tests {
     }
 
     /// Node 1 of a group of three, started from its disk, and the thread of its log writer.
-    async fn follower(disk: &FaultDisk) -> (Arc<Replica>, JoinHandle<()>) {
+    async fn follower(disk: &FaultDisk) -> (Arc<RaftReplica>, JoinHandle<()>) {
         follower_with(disk, LogOptions::default()).await
     }
 
     async fn follower_with(
         disk: &FaultDisk,
         options: LogOptions,
-    ) -> (Arc<Replica>, JoinHandle<()>) {
+    ) -> (Arc<RaftReplica>, JoinHandle<()>) {
         let (log, writer) = open_log(disk, options);
         let sender_identity = SenderIdentity {
             cluster: ClusterId(1),
             node: NodeId(1),
             level: state::LEVEL,
         };
-        let parts = Parts {
+        let parts = ReplicaParts {
             group: 1,
             node: 1,
             log,
             progress: Arc::new(ProgressTracker::new(1)),
-            offload: Offload::Inline,
-            peers: Arc::new(Peers::new(Arc::new(Plain), sender_identity)),
-            genesis: GroupState::Journal(Journal::default()),
-            timing: Timing {
+            offload: BlockingOffload::Inline,
+            peers: Arc::new(PeerConnections::new(
+                Arc::new(PlaintextDialer),
+                sender_identity,
+            )),
+            genesis: GroupState::Journal(JournalGroupState::default()),
+            timing: RaftTiming {
                 heartbeat_ms: 1000,
                 election_ms_min: 60_000,
                 election_ms_max: 61_000,
             },
             lost: tokio::sync::mpsc::channel(1).0,
         };
-        (Arc::new(Replica::start(parts).await.unwrap()), writer)
+        (Arc::new(RaftReplica::start(parts).await.unwrap()), writer)
     }
 
     fn members() -> types::Membership {
         let member = |node: u64| {
             (
                 node,
-                Member::separate(format!("n{node}"), format!("127.0.0.1:{node}")),
+                GroupMember::separate(format!("n{node}"), format!("127.0.0.1:{node}")),
             )
         };
         types::Membership::new(
@@ -584,7 +587,7 @@ mod tests {
             1,
             4,
             EntryKind::Control,
-            state::encode_command(&Command::Trim { before: 3 }),
+            state::encode_command(&ControlCommand::Trim { before: 3 }),
         );
         let request = peer::AppendEntries {
             group_id: 1,
@@ -694,7 +697,7 @@ mod tests {
                 1,
                 at,
                 EntryKind::Control,
-                state::encode_command(&Command::Trim { before: at / 2 }),
+                state::encode_command(&ControlCommand::Trim { before: at / 2 }),
             )
         };
         let request = peer::AppendEntries {
@@ -744,7 +747,7 @@ mod tests {
             .collect();
         begin_log(
             &log,
-            &GroupState::Journal(Journal {
+            &GroupState::Journal(JournalGroupState {
                 start: 5000,
                 closed_at: None,
             }),
@@ -910,7 +913,7 @@ mod tests {
         let cut = LogId::new(2, 10);
         let membership = types::membership_out(&members());
         let at = Some(wire(LogId::new(1, 0)));
-        let state = GroupState::Journal(Journal {
+        let state = GroupState::Journal(JournalGroupState {
             start: 11,
             closed_at: None,
         });
@@ -956,8 +959,8 @@ mod tests {
         let learner = FakePeer::default();
         learner.opening_permits.add_permits(1);
         let nodes = BTreeMap::from([
-            (1, Member::separate("n1", "127.0.0.1:1")),
-            (2, Member::separate("n2", learner.serve().await)),
+            (1, GroupMember::separate("n1", "127.0.0.1:1")),
+            (2, GroupMember::separate("n2", learner.serve().await)),
         ]);
         let members = types::Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
         let members = prost::Message::encode_to_vec(&types::membership_out(&members));

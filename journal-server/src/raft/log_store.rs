@@ -21,9 +21,9 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::election_timer::VoteSaves;
-use super::notices::Notices;
-use super::types::{self, Entry, LogId, TypeConfig, Vote};
-use crate::process::offload::Offload;
+use super::notices::NoticeContext;
+use super::types::{self, OpenraftEntry, RaftLogId, RaftVote, TypeConfig};
+use crate::process::offload::BlockingOffload;
 use crate::raft::progress::ProgressTracker;
 use journal_log::{EntryKind, Log, LogEntry, LogId as SegmentId};
 
@@ -36,8 +36,8 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 pub struct LogStore {
     log: Log,
     progress: Arc<ProgressTracker>,
-    notices: Arc<Notices>,
-    offload: Offload,
+    notices: Arc<NoticeContext>,
+    offload: BlockingOffload,
     /// The vote with which this node has started.
     recovered_vote: Option<journal_log::Vote>,
     pub(super) vote_saves: Arc<VoteSaves>,
@@ -47,8 +47,8 @@ impl LogStore {
     pub(super) fn new(
         log: Log,
         progress: Arc<ProgressTracker>,
-        notices: Arc<Notices>,
-        offload: Offload,
+        notices: Arc<NoticeContext>,
+        offload: BlockingOffload,
     ) -> Self {
         LogStore {
             recovered_vote: log.vote(),
@@ -71,7 +71,7 @@ impl LogStore {
     }
 
     /// Reads `[from, to)`, as much as `max_bytes` allows but at least one entry.
-    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<OpenraftEntry>> {
         let entries =
             crate::raft::reading::read(&self.log, self.offload, from, to, max_bytes).await?;
         entries.into_iter().map(types::entry).collect()
@@ -79,7 +79,7 @@ impl LogStore {
 
     /// Streams the entries of `range`, and reads at most [`SCAN_BYTES_MAX`] ahead. openraft may ask
     /// for ranges that reach beyond the log on either side. Positions outside the log are left out.
-    fn scan(&self, range: impl RangeBounds<u64>) -> BoxStream<'static, io::Result<Entry>> {
+    fn scan(&self, range: impl RangeBounds<u64>) -> BoxStream<'static, io::Result<OpenraftEntry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before + 1,
@@ -104,7 +104,7 @@ impl LogStore {
             }
             let next = from + entries.len() as u64;
             Ok(Some((
-                stream::iter(entries.into_iter().map(Ok::<Entry, io::Error>)),
+                stream::iter(entries.into_iter().map(Ok::<OpenraftEntry, io::Error>)),
                 (store, next),
             )))
         });
@@ -116,7 +116,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
-    ) -> io::Result<Vec<Entry>> {
+    ) -> io::Result<Vec<OpenraftEntry>> {
         self.scan(range).try_collect().await
     }
 
@@ -128,7 +128,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
-    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    ) -> impl Stream<Item = io::Result<OpenraftEntry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -150,10 +150,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ///
     /// This is safe because no read relies on a lease, and no vote lies between the two forms of
     /// one vote. The node refuses the same candidates and leaders as before.
-    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+    async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
         let vote = self.log.vote();
         if vote == self.recovered_vote {
-            return Ok(vote.map(|vote| Vote::new(vote.term, vote.node)));
+            return Ok(vote.map(|vote| RaftVote::new(vote.term, vote.node)));
         }
         Ok(vote.map(types::vote))
     }
@@ -163,14 +163,21 @@ impl RaftLogReader<TypeConfig> for LogStore {
     /// empty list is harmless, because only a replication stream that openraft has already closed
     /// can get it, and such a stream ends by itself. openraft never purges entries that an open
     /// stream still needs.
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> io::Result<Vec<OpenraftEntry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),
             read => read,
         }
     }
 
-    async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<RaftLogId>,
+    ) -> io::Result<Vec<RaftLogId>> {
         // The last log id of each term in the range, which is known without reading the disk.
         let first = types::segment_id(range.start());
         let last = types::segment_id(range.end());
@@ -204,7 +211,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     /// Waits until the vote and all earlier appends are durable, because openraft treats the return
     /// of this call as proof that all earlier entries are flushed.
-    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+    async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         let vote = types::segment_vote(vote);
         self.log
@@ -213,7 +220,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         saved.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+    async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         self.check()?;
         if let Some(committed) = committed {
             let id = types::segment_id(&committed);
@@ -223,13 +230,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+    async fn read_committed(&mut self) -> io::Result<Option<RaftLogId>> {
         Ok(self.log.recovered_commit().map(types::log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + Send,
+        I: IntoIterator<Item = OpenraftEntry> + Send,
         I::IntoIter: Send,
     {
         let entries: Vec<LogEntry> = entries.into_iter().map(types::log_entry).collect();
@@ -252,7 +259,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.check()
     }
 
-    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+    async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
         self.log
             .truncate_after(last.as_ref().map(types::segment_id));
         // openraft may truncate entries that a notice has committed, just before a snapshot. Their
@@ -264,7 +271,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.check()
     }
 
-    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+    async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
         self.log.purge(types::segment_id(&upto));
         Ok(())
     }
@@ -327,12 +334,16 @@ mod tests {
             // The suite applies entries without committing them, so begin with a tail above all its
             // positions.
             let progress = Arc::new(ProgressTracker::new(u64::MAX));
-            let machine =
-                StateMachine::recover(log.clone(), progress.clone(), Offload::Inline, genesis);
+            let machine = StateMachine::recover(
+                log.clone(),
+                progress.clone(),
+                BlockingOffload::Inline,
+                genesis,
+            );
             let machine = machine.expect("an empty log has no state");
             Ok((
                 Open(log.clone()),
-                LogStore::new(log, progress, Arc::default(), Offload::Inline),
+                LogStore::new(log, progress, Arc::default(), BlockingOffload::Inline),
                 machine,
             ))
         }
@@ -365,7 +376,7 @@ mod tests {
             log.clone(),
             progress.clone(),
             Arc::default(),
-            Offload::Inline,
+            BlockingOffload::Inline,
         );
         let entry = |term, position| {
             journal_log::LogEntry::new(
@@ -430,11 +441,11 @@ mod tests {
             log,
             Arc::new(ProgressTracker::new(1)),
             Arc::default(),
-            Offload::Inline,
+            BlockingOffload::Inline,
         )
     }
 
-    fn entry(term: u64, position: u64, bytes: usize) -> Entry {
+    fn entry(term: u64, position: u64, bytes: usize) -> OpenraftEntry {
         let body = vec![7; bytes];
         let entry = journal_log::LogEntry::new(
             SegmentId::new(term, position),
@@ -511,7 +522,7 @@ mod tests {
             .append(entries.collect::<Vec<_>>(), IOFlushed::noop())
             .await
             .unwrap();
-        let held: Vec<Entry> = store
+        let held: Vec<OpenraftEntry> = store
             .entries_stream(0..10)
             .await
             .try_collect()
@@ -552,7 +563,7 @@ mod tests {
         let reader = progress.watch();
         // `save_committed` alone must publish the commit, because no state machine or writer runs
         // here.
-        let mut store = LogStore::new(log, progress, Arc::default(), Offload::Inline);
+        let mut store = LogStore::new(log, progress, Arc::default(), BlockingOffload::Inline);
         store
             .save_committed(Some(types::log_id(SegmentId::new(3, 7))))
             .await

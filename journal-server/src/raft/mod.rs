@@ -1,4 +1,4 @@
-//! Raft: the only module that names openraft. All other code uses a [`Replica`].
+//! Raft: the only module that names openraft. All other code uses a [`RaftReplica`].
 //!
 //! openraft runs the protocol; this module gives it a log (`log_store`, over `journal-log`), a
 //! state machine (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a
@@ -10,7 +10,7 @@
 macro_rules! is_planted {
     ($flaw:ident) => {{
         #[cfg(feature = "testing")]
-        let is_planted = $crate::raft::Flaw::$flaw.is_planted();
+        let is_planted = $crate::raft::PlantedFlaw::$flaw.is_planted();
         #[cfg(not(feature = "testing"))]
         let is_planted = false;
         is_planted
@@ -52,15 +52,15 @@ mod traps;
 mod types;
 
 pub use crate::raft::quarantine::QuarantinedNodes;
-pub use acknowledged::Acknowledged;
+pub use acknowledged::AcknowledgedByFollowers;
 pub use errors::{CallError, RequestError};
 #[cfg(feature = "testing")]
-pub use flaw::{Flaw, suspect_at_random};
+pub use flaw::{PlantedFlaw, suspect_at_random};
 pub use ingress::ReplicationAdmission;
-pub use peers::{Dial, MESSAGE_BYTES_MAX, Peer, Peers, SenderIdentity};
+pub use peers::{MESSAGE_BYTES_MAX, PeerConnection, PeerConnections, PeerDialer, SenderIdentity};
 pub use runtime::seed_thread;
 pub use state_machine::begin_log;
-pub use types::{Malformed, log_entry_in, log_entry_out, writers_out};
+pub use types::{MalformedMessage, log_entry_in, log_entry_out, writers_out};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,22 +82,24 @@ use tokio::time::Instant;
 use self::confirm::LeaderClaim;
 use self::election_timer::VoteSaves;
 use self::log_store::LogStore;
-use self::network::{MemberConnections, Network};
-use self::notices::Notices;
-use self::responder::{Responder, forwarded};
+use self::network::{MemberConnections, PeerLinkFactory};
+use self::notices::NoticeContext;
+use self::responder::{AppendResponder, forwarded};
 use self::state_machine::StateMachine;
-use self::types::{Data, TypeConfig};
-use crate::process::offload::Offload;
+use self::types::{EntryPayloadData, TypeConfig};
+use crate::process::offload::BlockingOffload;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::outcomes::AppendOutcomes;
 use crate::raft::progress::ProgressTracker;
 use crate::refusal::{self, Refusal, RefusalReason};
-use crate::state::{self, Command, GroupState, GroupView, Member, MemberStep, Outcome};
+use crate::state::{
+    self, CommandOutcome, ControlCommand, GroupMember, GroupState, GroupView, MemberStep,
+};
 use journal_log::{EntryKind, EntryStamp, Log, LogEntry, StateVersion};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// An entry for [`Replica::propose`]: its slot in the stream's outcomes, its kind, checksum, stamp
+/// An entry for [`RaftReplica::propose`]: its slot in the stream's outcomes, its kind, checksum, stamp
 /// and payload.
 pub type Proposal = (u64, EntryKind, u32, EntryStamp, Bytes);
 
@@ -114,48 +116,48 @@ pub fn lease(election_max: Duration) -> Duration {
 /// Raft's timings. A voter without a leader calls an election after a random time between the two
 /// limits, once the lease has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timing {
+pub struct RaftTiming {
     pub heartbeat_ms: u64,
     pub election_ms_min: u64,
     pub election_ms_max: u64,
 }
 
-impl Timing {
+impl RaftTiming {
     pub fn lease_ms(self) -> u64 {
         lease(Duration::from_millis(self.election_ms_max)).as_millis() as u64
     }
 }
 
 /// The parts that a group's replica is built from.
-pub struct Parts {
+pub struct ReplicaParts {
     pub group: u64,
     pub node: u64,
     pub log: Log,
     pub progress: Arc<ProgressTracker>,
-    pub offload: Offload,
-    pub peers: Arc<Peers>,
+    pub offload: BlockingOffload,
+    pub peers: Arc<PeerConnections>,
     pub genesis: GroupState,
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// The replica sends into this channel the ids of followers that lost entries they had
     /// acknowledged.
     pub lost: mpsc::Sender<u64>,
 }
 
 /// One group's Raft on this node.
-pub struct Replica {
+pub struct RaftReplica {
     group: u64,
     node: u64,
     raft: Raft,
     log: Log,
     progress: Arc<ProgressTracker>,
-    offload: Offload,
+    offload: BlockingOffload,
     state: watch::Receiver<Arc<GroupState>>,
     frozen: watch::Receiver<Option<String>>,
-    acknowledged: Arc<Acknowledged>,
-    peers: Arc<Peers>,
+    acknowledged: Arc<AcknowledgedByFollowers>,
+    peers: Arc<PeerConnections>,
     connections: Arc<MemberConnections>,
     contact: Arc<LeaderContact>,
-    notices: Arc<Notices>,
+    notices: Arc<NoticeContext>,
     /// Each tail reader holds a clone.
     readers: Arc<()>,
     vote_saves: Arc<VoteSaves>,
@@ -179,13 +181,13 @@ pub struct ConfirmedTail {
 /// The state of a replica at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaStatus {
-    pub role: Role,
+    pub role: RaftRole,
     pub term: u64,
-    pub leader: Option<(u64, Member)>,
+    pub leader: Option<(u64, GroupMember)>,
     /// How long ago a majority last answered, in milliseconds; only for a leader.
     pub quorum_age_ms: Option<u64>,
     pub configs: Vec<BTreeSet<u64>>,
-    pub nodes: BTreeMap<u64, Member>,
+    pub nodes: BTreeMap<u64, GroupMember>,
     /// The log position of the membership in `configs` and `nodes`. A membership is in force even
     /// before it is committed.
     pub members_at: Option<u64>,
@@ -197,7 +199,7 @@ pub struct ReplicaStatus {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     Leader,
     #[default]
     Follower,
@@ -206,22 +208,22 @@ pub enum Role {
     Stopped,
 }
 
-impl Role {
+impl RaftRole {
     pub fn as_str(self) -> &'static str {
         match self {
-            Role::Leader => "leader",
-            Role::Follower => "follower",
-            Role::Candidate => "candidate",
-            Role::Learner => "learner",
-            Role::Stopped => "stopped",
+            RaftRole::Leader => "leader",
+            RaftRole::Follower => "follower",
+            RaftRole::Candidate => "candidate",
+            RaftRole::Learner => "learner",
+            RaftRole::Stopped => "stopped",
         }
     }
 }
 
-impl Replica {
+impl RaftReplica {
     /// Starts the group from what its log holds.
-    pub async fn start(parts: Parts) -> anyhow::Result<Replica> {
-        let Parts {
+    pub async fn start(parts: ReplicaParts) -> anyhow::Result<RaftReplica> {
+        let ReplicaParts {
             group,
             node,
             log,
@@ -240,10 +242,10 @@ impl Replica {
         if is_catalogue {
             peers.quarantined().follow(state.clone());
         }
-        let acknowledged = Arc::new(Acknowledged::new(peers.quarantined().clone()));
+        let acknowledged = Arc::new(AcknowledgedByFollowers::new(peers.quarantined().clone()));
         let connections = Arc::new(MemberConnections::default());
-        let notices = Arc::new(Notices::default());
-        let network = Network {
+        let notices = Arc::new(NoticeContext::default());
+        let network = PeerLinkFactory {
             group,
             log: log.clone(),
             progress: progress.clone(),
@@ -269,7 +271,7 @@ impl Replica {
         let election_timeout = Duration::from_millis(timing.election_ms_max);
         let contact = Arc::new(LeaderContact::new(2 * election_timeout));
         let status_changes = ReplicaStatusWatch::start(raft.server_metrics());
-        Ok(Replica {
+        Ok(RaftReplica {
             group,
             node,
             raft,
@@ -295,7 +297,7 @@ impl Replica {
 
     /// Initialises the group with exactly these voters. Each of these voters may call this, also
     /// repeatedly.
-    pub async fn initialize(&self, voters: BTreeMap<u64, Member>) -> anyhow::Result<()> {
+    pub async fn initialize(&self, voters: BTreeMap<u64, GroupMember>) -> anyhow::Result<()> {
         match self.raft.initialize(voters).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(error.into()),
@@ -315,7 +317,7 @@ impl Replica {
     ) {
         let leader = types::CommittedLeaderId::new(term);
         for (slot, kind, crc, stamp, body) in entries {
-            let write = self.raft.write(Data {
+            let write = self.raft.write(EntryPayloadData {
                 kind,
                 crc,
                 stamp,
@@ -323,7 +325,7 @@ impl Replica {
             });
             let write = write
                 .with_leader(leader)
-                .responder(Responder::new(outcomes.clone(), slot));
+                .responder(AppendResponder::new(outcomes.clone(), slot));
             // A failure drops the responder, which answers `Unknown`.
             if let Err(fatal) = write.await {
                 tracing::debug!(journal = self.log.name(), "raft stopped: {fatal}");
@@ -350,9 +352,9 @@ impl Replica {
     }
 
     /// Executes a command through the log and returns the outcome of applying it.
-    pub async fn command(&self, command: &Command) -> Result<Outcome, CommandError> {
+    pub async fn command(&self, command: &ControlCommand) -> Result<CommandOutcome, CommandError> {
         let body = state::encode_command(command);
-        let data = Data {
+        let data = EntryPayloadData {
             kind: EntryKind::Control,
             crc: crc32fast::hash(&body),
             stamp: EntryStamp::default(),
@@ -369,7 +371,7 @@ impl Replica {
     /// committed tail is returned. If that needs a follower's sync, waits for at most `sync_wait`.
     pub async fn check_tail(&self, sync_wait: Duration) -> Result<ConfirmedTail, Refusal> {
         let status = self.status();
-        if status.role != Role::Leader {
+        if status.role != RaftRole::Leader {
             return Err(refusal::not_leader(
                 status.leader.map(|(_, member)| member.address),
             ));
@@ -462,7 +464,7 @@ impl Replica {
         self.frozen.borrow().clone()
     }
 
-    pub fn acknowledged(&self) -> &Acknowledged {
+    pub fn acknowledged(&self) -> &AcknowledgedByFollowers {
         &self.acknowledged
     }
 
@@ -477,15 +479,15 @@ impl Replica {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let nodes: BTreeMap<u64, Member> =
+        let nodes: BTreeMap<u64, GroupMember> =
             membership.nodes().map(|(id, m)| (*id, m.clone())).collect();
         let role = match metrics.state {
-            _ if metrics.running_state.is_err() => Role::Stopped,
-            ServerState::Leader => Role::Leader,
-            ServerState::Follower => Role::Follower,
-            ServerState::Candidate => Role::Candidate,
-            ServerState::Learner => Role::Learner,
-            ServerState::Shutdown => Role::Stopped,
+            _ if metrics.running_state.is_err() => RaftRole::Stopped,
+            ServerState::Leader => RaftRole::Leader,
+            ServerState::Follower => RaftRole::Follower,
+            ServerState::Candidate => RaftRole::Candidate,
+            ServerState::Learner => RaftRole::Learner,
+            ServerState::Shutdown => RaftRole::Stopped,
         };
         let leader = metrics
             .current_leader
@@ -496,7 +498,7 @@ impl Replica {
             .collect();
         // openraft computes the age of the quorum from the answers of other nodes. A leader that is
         // the only voter is a majority by itself, so report an age of 0 for it.
-        let alone = role == Role::Leader
+        let alone = role == RaftRole::Leader
             && membership
                 .get_joint_config()
                 .iter()
@@ -624,7 +626,7 @@ impl Replica {
         appended.await.map(drop).map_err(command_error)
     }
 
-    /// Asks a follower to become the leader at once. [`Replica::status`] shows whether it did.
+    /// Asks a follower to become the leader at once. [`RaftReplica::status`] shows whether it did.
     pub async fn transfer_to(&self, node: u64) -> anyhow::Result<()> {
         Ok(self.raft.trigger().transfer_leader(node).await?)
     }
@@ -778,7 +780,7 @@ fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
 }
 
 /// Overrides every openraft setting whose default is wrong for this server, each with its reason.
-fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
+fn config(group: u64, timing: RaftTiming) -> anyhow::Result<openraft::Config> {
     // Raft's timers fire only at ticks, and a tick may come a little early or late. Shorten the
     // interval by a fifth of a tick, so that a heartbeat is already due at an early tick, and need
     // not wait for the next one.
@@ -852,7 +854,7 @@ mod tests {
 
     #[test]
     fn openraft_settings_with_unsuitable_defaults_are_set() {
-        let timing = Timing {
+        let timing = RaftTiming {
             heartbeat_ms: 200,
             election_ms_min: 500,
             election_ms_max: 1000,

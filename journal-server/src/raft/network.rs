@@ -29,30 +29,30 @@ use proto::peer::{self, append_entries_reply, control_reply, control_request};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::acknowledged::Acknowledged;
-use super::feed::{Feed, PIPELINE, Window, never_abandoned, request_out};
-use super::forks::Forks;
-use super::notices::{Announcer, Notices};
-use super::peers::{Peer, Peers};
+use super::acknowledged::AcknowledgedByFollowers;
+use super::feed::{PIPELINE, ReplicationFeed, SendWindow, never_abandoned, request_out};
+use super::forks::ForkDetector;
+use super::notices::{NoticeAnnouncer, NoticeContext};
+use super::peers::{PeerConnection, PeerConnections};
 use super::progress::ProgressTracker;
 use super::state_machine::SnapshotData;
-use super::types::{self, TypeConfig, Vote};
-use crate::state::Member;
+use super::types::{self, RaftVote, TypeConfig};
+use crate::state::GroupMember;
 use journal_log::{self, Log};
 
 /// The connections to the other members of one group. openraft uses a member's new address only
 /// once a change of members has begun. A new leader cannot begin one before it has reached a
 /// majority, perhaps at new addresses. So a [`Link`] looks up its connection here at every call.
 #[derive(Default)]
-pub struct MemberConnections(Mutex<BTreeMap<u64, Arc<Peer>>>);
+pub struct MemberConnections(Mutex<BTreeMap<u64, Arc<PeerConnection>>>);
 
 impl MemberConnections {
     /// Uses this connection for its node from now on.
-    pub fn set(&self, peer: Arc<Peer>) {
+    pub fn set(&self, peer: Arc<PeerConnection>) {
         self.0.lock().insert(peer.node(), peer);
     }
 
-    fn to(&self, node: u64) -> Arc<Peer> {
+    fn to(&self, node: u64) -> Arc<PeerConnection> {
         self.0
             .lock()
             .get(&node)
@@ -62,17 +62,17 @@ impl MemberConnections {
 }
 
 /// Creates the links from this node to the other members of one group.
-pub struct Network {
+pub struct PeerLinkFactory {
     pub group: u64,
     pub log: Log,
     pub progress: Arc<ProgressTracker>,
-    pub peers: Arc<Peers>,
+    pub peers: Arc<PeerConnections>,
     pub connections: Arc<MemberConnections>,
-    pub acknowledged: Arc<Acknowledged>,
-    pub(super) notices: Arc<Notices>,
+    pub acknowledged: Arc<AcknowledgedByFollowers>,
+    pub(super) notices: Arc<NoticeContext>,
     /// The links send into this channel the id of every follower that has lost entries, so that the
     /// catalogue can record it as quarantined. A report is dropped if the channel is full. That is
-    /// harmless, because the membership reconciler also reports [`Acknowledged::detected_losses`],
+    /// harmless, because the membership reconciler also reports [`AcknowledgedByFollowers::detected_losses`],
     /// again and again until the catalogue lists those nodes.
     pub lost: mpsc::Sender<u64>,
 }
@@ -99,17 +99,17 @@ pub struct Link {
     progress: Arc<ProgressTracker>,
     connections: Arc<MemberConnections>,
     lane: Lane,
-    acknowledged: Arc<Acknowledged>,
-    notices: Arc<Notices>,
+    acknowledged: Arc<AcknowledgedByFollowers>,
+    notices: Arc<NoticeContext>,
     lost: mpsc::Sender<u64>,
-    forks: Arc<Forks>,
+    forks: Arc<ForkDetector>,
     /// The last heartbeat has succeeded. So the follower has compared the branches, and has not
     /// restarted since.
     is_compared: bool,
 }
 
-impl Network {
-    fn link(&self, target: u64, member: &Member, lane: Lane) -> Link {
+impl PeerLinkFactory {
+    fn link(&self, target: u64, member: &GroupMember, lane: Lane) -> Link {
         self.connections
             .set(self.peers.get(target, &member.address));
         Link {
@@ -128,14 +128,14 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<TypeConfig> for PeerLinkFactory {
     type Network = Link;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> Link {
+    async fn new_client(&mut self, target: u64, node: &GroupMember) -> Link {
         self.link(target, node, Lane::Bulk)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Link {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &GroupMember) -> Link {
         self.link(target, node, Lane::Heartbeat)
     }
 }
@@ -229,7 +229,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 
     async fn full_snapshot(
         &mut self,
-        vote: Vote,
+        vote: RaftVote,
         snapshot: SnapshotOf<TypeConfig, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
@@ -289,7 +289,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 }
 
 impl Link {
-    fn peer(&self) -> Arc<Peer> {
+    fn peer(&self) -> Arc<PeerConnection> {
         self.connections.to(self.target)
     }
 
@@ -366,16 +366,16 @@ impl Link {
             return Ok(stream::empty().boxed());
         };
         self.refuse_quarantined()?;
-        let window = Arc::new(Window {
+        let window = Arc::new(SendWindow {
             free: Semaphore::new(0),
             in_flight: AtomicUsize::new(0),
         });
         let term = types::segment_vote(&first.vote).term;
         let before = self.acknowledged_in(term);
         let prev = first.prev_log_id.as_ref().map(types::segment_id);
-        let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
-        let requests =
-            Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
+        let announcer = NoticeAnnouncer::new(self.notices.clone(), self.target, term, prev);
+        let requests = ReplicationFeed::new(first, input, window.clone(), announcer.clone())
+            .with_notices(self.group);
         let mut forks = Some(self.forks.clone());
         let group = self.group;
         let requests = requests.map(move |request| match forks.take() {
@@ -631,8 +631,8 @@ mod tests {
         let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
-        let member = Member::separate("n2", follower.serve().await);
-        let network = Network {
+        let member = GroupMember::separate("n2", follower.serve().await);
+        let network = PeerLinkFactory {
             group: 1,
             log,
             progress: Arc::new(ProgressTracker::new(1)),

@@ -2,8 +2,8 @@
 //! With three voters such an entry is committed, and the follower knows that one round trip before
 //! openraft would tell it.
 //!
-//! The leader announces its syncs in notices on the replication stream ([`Announcer`]), and the
-//! follower evaluates Raft's commit rule ([`Delivery`]). The rule has three parts, and each
+//! The leader announces its syncs in notices on the replication stream ([`NoticeAnnouncer`]), and the
+//! follower evaluates Raft's commit rule ([`NoticeDelivery`]). The rule has three parts, and each
 //! prevents a loss:
 //!
 //! - **Both have synced the entry.** Otherwise one may crash, and then vote for a node that lacks
@@ -16,7 +16,7 @@
 //! So a follower's tail may be above the leader's. No tail check may return less than a reader has
 //! seen, and none may return an uncommitted position. Therefore the leader records each notice
 //! before it sends it, and a tail check waits until what was announced is committed
-//! ([`Notices::settled`]). This assumes that only a notice can take a follower's tail above that of
+//! ([`NoticeContext::settled`]). This assumes that only a notice can take a follower's tail above that of
 //! a leader that still answers tail checks (`without_early_commit` in `network.rs`).
 //!
 //! openraft and the commit hints on disk know nothing of this. A notice must never become
@@ -41,7 +41,7 @@ use crate::refusal::{Refusal, RefusalReason};
 
 /// What one group's replica needs in order to send notices.
 #[derive(Default)]
-pub(super) struct Notices {
+pub(super) struct NoticeContext {
     /// The last entry that this node has synced.
     synced: watch::Sender<Option<LogId>>,
     memberships: Mutex<Memberships>,
@@ -79,13 +79,13 @@ impl Announced {
     }
 }
 
-impl std::fmt::Debug for Notices {
+impl std::fmt::Debug for NoticeContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("notices")
     }
 }
 
-impl Notices {
+impl NoticeContext {
     pub fn enable(&self, metrics: ServerMetrics) {
         let _ = self.metrics.set(metrics);
     }
@@ -164,8 +164,8 @@ fn tail_after(last: Option<LogId>) -> u64 {
 }
 
 /// The leader's side of one replication stream.
-pub(super) struct Announcer {
-    notices: Arc<Notices>,
+pub(super) struct NoticeAnnouncer {
+    notices: Arc<NoticeContext>,
     stream: u64,
     follower: u64,
     term: u64,
@@ -185,13 +185,13 @@ struct Replies {
     is_full: bool,
 }
 
-impl Announcer {
+impl NoticeAnnouncer {
     pub fn new(
-        notices: Arc<Notices>,
+        notices: Arc<NoticeContext>,
         follower: u64,
         term: u64,
         begins_after: Option<LogId>,
-    ) -> Arc<Announcer> {
+    ) -> Arc<NoticeAnnouncer> {
         let mut stream = 0;
         notices.announced.send_if_modified(|announced| {
             stream = announced
@@ -201,7 +201,7 @@ impl Announcer {
             announced.open.insert(stream, None);
             false
         });
-        Arc::new(Announcer {
+        Arc::new(NoticeAnnouncer {
             notices,
             stream,
             follower,
@@ -319,7 +319,7 @@ impl Announcer {
     }
 }
 
-impl Drop for Announcer {
+impl Drop for NoticeAnnouncer {
     /// The follower may still receive what was sent, so the announcement stays in force.
     fn drop(&mut self) {
         self.notices.announced.send_if_modified(|announced| {
@@ -342,7 +342,7 @@ fn is_of_term(id: LogId, term: u64) -> bool {
 }
 
 /// The follower's side of one replication stream.
-pub(super) struct Delivery {
+pub(super) struct NoticeDelivery {
     progress: Arc<ProgressTracker>,
     known: Mutex<Known>,
 }
@@ -358,9 +358,9 @@ struct Known {
     term: u64,
 }
 
-impl Delivery {
-    pub fn new(progress: Arc<ProgressTracker>) -> Arc<Delivery> {
-        Arc::new(Delivery {
+impl NoticeDelivery {
+    pub fn new(progress: Arc<ProgressTracker>) -> Arc<NoticeDelivery> {
+        Arc::new(NoticeDelivery {
             progress,
             known: Mutex::default(),
         })
@@ -403,7 +403,7 @@ mod tests {
     #[test]
     fn a_follower_delivers_what_both_have_synced_in_the_leaders_term() {
         let progress = Arc::new(ProgressTracker::new(1));
-        let delivery = Delivery::new(progress.clone());
+        let delivery = NoticeDelivery::new(progress.clone());
         delivery.on_notice(LogId::new(3, 10));
         assert_eq!(progress.get().tail, 1, "the follower has synced nothing");
         delivery.on_matched(3, Some(LogId::new(1, 7)));
@@ -419,8 +419,8 @@ mod tests {
     }
 
     /// A stream of term 3 that has announced `position`.
-    fn announced(notices: &Arc<Notices>, position: u64) -> Arc<Announcer> {
-        let announcer = Announcer::new(notices.clone(), 2, 3, Some(LogId::new(3, 4)));
+    fn announced(notices: &Arc<NoticeContext>, position: u64) -> Arc<NoticeAnnouncer> {
+        let announcer = NoticeAnnouncer::new(notices.clone(), 2, 3, Some(LogId::new(3, 4)));
         notices.announced.send_modify(|it| {
             it.open
                 .extend([(announcer.stream, Some(LogId::new(3, position)))])
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn a_full_follower_withdraws_only_the_notices_of_its_stream() {
-        let notices = Arc::new(Notices::default());
+        let notices = Arc::new(NoticeContext::default());
         let progress = ProgressTracker::new(1);
         drop(announced(&notices, 7));
         let full = announced(&notices, 9);
@@ -471,7 +471,7 @@ mod tests {
 
     #[test]
     fn voters_that_are_two_steps_old_confirm_no_tail() {
-        let notices = Notices::default();
+        let notices = NoticeContext::default();
         let is_allowed = |members_at| {
             let status = ReplicaStatus {
                 term: 3,

@@ -21,14 +21,14 @@ use crate::refusal::Refusal;
 
 /// An outcome other than committed: the entry was rejected, or its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Settled {
+pub enum UncommittedOutcome {
     Rejected(Refusal),
     Unknown(String),
 }
 
 /// A run of equal outcomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcomes {
+pub enum OutcomeRun {
     Committed { first: u64, last: u64 },
     Rejected { count: u64, why: Refusal },
     Unknown { count: u64, why: String },
@@ -75,7 +75,7 @@ enum Outcome {
         EntryResources,
     ),
     At(u64),
-    Settled(Settled),
+    Settled(UncommittedOutcome),
 }
 
 impl AppendOutcomes {
@@ -100,7 +100,7 @@ impl AppendOutcomes {
         self.set(slot, Outcome::At(position));
     }
 
-    pub fn settle(&self, slot: u64, outcome: Settled) {
+    pub fn settle(&self, slot: u64, outcome: UncommittedOutcome) {
         self.set(slot, Outcome::Settled(outcome));
     }
 
@@ -120,7 +120,7 @@ impl AppendOutcomes {
             debug_assert!(
                 matches!(
                     slot.outcome,
-                    Outcome::Open(_) | Outcome::Settled(Settled::Unknown(_))
+                    Outcome::Open(_) | Outcome::Settled(UncommittedOutcome::Unknown(_))
                 ),
                 "the entry at {position} was rejected or committed before"
             );
@@ -138,7 +138,7 @@ impl AppendOutcomes {
     }
 
     /// Settles all entries that are still open, because the stream ends now.
-    pub fn settle_open(&self, outcome: &Settled) {
+    pub fn settle_open(&self, outcome: &UncommittedOutcome) {
         let mut slots = self.slots.lock();
         for slot in &mut slots.pending {
             if matches!(slot.outcome, Outcome::Open(_)) {
@@ -166,9 +166,9 @@ impl AppendOutcomes {
     }
 
     /// Takes the settled outcomes at the front, merged into runs.
-    pub fn take(&self) -> Vec<Outcomes> {
+    pub fn take(&self) -> Vec<OutcomeRun> {
         let mut slots = self.slots.lock();
-        let mut runs: Vec<Outcomes> = Vec::new();
+        let mut runs: Vec<OutcomeRun> = Vec::new();
         while let Some(slot) = slots.pending.front() {
             if matches!(slot.outcome, Outcome::Open(_)) {
                 break;
@@ -185,34 +185,34 @@ impl AppendOutcomes {
                 );
             }
             match (slot.outcome, runs.last_mut()) {
-                (Outcome::At(position), Some(Outcomes::Committed { last, .. }))
+                (Outcome::At(position), Some(OutcomeRun::Committed { last, .. }))
                     if *last + 1 == position =>
                 {
                     *last = position;
                 }
                 (Outcome::At(position), _) => {
-                    runs.push(Outcomes::Committed {
+                    runs.push(OutcomeRun::Committed {
                         first: position,
                         last: position,
                     });
                 }
                 (
-                    Outcome::Settled(Settled::Rejected(why)),
-                    Some(Outcomes::Rejected { count, why: seen }),
+                    Outcome::Settled(UncommittedOutcome::Rejected(why)),
+                    Some(OutcomeRun::Rejected { count, why: seen }),
                 ) if why == *seen => {
                     *count += 1;
                 }
-                (Outcome::Settled(Settled::Rejected(why)), _) => {
-                    runs.push(Outcomes::Rejected { count: 1, why })
+                (Outcome::Settled(UncommittedOutcome::Rejected(why)), _) => {
+                    runs.push(OutcomeRun::Rejected { count: 1, why })
                 }
                 (
-                    Outcome::Settled(Settled::Unknown(why)),
-                    Some(Outcomes::Unknown { count, why: seen }),
+                    Outcome::Settled(UncommittedOutcome::Unknown(why)),
+                    Some(OutcomeRun::Unknown { count, why: seen }),
                 ) if why == *seen => {
                     *count += 1;
                 }
-                (Outcome::Settled(Settled::Unknown(why)), _) => {
-                    runs.push(Outcomes::Unknown { count: 1, why })
+                (Outcome::Settled(UncommittedOutcome::Unknown(why)), _) => {
+                    runs.push(OutcomeRun::Unknown { count: 1, why })
                 }
                 (Outcome::Open(_), _) => unreachable!("open slots end the loop"),
             }
@@ -240,12 +240,15 @@ mod tests {
         outcomes.committed(2, 9);
         assert_eq!(outcomes.take(), []);
         outcomes.committed(0, 7);
-        assert_eq!(outcomes.take(), [Outcomes::Committed { first: 7, last: 9 }]);
-        assert_eq!(outcomes.unanswered_bytes(), 10);
-        outcomes.settle(3, Settled::Rejected(refusal::no_quorum()));
         assert_eq!(
             outcomes.take(),
-            [Outcomes::Rejected {
+            [OutcomeRun::Committed { first: 7, last: 9 }]
+        );
+        assert_eq!(outcomes.unanswered_bytes(), 10);
+        outcomes.settle(3, UncommittedOutcome::Rejected(refusal::no_quorum()));
+        assert_eq!(
+            outcomes.take(),
+            [OutcomeRun::Rejected {
                 count: 1,
                 why: refusal::no_quorum()
             }]
@@ -261,8 +264,8 @@ mod tests {
             outcomes.committed(slot as u64, position);
         }
         let runs = [
-            Outcomes::Committed { first: 5, last: 6 },
-            Outcomes::Committed { first: 9, last: 9 },
+            OutcomeRun::Committed { first: 5, last: 6 },
+            OutcomeRun::Committed { first: 9, last: 9 },
         ];
         assert_eq!(outcomes.take(), runs);
     }
@@ -273,15 +276,15 @@ mod tests {
         outcomes.issue(1, nothing());
         outcomes.issue(1, nothing());
         outcomes.committed(0, 3);
-        outcomes.settle_open(&Settled::Unknown("gone".into()));
+        outcomes.settle_open(&UncommittedOutcome::Unknown("gone".into()));
         outcomes.committed(1, 4);
-        let unknown = Outcomes::Unknown {
+        let unknown = OutcomeRun::Unknown {
             count: 1,
             why: "gone".into(),
         };
         assert_eq!(
             outcomes.take(),
-            [Outcomes::Committed { first: 3, last: 3 }, unknown]
+            [OutcomeRun::Committed { first: 3, last: 3 }, unknown]
         );
     }
 
@@ -304,7 +307,7 @@ mod tests {
             (Arc::strong_count(&first), Arc::strong_count(&second)),
             (1, 2)
         );
-        outcomes.settle_open(&Settled::Unknown("gone".into()));
+        outcomes.settle_open(&UncommittedOutcome::Unknown("gone".into()));
         assert_eq!(Arc::strong_count(&second), 1);
         assert_eq!(
             outcomes.unanswered_bytes(),

@@ -19,13 +19,13 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::errors::CallError;
-use super::forks::Forks;
+use super::forks::ForkDetector;
 use super::quarantine::QuarantinedNodes;
 use crate::identity::ClusterId;
-use crate::identity::handshake::Handshake;
+use crate::identity::handshake::PeerHandshake;
 
 /// Opens lazy connections; the transport decides about TLS and sockets.
-pub trait Dial: Send + Sync + 'static {
+pub trait PeerDialer: Send + Sync + 'static {
     fn channel(&self, address: &str) -> Channel;
     /// Runs a task for as long as the server does.
     fn spawn(&self, task: futures::future::BoxFuture<'static, ()>);
@@ -41,8 +41,8 @@ pub struct SenderIdentity {
 }
 
 impl SenderIdentity {
-    fn to(self, node: u64) -> Handshake {
-        Handshake {
+    fn to(self, node: u64) -> PeerHandshake {
+        PeerHandshake {
             cluster: self.cluster,
             from: self.node,
             to: NodeId(node),
@@ -85,16 +85,16 @@ impl SlowestAnswer {
 }
 
 /// All peers of this node, by id. If a peer's address changes, the peer gets new connections.
-pub struct Peers {
-    dial: Arc<dyn Dial>,
+pub struct PeerConnections {
+    dial: Arc<dyn PeerDialer>,
     sender_identity: SenderIdentity,
-    peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
+    peers: Mutex<BTreeMap<u64, Arc<PeerConnection>>>,
     quarantined: Arc<QuarantinedNodes>,
-    forks: Arc<Forks>,
+    forks: Arc<ForkDetector>,
     broken: watch::Sender<()>,
 }
 
-pub struct Peer {
+pub struct PeerConnection {
     node: u64,
     address: String,
     bulk: Channel,
@@ -113,9 +113,9 @@ struct ControlCall {
     reply: oneshot::Sender<Result<control_reply::Kind, CallError>>,
 }
 
-impl Peers {
-    pub fn new(dial: Arc<dyn Dial>, sender_identity: SenderIdentity) -> Self {
-        Peers {
+impl PeerConnections {
+    pub fn new(dial: Arc<dyn PeerDialer>, sender_identity: SenderIdentity) -> Self {
+        PeerConnections {
             dial,
             sender_identity,
             peers: Mutex::new(BTreeMap::new()),
@@ -148,7 +148,7 @@ impl Peers {
         &self.quarantined
     }
 
-    pub fn forks(&self) -> &Arc<Forks> {
+    pub fn forks(&self) -> &Arc<ForkDetector> {
         &self.forks
     }
 
@@ -156,7 +156,7 @@ impl Peers {
         self.sender_identity
     }
 
-    pub fn get(&self, node: u64, address: &str) -> Arc<Peer> {
+    pub fn get(&self, node: u64, address: &str) -> Arc<PeerConnection> {
         let mut peers = self.peers.lock();
         if let Some(peer) = peers.get(&node).filter(|peer| peer.address == address) {
             return peer.clone();
@@ -175,7 +175,7 @@ impl Peers {
             self.dial.spawn(Box::pin(task.run()));
             control
         };
-        let peer = Arc::new(Peer {
+        let peer = Arc::new(PeerConnection {
             node,
             address: address.to_owned(),
             bulk: self.dial.channel(address),
@@ -189,7 +189,7 @@ impl Peers {
     }
 }
 
-impl Peer {
+impl PeerConnection {
     pub fn node(&self) -> u64 {
         self.node
     }
@@ -252,17 +252,17 @@ fn client(channel: Channel) -> PeerClient<Channel> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
+fn stamped<T>(handshake: PeerHandshake, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     handshake.write(request.metadata_mut());
     request
 }
 
 /// Owns one control stream of a peer. The first call opens the stream, and after a failure the next
-/// call reopens it. The task ends when its `Peer` is dropped.
+/// call reopens it. The task ends when its `PeerConnection` is dropped.
 struct ControlTask {
     channel: Channel,
-    handshake: Handshake,
+    handshake: PeerHandshake,
     calls: mpsc::Receiver<ControlCall>,
     slowest: Arc<SlowestAnswer>,
 }
@@ -286,7 +286,7 @@ impl ControlTask {
         }
     }
 
-    /// Serves calls until the stream breaks (`Err`) or the `Peer` is dropped (`Ok`).
+    /// Serves calls until the stream breaks (`Err`) or the `PeerConnection` is dropped (`Ok`).
     async fn stream(
         &mut self,
         first: ControlCall,

@@ -5,13 +5,13 @@
 
 use tokio::sync::watch;
 
-use super::terms::Terms;
+use super::terms::TermStarts;
 use crate::state::GroupState;
 use journal_log::LogId;
 
 /// The positions that bound what a reader may see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ReadablePositions {
     /// One past the last committed position: the tail as this node knows it.
     pub tail: u64,
     /// The term of the last committed entry.
@@ -26,7 +26,7 @@ pub struct Progress {
     pub closed_at: Option<u64>,
 }
 
-impl Progress {
+impl ReadablePositions {
     /// The tail that clients see. The log of a closed journal still grows by Raft's own entries.
     pub fn end(&self) -> u64 {
         self.closed_at.unwrap_or(self.tail)
@@ -35,29 +35,29 @@ impl Progress {
 
 #[derive(Debug)]
 pub struct ProgressTracker {
-    watermarks: watch::Sender<Progress>,
+    watermarks: watch::Sender<ReadablePositions>,
     /// The terms of the log. They cover a position before any watermark passes it.
-    pub terms: Terms,
+    pub terms: TermStarts,
 }
 
 impl ProgressTracker {
     pub fn new(start: u64) -> Self {
-        let watermarks = watch::Sender::new(Progress {
+        let watermarks = watch::Sender::new(ReadablePositions {
             tail: start,
             start,
-            ..Progress::default()
+            ..ReadablePositions::default()
         });
         ProgressTracker {
             watermarks,
-            terms: Terms::default(),
+            terms: TermStarts::default(),
         }
     }
 
-    pub fn get(&self) -> Progress {
+    pub fn get(&self) -> ReadablePositions {
         *self.watermarks.borrow()
     }
 
-    pub fn watch(&self) -> watch::Receiver<Progress> {
+    pub fn watch(&self) -> watch::Receiver<ReadablePositions> {
         self.watermarks.subscribe()
     }
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use super::runtime::on_grid;
-use super::{Replica, Role};
+use super::{RaftReplica, RaftRole};
 
-impl Replica {
+impl RaftReplica {
     /// Turns the heartbeats off and on, until Raft stops.
     pub async fn pause_heartbeats_without_quorum(&self) {
         let mut changes = self.watch_status();
@@ -22,7 +22,7 @@ impl Replica {
         let mut was_paused = false;
         loop {
             let status = self.status();
-            let leads = status.role == Role::Leader;
+            let leads = status.role == RaftRole::Leader;
             let quorum_age = status.quorum_age_ms.map(Duration::from_millis);
             let silence = quorum_age.unwrap_or(changed_at.elapsed());
             let is_paused = leads && is_pause(silence, self.lease);

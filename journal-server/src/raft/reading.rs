@@ -8,7 +8,7 @@ use std::time::Duration;
 use journal_client::Backoff;
 use tokio::time::Instant;
 
-use crate::process::offload::Offload;
+use crate::process::offload::BlockingOffload;
 use journal_log::{Error, Log, LogEntry};
 
 /// How long a read waits for a hole to be filled, or for the disk to answer again, before it fails
@@ -19,7 +19,7 @@ pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// larger.
 pub async fn read(
     log: &Log,
-    offload: Offload,
+    offload: BlockingOffload,
     from: u64,
     to: u64,
     max_bytes: usize,

@@ -10,20 +10,20 @@ use std::sync::Arc;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::raft::responder;
 
-use super::types::{LogId, TypeConfig, WriteResult};
-use crate::raft::outcomes::{AppendOutcomes, Settled};
+use super::types::{RaftLogId, TypeConfig, WriteResult};
+use crate::raft::outcomes::{AppendOutcomes, UncommittedOutcome};
 use crate::refusal::{self, Refusal};
 
 /// Answers one entry of one append stream.
-pub struct Responder<T> {
+pub struct AppendResponder<T> {
     outcomes: Option<Arc<AppendOutcomes>>,
     slot: u64,
-    settle: fn(T) -> Option<Settled>,
+    settle: fn(T) -> Option<UncommittedOutcome>,
 }
 
-impl Responder<WriteResult> {
+impl AppendResponder<WriteResult> {
     pub(super) fn new(outcomes: Arc<AppendOutcomes>, slot: u64) -> Self {
-        Responder {
+        AppendResponder {
             outcomes: Some(outcomes),
             slot,
             settle: settled,
@@ -31,8 +31,8 @@ impl Responder<WriteResult> {
     }
 }
 
-impl<T: Send + 'static> responder::Responder<TypeConfig, T> for Responder<T> {
-    fn on_commit(&mut self, log_id: LogId) {
+impl<T: Send + 'static> responder::Responder<TypeConfig, T> for AppendResponder<T> {
+    fn on_commit(&mut self, log_id: RaftLogId) {
         if let Some(outcomes) = self.outcomes.take() {
             outcomes.committed(self.slot, log_id.index());
         }
@@ -45,18 +45,23 @@ impl<T: Send + 'static> responder::Responder<TypeConfig, T> for Responder<T> {
         // The entry was not reported as committed, because otherwise `on_commit` would have taken
         // `self.outcomes`.
         let outcome = (self.settle)(result);
-        let unknown =
-            || Settled::Unknown("the entry was applied, but its commit was not reported".into());
+        let unknown = || {
+            UncommittedOutcome::Unknown(
+                "the entry was applied, but its commit was not reported".into(),
+            )
+        };
         outcomes.settle(self.slot, outcome.unwrap_or_else(unknown));
     }
 }
 
-impl<T> Drop for Responder<T> {
+impl<T> Drop for AppendResponder<T> {
     fn drop(&mut self) {
         if let Some(outcomes) = self.outcomes.take() {
             outcomes.settle(
                 self.slot,
-                Settled::Unknown("this node stopped before the outcome was known".into()),
+                UncommittedOutcome::Unknown(
+                    "this node stopped before the outcome was known".into(),
+                ),
             );
         }
     }
@@ -65,13 +70,13 @@ impl<T> Drop for Responder<T> {
 /// The outcome of an entry for which openraft returned an error; `None` if there was no error. Only
 /// `ForwardToLeader` gives `Rejected`, because it means that openraft refused the entry before
 /// writing it to the log. Every other error gives `Unknown`.
-fn settled(result: WriteResult) -> Option<Settled> {
+fn settled(result: WriteResult) -> Option<UncommittedOutcome> {
     match result {
         Ok(_) => None,
         Err(ClientWriteError::ForwardToLeader(forward)) => {
-            Some(Settled::Rejected(forwarded(&forward)))
+            Some(UncommittedOutcome::Rejected(forwarded(&forward)))
         }
-        Err(other) => Some(Settled::Unknown(other.to_string())),
+        Err(other) => Some(UncommittedOutcome::Unknown(other.to_string())),
     }
 }
 

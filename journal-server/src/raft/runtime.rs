@@ -133,9 +133,9 @@ fn time_until(deadline: <TokioRuntime as AsyncRuntime>::Instant) -> Duration {
 }
 
 #[derive(Debug)]
-pub struct Runtime(TokioRuntime);
+pub struct RaftRuntime(TokioRuntime);
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for RaftRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = Sleep;
@@ -203,7 +203,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn new(threads: usize) -> Self {
-        Runtime(TokioRuntime::new(threads))
+        RaftRuntime(TokioRuntime::new(threads))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T
@@ -231,7 +231,7 @@ mod tests {
             0, 1, 9, 10, 500, 999, 1_000, 1_999, 2_000, 19_999, 20_000, 100_000,
         ] {
             let deadline = TokioInstant::now() + Duration::from_micros(wait);
-            Runtime::sleep_until(deadline).await;
+            RaftRuntime::sleep_until(deadline).await;
             assert!(TokioInstant::now() >= deadline, "{wait} us");
         }
     }

@@ -35,10 +35,10 @@ use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::sync::{oneshot, watch};
 
-use super::types::{self, LogId, Membership, StoredMembership, TypeConfig};
-use crate::process::offload::Offload;
+use super::types::{self, Membership, RaftLogId, StoredMembership, TypeConfig};
+use crate::process::offload::BlockingOffload;
 use crate::raft::progress::ProgressTracker;
-use crate::state::{self, BadState, GroupMembers, GroupState, Outcome};
+use crate::state::{self, BadState, CommandOutcome, GroupMembers, GroupState};
 use journal_log::{self, EntryKind, Log, StateVersion};
 
 /// After a trim, the state is saved as a version only once the last version is at least this many
@@ -62,12 +62,12 @@ type OurSnapshot = Snapshot<types::CommittedLeaderId, Membership, SnapshotData>;
 pub struct StateMachine {
     log: Log,
     progress: Arc<ProgressTracker>,
-    offload: Offload,
-    applied: Option<LogId>,
+    offload: BlockingOffload,
+    applied: Option<RaftLogId>,
     /// The applied position on disk: the saved versions include every change up to this entry.
     /// Lower than `applied` while the state after a trim is not saved yet, because a restart must
     /// apply that trim again.
-    saved: Option<LogId>,
+    saved: Option<RaftLogId>,
     /// The id of the entry at which the last version was saved.
     version_at: journal_log::LogId,
     membership: StoredMembership,
@@ -85,7 +85,7 @@ impl StateMachine {
     pub fn recover(
         log: Log,
         progress: Arc<ProgressTracker>,
-        offload: Offload,
+        offload: BlockingOffload,
         genesis: GroupState,
     ) -> io::Result<Self> {
         let versions = log.versions();
@@ -139,16 +139,16 @@ impl StateMachine {
     /// Applies one entry. Returns its outcome, and whether the state or the membership changed.
     fn apply_one(
         &mut self,
-        id: LogId,
-        payload: EntryPayload<types::Data, Membership>,
-    ) -> (Outcome, bool) {
+        id: RaftLogId,
+        payload: EntryPayload<types::EntryPayloadData, Membership>,
+    ) -> (CommandOutcome, bool) {
         match payload {
             EntryPayload::Membership(membership) => {
                 let mut next = GroupState::clone(&self.state.borrow());
                 next.apply_members(group_members(&membership));
                 self.state.send_replace(Arc::new(next));
                 self.membership = StoredMembership::new(Some(id), membership);
-                (Outcome::Nothing, true)
+                (CommandOutcome::Nothing, true)
             }
             EntryPayload::Normal(data) if data.kind == EntryKind::Control => {
                 match state::decode_command(&data.body) {
@@ -157,7 +157,7 @@ impl StateMachine {
                         let outcome = next.apply(id.index(), &command);
                         let changed = *self.state.borrow().as_ref() != next;
                         debug_assert!(
-                            !changed || !matches!(outcome, Outcome::Refused(_)),
+                            !changed || !matches!(outcome, CommandOutcome::Refused(_)),
                             "a refused command has changed the state"
                         );
                         next.assert_follows(&self.state.borrow());
@@ -174,18 +174,21 @@ impl StateMachine {
                             "the replicated state is frozen from here on: {at}"
                         );
                         self.frozen.send_replace(Some(at.clone()));
-                        (Outcome::Refused(state::Refused::Invalid(at)), false)
+                        (
+                            CommandOutcome::Refused(state::CommandRefused::Invalid(at)),
+                            false,
+                        )
                     }
                 }
             }
-            EntryPayload::Normal(_) | EntryPayload::Blank => (Outcome::Nothing, false),
+            EntryPayload::Normal(_) | EntryPayload::Blank => (CommandOutcome::Nothing, false),
         }
     }
 
     /// Records that an entry is applied. If the state has changed since the last version, saves a
     /// new version. If `may_wait` is set and the last version is recent, the state is saved at a
     /// later entry instead.
-    fn note_applied(&mut self, id: LogId, changed: bool, may_wait: bool) {
+    fn note_applied(&mut self, id: RaftLogId, changed: bool, may_wait: bool) {
         debug_assert!(!self.is_frozen(), "a restart must apply this entry again");
         let is_saved = !changed && self.saved == self.applied;
         self.applied = Some(id);
@@ -249,7 +252,7 @@ impl StateMachine {
 #[derive(Debug)]
 pub struct Builder {
     log: Log,
-    offload: Offload,
+    offload: BlockingOffload,
     at: journal_log::LogId,
     version: Bytes,
     current: Current,
@@ -306,7 +309,7 @@ impl Builder {
 /// The chain checksum for a snapshot at `position`. A snapshot that openraft forces (see
 /// `try_create_snapshot_builder`) may be at a position that the log never held. Then there is no
 /// chain, and this returns 0.
-pub async fn chain_at(log: &Log, offload: Offload, position: u64) -> io::Result<u64> {
+pub async fn chain_at(log: &Log, offload: BlockingOffload, position: u64) -> io::Result<u64> {
     if log.log_id_at(position).is_none() {
         return Ok(0);
     }
@@ -326,7 +329,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<RaftLogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
@@ -359,7 +362,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let frozen = self.is_frozen();
             let (outcome, changed) = if frozen {
                 (
-                    Outcome::Refused(state::Refused::Invalid("the state is frozen".into())),
+                    CommandOutcome::Refused(state::CommandRefused::Invalid(
+                        "the state is frozen".into(),
+                    )),
                     false,
                 )
             } else {
@@ -470,7 +475,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 /// Makes the empty log of a new group begin at the `start` of its state instead of at position 0,
 /// as if a snapshot had been installed. Call it only on the group's first voters (its founders),
-/// before Raft starts, and in place of [`super::Replica::initialize`].
+/// before Raft starts, and in place of [`super::RaftReplica::initialize`].
 ///
 /// Each founder writes the same voters, purge mark and chain checksum. So the first leader's log
 /// matches the logs of all founders. Any other node, including a founder that has not called this
@@ -479,7 +484,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 pub async fn begin_log(
     log: &Log,
     genesis: &GroupState,
-    voters: &BTreeMap<u64, state::Member>,
+    voters: &BTreeMap<u64, state::GroupMember>,
 ) -> anyhow::Result<()> {
     let at = journal_log::LogId::new(0, genesis.start() - 1);
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 #[cfg(feature = "testing")]
 use super::flaw::wrong_suspicion;
 use super::types::{self, is_majority};
-use super::{Replica, ReplicaStatus, Role};
+use super::{RaftReplica, RaftRole, ReplicaStatus};
 
 /// The time from one poll to the next, at first. It is short, because it adds to every failover.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -77,7 +77,7 @@ impl Usage {
     }
 }
 
-impl Replica {
+impl RaftReplica {
     /// This node's answer to a poll. A node with a higher `reluctance` leads only if it has the
     /// longest log.
     pub fn poll(&self, reluctance: u32) -> PollReply {
@@ -89,7 +89,7 @@ impl Replica {
         let is_led_anew = |term: &u64| vote.is_some_and(|vote| vote.committed && vote.term > *term);
         PollReply {
             vote,
-            leads: self.status().role == Role::Leader,
+            leads: self.status().role == RaftRole::Leader,
             suspected_term: self
                 .contact
                 .suspected_term()
@@ -109,7 +109,7 @@ impl Replica {
         let mut broken = self.peers.watch_broken();
         let overdue = self.heartbeat + self.election_timeout / 20;
         let mut checked = Instant::now();
-        let mut leads = self.status().role == Role::Leader;
+        let mut leads = self.status().role == RaftRole::Leader;
         let mut usage = Usage::default();
         loop {
             usage.note(self.log.last().map(|id| (id.term, id.position)));
@@ -125,7 +125,7 @@ impl Replica {
                     if !runs {
                         return;
                     }
-                    leads = self.status().role == Role::Leader;
+                    leads = self.status().role == RaftRole::Leader;
                     continue;
                 }
                 _ = broken.changed() => true,

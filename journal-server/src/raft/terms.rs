@@ -17,16 +17,16 @@ use parking_lot::Mutex;
 use proto::peer::{Branch, TermStart};
 use proto::{BranchMark, Position};
 
-use crate::process::offload::Offload;
+use crate::process::offload::BlockingOffload;
 use crate::state;
 
 /// The first entries of the latest terms, committed or not, in ascending order and without a gap.
 #[derive(Debug, Default)]
-pub struct Terms(Mutex<Vec<TermStart>>);
+pub struct TermStarts(Mutex<Vec<TermStart>>);
 
-impl Terms {
+impl TermStarts {
     /// Reads the trimmed terms from the log's last version, and the others from the log.
-    pub(super) async fn load(&self, log: &Log, offload: Offload) {
+    pub(super) async fn load(&self, log: &Log, offload: BlockingOffload) {
         let saved = log
             .versions()
             .last()
@@ -143,11 +143,11 @@ impl Terms {
     }
 }
 
-/// [`Terms::marks_below`] for a log on which no replica runs. Blocks while it reads.
+/// [`TermStarts::marks_below`] for a log on which no replica runs. Blocks while it reads.
 pub fn marks_in_stopped(log: &Log, end: u64) -> Vec<BranchMark> {
-    let terms = Terms::default();
+    let terms = TermStarts::default();
     // An inline load never waits.
-    let _ = terms.load(log, Offload::Inline).now_or_never();
+    let _ = terms.load(log, BlockingOffload::Inline).now_or_never();
     terms.marks_below(end)
 }
 
@@ -158,7 +158,7 @@ pub fn checksum(entry: &LogEntry) -> u32 {
 
 /// Reads one entry. Does not wait for the repair of a damaged entry, because the comparison can do
 /// without it.
-pub async fn read(log: &Log, offload: Offload, position: u64) -> Option<LogEntry> {
+pub async fn read(log: &Log, offload: BlockingOffload, position: u64) -> Option<LogEntry> {
     if let Some(mut cached) = log.read_cached(position, position + 1, 0) {
         return cached.pop();
     }
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn each_term_has_the_mark_of_its_last_position() {
-        let terms = Terms::default();
+        let terms = TermStarts::default();
         terms.replace(&branch(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
         let below = |end| {
             let marks = terms.marks_below(end).into_iter();
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_mark_is_compared_without_its_entry() {
-        let terms = Terms::default();
+        let terms = TermStarts::default();
         terms.replace(&branch(0, &[(1, 1, 7), (2, 100, 8), (3, 120, 9)]).terms);
         let mark = |since, position, nonce| BranchMark {
             position: Position(position),

@@ -12,9 +12,9 @@ use openraft::{EntryPayload, RaftTypeConfig};
 use prost::Message;
 use proto::peer;
 
-use super::responder::Responder;
-use super::runtime::{Runtime, nonce};
-use crate::state::{Member, Outcome, member_in, member_out};
+use super::responder::AppendResponder;
+use super::runtime::{RaftRuntime, nonce};
+use crate::state::{CommandOutcome, GroupMember, member_in, member_out};
 use journal_log::{self, EntryKind, EntryStamp, WriterTable};
 
 /// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at
@@ -23,20 +23,20 @@ use journal_log::{self, EntryKind, EntryStamp, WriterTable};
 pub struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
-    type D = Data;
-    type R = Outcome;
+    type D = EntryPayloadData;
+    type R = CommandOutcome;
     type NodeId = u64;
-    type Node = Member;
+    type Node = GroupMember;
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
     type Membership = Membership;
-    type MembershipEdit = openraft::ChangeMembers<u64, Member>;
-    type Payload = EntryPayload<Data, Membership>;
+    type MembershipEdit = openraft::ChangeMembers<u64, GroupMember>;
+    type Payload = EntryPayload<EntryPayloadData, Membership>;
     type Entry = openraft::impls::Entry<CommittedLeaderId, Self::Payload>;
-    type AsyncRuntime = Runtime;
+    type AsyncRuntime = RaftRuntime;
     type Responder<T>
-        = Responder<T>
+        = AppendResponder<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>
@@ -47,10 +47,10 @@ impl RaftTypeConfig for TypeConfig {
 }
 
 pub(super) type CommittedLeaderId = alias::CommittedLeaderIdOf<TypeConfig>;
-pub(super) type LogId = alias::LogIdOf<TypeConfig>;
-pub(super) type Vote = alias::VoteOf<TypeConfig>;
-pub(super) type Entry = alias::EntryOf<TypeConfig>;
-pub(super) type Membership = openraft::Membership<u64, Member>;
+pub(super) type RaftLogId = alias::LogIdOf<TypeConfig>;
+pub(super) type RaftVote = alias::VoteOf<TypeConfig>;
+pub(super) type OpenraftEntry = alias::EntryOf<TypeConfig>;
+pub(super) type Membership = openraft::Membership<u64, GroupMember>;
 pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(super) type WriteResult = Result<
     openraft::raft::ClientWriteResponse<TypeConfig>,
@@ -59,7 +59,7 @@ pub(super) type WriteResult = Result<
 
 /// The payload of an entry that is not a membership.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Data {
+pub struct EntryPayloadData {
     /// Any kind except [`EntryKind::Membership`].
     pub kind: EntryKind,
     pub crc: u32,
@@ -67,19 +67,19 @@ pub struct Data {
     pub body: Bytes,
 }
 
-impl fmt::Debug for Data {
+impl fmt::Debug for EntryPayloadData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}[{} B]", self.kind, self.body.len())
     }
 }
 
-impl fmt::Display for Data {
+impl fmt::Display for EntryPayloadData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for CommandOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self:?}")
     }
@@ -87,30 +87,30 @@ impl fmt::Display for Outcome {
 
 // ---- disk ----------------------------------------------------------------------------------
 
-pub(super) fn log_id(id: journal_log::LogId) -> LogId {
-    LogId::new(CommittedLeaderId::from(leader_of(id.term)), id.position)
+pub(super) fn log_id(id: journal_log::LogId) -> RaftLogId {
+    RaftLogId::new(CommittedLeaderId::from(leader_of(id.term)), id.position)
 }
 
 fn leader_of(term: u64) -> CommittedLeaderId {
     CommittedLeaderId::new(term)
 }
 
-pub(super) fn segment_id(id: &LogId) -> journal_log::LogId {
+pub(super) fn segment_id(id: &RaftLogId) -> journal_log::LogId {
     journal_log::LogId {
         term: **id.committed_leader_id(),
         position: id.index(),
     }
 }
 
-pub(super) fn vote(vote: journal_log::Vote) -> Vote {
+pub(super) fn vote(vote: journal_log::Vote) -> RaftVote {
     if vote.committed {
-        Vote::new_committed(vote.term, vote.node)
+        RaftVote::new_committed(vote.term, vote.node)
     } else {
-        Vote::new(vote.term, vote.node)
+        RaftVote::new(vote.term, vote.node)
     }
 }
 
-pub(super) fn segment_vote(vote: &Vote) -> journal_log::Vote {
+pub(super) fn segment_vote(vote: &RaftVote) -> journal_log::Vote {
     let leader = vote.leader_id();
     journal_log::Vote {
         term: leader.term,
@@ -119,7 +119,7 @@ pub(super) fn segment_vote(vote: &Vote) -> journal_log::Vote {
     }
 }
 
-pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
+pub(super) fn log_entry(entry: OpenraftEntry) -> journal_log::LogEntry {
     let id = segment_id(&entry.log_id);
     match entry.payload {
         // Only a new leader has such a payload, once: `entry` never returns it. The body is the
@@ -127,7 +127,7 @@ pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
         EntryPayload::Blank => {
             journal_log::LogEntry::new(id, EntryKind::Blank, nonce().to_le_bytes().to_vec())
         }
-        EntryPayload::Normal(Data {
+        EntryPayload::Normal(EntryPayloadData {
             kind,
             crc,
             stamp,
@@ -147,7 +147,7 @@ pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
     }
 }
 
-pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
+pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<OpenraftEntry> {
     let payload = match entry.kind {
         EntryKind::Blank | EntryKind::Entry | EntryKind::Urgent | EntryKind::Control => {
             let journal_log::LogEntry {
@@ -157,7 +157,7 @@ pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
                 body,
                 ..
             } = entry;
-            EntryPayload::Normal(Data {
+            EntryPayload::Normal(EntryPayloadData {
                 kind,
                 crc,
                 stamp,
@@ -169,7 +169,7 @@ pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
             EntryPayload::Membership(membership_in(wire).map_err(io::Error::other)?)
         }
     };
-    Ok(Entry {
+    Ok(OpenraftEntry {
         log_id: log_id(entry.id),
         payload,
     })
@@ -180,13 +180,13 @@ pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
 /// A message that no correct peer sends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message from a peer: {0}")]
-pub struct Malformed(pub String);
+pub struct MalformedMessage(pub String);
 
-pub(super) fn malformed(what: impl Into<String>) -> Malformed {
-    Malformed(what.into())
+pub(super) fn malformed(what: impl Into<String>) -> MalformedMessage {
+    MalformedMessage(what.into())
 }
 
-pub(super) fn id_out(id: &LogId) -> peer::LogId {
+pub(super) fn id_out(id: &RaftLogId) -> peer::LogId {
     let id = segment_id(id);
     peer::LogId {
         term: id.term,
@@ -198,7 +198,7 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
 /// the log can store, so that an accepted term or position still has room to grow.
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
-fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
+fn number_in(what: &str, number: u64) -> Result<u64, MalformedMessage> {
     if number < NUMBERS_END {
         Ok(number)
     } else {
@@ -206,17 +206,17 @@ fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
     }
 }
 
-pub(super) fn id_in(id: peer::LogId) -> Result<LogId, Malformed> {
+pub(super) fn id_in(id: peer::LogId) -> Result<RaftLogId, MalformedMessage> {
     let term = number_in("term", id.term)?;
     let position = number_in("position", id.position)?;
     Ok(log_id(journal_log::LogId { term, position }))
 }
 
-pub(super) fn maybe_id_in(id: Option<peer::LogId>) -> Result<Option<LogId>, Malformed> {
+pub(super) fn maybe_id_in(id: Option<peer::LogId>) -> Result<Option<RaftLogId>, MalformedMessage> {
     id.map(id_in).transpose()
 }
 
-pub(super) fn vote_out(from: &Vote) -> peer::Vote {
+pub(super) fn vote_out(from: &RaftVote) -> peer::Vote {
     let vote = segment_vote(from);
     peer::Vote {
         term: vote.term,
@@ -225,7 +225,7 @@ pub(super) fn vote_out(from: &Vote) -> peer::Vote {
     }
 }
 
-pub(super) fn vote_in(from: Option<peer::Vote>) -> Result<Vote, Malformed> {
+pub(super) fn vote_in(from: Option<peer::Vote>) -> Result<RaftVote, MalformedMessage> {
     let from = from.ok_or_else(|| malformed("the vote is missing"))?;
     let term = number_in("term", from.term)?;
     Ok(vote(journal_log::Vote {
@@ -263,7 +263,7 @@ pub fn writers_out(writers: &WriterTable) -> Vec<String> {
 pub fn log_entry_in(
     from: peer::LogEntry,
     writers: &WriterTable,
-) -> Result<journal_log::LogEntry, Malformed> {
+) -> Result<journal_log::LogEntry, MalformedMessage> {
     let id = segment_id(&id_in(peer::LogId {
         term: from.term,
         position: from.position,
@@ -288,11 +288,14 @@ pub fn log_entry_in(
     })
 }
 
-pub(super) fn entry_out(from: Entry, writers: &mut WriterTable) -> peer::LogEntry {
+pub(super) fn entry_out(from: OpenraftEntry, writers: &mut WriterTable) -> peer::LogEntry {
     log_entry_out(log_entry(from), writers)
 }
 
-pub(super) fn entry_in(from: peer::LogEntry, writers: &WriterTable) -> Result<Entry, Malformed> {
+pub(super) fn entry_in(
+    from: peer::LogEntry,
+    writers: &WriterTable,
+) -> Result<OpenraftEntry, MalformedMessage> {
     entry(log_entry_in(from, writers)?).map_err(|error| malformed(error.to_string()))
 }
 
@@ -300,20 +303,20 @@ pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
     let config = |set: &BTreeSet<u64>| peer::VoterSet {
         node_ids: set.iter().copied().collect(),
     };
-    let member = |(node, member): (&u64, &Member)| member_out(*node, member);
+    let member = |(node, member): (&u64, &GroupMember)| member_out(*node, member);
     peer::Membership {
         configs: membership.get_joint_config().iter().map(config).collect(),
         members: membership.nodes().map(member).collect(),
     }
 }
 
-pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, Malformed> {
+pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, MalformedMessage> {
     let configs = from
         .configs
         .into_iter()
         .map(|set| set.node_ids.into_iter().collect())
         .collect();
-    let nodes: BTreeMap<u64, Member> = from.members.into_iter().map(member_in).collect();
+    let nodes: BTreeMap<u64, GroupMember> = from.members.into_iter().map(member_in).collect();
     Membership::new(configs, nodes).map_err(|error| malformed(error.to_string()))
 }
 

@@ -2,15 +2,16 @@
 //! are members, and which change of members is under way.
 //!
 //! The catalogue holds the *desired* state. The leader of each group runs the membership reconciler
-//! until the group has the catalogue's members, and then reports [`Command::ChangeReconciled`].
+//! until the group has the catalogue's members, and then reports [`ControlCommand::ChangeReconciled`].
 //! Because the change is recorded before any group acts on it, a new leader can continue the
 //! change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Checkpoint, Command, ExchangeStep, FilledFrom, GroupMembers, Member, MemberChange, Outcome,
-    Refused, Retention, Stage, Superseded, TrimPolicy, stem,
+    CatalogueCheckpoint, CommandOutcome, CommandRefused, ControlCommand, ExchangeStep, FilledFrom,
+    GroupMember, GroupMembers, MemberChange, NameStage, Retention, SupersededClusters, TrimPolicy,
+    stem,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,14 +38,14 @@ pub struct Catalogue {
     /// The feature level in force: every member supports it, and no command of a higher level is
     /// proposed. It never decreases.
     pub level: u32,
-    pub superseded: Superseded,
+    pub superseded: SupersededClusters,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalRecord {
     /// The name that access rules are matched against. Clients see [`JournalRecord::listed_name`].
     pub name: String,
-    pub stage: Stage,
+    pub stage: NameStage,
     pub policy: TrimPolicy,
     /// The quota on each node's disk, in bytes. With 0, only the disk limits the journal.
     pub quota_bytes: u64,
@@ -53,7 +54,7 @@ pub struct JournalRecord {
     pub retention: Retention,
     /// The first voters (founders) of the journal's Raft group. Each of them initialises the group
     /// with this set.
-    pub voters: BTreeMap<u64, Member>,
+    pub voters: BTreeMap<u64, GroupMember>,
     /// A random number drawn by the node that created the journal. A restored journal keeps the
     /// lineage of the journal that it continues.
     pub lineage: u64,
@@ -70,7 +71,7 @@ pub struct JournalRecord {
     /// parent. 0 if there is no parent.
     pub parent: u64,
     /// Set only for a journal that holds the pieces of a checkpoint.
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<CatalogueCheckpoint>,
     /// The entries below this position may be trimmed, because a checkpoint replaces them. 0 if no
     /// entry may be trimmed yet.
     pub covered: u64,
@@ -78,14 +79,14 @@ pub struct JournalRecord {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberRecord {
-    pub member: Member,
+    pub member: GroupMember,
     pub voter: bool,
     /// The failure domain that the member last reported. Empty if it has reported none.
     pub zone: String,
 }
 
 impl MemberRecord {
-    pub fn new(member: Member, voter: bool) -> MemberRecord {
+    pub fn new(member: GroupMember, voter: bool) -> MemberRecord {
         MemberRecord {
             member,
             voter,
@@ -120,7 +121,7 @@ impl Default for Catalogue {
             removed: BTreeSet::new(),
             start: 1,
             level: 1,
-            superseded: Superseded::default(),
+            superseded: SupersededClusters::default(),
         }
     }
 }
@@ -142,7 +143,7 @@ impl Catalogue {
     /// them by id only.
     pub fn by_name(&self, name: &str) -> Option<(u64, &JournalRecord)> {
         self.listed_as(name)
-            .filter(|(_, record)| record.stage != Stage::Filling)
+            .filter(|(_, record)| record.stage != NameStage::Filling)
     }
 
     /// Like `by_name`, but also finds a filling, so that an operator can delete it.
@@ -158,127 +159,133 @@ impl Catalogue {
 
     /// The members that the catalogue lists as voters. This includes a node whose promotion is
     /// still under way.
-    pub(super) fn voters(&self) -> impl Iterator<Item = (u64, &Member)> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = (u64, &GroupMember)> {
         self.members
             .iter()
             .filter(|(_, record)| record.voter)
             .map(|(node, record)| (*node, &record.member))
     }
 
-    pub(super) fn apply(&mut self, position: u64, command: &Command) -> Outcome {
+    pub(super) fn apply(&mut self, position: u64, command: &ControlCommand) -> CommandOutcome {
         match command {
-            Command::Found { members } => self.found(members),
-            Command::CreateJournal(record) => self.create(position, record),
-            Command::DeleteJournal { id } => self.delete(*id),
-            Command::BeginFilling { record, holder } => {
+            ControlCommand::Found { members } => self.found(members),
+            ControlCommand::CreateJournal(record) => self.create(position, record),
+            ControlCommand::DeleteJournal { id } => self.delete(*id),
+            ControlCommand::BeginFilling { record, holder } => {
                 self.begin_filling(position, record, *holder)
             }
-            Command::Publish {
+            ControlCommand::Publish {
                 id,
                 holder,
                 superseded,
             } => self.publish(*id, *holder, superseded),
-            Command::AbandonFilling { id } => self.abandon_filling(*id),
-            Command::Close => {
-                Outcome::Refused(Refused::Invalid("the catalogue cannot be closed".into()))
-            }
-            Command::SetQuota { id, quota_bytes } => match self.journals.get_mut(id) {
+            ControlCommand::AbandonFilling { id } => self.abandon_filling(*id),
+            ControlCommand::Close => CommandOutcome::Refused(CommandRefused::Invalid(
+                "the catalogue cannot be closed".into(),
+            )),
+            ControlCommand::SetQuota { id, quota_bytes } => match self.journals.get_mut(id) {
                 Some(record) => {
                     record.quota_bytes = *quota_bytes;
-                    Outcome::Journal {
+                    CommandOutcome::Journal {
                         id: *id,
                         created: false,
                     }
                 }
-                None => Outcome::Refused(Refused::NoSuchJournal),
+                None => CommandOutcome::Refused(CommandRefused::NoSuchJournal),
             },
-            Command::SetRetention { id, retention } => self.set_retention(*id, *retention),
-            Command::ChangeMembers(change) => match self.record(position, change) {
-                Ok(()) => Outcome::ChangeRecorded { id: position },
-                Err(refused) => Outcome::Refused(refused),
+            ControlCommand::SetRetention { id, retention } => self.set_retention(*id, *retention),
+            ControlCommand::ChangeMembers(change) => match self.record(position, change) {
+                Ok(()) => CommandOutcome::ChangeRecorded { id: position },
+                Err(refused) => CommandOutcome::Refused(refused),
             },
-            Command::AutomaticChange {
+            ControlCommand::AutomaticChange {
                 change,
                 after,
                 step,
             } => match self.take_step(position, change, *after, step) {
-                Ok(()) => Outcome::ChangeRecorded { id: position },
-                Err(refused) => Outcome::Refused(refused),
+                Ok(()) => CommandOutcome::ChangeRecorded { id: position },
+                Err(refused) => CommandOutcome::Refused(refused),
             },
-            Command::SetZone { node, zone } => {
+            ControlCommand::SetZone { node, zone } => {
                 if let Some(record) = self.members.get_mut(node) {
                     record.zone.clone_from(zone);
                     self.changed_at = position;
                 }
-                Outcome::Done
+                CommandOutcome::Done
             }
-            Command::ChangeReconciled {
+            ControlCommand::ChangeReconciled {
                 change_id,
                 group_id,
             } => {
                 self.reconciled(*change_id, *group_id);
-                Outcome::Done
+                CommandOutcome::Done
             }
-            Command::Quarantine { node } => {
+            ControlCommand::Quarantine { node } => {
                 if self.members.contains_key(node) {
                     self.quarantined.insert(*node);
                 }
-                Outcome::Done
+                CommandOutcome::Done
             }
-            Command::RaiseLevel { members, .. } if !members.iter().eq(self.members.keys()) => {
-                Outcome::Refused(Refused::OtherMembers)
+            ControlCommand::RaiseLevel { members, .. }
+                if !members.iter().eq(self.members.keys()) =>
+            {
+                CommandOutcome::Refused(CommandRefused::OtherMembers)
             }
-            Command::RaiseLevel { level, .. } => {
+            ControlCommand::RaiseLevel { level, .. } => {
                 self.level = self.level.max(*level);
-                Outcome::Done
+                CommandOutcome::Done
             }
-            Command::BeginCheckpoint(begin) => self.begin_checkpoint(position, begin),
-            Command::FinishCheckpoint { id, registered } => self.finish_checkpoint(*id, registered),
-            Command::KeepNewestCheckpoint { journal } => {
+            ControlCommand::BeginCheckpoint(begin) => self.begin_checkpoint(position, begin),
+            ControlCommand::FinishCheckpoint { id, registered } => {
+                self.finish_checkpoint(*id, registered)
+            }
+            ControlCommand::KeepNewestCheckpoint { journal } => {
                 self.keep_newest(*journal, 1);
-                Outcome::Done
+                CommandOutcome::Done
             }
-            Command::Trim { .. } => unreachable!("`GroupState::apply` handles trims itself"),
+            ControlCommand::Trim { .. } => unreachable!("`GroupState::apply` handles trims itself"),
         }
     }
 
-    fn found(&mut self, members: &BTreeMap<u64, Member>) -> Outcome {
+    fn found(&mut self, members: &BTreeMap<u64, GroupMember>) -> CommandOutcome {
         if self.members.is_empty() {
-            let record = |member: &Member| MemberRecord::new(member.clone(), true);
+            let record = |member: &GroupMember| MemberRecord::new(member.clone(), true);
             self.members = members
                 .iter()
                 .map(|(node, member)| (*node, record(member)))
                 .collect();
         }
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Idempotent by name: a repeated request gets the same journal.
-    fn create(&mut self, position: u64, new: &JournalRecord) -> Outcome {
+    fn create(&mut self, position: u64, new: &JournalRecord) -> CommandOutcome {
         if let Err(refused) = check_retention(new.policy, new.retention) {
-            return Outcome::Refused(refused);
+            return CommandOutcome::Refused(refused);
         }
         if let Some((id, record)) = self.by_name(&new.name) {
             let begins_there = new.first == 0 || new.first == record.first;
             return if record.policy == new.policy && record.parent == new.parent && begins_there {
-                Outcome::Journal { id, created: false }
+                CommandOutcome::Journal { id, created: false }
             } else {
-                Outcome::Refused(Refused::Exists)
+                CommandOutcome::Refused(CommandRefused::Exists)
             };
         }
         self.add_named(position, new)
     }
 
     /// Checks and adds a journal that a client has asked for.
-    pub(super) fn add_named(&mut self, position: u64, new: &JournalRecord) -> Outcome {
-        let invalid = |why: &str| Outcome::Refused(Refused::Invalid(why.to_owned()));
+    pub(super) fn add_named(&mut self, position: u64, new: &JournalRecord) -> CommandOutcome {
+        let invalid = |why: &str| CommandOutcome::Refused(CommandRefused::Invalid(why.to_owned()));
         if stem(&new.name) != new.name {
             return invalid(
                 "names that end in `.closed-` or `.filling-` and a number are reserved",
             );
         }
         match self.journals.get(&new.parent) {
-            None if new.parent > 0 => return Outcome::Refused(Refused::NoSuchJournal),
+            None if new.parent > 0 => {
+                return CommandOutcome::Refused(CommandRefused::NoSuchJournal);
+            }
             Some(parent) if parent.parent > 0 => {
                 return invalid("the parent journal has a parent itself");
             }
@@ -297,47 +304,47 @@ impl Catalogue {
     }
 
     /// Adds a journal whose id is `position`.
-    pub(super) fn add(&mut self, position: u64, new: JournalRecord) -> Outcome {
+    pub(super) fn add(&mut self, position: u64, new: JournalRecord) -> CommandOutcome {
         // The proposer took `new.voters` from an earlier state of the catalogue, so the set may be
         // out of date. Without this check, the new group could consist of former members. It could
         // even have no voters, if the cluster was just formed and its members were not recorded
         // yet.
         if new.voters.is_empty() || new.voters != self.founders() {
-            return Outcome::Refused(Refused::OtherMembers);
+            return CommandOutcome::Refused(CommandRefused::OtherMembers);
         }
         self.journals.insert(position, new);
         if let Some(change) = &mut self.change {
             change.groups.insert(position);
         }
-        Outcome::Journal {
+        CommandOutcome::Journal {
             id: position,
             created: true,
         }
     }
 
-    fn set_retention(&mut self, id: u64, retention: Retention) -> Outcome {
+    fn set_retention(&mut self, id: u64, retention: Retention) -> CommandOutcome {
         let Some(record) = self.journals.get_mut(&id) else {
-            return Outcome::Refused(Refused::NoSuchJournal);
+            return CommandOutcome::Refused(CommandRefused::NoSuchJournal);
         };
         if let Err(refused) = check_retention(record.policy, retention) {
-            return Outcome::Refused(refused);
+            return CommandOutcome::Refused(refused);
         }
-        if record.stage != Stage::Published {
-            return Outcome::Refused(Refused::Invalid(
+        if record.stage != NameStage::Published {
+            return CommandOutcome::Refused(CommandRefused::Invalid(
                 "a filling or a replaced journal cannot have a limit".into(),
             ));
         }
         record.retention = retention;
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Deletes a journal and its children.
-    pub(super) fn delete(&mut self, id: u64) -> Outcome {
+    pub(super) fn delete(&mut self, id: u64) -> CommandOutcome {
         if !self.journals.contains_key(&id) {
-            return Outcome::Refused(Refused::NoSuchJournal);
+            return CommandOutcome::Refused(CommandRefused::NoSuchJournal);
         }
         self.remove(|it, record| it == id || record.parent == id);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Removes journals. A change of members that is under way does not wait for them any more.
@@ -352,7 +359,7 @@ impl Catalogue {
         }
     }
 
-    fn record(&mut self, position: u64, change: &MemberChange) -> Result<(), Refused> {
+    fn record(&mut self, position: u64, change: &MemberChange) -> Result<(), CommandRefused> {
         let mut what = change.clone();
         let mut leaving = BTreeSet::new();
         if let Some(pending) = &self.change {
@@ -360,7 +367,7 @@ impl Catalogue {
                 return Ok(());
             }
             if !may_displace(&pending.what, change) {
-                return Err(Refused::ChangeUnderWay(pending.id));
+                return Err(CommandRefused::ChangeUnderWay(pending.id));
             }
             let moves = |change: &MemberChange| matches!(change, MemberChange::SetAddress { .. });
             if moves(change) && !moves(&pending.what) {
@@ -369,7 +376,7 @@ impl Catalogue {
             }
             leaving.clone_from(&pending.leaving);
         }
-        let invalid = |text: &str| Err(Refused::Invalid(text.to_owned()));
+        let invalid = |text: &str| Err(CommandRefused::Invalid(text.to_owned()));
         match change {
             MemberChange::AddLearner { node, member } => {
                 if self.members.contains_key(node) {
@@ -487,13 +494,13 @@ impl Catalogue {
     }
 }
 
-fn check_retention(policy: TrimPolicy, retention: Retention) -> Result<(), Refused> {
+fn check_retention(policy: TrimPolicy, retention: Retention) -> Result<(), CommandRefused> {
     if policy == TrimPolicy::Free || !retention.has_limit() {
         return Ok(());
     }
     let why = "a journal with the policy `checkpointed` cannot have a limit by age or size: it is trimmed \
                only as far as its checkpoints allow";
-    Err(Refused::Invalid(why.to_owned()))
+    Err(CommandRefused::Invalid(why.to_owned()))
 }
 
 /// Whether `change` may take the place of `pending`, the change that is under way. An operator may
@@ -520,8 +527,8 @@ fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
 mod tests {
     use super::*;
 
-    fn member(name: &str) -> Member {
-        Member::separate(name, format!("{name}:1"))
+    fn member(name: &str) -> GroupMember {
+        GroupMember::separate(name, format!("{name}:1"))
     }
 
     fn three() -> Catalogue {
@@ -531,7 +538,7 @@ mod tests {
             configs: vec![[1, 2, 3].into()],
             nodes: members.clone(),
         };
-        catalogue.apply(1, &Command::Found { members });
+        catalogue.apply(1, &ControlCommand::Found { members });
         catalogue
     }
 
@@ -539,14 +546,14 @@ mod tests {
         catalogue.voters().map(|(node, _)| node).collect()
     }
 
-    fn create(catalogue: &mut Catalogue, position: u64, name: &str) -> Outcome {
+    fn create(catalogue: &mut Catalogue, position: u64, name: &str) -> CommandOutcome {
         let voters = catalogue.founders();
         let record = JournalRecord {
             name: name.into(),
             voters,
             ..JournalRecord::default()
         };
-        catalogue.apply(position, &Command::CreateJournal(record))
+        catalogue.apply(position, &ControlCommand::CreateJournal(record))
     }
 
     #[test]
@@ -554,25 +561,25 @@ mod tests {
         let mut catalogue = three();
         assert_eq!(
             create(&mut catalogue, 5, "a"),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 5,
                 created: true
             }
         );
         assert_eq!(
             create(&mut catalogue, 6, "a"),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 5,
                 created: false
             }
         );
         assert_eq!(
-            catalogue.apply(7, &Command::DeleteJournal { id: 5 }),
-            Outcome::Done
+            catalogue.apply(7, &ControlCommand::DeleteJournal { id: 5 }),
+            CommandOutcome::Done
         );
         assert_eq!(
             create(&mut catalogue, 8, "a"),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 8,
                 created: true
             }
@@ -591,25 +598,25 @@ mod tests {
                 parent,
                 ..Default::default()
             };
-            Command::CreateJournal(record)
+            ControlCommand::CreateJournal(record)
         };
         let of_a = child(&catalogue, "x", 5);
         let of_none = child(&catalogue, "y", 4);
         let of_child = child(&catalogue, "z", 7);
         assert_eq!(
             catalogue.apply(7, &of_a),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 7,
                 created: true
             }
         );
         assert_eq!(
             catalogue.apply(8, &of_none),
-            Outcome::Refused(Refused::NoSuchJournal)
+            CommandOutcome::Refused(CommandRefused::NoSuchJournal)
         );
         assert!(matches!(
             catalogue.apply(9, &of_child),
-            Outcome::Refused(Refused::Invalid(_))
+            CommandOutcome::Refused(CommandRefused::Invalid(_))
         ));
         assert_eq!(
             [5, 6, 7, 8].map(|id| catalogue.name_for_rules(id)),
@@ -617,14 +624,14 @@ mod tests {
         );
         catalogue.apply(
             10,
-            &Command::ChangeMembers(MemberChange::AddLearner {
+            &ControlCommand::ChangeMembers(MemberChange::AddLearner {
                 node: 4,
                 member: member("d"),
             }),
         );
         assert_eq!(
-            catalogue.apply(11, &Command::DeleteJournal { id: 5 }),
-            Outcome::Done
+            catalogue.apply(11, &ControlCommand::DeleteJournal { id: 5 }),
+            CommandOutcome::Done
         );
         assert_eq!(catalogue.journals.keys().collect::<Vec<_>>(), [&6]);
         assert_eq!(
@@ -644,14 +651,14 @@ mod tests {
                 first,
                 ..Default::default()
             };
-            Command::CreateJournal(record)
+            ControlCommand::CreateJournal(record)
         };
         let anywhere = at(&catalogue, 0);
         let here = at(&catalogue, 70);
         let there = at(&catalogue, 71);
         assert_eq!(
             catalogue.apply(5, &here),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 5,
                 created: true
             }
@@ -659,7 +666,7 @@ mod tests {
         for same in [anywhere, here] {
             assert_eq!(
                 catalogue.apply(6, &same),
-                Outcome::Journal {
+                CommandOutcome::Journal {
                     id: 5,
                     created: false
                 }
@@ -667,7 +674,7 @@ mod tests {
         }
         assert_eq!(
             catalogue.apply(7, &there),
-            Outcome::Refused(Refused::Exists)
+            CommandOutcome::Refused(CommandRefused::Exists)
         );
         let nowhere = JournalRecord {
             name: "b".into(),
@@ -675,8 +682,8 @@ mod tests {
             ..Default::default()
         };
         assert!(matches!(
-            catalogue.apply(8, &Command::CreateJournal(nowhere)),
-            Outcome::Refused(Refused::Invalid(_))
+            catalogue.apply(8, &ControlCommand::CreateJournal(nowhere)),
+            CommandOutcome::Refused(CommandRefused::Invalid(_))
         ));
     }
 
@@ -699,27 +706,28 @@ mod tests {
             retention,
             ..plain.clone()
         };
-        let is_refused = |outcome| matches!(outcome, Outcome::Refused(Refused::Invalid(_)));
+        let is_refused =
+            |outcome| matches!(outcome, CommandOutcome::Refused(CommandRefused::Invalid(_)));
         assert!(is_refused(
-            catalogue.apply(4, &Command::CreateJournal(limited.clone()))
+            catalogue.apply(4, &ControlCommand::CreateJournal(limited.clone()))
         ));
-        catalogue.apply(5, &Command::CreateJournal(plain));
+        catalogue.apply(5, &ControlCommand::CreateJournal(plain));
         assert!(is_refused(
-            catalogue.apply(6, &Command::SetRetention { id: 5, retention })
+            catalogue.apply(6, &ControlCommand::SetRetention { id: 5, retention })
         ));
         catalogue.apply(
             7,
-            &Command::BeginFilling {
+            &ControlCommand::BeginFilling {
                 record: limited,
                 holder: 5,
             },
         );
         catalogue.apply(
             8,
-            &Command::Publish {
+            &ControlCommand::Publish {
                 id: 7,
                 holder: 5,
-                superseded: Superseded::default(),
+                superseded: SupersededClusters::default(),
             },
         );
         assert_eq!(catalogue.holder("k"), 7);
@@ -736,10 +744,10 @@ mod tests {
         let mut catalogue = Catalogue::default();
         assert_eq!(
             create(&mut catalogue, 1, "early"),
-            Outcome::Refused(Refused::OtherMembers)
+            CommandOutcome::Refused(CommandRefused::OtherMembers)
         );
         let asked = |voters| {
-            Command::CreateJournal(JournalRecord {
+            ControlCommand::CreateJournal(JournalRecord {
                 name: "late".into(),
                 voters,
                 ..JournalRecord::default()
@@ -749,13 +757,13 @@ mod tests {
         let mut catalogue = three();
         assert_eq!(
             catalogue.apply(2, &early),
-            Outcome::Refused(Refused::OtherMembers)
+            CommandOutcome::Refused(CommandRefused::OtherMembers)
         );
         assert!(catalogue.journals.is_empty());
         let again = asked(catalogue.founders());
         assert_eq!(
             catalogue.apply(3, &again),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 3,
                 created: true
             }
@@ -766,22 +774,25 @@ mod tests {
     fn a_change_ends_when_the_last_group_has_completed_it() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
-        let add = Command::ChangeMembers(MemberChange::AddLearner {
+        let add = ControlCommand::ChangeMembers(MemberChange::AddLearner {
             node: 4,
             member: member("d"),
         });
-        assert_eq!(catalogue.apply(6, &add), Outcome::ChangeRecorded { id: 6 });
-        let other = Command::ChangeMembers(MemberChange::Remove { node: 1 });
+        assert_eq!(
+            catalogue.apply(6, &add),
+            CommandOutcome::ChangeRecorded { id: 6 }
+        );
+        let other = ControlCommand::ChangeMembers(MemberChange::Remove { node: 1 });
         assert_eq!(
             catalogue.apply(7, &other),
-            Outcome::Refused(Refused::ChangeUnderWay(6))
+            CommandOutcome::Refused(CommandRefused::ChangeUnderWay(6))
         );
         create(&mut catalogue, 8, "b");
         for group_id in [0, 5, 8] {
             assert!(catalogue.change.is_some());
             catalogue.apply(
                 9,
-                &Command::ChangeReconciled {
+                &ControlCommand::ChangeReconciled {
                     change_id: 6,
                     group_id,
                 },
@@ -795,30 +806,30 @@ mod tests {
         let mut catalogue = three();
         catalogue.apply(
             5,
-            &Command::ChangeMembers(MemberChange::AddLearner {
+            &ControlCommand::ChangeMembers(MemberChange::AddLearner {
                 node: 4,
                 member: member("d"),
             }),
         );
         catalogue.apply(
             6,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 5,
                 group_id: 0,
             },
         );
         catalogue.apply(
             7,
-            &Command::ChangeMembers(MemberChange::Promote { node: 4 }),
+            &ControlCommand::ChangeMembers(MemberChange::Promote { node: 4 }),
         );
-        let remove = |node| Command::ChangeMembers(MemberChange::Remove { node });
+        let remove = |node| ControlCommand::ChangeMembers(MemberChange::Remove { node });
         assert_eq!(
             catalogue.apply(8, &remove(1)),
-            Outcome::Refused(Refused::ChangeUnderWay(7))
+            CommandOutcome::Refused(CommandRefused::ChangeUnderWay(7))
         );
         assert_eq!(
             catalogue.apply(9, &remove(4)),
-            Outcome::ChangeRecorded { id: 9 }
+            CommandOutcome::ChangeRecorded { id: 9 }
         );
         assert!(!catalogue.members.contains_key(&4));
     }
@@ -828,38 +839,38 @@ mod tests {
         let mut catalogue = three();
         catalogue.apply(
             5,
-            &Command::ChangeMembers(MemberChange::AddLearner {
+            &ControlCommand::ChangeMembers(MemberChange::AddLearner {
                 node: 4,
                 member: member("d"),
             }),
         );
         catalogue.apply(
             6,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 5,
                 group_id: 0,
             },
         );
         catalogue.apply(
             7,
-            &Command::ChangeMembers(MemberChange::Promote { node: 4 }),
+            &ControlCommand::ChangeMembers(MemberChange::Promote { node: 4 }),
         );
-        let moved = Command::ChangeMembers(MemberChange::SetAddress {
+        let moved = ControlCommand::ChangeMembers(MemberChange::SetAddress {
             node: 4,
             member: member("e"),
         });
         assert_eq!(
             catalogue.apply(8, &moved),
-            Outcome::ChangeRecorded { id: 8 }
+            CommandOutcome::ChangeRecorded { id: 8 }
         );
         assert_eq!(
             catalogue.founders().into_keys().collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        let remove = Command::ChangeMembers(MemberChange::Remove { node: 4 });
+        let remove = ControlCommand::ChangeMembers(MemberChange::Remove { node: 4 });
         assert_eq!(
             catalogue.apply(9, &remove),
-            Outcome::ChangeRecorded { id: 9 }
+            CommandOutcome::ChangeRecorded { id: 9 }
         );
     }
 
@@ -872,23 +883,23 @@ mod tests {
             new,
             member: member(name),
         };
-        catalogue.apply(6, &Command::ChangeMembers(replace(2, 9, "b2")));
+        catalogue.apply(6, &ControlCommand::ChangeMembers(replace(2, 9, "b2")));
         catalogue.apply(
             7,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 6,
                 group_id: 5,
             },
         );
-        let other = Command::ChangeMembers(replace(3, 8, "c2"));
+        let other = ControlCommand::ChangeMembers(replace(3, 8, "c2"));
         assert_eq!(
             catalogue.apply(8, &other),
-            Outcome::Refused(Refused::ChangeUnderWay(6))
+            CommandOutcome::Refused(CommandRefused::ChangeUnderWay(6))
         );
-        let again = Command::ChangeMembers(replace(9, 10, "b3"));
+        let again = ControlCommand::ChangeMembers(replace(9, 10, "b3"));
         assert_eq!(
             catalogue.apply(9, &again),
-            Outcome::ChangeRecorded { id: 9 }
+            CommandOutcome::ChangeRecorded { id: 9 }
         );
         assert_eq!(voters(&catalogue), [1, 3, 10]);
         assert!(
@@ -898,7 +909,7 @@ mod tests {
         for group_id in [0, 5] {
             catalogue.apply(
                 10,
-                &Command::ChangeReconciled {
+                &ControlCommand::ChangeReconciled {
                     change_id: 9,
                     group_id,
                 },
@@ -911,7 +922,7 @@ mod tests {
     fn replacing_a_voter_can_be_reverted() {
         let mut catalogue = three();
         let replace = |old, new, name| {
-            Command::ChangeMembers(MemberChange::Replace {
+            ControlCommand::ChangeMembers(MemberChange::Replace {
                 old,
                 new,
                 member: member(name),
@@ -920,11 +931,11 @@ mod tests {
         catalogue.apply(5, &replace(2, 9, "b2"));
         assert_eq!(
             catalogue.apply(6, &replace(9, 2, "b")),
-            Outcome::ChangeRecorded { id: 6 }
+            CommandOutcome::ChangeRecorded { id: 6 }
         );
         catalogue.apply(
             7,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 6,
                 group_id: 0,
             },
@@ -936,17 +947,17 @@ mod tests {
     #[test]
     fn a_replaced_quarantined_node_is_forgotten() {
         let mut catalogue = three();
-        catalogue.apply(5, &Command::Quarantine { node: 2 });
+        catalogue.apply(5, &ControlCommand::Quarantine { node: 2 });
         let replace = MemberChange::Replace {
             old: 2,
             new: 9,
             member: member("b2"),
         };
-        catalogue.apply(6, &Command::ChangeMembers(replace));
+        catalogue.apply(6, &ControlCommand::ChangeMembers(replace));
         assert!(catalogue.quarantined.contains(&2));
         catalogue.apply(
             7,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 6,
                 group_id: 0,
             },
@@ -964,10 +975,10 @@ mod tests {
             new: 9,
             member: member("b2"),
         };
-        catalogue.apply(6, &Command::ChangeMembers(replace));
+        catalogue.apply(6, &ControlCommand::ChangeMembers(replace));
         catalogue.apply(
             7,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 6,
                 group_id: 5,
             },
@@ -978,7 +989,7 @@ mod tests {
         );
         catalogue.apply(
             8,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 6,
                 group_id: 0,
             },
@@ -991,18 +1002,18 @@ mod tests {
             node: 2,
             member: member("b"),
         };
-        catalogue.apply(9, &Command::ChangeMembers(back));
+        catalogue.apply(9, &ControlCommand::ChangeMembers(back));
         assert!(!catalogue.removed.contains(&2));
     }
 
     #[test]
     fn a_node_that_left_is_not_reported_as_leaving() {
         let mut catalogue = three();
-        let remove = |node| Command::ChangeMembers(MemberChange::Remove { node });
+        let remove = |node| ControlCommand::ChangeMembers(MemberChange::Remove { node });
         catalogue.apply(5, &remove(3));
         catalogue.apply(
             6,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 5,
                 group_id: 0,
             },
@@ -1011,7 +1022,7 @@ mod tests {
         assert_eq!(catalogue.removed, [3].into());
         catalogue.apply(
             8,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: 7,
                 group_id: 0,
             },
@@ -1022,28 +1033,34 @@ mod tests {
     #[test]
     fn the_level_rises_only_if_all_present_members_know_it() {
         let mut catalogue = three();
-        let raise = |level, members: [u64; 3]| Command::RaiseLevel {
+        let raise = |level, members: [u64; 3]| ControlCommand::RaiseLevel {
             level,
             members: members.into(),
         };
         assert_eq!(
             catalogue.apply(5, &raise(2, [1, 2, 4])),
-            Outcome::Refused(Refused::OtherMembers)
+            CommandOutcome::Refused(CommandRefused::OtherMembers)
         );
         assert_eq!(catalogue.level, 1);
-        assert_eq!(catalogue.apply(6, &raise(3, [1, 2, 3])), Outcome::Done);
-        assert_eq!(catalogue.apply(7, &raise(2, [1, 2, 3])), Outcome::Done);
+        assert_eq!(
+            catalogue.apply(6, &raise(3, [1, 2, 3])),
+            CommandOutcome::Done
+        );
+        assert_eq!(
+            catalogue.apply(7, &raise(2, [1, 2, 3])),
+            CommandOutcome::Done
+        );
         assert_eq!(catalogue.level, 3);
         catalogue.apply(
             8,
-            &Command::ChangeMembers(MemberChange::AddLearner {
+            &ControlCommand::ChangeMembers(MemberChange::AddLearner {
                 node: 4,
                 member: member("d"),
             }),
         );
         assert_eq!(
             catalogue.apply(9, &raise(4, [1, 2, 3])),
-            Outcome::Refused(Refused::OtherMembers)
+            CommandOutcome::Refused(CommandRefused::OtherMembers)
         );
     }
 
@@ -1052,14 +1069,14 @@ mod tests {
         let mut catalogue = Catalogue::default();
         catalogue.apply(
             1,
-            &Command::Found {
+            &ControlCommand::Found {
                 members: [(1, member("a"))].into(),
             },
         );
-        let remove = Command::ChangeMembers(MemberChange::Remove { node: 1 });
+        let remove = ControlCommand::ChangeMembers(MemberChange::Remove { node: 1 });
         assert!(matches!(
             catalogue.apply(2, &remove),
-            Outcome::Refused(Refused::Invalid(_))
+            CommandOutcome::Refused(CommandRefused::Invalid(_))
         ));
     }
 }

@@ -15,25 +15,27 @@
 
 use std::collections::BTreeMap;
 
-use super::{Catalogue, JournalRecord, Member, Outcome, Refused, Stage, TrimPolicy};
+use super::{
+    Catalogue, CommandOutcome, CommandRefused, GroupMember, JournalRecord, NameStage, TrimPolicy,
+};
 
 /// Number of registered checkpoints that a journal keeps.
 const KEPT: usize = 2;
 
 /// What the catalogue records of a checkpoint, in addition to the fields of every journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Checkpoint {
+pub struct CatalogueCheckpoint {
     /// The maximum size that the writer announced. It is the quota of the checkpoint's own journal.
     pub bytes_max: u64,
     /// Milliseconds since 1970, by the clock of the node that proposed it.
     pub begun_ms: u64,
     /// `None` while the checkpoint is being written.
-    pub registered: Option<Registered>,
+    pub registered: Option<RegisteredCheckpoint>,
 }
 
 /// The metadata of a checkpoint that is written completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Registered {
+pub struct RegisteredCheckpoint {
     /// The position, in the parent journal, of the last entry that the checkpoint covers.
     pub position: u64,
     /// The end of the checkpoint's own journal: the pieces are the entries below this position.
@@ -55,7 +57,7 @@ pub struct BeginCheckpoint {
     pub bytes_max: u64,
     /// The first voters of the checkpoint's own journal. As for every new journal, only they
     /// initialise its Raft group.
-    pub voters: BTreeMap<u64, Member>,
+    pub voters: BTreeMap<u64, GroupMember>,
     pub lineage: u64,
     pub time_ms: u64,
 }
@@ -63,7 +65,7 @@ pub struct BeginCheckpoint {
 impl Catalogue {
     /// The checkpoints of a journal, each with its id: first the registered ones, by position, then
     /// the unfinished one.
-    pub fn checkpoints(&self, journal: u64) -> impl Iterator<Item = (u64, &Checkpoint)> {
+    pub fn checkpoints(&self, journal: u64) -> impl Iterator<Item = (u64, &CatalogueCheckpoint)> {
         // A checkpoint is a child of `journal`. It was created later and so has a higher id, which
         // lets the search begin at `journal`.
         let children = self
@@ -77,7 +79,7 @@ impl Catalogue {
     /// replaces the trimmed entries.
     pub fn trim_point(&self, journal: u64) -> Option<(u64, u64)> {
         let covered = self.journals.get(&journal)?.covered;
-        let covers = |it: &Checkpoint| {
+        let covers = |it: &CatalogueCheckpoint| {
             it.registered
                 .is_some_and(|registered| registered.position == covered)
         };
@@ -97,35 +99,39 @@ impl Catalogue {
         let journals = self
             .journals
             .iter()
-            .filter(|(_, record)| record.parent == 0 && record.stage != Stage::Replaced);
+            .filter(|(_, record)| record.parent == 0 && record.stage != NameStage::Replaced);
         journals
             .filter(|(id, record)| newest(**id) > record.covered)
             .map(|(id, _)| *id)
             .collect()
     }
 
-    pub(super) fn begin_checkpoint(&mut self, position: u64, begin: &BeginCheckpoint) -> Outcome {
+    pub(super) fn begin_checkpoint(
+        &mut self,
+        position: u64,
+        begin: &BeginCheckpoint,
+    ) -> CommandOutcome {
         let Some(parent) = self.journals.get(&begin.journal) else {
-            return Outcome::Refused(Refused::NoSuchJournal);
+            return CommandOutcome::Refused(CommandRefused::NoSuchJournal);
         };
-        if parent.stage == Stage::Replaced {
-            return Outcome::Refused(Refused::Closed);
+        if parent.stage == NameStage::Replaced {
+            return CommandOutcome::Refused(CommandRefused::Closed);
         }
         // The pieces pass the journal's quota and the space level `low`.
         if parent.policy != TrimPolicy::Checkpointed {
             let why = "only a journal with the policy `checkpointed` has checkpoints";
-            return Outcome::Refused(Refused::Invalid(why.to_owned()));
+            return CommandOutcome::Refused(CommandRefused::Invalid(why.to_owned()));
         }
         if parent.parent > 0 {
             let why = "a journal that belongs to another one has no checkpoints";
-            return Outcome::Refused(Refused::Invalid(why.to_owned()));
+            return CommandOutcome::Refused(CommandRefused::Invalid(why.to_owned()));
         }
         let unfinished = self
             .checkpoints(begin.journal)
             .find(|(_, it)| it.registered.is_none());
         let unfinished = unfinished.map_or(0, |(id, _)| id);
         if unfinished != begin.replaces {
-            return Outcome::Refused(Refused::OtherCheckpoint(unfinished));
+            return CommandOutcome::Refused(CommandRefused::OtherCheckpoint(unfinished));
         }
         let record = JournalRecord {
             name: format!("{}/checkpoint-{position}", parent.name),
@@ -134,7 +140,7 @@ impl Catalogue {
             lineage: begin.lineage,
             first: 1,
             parent: begin.journal,
-            checkpoint: Some(Checkpoint {
+            checkpoint: Some(CatalogueCheckpoint {
                 bytes_max: begin.bytes_max,
                 begun_ms: begin.time_ms,
                 registered: None,
@@ -142,22 +148,26 @@ impl Catalogue {
             ..JournalRecord::default()
         };
         let outcome = self.add(position, record);
-        if let Outcome::Journal { .. } = outcome {
+        if let CommandOutcome::Journal { .. } = outcome {
             self.remove(|id, _| id == unfinished);
         }
         outcome
     }
 
     /// Idempotent by id: a repeated request changes nothing.
-    pub(super) fn finish_checkpoint(&mut self, id: u64, registered: &Registered) -> Outcome {
+    pub(super) fn finish_checkpoint(
+        &mut self,
+        id: u64,
+        registered: &RegisteredCheckpoint,
+    ) -> CommandOutcome {
         let record = self.journals.get(&id);
         let Some((parent, checkpoint)) =
             record.and_then(|it| Some((it.parent, it.checkpoint.as_ref()?)))
         else {
-            return Outcome::Refused(Refused::NoSuchJournal);
+            return CommandOutcome::Refused(CommandRefused::NoSuchJournal);
         };
         if checkpoint.registered.is_some() {
-            return Outcome::Done;
+            return CommandOutcome::Done;
         }
         let newest = self
             .checkpoints(parent)
@@ -169,7 +179,7 @@ impl Catalogue {
                 "a checkpoint at position {} covers no more than the last one, at {newest}",
                 registered.position
             );
-            return Outcome::Refused(Refused::Invalid(why));
+            return CommandOutcome::Refused(CommandRefused::Invalid(why));
         }
         if let Some(checkpoint) = self
             .journals
@@ -179,7 +189,7 @@ impl Catalogue {
             checkpoint.registered = Some(*registered);
         }
         self.keep_newest(parent, KEPT);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
     /// Keeps the `count` newest registered checkpoints of a journal, deletes the older ones, and
@@ -209,7 +219,7 @@ impl Catalogue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, MemberChange};
+    use crate::state::{ControlCommand, MemberChange};
 
     const JOURNAL: u64 = 5;
 
@@ -218,11 +228,11 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let members = BTreeMap::from([(1, Member::separate("a", "a:1"))]);
+            let members = BTreeMap::from([(1, GroupMember::separate("a", "a:1"))]);
             let mut world = World(Catalogue::default());
             world.0.system.configs = vec![[1].into()];
             world.0.system.nodes = members.clone();
-            world.0.apply(1, &Command::Found { members });
+            world.0.apply(1, &ControlCommand::Found { members });
             let voters = world.0.founders();
             let record = JournalRecord {
                 name: "k8s".into(),
@@ -230,17 +240,20 @@ mod tests {
                 voters,
                 ..JournalRecord::default()
             };
-            world.0.apply(JOURNAL, &Command::CreateJournal(record));
+            world
+                .0
+                .apply(JOURNAL, &ControlCommand::CreateJournal(record));
             world
         }
 
-        fn begin(&mut self, position: u64, replaces: u64) -> Outcome {
+        fn begin(&mut self, position: u64, replaces: u64) -> CommandOutcome {
             let begin = begin(JOURNAL, replaces, self.0.founders());
-            self.0.apply(position, &Command::BeginCheckpoint(begin))
+            self.0
+                .apply(position, &ControlCommand::BeginCheckpoint(begin))
         }
 
-        fn finish(&mut self, id: u64, position: u64) -> Outcome {
-            let registered = Registered {
+        fn finish(&mut self, id: u64, position: u64) -> CommandOutcome {
+            let registered = RegisteredCheckpoint {
                 position,
                 end: 3,
                 bytes: 7,
@@ -248,7 +261,7 @@ mod tests {
                 time_ms: 2000,
             };
             self.0
-                .apply(99, &Command::FinishCheckpoint { id, registered })
+                .apply(99, &ControlCommand::FinishCheckpoint { id, registered })
         }
 
         /// The ids of all checkpoints, and the position below which the journal may be trimmed.
@@ -268,7 +281,7 @@ mod tests {
         }
     }
 
-    fn begin(journal: u64, replaces: u64, voters: BTreeMap<u64, Member>) -> BeginCheckpoint {
+    fn begin(journal: u64, replaces: u64, voters: BTreeMap<u64, GroupMember>) -> BeginCheckpoint {
         BeginCheckpoint {
             journal,
             replaces,
@@ -284,7 +297,7 @@ mod tests {
         let mut world = World::new();
         assert_eq!(
             world.begin(10, 0),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 10,
                 created: true
             }
@@ -294,12 +307,12 @@ mod tests {
         for replaces in [0, 9] {
             assert_eq!(
                 world.begin(11, replaces),
-                Outcome::Refused(Refused::OtherCheckpoint(10))
+                CommandOutcome::Refused(CommandRefused::OtherCheckpoint(10))
             );
         }
         assert_eq!(
             world.begin(12, 10),
-            Outcome::Journal {
+            CommandOutcome::Journal {
                 id: 12,
                 created: true
             }
@@ -309,17 +322,17 @@ mod tests {
         // checkpoint 12.
         assert_eq!(
             world.finish(10, 50),
-            Outcome::Refused(Refused::NoSuchJournal)
+            CommandOutcome::Refused(CommandRefused::NoSuchJournal)
         );
         assert_eq!(
             world.begin(13, 10),
-            Outcome::Refused(Refused::OtherCheckpoint(12))
+            CommandOutcome::Refused(CommandRefused::OtherCheckpoint(12))
         );
         // A checkpoint that was finished meanwhile cannot be replaced either.
-        assert_eq!(world.finish(12, 50), Outcome::Done);
+        assert_eq!(world.finish(12, 50), CommandOutcome::Done);
         assert_eq!(
             world.begin(14, 12),
-            Outcome::Refused(Refused::OtherCheckpoint(0))
+            CommandOutcome::Refused(CommandRefused::OtherCheckpoint(0))
         );
     }
 
@@ -336,7 +349,7 @@ mod tests {
         for (id, position, kept, covered) in table {
             world.begin(id, 0);
             for _ in 0..2 {
-                assert_eq!(world.finish(id, position), Outcome::Done);
+                assert_eq!(world.finish(id, position), CommandOutcome::Done);
                 assert_eq!(world.kept(), (kept.clone(), covered), "after {id}");
             }
         }
@@ -345,7 +358,7 @@ mod tests {
             assert!(
                 matches!(
                     world.finish(40, too_low),
-                    Outcome::Refused(Refused::Invalid(_))
+                    CommandOutcome::Refused(CommandRefused::Invalid(_))
                 ),
                 "{too_low}"
             );
@@ -360,10 +373,11 @@ mod tests {
             let further = world.0.trimmable_further();
             let before = world.kept();
             assert_eq!(
-                world
-                    .0
-                    .apply(98, &Command::KeepNewestCheckpoint { journal: JOURNAL }),
-                Outcome::Done
+                world.0.apply(
+                    98,
+                    &ControlCommand::KeepNewestCheckpoint { journal: JOURNAL }
+                ),
+                CommandOutcome::Done
             );
             assert_eq!(further == [JOURNAL], world.kept() != before, "{further:?}");
             world.kept()
@@ -389,22 +403,24 @@ mod tests {
     fn checkpoints_end_with_their_journal_and_have_none_themselves() {
         let mut world = World::new();
         world.begin(10, 0);
-        let of_itself = Command::BeginCheckpoint(begin(10, 0, world.0.founders()));
+        let of_itself = ControlCommand::BeginCheckpoint(begin(10, 0, world.0.founders()));
         assert!(matches!(
             world.0.apply(11, &of_itself),
-            Outcome::Refused(Refused::Invalid(_))
+            CommandOutcome::Refused(CommandRefused::Invalid(_))
         ));
-        let of_none = Command::BeginCheckpoint(begin(4, 0, world.0.founders()));
+        let of_none = ControlCommand::BeginCheckpoint(begin(4, 0, world.0.founders()));
         assert_eq!(
             world.0.apply(12, &of_none),
-            Outcome::Refused(Refused::NoSuchJournal)
+            CommandOutcome::Refused(CommandRefused::NoSuchJournal)
         );
         assert_eq!(
             world.0.by_name("k8s/checkpoint-10"),
             None,
             "clients must not find a checkpoint by name"
         );
-        world.0.apply(13, &Command::DeleteJournal { id: JOURNAL });
+        world
+            .0
+            .apply(13, &ControlCommand::DeleteJournal { id: JOURNAL });
         assert!(world.0.journals.is_empty());
     }
 
@@ -414,7 +430,7 @@ mod tests {
         world.0.journals.get_mut(&JOURNAL).unwrap().policy = TrimPolicy::Free;
         assert!(matches!(
             world.begin(10, 0),
-            Outcome::Refused(Refused::Invalid(_))
+            CommandOutcome::Refused(CommandRefused::Invalid(_))
         ));
     }
 
@@ -422,10 +438,10 @@ mod tests {
     fn a_member_change_covers_new_checkpoints_only() {
         let mut world = World::new();
         world.begin(10, 0);
-        let member = Member::separate("b", "b:1");
+        let member = GroupMember::separate("b", "b:1");
         world.0.apply(
             11,
-            &Command::ChangeMembers(MemberChange::AddLearner { node: 2, member }),
+            &ControlCommand::ChangeMembers(MemberChange::AddLearner { node: 2, member }),
         );
         world.begin(12, 10);
         assert_eq!(
@@ -434,8 +450,8 @@ mod tests {
         );
         let stale = begin(JOURNAL, 12, BTreeMap::new());
         assert_eq!(
-            world.0.apply(13, &Command::BeginCheckpoint(stale)),
-            Outcome::Refused(Refused::OtherMembers)
+            world.0.apply(13, &ControlCommand::BeginCheckpoint(stale)),
+            CommandOutcome::Refused(CommandRefused::OtherMembers)
         );
         assert_eq!(world.kept().0, [12]);
     }

@@ -8,9 +8,9 @@ use prost::Message;
 use proto::{peer, state as wire};
 
 use super::{
-    BeginCheckpoint, Catalogue, Checkpoint, Command, ExchangeStep, FilledFrom, GroupState, Journal,
-    JournalRecord, Member, MemberChange, MemberRecord, PendingChange, Registered, Retention, Stage,
-    Superseded, TrimPolicy,
+    BeginCheckpoint, Catalogue, CatalogueCheckpoint, ControlCommand, ExchangeStep, FilledFrom,
+    GroupMember, GroupState, JournalGroupState, JournalRecord, MemberChange, MemberRecord,
+    NameStage, PendingChange, RegisteredCheckpoint, Retention, SupersededClusters, TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -35,22 +35,22 @@ fn missing(what: &str) -> BadState {
     BadState::Malformed(format!("{what} is missing"))
 }
 
-pub fn encode_command(command: &Command) -> Bytes {
+pub fn encode_command(command: &ControlCommand) -> Bytes {
     use wire::control::Command as Wire;
     let level = command.level();
     let command = match command {
-        Command::Trim { before } => Wire::Trim(wire::Trim { before: *before }),
-        Command::Found { members } => Wire::Found(wire::Found {
+        ControlCommand::Trim { before } => Wire::Trim(wire::Trim { before: *before }),
+        ControlCommand::Found { members } => Wire::Found(wire::Found {
             members: members_out(members),
         }),
-        Command::CreateJournal(record) => Wire::Create(record_out(0, record)),
-        Command::DeleteJournal { id } => Wire::Delete(wire::DeleteJournal { id: *id }),
-        Command::Close => Wire::Close(wire::Close {}),
-        Command::BeginFilling { record, holder } => Wire::BeginFilling(wire::BeginFilling {
+        ControlCommand::CreateJournal(record) => Wire::Create(record_out(0, record)),
+        ControlCommand::DeleteJournal { id } => Wire::Delete(wire::DeleteJournal { id: *id }),
+        ControlCommand::Close => Wire::Close(wire::Close {}),
+        ControlCommand::BeginFilling { record, holder } => Wire::BeginFilling(wire::BeginFilling {
             record: Some(record_out(0, record)),
             holder: *holder,
         }),
-        Command::Publish {
+        ControlCommand::Publish {
             id,
             holder,
             superseded,
@@ -59,17 +59,19 @@ pub fn encode_command(command: &Command) -> Bytes {
             holder: *holder,
             superseded: superseded_out(superseded),
         }),
-        Command::AbandonFilling { id } => Wire::AbandonFilling(wire::DeleteJournal { id: *id }),
-        Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota {
+        ControlCommand::AbandonFilling { id } => {
+            Wire::AbandonFilling(wire::DeleteJournal { id: *id })
+        }
+        ControlCommand::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota {
             id: *id,
             quota_bytes: *quota_bytes,
         }),
-        Command::SetRetention { id, retention } => Wire::Retention(wire::SetRetention {
+        ControlCommand::SetRetention { id, retention } => Wire::Retention(wire::SetRetention {
             id: *id,
             retention: retention_out(*retention),
         }),
-        Command::ChangeMembers(change) => Wire::Change(change_out(change)),
-        Command::AutomaticChange {
+        ControlCommand::ChangeMembers(change) => Wire::Change(change_out(change)),
+        ControlCommand::AutomaticChange {
             change,
             after,
             step,
@@ -78,23 +80,25 @@ pub fn encode_command(command: &Command) -> Bytes {
             after: *after,
             step: Some(step_out(step)),
         }),
-        Command::SetZone { node, zone } => Wire::SetZone(wire::SetZone {
+        ControlCommand::SetZone { node, zone } => Wire::SetZone(wire::SetZone {
             node_id: *node,
             zone: zone.clone(),
         }),
-        Command::ChangeReconciled {
+        ControlCommand::ChangeReconciled {
             change_id,
             group_id,
         } => Wire::Reconciled(wire::ChangeReconciled {
             change_id: *change_id,
             group_id: *group_id,
         }),
-        Command::Quarantine { node } => Wire::Quarantine(wire::Quarantine { node_id: *node }),
-        Command::RaiseLevel { level, members } => Wire::RaiseLevel(wire::RaiseLevel {
+        ControlCommand::Quarantine { node } => {
+            Wire::Quarantine(wire::Quarantine { node_id: *node })
+        }
+        ControlCommand::RaiseLevel { level, members } => Wire::RaiseLevel(wire::RaiseLevel {
             level: *level,
             members: members.iter().copied().collect(),
         }),
-        Command::BeginCheckpoint(begin) => Wire::BeginCheckpoint(wire::BeginCheckpoint {
+        ControlCommand::BeginCheckpoint(begin) => Wire::BeginCheckpoint(wire::BeginCheckpoint {
             journal_id: begin.journal,
             replaces: begin.replaces,
             bytes_max: begin.bytes_max,
@@ -102,15 +106,17 @@ pub fn encode_command(command: &Command) -> Bytes {
             lineage: begin.lineage,
             time_ms: begin.time_ms,
         }),
-        Command::FinishCheckpoint { id, registered } => {
+        ControlCommand::FinishCheckpoint { id, registered } => {
             Wire::FinishCheckpoint(wire::FinishCheckpoint {
                 id: *id,
                 registered: Some(registered_out(registered)),
             })
         }
-        Command::KeepNewestCheckpoint { journal } => Wire::KeepNewest(wire::KeepNewestCheckpoint {
-            journal_id: *journal,
-        }),
+        ControlCommand::KeepNewestCheckpoint { journal } => {
+            Wire::KeepNewest(wire::KeepNewestCheckpoint {
+                journal_id: *journal,
+            })
+        }
     };
     wire::Control {
         level,
@@ -120,7 +126,7 @@ pub fn encode_command(command: &Command) -> Bytes {
     .into()
 }
 
-pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
+pub fn decode_command(bytes: &[u8]) -> Result<ControlCommand, BadState> {
     use wire::control::Command as Wire;
     let control = wire::Control::decode(bytes)?;
     if control.level > LEVEL {
@@ -128,62 +134,62 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
     }
     Ok(
         match control.command.ok_or_else(|| missing("the command"))? {
-            Wire::Trim(trim) => Command::Trim {
+            Wire::Trim(trim) => ControlCommand::Trim {
                 before: trim.before,
             },
-            Wire::Found(found) => Command::Found {
+            Wire::Found(found) => ControlCommand::Found {
                 members: members_in(found.members),
             },
-            Wire::Create(record) => Command::CreateJournal(record_in(record)?),
-            Wire::Delete(delete) => Command::DeleteJournal { id: delete.id },
-            Wire::Close(_) => Command::Close,
+            Wire::Create(record) => ControlCommand::CreateJournal(record_in(record)?),
+            Wire::Delete(delete) => ControlCommand::DeleteJournal { id: delete.id },
+            Wire::Close(_) => ControlCommand::Close,
             Wire::BeginFilling(begin) => {
                 let record = record_in(begin.record.ok_or_else(|| missing("the filling"))?)?;
-                Command::BeginFilling {
+                ControlCommand::BeginFilling {
                     record,
                     holder: begin.holder,
                 }
             }
-            Wire::Publish(publish) => Command::Publish {
+            Wire::Publish(publish) => ControlCommand::Publish {
                 id: publish.id,
                 holder: publish.holder,
                 superseded: superseded_in(publish.superseded),
             },
-            Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
-            Wire::Quota(quota) => Command::SetQuota {
+            Wire::AbandonFilling(abandon) => ControlCommand::AbandonFilling { id: abandon.id },
+            Wire::Quota(quota) => ControlCommand::SetQuota {
                 id: quota.id,
                 quota_bytes: quota.quota_bytes,
             },
-            Wire::Retention(set) => Command::SetRetention {
+            Wire::Retention(set) => ControlCommand::SetRetention {
                 id: set.id,
                 retention: retention_in(set.retention),
             },
-            Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
+            Wire::Change(change) => ControlCommand::ChangeMembers(change_in(change)?),
             Wire::AutomaticChange(wire::AutomaticChange {
                 change,
                 after,
                 step,
-            }) => Command::AutomaticChange {
+            }) => ControlCommand::AutomaticChange {
                 change: change_in(change.ok_or_else(|| missing("the change of members"))?)?,
                 after,
                 step: step_in(step.unwrap_or_default()),
             },
-            Wire::SetZone(set) => Command::SetZone {
+            Wire::SetZone(set) => ControlCommand::SetZone {
                 node: set.node_id,
                 zone: set.zone,
             },
-            Wire::Reconciled(reconciled) => Command::ChangeReconciled {
+            Wire::Reconciled(reconciled) => ControlCommand::ChangeReconciled {
                 change_id: reconciled.change_id,
                 group_id: reconciled.group_id,
             },
-            Wire::Quarantine(quarantined) => Command::Quarantine {
+            Wire::Quarantine(quarantined) => ControlCommand::Quarantine {
                 node: quarantined.node_id,
             },
-            Wire::RaiseLevel(raise) => Command::RaiseLevel {
+            Wire::RaiseLevel(raise) => ControlCommand::RaiseLevel {
                 level: raise.level,
                 members: raise.members.into_iter().collect(),
             },
-            Wire::BeginCheckpoint(begin) => Command::BeginCheckpoint(BeginCheckpoint {
+            Wire::BeginCheckpoint(begin) => ControlCommand::BeginCheckpoint(BeginCheckpoint {
                 journal: begin.journal_id,
                 replaces: begin.replaces,
                 bytes_max: begin.bytes_max,
@@ -195,12 +201,12 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
                 let registered = finish
                     .registered
                     .ok_or_else(|| missing("the checkpoint's metadata"))?;
-                Command::FinishCheckpoint {
+                ControlCommand::FinishCheckpoint {
                     id: finish.id,
                     registered: registered_in(registered)?,
                 }
             }
-            Wire::KeepNewest(keep) => Command::KeepNewestCheckpoint {
+            Wire::KeepNewest(keep) => ControlCommand::KeepNewestCheckpoint {
                 journal: keep.journal_id,
             },
         },
@@ -256,7 +262,7 @@ pub fn decode_version(
         return Err(BadState::Level(version.level));
     }
     let state = match version.state.ok_or_else(|| missing("the state"))? {
-        Wire::Journal(journal) => GroupState::Journal(Journal {
+        Wire::Journal(journal) => GroupState::Journal(JournalGroupState {
             start: journal.start,
             closed_at: Some(journal.closed_at).filter(|at| *at > 0),
         }),
@@ -298,24 +304,24 @@ fn retention_in(wire: Option<wire::Retention>) -> Retention {
     Retention { age_seconds, bytes }
 }
 
-fn stage_out(stage: Stage) -> u32 {
+fn stage_out(stage: NameStage) -> u32 {
     match stage {
-        Stage::Published => 0,
-        Stage::Filling => 1,
-        Stage::Replaced => 2,
+        NameStage::Published => 0,
+        NameStage::Filling => 1,
+        NameStage::Replaced => 2,
     }
 }
 
-fn stage_in(stage: u32) -> Result<Stage, BadState> {
+fn stage_in(stage: u32) -> Result<NameStage, BadState> {
     match stage {
-        0 => Ok(Stage::Published),
-        1 => Ok(Stage::Filling),
-        2 => Ok(Stage::Replaced),
+        0 => Ok(NameStage::Published),
+        1 => Ok(NameStage::Filling),
+        2 => Ok(NameStage::Replaced),
         other => Err(BadState::Malformed(format!("no stage has number {other}"))),
     }
 }
 
-pub fn member_out(node: u64, member: &Member) -> peer::Member {
+pub fn member_out(node: u64, member: &GroupMember) -> peer::Member {
     peer::Member {
         node_id: node,
         name: member.name.clone(),
@@ -324,10 +330,10 @@ pub fn member_out(node: u64, member: &Member) -> peer::Member {
     }
 }
 
-pub fn member_in(member: peer::Member) -> (u64, Member) {
+pub fn member_in(member: peer::Member) -> (u64, GroupMember) {
     (
         member.node_id,
-        Member {
+        GroupMember {
             kind: member.kind(),
             name: member.name,
             address: member.address,
@@ -335,14 +341,14 @@ pub fn member_in(member: peer::Member) -> (u64, Member) {
     )
 }
 
-fn members_out(members: &BTreeMap<u64, Member>) -> Vec<peer::Member> {
+fn members_out(members: &BTreeMap<u64, GroupMember>) -> Vec<peer::Member> {
     members
         .iter()
         .map(|(node, member)| member_out(*node, member))
         .collect()
 }
 
-fn members_in(members: Vec<peer::Member>) -> BTreeMap<u64, Member> {
+fn members_in(members: Vec<peer::Member>) -> BTreeMap<u64, GroupMember> {
     members.into_iter().map(member_in).collect()
 }
 
@@ -404,25 +410,25 @@ fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
     )
 }
 
-fn superseded_out(superseded: &Superseded) -> Option<wire::Superseded> {
+fn superseded_out(superseded: &SupersededClusters) -> Option<wire::Superseded> {
     let node = |(address, name)| peer::Member {
         name,
         address,
         ..peer::Member::default()
     };
-    let Superseded { clusters, awaited } = superseded.clone();
+    let SupersededClusters { clusters, awaited } = superseded.clone();
     (!clusters.is_empty()).then(|| wire::Superseded {
         clusters,
         awaited: awaited.into_iter().map(node).collect(),
     })
 }
 
-fn superseded_in(wire: Option<wire::Superseded>) -> Superseded {
+fn superseded_in(wire: Option<wire::Superseded>) -> SupersededClusters {
     let Some(wire::Superseded { clusters, awaited }) = wire.filter(|it| !it.clusters.is_empty())
     else {
-        return Superseded::default();
+        return SupersededClusters::default();
     };
-    Superseded {
+    SupersededClusters {
         clusters,
         awaited: awaited
             .into_iter()
@@ -445,8 +451,8 @@ fn step_in(step: wire::ExchangeStep) -> ExchangeStep {
     }
 }
 
-fn registered_out(registered: &Registered) -> wire::Registered {
-    let Registered {
+fn registered_out(registered: &RegisteredCheckpoint) -> wire::Registered {
+    let RegisteredCheckpoint {
         position,
         end,
         bytes,
@@ -462,7 +468,7 @@ fn registered_out(registered: &Registered) -> wire::Registered {
     }
 }
 
-fn registered_in(wire: wire::Registered) -> Result<Registered, BadState> {
+fn registered_in(wire: wire::Registered) -> Result<RegisteredCheckpoint, BadState> {
     let wire::Registered {
         position,
         end,
@@ -473,7 +479,7 @@ fn registered_in(wire: wire::Registered) -> Result<Registered, BadState> {
     let hash = <[u8; 16]>::try_from(&hash[..]);
     let hash =
         hash.map_err(|_| BadState::Malformed("the content hash is not 16 bytes long".to_owned()))?;
-    Ok(Registered {
+    Ok(RegisteredCheckpoint {
         position,
         end,
         bytes,
@@ -482,7 +488,7 @@ fn registered_in(wire: wire::Registered) -> Result<Registered, BadState> {
     })
 }
 
-fn checkpoint_out(checkpoint: &Checkpoint) -> wire::CheckpointRecord {
+fn checkpoint_out(checkpoint: &CatalogueCheckpoint) -> wire::CheckpointRecord {
     wire::CheckpointRecord {
         bytes_max: checkpoint.bytes_max,
         begun_ms: checkpoint.begun_ms,
@@ -490,9 +496,9 @@ fn checkpoint_out(checkpoint: &Checkpoint) -> wire::CheckpointRecord {
     }
 }
 
-fn checkpoint_in(wire: wire::CheckpointRecord) -> Result<Checkpoint, BadState> {
+fn checkpoint_in(wire: wire::CheckpointRecord) -> Result<CatalogueCheckpoint, BadState> {
     let registered = wire.registered.map(registered_in).transpose()?;
-    Ok(Checkpoint {
+    Ok(CatalogueCheckpoint {
         bytes_max: wire.bytes_max,
         begun_ms: wire.begun_ms,
         registered,
@@ -615,15 +621,17 @@ mod tests {
 
     use super::*;
 
-    fn member() -> impl Strategy<Value = Member> {
+    fn member() -> impl Strategy<Value = GroupMember> {
         let kind = prop_oneof![
             Just(proto::NodeKind::Separate),
             Just(proto::NodeKind::Managed)
         ];
-        ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| Member {
-            name,
-            address,
-            kind,
+        ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| {
+            GroupMember {
+                name,
+                address,
+                kind,
+            }
         })
     }
 
@@ -641,7 +649,7 @@ mod tests {
         ]
     }
 
-    fn members() -> impl Strategy<Value = BTreeMap<u64, Member>> {
+    fn members() -> impl Strategy<Value = BTreeMap<u64, GroupMember>> {
         prop::collection::btree_map(any::<u64>(), member(), 0..5)
     }
 
@@ -654,9 +662,9 @@ mod tests {
         (limit(), limit()).prop_map(|(age_seconds, bytes)| Retention { age_seconds, bytes })
     }
 
-    fn registered() -> impl Strategy<Value = Registered> {
+    fn registered() -> impl Strategy<Value = RegisteredCheckpoint> {
         (any::<[u64; 4]>(), any::<[u8; 16]>()).prop_map(
-            |([position, end, bytes, time_ms], hash)| Registered {
+            |([position, end, bytes, time_ms], hash)| RegisteredCheckpoint {
                 position,
                 end,
                 bytes,
@@ -666,9 +674,9 @@ mod tests {
         )
     }
 
-    fn checkpoint() -> impl Strategy<Value = Checkpoint> {
+    fn checkpoint() -> impl Strategy<Value = CatalogueCheckpoint> {
         (any::<[u64; 2]>(), prop::option::of(registered())).prop_map(
-            |([bytes_max, begun_ms], registered)| Checkpoint {
+            |([bytes_max, begun_ms], registered)| CatalogueCheckpoint {
                 bytes_max,
                 begun_ms,
                 registered,
@@ -677,7 +685,11 @@ mod tests {
     }
 
     fn record() -> impl Strategy<Value = JournalRecord> {
-        let stage = prop::sample::select(vec![Stage::Published, Stage::Filling, Stage::Replaced]);
+        let stage = prop::sample::select(vec![
+            NameStage::Published,
+            NameStage::Filling,
+            NameStage::Replaced,
+        ]);
         let filled_from =
             any::<[u64; 2]>().prop_map(|[key, position]| FilledFrom { key, position });
         let filled = (
@@ -738,60 +750,61 @@ mod tests {
         })
     }
 
-    fn command() -> impl Strategy<Value = Command> {
+    fn command() -> impl Strategy<Value = ControlCommand> {
         prop_oneof![
-            any::<u64>().prop_map(|before| Command::Trim { before }),
-            members().prop_map(|members| Command::Found { members }),
-            record().prop_map(Command::CreateJournal),
-            Just(Command::Close),
+            any::<u64>().prop_map(|before| ControlCommand::Trim { before }),
+            members().prop_map(|members| ControlCommand::Found { members }),
+            record().prop_map(ControlCommand::CreateJournal),
+            Just(ControlCommand::Close),
             (record(), 0..3u64)
-                .prop_map(|(record, holder)| Command::BeginFilling { record, holder }),
+                .prop_map(|(record, holder)| ControlCommand::BeginFilling { record, holder }),
             (0..30u64, 0..3u64, prop::collection::vec("[a-c]", 0..3)).prop_map(
                 |(id, holder, clusters)| {
                     let awaited = clusters
                         .iter()
                         .map(|it: &String| (format!("{it}:1"), it.clone()))
                         .collect();
-                    Command::Publish {
+                    ControlCommand::Publish {
                         id,
                         holder,
-                        superseded: Superseded { clusters, awaited },
+                        superseded: SupersededClusters { clusters, awaited },
                     }
                 }
             ),
-            (0..30u64).prop_map(|id| Command::AbandonFilling { id }),
-            any::<u64>().prop_map(|id| Command::DeleteJournal { id }),
+            (0..30u64).prop_map(|id| ControlCommand::AbandonFilling { id }),
+            any::<u64>().prop_map(|id| ControlCommand::DeleteJournal { id }),
             (any::<u64>(), any::<u64>())
-                .prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
+                .prop_map(|(id, quota_bytes)| ControlCommand::SetQuota { id, quota_bytes }),
             (0..30u64, retention())
-                .prop_map(|(id, retention)| Command::SetRetention { id, retention }),
-            change().prop_map(Command::ChangeMembers),
+                .prop_map(|(id, retention)| ControlCommand::SetRetention { id, retention }),
+            change().prop_map(ControlCommand::ChangeMembers),
             (change(), 0..2u64, any::<u64>(), "[a-z]{0,9}").prop_map(
                 |(change, after, time_ms, text)| {
-                    Command::AutomaticChange {
+                    ControlCommand::AutomaticChange {
                         change,
                         after,
                         step: ExchangeStep { time_ms, text },
                     }
                 }
             ),
-            (any::<u64>(), "[a-z]{0,9}").prop_map(|(node, zone)| Command::SetZone { node, zone }),
+            (any::<u64>(), "[a-z]{0,9}")
+                .prop_map(|(node, zone)| ControlCommand::SetZone { node, zone }),
             (any::<u64>(), any::<u64>()).prop_map(|(change_id, group_id)| {
-                Command::ChangeReconciled {
+                ControlCommand::ChangeReconciled {
                     change_id,
                     group_id,
                 }
             }),
-            any::<u64>().prop_map(|node| Command::Quarantine { node }),
+            any::<u64>().prop_map(|node| ControlCommand::Quarantine { node }),
             (
                 any::<u32>(),
                 prop::collection::btree_set(any::<u64>(), 0..5)
             )
-                .prop_map(|(level, members)| Command::RaiseLevel { level, members }),
-            begin_checkpoint().prop_map(Command::BeginCheckpoint),
+                .prop_map(|(level, members)| ControlCommand::RaiseLevel { level, members }),
+            begin_checkpoint().prop_map(ControlCommand::BeginCheckpoint),
             (any::<u64>(), registered())
-                .prop_map(|(id, registered)| Command::FinishCheckpoint { id, registered }),
-            any::<u64>().prop_map(|journal| Command::KeepNewestCheckpoint { journal }),
+                .prop_map(|(id, registered)| ControlCommand::FinishCheckpoint { id, registered }),
+            any::<u64>().prop_map(|journal| ControlCommand::KeepNewestCheckpoint { journal }),
         ]
     }
 

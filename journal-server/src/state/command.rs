@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    BeginCheckpoint, ExchangeStep, JournalRecord, Member, Registered, Retention, Superseded,
+    BeginCheckpoint, ExchangeStep, GroupMember, JournalRecord, RegisteredCheckpoint, Retention,
+    SupersededClusters,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Command {
+pub enum ControlCommand {
     /// Trims the entries below a position. Valid in every group.
     Trim {
         before: u64,
@@ -17,7 +18,7 @@ pub enum Command {
     /// Records the members that the cluster was formed with. The first leader of the group `system`
     /// proposes it. The command has no effect once the catalogue has members.
     Found {
-        members: BTreeMap<u64, Member>,
+        members: BTreeMap<u64, GroupMember>,
     },
     /// Creates a journal. Its id is the position of this entry.
     CreateJournal(JournalRecord),
@@ -35,7 +36,7 @@ pub enum Command {
     Publish {
         id: u64,
         holder: u64,
-        superseded: Superseded,
+        superseded: SupersededClusters,
     },
     /// Deletes a filling, unless it was published meanwhile.
     AbandonFilling {
@@ -82,7 +83,7 @@ pub enum Command {
     BeginCheckpoint(BeginCheckpoint),
     FinishCheckpoint {
         id: u64,
-        registered: Registered,
+        registered: RegisteredCheckpoint,
     },
     /// Deletes all registered checkpoints of the journal except the newest one. Proposed when disk
     /// space is short.
@@ -91,7 +92,7 @@ pub enum Command {
     },
 }
 
-impl Command {
+impl ControlCommand {
     /// The feature level that a node must know to apply this command. So far, all commands have
     /// level 1. For a command that a later release adds, return the level that introduces it.
     pub fn level(&self) -> u32 {
@@ -103,12 +104,29 @@ impl Command {
 /// whereas `Exchange` keeps it as a learner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
-    AddLearner { node: u64, member: Member },
-    Promote { node: u64 },
-    Remove { node: u64 },
-    Replace { old: u64, new: u64, member: Member },
-    SetAddress { node: u64, member: Member },
-    Exchange { old: u64, new: u64 },
+    AddLearner {
+        node: u64,
+        member: GroupMember,
+    },
+    Promote {
+        node: u64,
+    },
+    Remove {
+        node: u64,
+    },
+    Replace {
+        old: u64,
+        new: u64,
+        member: GroupMember,
+    },
+    SetAddress {
+        node: u64,
+        member: GroupMember,
+    },
+    Exchange {
+        old: u64,
+        new: u64,
+    },
 }
 
 impl MemberChange {
@@ -126,7 +144,7 @@ impl MemberChange {
 
 /// The outcome of applying an entry, which its proposer gets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommandOutcome {
     /// The entry is not a control entry.
     Nothing,
     Trimmed {
@@ -142,12 +160,12 @@ pub enum Outcome {
     ChangeRecorded {
         id: u64,
     },
-    Refused(Refused),
+    Refused(CommandRefused),
 }
 
 /// Why the state forbids a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum CommandRefused {
     #[error("no journal has this id or name")]
     NoSuchJournal,
     #[error("a journal of this name exists with another trim policy, parent or first position")]

@@ -4,7 +4,7 @@
 //! state of the members for which it was decided (compare-and-swap). So it has no effect after a
 //! command of an operator that came first, and a repeated step has none either.
 
-use super::{Catalogue, MemberChange, MemberRecord, Refused};
+use super::{Catalogue, CommandRefused, MemberChange, MemberRecord};
 
 /// Number of steps that the catalogue remembers. Replacing a wiped node takes three.
 const STEPS_MAX: usize = 8;
@@ -24,9 +24,9 @@ impl Catalogue {
         change: &MemberChange,
         after: u64,
         step: &ExchangeStep,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), CommandRefused> {
         if after != self.changed_at {
-            return Err(Refused::OtherMembers);
+            return Err(CommandRefused::OtherMembers);
         }
         // An exchange never ends if its new voter has failed, so the steps that replace that voter
         // must pass. The groups keep waiting for it while a spare is admitted or removed, so the
@@ -43,7 +43,7 @@ impl Catalogue {
                     MemberChange::Exchange { .. },
                     MemberChange::AddLearner { .. } | MemberChange::Remove { .. },
                 ) => (&pending.what, pending.leaving.clone()),
-                _ => return Err(Refused::ChangeUnderWay(pending.id)),
+                _ => return Err(CommandRefused::ChangeUnderWay(pending.id)),
             },
         };
         let what = what.clone();
@@ -73,7 +73,7 @@ impl Catalogue {
                 leaving.insert(*node);
             }
             _ => {
-                return Err(Refused::Invalid(
+                return Err(CommandRefused::Invalid(
                     "that step does not fit the roles of the members".into(),
                 ));
             }
@@ -91,10 +91,12 @@ impl Catalogue {
 mod tests {
     use super::MemberChange::{AddLearner, Exchange, Promote, Remove, Replace};
     use super::*;
-    use crate::state::{Command, GroupState, Member, Outcome, decode_version, encode_version};
+    use crate::state::{
+        CommandOutcome, ControlCommand, GroupMember, GroupState, decode_version, encode_version,
+    };
 
-    fn member(node: u64) -> Member {
-        Member::separate(format!("n{node}"), format!("n{node}:1"))
+    fn member(node: u64) -> GroupMember {
+        GroupMember::separate(format!("n{node}"), format!("n{node}:1"))
     }
 
     /// Voters 1 to 3, and spares 4 and 5.
@@ -112,12 +114,12 @@ mod tests {
         catalogue.voters().map(|(node, _)| node).collect()
     }
 
-    fn step(catalogue: &Catalogue, change: MemberChange) -> Command {
+    fn step(catalogue: &Catalogue, change: MemberChange) -> ControlCommand {
         let step = ExchangeStep {
             time_ms: 7,
             text: format!("{change:?}"),
         };
-        Command::AutomaticChange {
+        ControlCommand::AutomaticChange {
             change,
             after: catalogue.changed_at,
             step,
@@ -125,11 +127,11 @@ mod tests {
     }
 
     /// Whether the command is recorded. A refused command must change nothing.
-    fn apply(catalogue: &mut Catalogue, command: &Command) -> bool {
+    fn apply(catalogue: &mut Catalogue, command: &ControlCommand) -> bool {
         let before = catalogue.clone();
         let recorded = matches!(
             catalogue.apply(before.changed_at + 1, command),
-            Outcome::ChangeRecorded { .. }
+            CommandOutcome::ChangeRecorded { .. }
         );
         assert!(recorded || *catalogue == before, "{command:?}");
         recorded
@@ -140,13 +142,13 @@ mod tests {
     }
 
     fn by_hand(catalogue: &mut Catalogue, change: MemberChange) -> bool {
-        apply(catalogue, &Command::ChangeMembers(change))
+        apply(catalogue, &ControlCommand::ChangeMembers(change))
     }
 
     fn finish(catalogue: &mut Catalogue) {
         catalogue.apply(
             0,
-            &Command::ChangeReconciled {
+            &ControlCommand::ChangeReconciled {
                 change_id: catalogue.changed_at,
                 group_id: 0,
             },
@@ -259,7 +261,7 @@ mod tests {
         let mut catalogue = cluster();
         catalogue.apply(
             1,
-            &Command::SetZone {
+            &ControlCommand::SetZone {
                 node: 2,
                 zone: "east".into(),
             },

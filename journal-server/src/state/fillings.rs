@@ -9,11 +9,13 @@ use std::borrow::Cow;
 
 use proto::{JournalId, ListedName};
 
-use super::{Catalogue, JournalRecord, Outcome, Refused, Retention, Superseded};
+use super::{
+    Catalogue, CommandOutcome, CommandRefused, JournalRecord, Retention, SupersededClusters,
+};
 
 /// How a journal relates to its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Stage {
+pub enum NameStage {
     /// The journal has its name.
     #[default]
     Published,
@@ -35,9 +37,9 @@ impl JournalRecord {
     /// `NAME.closed-ID`.
     pub fn listed_name(&self, id: u64) -> Cow<'_, str> {
         match self.stage {
-            Stage::Published => Cow::Borrowed(&self.name),
-            Stage::Filling => Cow::Owned(ListedName::of_filling(&self.name, JournalId(id))),
-            Stage::Replaced => Cow::Owned(ListedName::of_replaced(&self.name, JournalId(id))),
+            NameStage::Published => Cow::Borrowed(&self.name),
+            NameStage::Filling => Cow::Owned(ListedName::of_filling(&self.name, JournalId(id))),
+            NameStage::Replaced => Cow::Owned(ListedName::of_replaced(&self.name, JournalId(id))),
         }
     }
 }
@@ -59,43 +61,48 @@ impl Catalogue {
         position: u64,
         new: &JournalRecord,
         holder: u64,
-    ) -> Outcome {
+    ) -> CommandOutcome {
         if self.holder(&new.name) != holder {
-            return Outcome::Refused(Refused::OtherHolder);
+            return CommandOutcome::Refused(CommandRefused::OtherHolder);
         }
         let earlier = self
             .journals
             .iter()
-            .find(|(_, it)| it.stage == Stage::Filling && it.name == new.name);
+            .find(|(_, it)| it.stage == NameStage::Filling && it.name == new.name);
         let earlier = earlier.map(|(id, _)| *id);
         // A filling has no limit, because a limit by age would delete the entries of an old backup
         // as they arrive.
         let filling = JournalRecord {
-            stage: Stage::Filling,
+            stage: NameStage::Filling,
             retention: Retention::default(),
             ..new.clone()
         };
         let outcome = self.add_named(position, &filling);
-        if let (Outcome::Journal { .. }, Some(earlier)) = (&outcome, earlier) {
+        if let (CommandOutcome::Journal { .. }, Some(earlier)) = (&outcome, earlier) {
             self.delete(earlier);
         }
         outcome
     }
 
     /// Idempotent by id: a repeated request changes nothing.
-    pub(super) fn publish(&mut self, id: u64, holder: u64, superseded: &Superseded) -> Outcome {
+    pub(super) fn publish(
+        &mut self,
+        id: u64,
+        holder: u64,
+        superseded: &SupersededClusters,
+    ) -> CommandOutcome {
         let Some(filling) = self.journals.get(&id) else {
-            return Outcome::Refused(Refused::NoSuchJournal);
+            return CommandOutcome::Refused(CommandRefused::NoSuchJournal);
         };
-        if filling.stage != Stage::Filling {
-            return Outcome::Done;
+        if filling.stage != NameStage::Filling {
+            return CommandOutcome::Done;
         }
         if self.holder(&filling.name) != holder {
-            return Outcome::Refused(Refused::OtherHolder);
+            return CommandOutcome::Refused(CommandRefused::OtherHolder);
         }
         let mut inherited = 0;
         if let Some(old) = self.journals.get_mut(&holder) {
-            old.stage = Stage::Replaced;
+            old.stage = NameStage::Replaced;
             old.retention = Retention::default();
             inherited = old.quota_bytes;
             // The writer of an unfinished checkpoint moves on to the replacement, and nothing else
@@ -109,19 +116,19 @@ impl Catalogue {
             });
         }
         if let Some(filling) = self.journals.get_mut(&id) {
-            filling.stage = Stage::Published;
+            filling.stage = NameStage::Published;
             if filling.quota_bytes == 0 {
                 filling.quota_bytes = inherited;
             }
         }
         self.supersede(superseded);
-        Outcome::Done
+        CommandOutcome::Done
     }
 
-    pub(super) fn abandon_filling(&mut self, id: u64) -> Outcome {
+    pub(super) fn abandon_filling(&mut self, id: u64) -> CommandOutcome {
         match self.journals.get(&id) {
-            Some(record) if record.stage == Stage::Filling => self.delete(id),
-            _ => Outcome::Refused(Refused::NoSuchJournal),
+            Some(record) if record.stage == NameStage::Filling => self.delete(id),
+            _ => CommandOutcome::Refused(CommandRefused::NoSuchJournal),
         }
     }
 }
@@ -129,14 +136,14 @@ impl Catalogue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Member};
+    use crate::state::{ControlCommand, GroupMember};
 
     fn catalogue() -> Catalogue {
         let mut catalogue = Catalogue::default();
         catalogue.apply(
             1,
-            &Command::Found {
-                members: [(1, Member::default())].into(),
+            &ControlCommand::Found {
+                members: [(1, GroupMember::default())].into(),
             },
         );
         catalogue
@@ -150,18 +157,18 @@ mod tests {
         }
     }
 
-    fn begin(holder: u64) -> Command {
-        Command::BeginFilling {
+    fn begin(holder: u64) -> ControlCommand {
+        ControlCommand::BeginFilling {
             record: record("a"),
             holder,
         }
     }
 
-    fn publish(id: u64, holder: u64) -> Command {
-        Command::Publish {
+    fn publish(id: u64, holder: u64) -> ControlCommand {
+        ControlCommand::Publish {
             id,
             holder,
-            superseded: Superseded::default(),
+            superseded: SupersededClusters::default(),
         }
     }
 
@@ -178,14 +185,14 @@ mod tests {
         let mut catalogue = catalogue();
         catalogue.apply(
             5,
-            &Command::CreateJournal(JournalRecord {
+            &ControlCommand::CreateJournal(JournalRecord {
                 quota_bytes: 99,
                 ..record("a")
             }),
         );
         assert_eq!(
             catalogue.apply(6, &begin(0)),
-            Outcome::Refused(Refused::OtherHolder)
+            CommandOutcome::Refused(CommandRefused::OtherHolder)
         );
         catalogue.apply(7, &begin(5));
         catalogue.apply(8, &begin(5));
@@ -197,14 +204,14 @@ mod tests {
         assert_eq!(catalogue.name_for_rules(8), Some("a"));
         assert_eq!(
             catalogue.apply(9, &publish(7, 5)),
-            Outcome::Refused(Refused::NoSuchJournal)
+            CommandOutcome::Refused(CommandRefused::NoSuchJournal)
         );
         for _ in 0..2 {
-            assert_eq!(catalogue.apply(10, &publish(8, 5)), Outcome::Done);
+            assert_eq!(catalogue.apply(10, &publish(8, 5)), CommandOutcome::Done);
         }
         assert_eq!(
-            catalogue.apply(11, &Command::AbandonFilling { id: 8 }),
-            Outcome::Refused(Refused::NoSuchJournal)
+            catalogue.apply(11, &ControlCommand::AbandonFilling { id: 8 }),
+            CommandOutcome::Refused(CommandRefused::NoSuchJournal)
         );
         assert_eq!(listed(&catalogue), ["a.closed-5", "a"]);
         assert_eq!(
@@ -220,17 +227,17 @@ mod tests {
     fn a_filling_is_not_published_over_another_holder() {
         let mut catalogue = catalogue();
         catalogue.apply(5, &begin(0));
-        catalogue.apply(6, &Command::CreateJournal(record("a")));
+        catalogue.apply(6, &ControlCommand::CreateJournal(record("a")));
         assert_eq!(
             catalogue.apply(7, &publish(5, 0)),
-            Outcome::Refused(Refused::OtherHolder)
+            CommandOutcome::Refused(CommandRefused::OtherHolder)
         );
         assert_eq!(listed(&catalogue), ["a.filling-5", "a"]);
     }
 
     #[test]
     fn listed_names_are_valid_and_cannot_be_created() {
-        for stage in [Stage::Filling, Stage::Replaced] {
+        for stage in [NameStage::Filling, NameStage::Replaced] {
             let name = JournalRecord {
                 stage,
                 ..record(&"x".repeat(64))
@@ -238,9 +245,9 @@ mod tests {
             .listed_name(u64::MAX)
             .into_owned();
             name.parse::<proto::JournalName>().unwrap();
-            let outcome = catalogue().apply(5, &Command::CreateJournal(record(&name)));
+            let outcome = catalogue().apply(5, &ControlCommand::CreateJournal(record(&name)));
             assert!(
-                matches!(outcome, Outcome::Refused(Refused::Invalid(_))),
+                matches!(outcome, CommandOutcome::Refused(CommandRefused::Invalid(_))),
                 "{name}"
             );
         }

@@ -27,14 +27,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use journal_client::assert_promise;
 use proto::{JournalId, MemberRole};
 
-use super::{Catalogue, Member, MemberChange};
+use super::{Catalogue, GroupMember, MemberChange};
 
 /// The members of a Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GroupMembers {
     /// One set of voters, or several in a joint configuration, the newest last.
     pub configs: Vec<BTreeSet<u64>>,
-    pub nodes: BTreeMap<u64, Member>,
+    pub nodes: BTreeMap<u64, GroupMember>,
 }
 
 /// A group's membership as its leader sees it.
@@ -42,7 +42,7 @@ pub struct GroupMembers {
 pub struct GroupView {
     /// One set of voters, or several in a joint configuration, the newest last.
     pub configs: Vec<BTreeSet<u64>>,
-    pub nodes: BTreeMap<u64, Member>,
+    pub nodes: BTreeMap<u64, GroupMember>,
     /// False while this membership is in the log, and so in force, but not committed.
     pub is_committed: bool,
     /// Nodes that answer the leader and hold all or nearly all of its log.
@@ -61,11 +61,11 @@ pub enum MemberStep {
     WaitFor(BTreeSet<u64>),
     AddLearner {
         node: u64,
-        member: Member,
+        member: GroupMember,
     },
     SetAddress {
         node: u64,
-        member: Member,
+        member: GroupMember,
     },
     /// Makes this the newest set of voters, and keeps the others.
     AddVoterSet(BTreeSet<u64>),
@@ -165,8 +165,8 @@ fn awaited_voters(wanted: &BTreeSet<u64>, view: &GroupView) -> Option<BTreeSet<u
 impl Catalogue {
     /// The voter set of a journal created now. During a change, it is the newest set of `system`,
     /// because only a set of `system` is sure to have a quorum.
-    pub fn founders(&self) -> BTreeMap<u64, Member> {
-        let cloned = |(node, member): (u64, &Member)| (node, member.clone());
+    pub fn founders(&self) -> BTreeMap<u64, GroupMember> {
+        let cloned = |(node, member): (u64, &GroupMember)| (node, member.clone());
         if self.change.is_none() {
             return self.voters().map(cloned).collect();
         }
@@ -178,7 +178,7 @@ impl Catalogue {
     }
 
     /// The members as they are reported, including those that are still leaving.
-    pub fn reported_members(&self) -> impl Iterator<Item = (u64, &Member, MemberRole)> {
+    pub fn reported_members(&self) -> impl Iterator<Item = (u64, &GroupMember, MemberRole)> {
         let members = self.members.iter();
         let members = members.map(|(node, it)| (*node, &it.member, self.role_of(*node)));
         let leaving = self.change.iter().flat_map(|change| &change.leaving);
@@ -244,10 +244,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::state::{Command, JournalRecord, Outcome};
+    use crate::state::{CommandOutcome, ControlCommand, JournalRecord};
 
-    fn member(node: u64) -> Member {
-        Member::separate(format!("n{node}"), format!("n{node}:1"))
+    fn member(node: u64) -> GroupMember {
+        GroupMember::separate(format!("n{node}"), format!("n{node}:1"))
     }
 
     /// A catalogue and its groups, in which every step commits at once.
@@ -260,19 +260,20 @@ mod tests {
     impl Cluster {
         /// Voters from 1 on, and one journal.
         fn of(voters: u64) -> Cluster {
-            let members: BTreeMap<u64, Member> = (1..=voters).map(|it| (it, member(it))).collect();
+            let members: BTreeMap<u64, GroupMember> =
+                (1..=voters).map(|it| (it, member(it))).collect();
             let mut cluster = Cluster {
                 catalogue: Catalogue::default(),
                 position: 0,
                 groups: [(0, founded_by(members.clone()))].into(),
             };
             cluster.apply_system();
-            cluster.apply(Command::Found { members });
+            cluster.apply(ControlCommand::Found { members });
             cluster.create();
             cluster
         }
 
-        fn apply(&mut self, command: Command) -> Outcome {
+        fn apply(&mut self, command: ControlCommand) -> CommandOutcome {
             self.position += 1;
             self.catalogue.apply(self.position, &command)
         }
@@ -283,7 +284,7 @@ mod tests {
         }
 
         fn change(&mut self, change: MemberChange) {
-            self.apply(Command::ChangeMembers(change));
+            self.apply(ControlCommand::ChangeMembers(change));
         }
 
         fn replace(&mut self, old: u64, new: u64) {
@@ -293,7 +294,7 @@ mod tests {
 
         fn create(&mut self) {
             let voters = self.catalogue.founders();
-            self.apply(Command::CreateJournal(JournalRecord {
+            self.apply(ControlCommand::CreateJournal(JournalRecord {
                 name: format!("j{}", self.position),
                 voters: voters.clone(),
                 ..JournalRecord::default()
@@ -307,7 +308,7 @@ mod tests {
             step.assert_keeps_quorums(&self.catalogue, JournalId(group_id), view);
             view.take(&step);
             if let (MemberStep::Done, Some(change)) = (&step, &self.catalogue.change) {
-                self.apply(Command::ChangeReconciled {
+                self.apply(ControlCommand::ChangeReconciled {
                     change_id: change.id,
                     group_id,
                 });
@@ -347,7 +348,7 @@ mod tests {
 
     const JOURNAL: u64 = 2;
 
-    fn founded_by(nodes: BTreeMap<u64, Member>) -> GroupView {
+    fn founded_by(nodes: BTreeMap<u64, GroupMember>) -> GroupView {
         GroupView {
             configs: vec![nodes.keys().copied().collect()],
             nodes,

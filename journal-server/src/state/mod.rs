@@ -16,17 +16,17 @@ mod superseded;
 mod types;
 
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
-pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
+pub use checkpoints::{BeginCheckpoint, CatalogueCheckpoint, RegisteredCheckpoint};
 pub use codec::{
     BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, member_in,
     member_out, terms_of, with_terms,
 };
-pub use command::{Command, MemberChange, Outcome, Refused};
+pub use command::{CommandOutcome, CommandRefused, ControlCommand, MemberChange};
 pub use exchange::ExchangeStep;
-pub use fillings::{FilledFrom, Stage, stem};
+pub use fillings::{FilledFrom, NameStage, stem};
 pub use members::{GroupMembers, GroupView, MemberStep, next_step};
-pub use superseded::Superseded;
-pub use types::{Member, Retention, TrimPolicy};
+pub use superseded::SupersededClusters;
+pub use types::{GroupMember, Retention, TrimPolicy};
 
 /// The state of one group.
 #[expect(
@@ -35,23 +35,23 @@ pub use types::{Member, Retention, TrimPolicy};
 )]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupState {
-    Journal(Journal),
+    Journal(JournalGroupState),
     Catalogue(Catalogue),
 }
 
 /// A journal's own state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Journal {
+pub struct JournalGroupState {
     /// The first readable position. Never goes back.
     pub start: u64,
     /// The position of the closing entry, which is the final tail. Never changes once it is set.
     pub closed_at: Option<u64>,
 }
 
-impl Default for Journal {
+impl Default for JournalGroupState {
     fn default() -> Self {
         // Position 0 holds the membership that the group began with, never an entry.
-        Journal {
+        JournalGroupState {
             start: 1,
             closed_at: None,
         }
@@ -78,23 +78,23 @@ impl GroupState {
     /// Executes one control entry. A command is refused if it does not belong to this group or if
     /// the state forbids it. A refused command changes nothing, and every node returns the same
     /// reason.
-    pub fn apply(&mut self, position: u64, command: &Command) -> Outcome {
+    pub fn apply(&mut self, position: u64, command: &ControlCommand) -> CommandOutcome {
         match (self, command) {
-            (GroupState::Journal(journal), Command::Close) => {
+            (GroupState::Journal(journal), ControlCommand::Close) => {
                 journal.closed_at.get_or_insert(position);
-                Outcome::Done
+                CommandOutcome::Done
             }
             // A closed journal is kept as it is. So its closing entry stays in the log, where tail
             // streams end at it.
             (
-                GroupState::Journal(Journal {
+                GroupState::Journal(JournalGroupState {
                     closed_at: Some(_), ..
                 }),
                 _,
-            ) => Outcome::Refused(Refused::Closed),
-            (state, Command::Trim { before }) => state.trim(position, *before),
+            ) => CommandOutcome::Refused(CommandRefused::Closed),
+            (state, ControlCommand::Trim { before }) => state.trim(position, *before),
             (GroupState::Catalogue(catalogue), command) => catalogue.apply(position, command),
-            (GroupState::Journal(_), _) => Outcome::Refused(Refused::Invalid(
+            (GroupState::Journal(_), _) => CommandOutcome::Refused(CommandRefused::Invalid(
                 "that command is valid only for the catalogue".into(),
             )),
         }
@@ -118,7 +118,7 @@ impl GroupState {
         }
     }
 
-    fn trim(&mut self, position: u64, before: u64) -> Outcome {
+    fn trim(&mut self, position: u64, before: u64) -> CommandOutcome {
         let start = match self {
             GroupState::Journal(journal) => &mut journal.start,
             GroupState::Catalogue(catalogue) => &mut catalogue.start,
@@ -126,7 +126,7 @@ impl GroupState {
         // Limit the trim to `position`, the trim's own entry, because the entries after that one
         // are not applied yet.
         *start = before.min(position).max(*start);
-        Outcome::Trimmed { start: *start }
+        CommandOutcome::Trimmed { start: *start }
     }
 }
 
@@ -136,30 +136,36 @@ mod tests {
 
     #[test]
     fn a_trim_moves_start_forward_and_never_past_itself() {
-        let mut state = GroupState::Journal(Journal::default());
+        let mut state = GroupState::Journal(JournalGroupState::default());
         assert_eq!(
-            state.apply(50, &Command::Trim { before: 20 }),
-            Outcome::Trimmed { start: 20 }
+            state.apply(50, &ControlCommand::Trim { before: 20 }),
+            CommandOutcome::Trimmed { start: 20 }
         );
         assert_eq!(
-            state.apply(51, &Command::Trim { before: 10 }),
-            Outcome::Trimmed { start: 20 }
+            state.apply(51, &ControlCommand::Trim { before: 10 }),
+            CommandOutcome::Trimmed { start: 20 }
         );
         assert_eq!(
-            state.apply(52, &Command::Trim { before: 999 }),
-            Outcome::Trimmed { start: 52 }
+            state.apply(52, &ControlCommand::Trim { before: 999 }),
+            CommandOutcome::Trimmed { start: 52 }
         );
         assert_eq!(state.start(), 52);
     }
 
     #[test]
     fn a_closed_journal_keeps_its_entries_and_its_end() {
-        let mut state = GroupState::Journal(Journal::default());
-        assert_eq!(state.apply(50, &Command::Close), Outcome::Done);
-        assert_eq!(state.apply(51, &Command::Close), Outcome::Done);
+        let mut state = GroupState::Journal(JournalGroupState::default());
         assert_eq!(
-            state.apply(52, &Command::Trim { before: 52 }),
-            Outcome::Refused(Refused::Closed)
+            state.apply(50, &ControlCommand::Close),
+            CommandOutcome::Done
+        );
+        assert_eq!(
+            state.apply(51, &ControlCommand::Close),
+            CommandOutcome::Done
+        );
+        assert_eq!(
+            state.apply(52, &ControlCommand::Trim { before: 52 }),
+            CommandOutcome::Refused(CommandRefused::Closed)
         );
         assert_eq!((state.start(), state.closed_at()), (1, Some(50)));
         let written = encode_version(&state, (None, proto::peer::Membership::default()));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::Catalogue;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Superseded {
+pub struct SupersededClusters {
     /// The ids of the clusters, the newest last.
     pub clusters: Vec<String>,
     /// The names of their nodes that have not become members yet, by address. A node leaves this
@@ -15,7 +15,7 @@ pub struct Superseded {
     pub awaited: BTreeMap<String, String>,
 }
 
-impl Superseded {
+impl SupersededClusters {
     /// Limit on the recorded clusters. Each recovery adds one or two, and the oldest are forgotten.
     pub const CLUSTERS_MAX: usize = 16;
     /// Limit on the awaited nodes, because each is probed until it answers.
@@ -23,8 +23,8 @@ impl Superseded {
 }
 
 impl Catalogue {
-    pub(super) fn supersede(&mut self, new: &Superseded) {
-        let Superseded { clusters, awaited } = &mut self.superseded;
+    pub(super) fn supersede(&mut self, new: &SupersededClusters) {
+        let SupersededClusters { clusters, awaited } = &mut self.superseded;
         // The journals of one cluster are recovered one after the other. Only the first names the
         // nodes to wait for.
         if new
@@ -36,8 +36,12 @@ impl Catalogue {
         }
         clusters.retain(|cluster| !new.clusters.contains(cluster));
         clusters.extend(new.clusters.iter().cloned());
-        clusters.drain(..clusters.len().saturating_sub(Superseded::CLUSTERS_MAX));
-        let room = Superseded::AWAITED_MAX.saturating_sub(awaited.len());
+        clusters.drain(
+            ..clusters
+                .len()
+                .saturating_sub(SupersededClusters::CLUSTERS_MAX),
+        );
+        let room = SupersededClusters::AWAITED_MAX.saturating_sub(awaited.len());
         awaited.extend(new.awaited.clone().into_iter().take(room));
         self.await_no_member();
     }
@@ -53,20 +57,21 @@ impl Catalogue {
 mod tests {
     use super::*;
     use crate::state::{
-        Command, GroupState, JournalRecord, Member, MemberChange, decode_version, encode_version,
+        ControlCommand, GroupMember, GroupState, JournalRecord, MemberChange, decode_version,
+        encode_version,
     };
 
     #[test]
     fn only_a_publication_that_takes_effect_supersedes() {
-        let member = |name: &str| Member::separate(name, format!("{name}:1"));
+        let member = |name: &str| GroupMember::separate(name, format!("{name}:1"));
         let awaited = ["a", "b"]
             .map(|name| (format!("{name}:1"), name.to_owned()))
             .into();
-        let superseded = Superseded {
+        let superseded = SupersededClusters {
             clusters: vec!["old".into()],
             awaited,
         };
-        let publish = |id| Command::Publish {
+        let publish = |id| ControlCommand::Publish {
             id,
             holder: 0,
             superseded: superseded.clone(),
@@ -74,7 +79,7 @@ mod tests {
         let mut catalogue = Catalogue::default();
         catalogue.apply(
             1,
-            &Command::Found {
+            &ControlCommand::Found {
                 members: [(1, member("a"))].into(),
             },
         );
@@ -87,7 +92,7 @@ mod tests {
         for position in [2, 3] {
             catalogue.apply(
                 position,
-                &Command::BeginFilling {
+                &ControlCommand::BeginFilling {
                     record: record.clone(),
                     holder: 0,
                 },
@@ -96,7 +101,7 @@ mod tests {
         catalogue.apply(4, &publish(2));
         assert_eq!(
             catalogue.superseded,
-            Superseded::default(),
+            SupersededClusters::default(),
             "filling 2 was deleted by filling 3"
         );
 
@@ -116,7 +121,7 @@ mod tests {
 
         catalogue.apply(
             6,
-            &Command::ChangeMembers(MemberChange::AddLearner {
+            &ControlCommand::ChangeMembers(MemberChange::AddLearner {
                 node: 2,
                 member: member("b"),
             }),

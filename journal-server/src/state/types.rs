@@ -7,15 +7,15 @@ use proto::NodeKind;
 /// A node as a member of a group: its name, the address at which peers and clients reach it, and
 /// its kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Member {
+pub struct GroupMember {
     pub name: String,
     pub address: String,
     pub kind: NodeKind,
 }
 
-impl Member {
-    pub fn separate(name: impl Into<String>, address: impl Into<String>) -> Member {
-        Member {
+impl GroupMember {
+    pub fn separate(name: impl Into<String>, address: impl Into<String>) -> GroupMember {
+        GroupMember {
             name: name.into(),
             address: address.into(),
             kind: NodeKind::Separate,
@@ -23,7 +23,7 @@ impl Member {
     }
 }
 
-impl fmt::Display for Member {
+impl fmt::Display for GroupMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.name, self.address)
     }

@@ -19,7 +19,7 @@ use journal_client::{
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep};
 
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -67,7 +67,7 @@ const WINDOW_BYTES: usize = 1 << 20;
 /// Pause before rejected entries are sent again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let mut source = Source::of(&args)?;
     let journal = connection.journal(&args.journal).await?;
     let retry_for = (!args.resend).then_some(RETRY_FOR);

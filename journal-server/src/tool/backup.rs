@@ -32,9 +32,9 @@ use proto::{JournalName, Lineage, Position};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
-use crate::restore::Source;
+use crate::restore::RestoreSource;
 use crate::state::stem;
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 use crate::tool::journals::find;
 use crate::tool::tail::bounds;
 
@@ -59,7 +59,7 @@ never replaced. For a journal of etcd adapters, use `etcd-adapter archive run`.
 
 Example:
   journal backup audit --to audit.backup")]
-pub struct Backup {
+pub struct BackupArgs {
     journal: JournalName,
     /// The file to create
     #[arg(long, value_name = "FILE")]
@@ -80,8 +80,8 @@ struct Header {
 }
 
 pub async fn backup(
-    connection: &Connection,
-    Backup { journal: name, to }: Backup,
+    connection: &ConnectionFlags,
+    BackupArgs { journal: name, to }: BackupArgs,
 ) -> anyhow::Result<()> {
     ensure!(
         to.symlink_metadata().is_err(),
@@ -244,7 +244,7 @@ impl Records {
 }
 
 /// Reads the header of a file. The rest is read and verified while the source is restored.
-pub fn open(path: &Path) -> anyhow::Result<Source> {
+pub fn open(path: &Path) -> anyhow::Result<RestoreSource> {
     let (mut records, header) = Records::open(path)?;
     let start = Position(header.start);
     let tail = Position(header.tail);
@@ -266,7 +266,7 @@ pub fn open(path: &Path) -> anyhow::Result<Source> {
         );
         Ok(Some(run))
     };
-    Ok(Source {
+    Ok(RestoreSource {
         name: header.name,
         identity: JournalIdentity {
             key: header.key,
@@ -289,7 +289,7 @@ pub fn open(path: &Path) -> anyhow::Result<Source> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::Limits;
+    use crate::journal::GroupLimits;
 
     /// Reads the only run of a file with right checksums, which has this many empty positions.
     async fn read_gap(positions: u64) -> anyhow::Result<EntryRun> {
@@ -326,7 +326,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_run_longer_than_any_node_sends_is_refused() {
-        let longest = Limits::default().tail_run_bytes / proto::ENTRY_OVERHEAD_BYTES;
+        let longest = GroupLimits::default().tail_run_bytes / proto::ENTRY_OVERHEAD_BYTES;
         read_gap(longest as u64).await.unwrap();
         let error = read_gap(1 << 50).await.unwrap_err().to_string();
         assert!(error.contains("the file is damaged"), "{error}");

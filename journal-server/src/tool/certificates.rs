@@ -21,8 +21,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::api::caller::Caller;
-use crate::api::rules::Rules;
+use crate::api::caller::CallerIdentity;
+use crate::api::rules::AccessRules;
 use anyhow::{Context, bail, ensure};
 use journal_service::values::duration;
 use proto::JournalName;
@@ -33,7 +33,7 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 
-use crate::tool::exit::Usage;
+use crate::tool::exit::UsageError;
 use crate::tool::format::{Table, time};
 
 const AUTHORITY: &str = "authority";
@@ -175,7 +175,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 hosts,
             };
             if holders.insert(format!("{role}-{name}"), holder).is_some() {
-                bail!(Usage(format!(
+                bail!(UsageError(format!(
                     "--{role} {name} is given twice: separate its hosts by commas"
                 )));
             }
@@ -280,7 +280,7 @@ fn add_program(args: &Args, program: &str) -> anyhow::Result<()> {
     } else {
         before + &added
     };
-    Rules::parse(&path, &rules, None).map_err(anyhow::Error::msg)?;
+    AccessRules::parse(&path, &rules, None).map_err(anyhow::Error::msg)?;
 
     let holders = BTreeMap::from([(
         folder.clone(),
@@ -601,7 +601,7 @@ impl Pair {
             "the key belongs to another certificate"
         );
         let end = Duration::from_secs(certificate.validity().not_after.timestamp().try_into()?);
-        let caller = Caller::of_certificate(&der).map_err(anyhow::Error::msg)?;
+        let caller = CallerIdentity::of_certificate(&der).map_err(anyhow::Error::msg)?;
         let holder = Holder {
             name: caller.to_string(),
             hosts: caller.names().skip(1).map(str::to_owned).collect(),

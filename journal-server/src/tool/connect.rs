@@ -15,14 +15,14 @@ use journal_client::{
 use journal_service::values::duration;
 use proto::JournalName;
 
-use crate::tool::exit::Usage;
+use crate::tool::exit::UsageError;
 
 /// The default address of a node on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 #[derive(Args, Debug, Clone)]
 #[command(next_help_heading = "Connection")]
-pub struct Connection {
+pub struct ConnectionFlags {
     /// Addresses of some of the nodes; the others are found through them
     #[arg(
         long = "journal-endpoints",
@@ -85,7 +85,7 @@ pub struct Connection {
     timeout: Duration,
 }
 
-impl Connection {
+impl ConnectionFlags {
     pub fn cluster(&self) -> anyhow::Result<Cluster> {
         self.cluster_read_from(TailFrom::default())
     }
@@ -101,7 +101,7 @@ impl Connection {
             TcpConnector::new(self.tls()?, self.allow_plaintext).context("cannot set up TLS")?;
         let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim());
         let cluster = Cluster::new(endpoints, Arc::new(connector), settings);
-        Ok(cluster.map_err(|error| Usage(format!("--journal-endpoints: {error}")))?)
+        Ok(cluster.map_err(|error| UsageError(format!("--journal-endpoints: {error}")))?)
     }
 
     pub fn admin(&self) -> anyhow::Result<AdminClient> {
@@ -138,7 +138,7 @@ impl Connection {
             }),
             (None, None) => None,
             _ => {
-                return Err(Usage(
+                return Err(UsageError(
                     "--journal-cert-file and --journal-key-file must be given together".into(),
                 )
                 .into());
@@ -152,7 +152,7 @@ impl Connection {
             })),
             None if identity.is_some() || self.server_name.is_some() => {
                 let why = "TLS requires --journal-ca-file, the authorities that issued the nodes' certificates";
-                Err(Usage(why.into()).into())
+                Err(UsageError(why.into()).into())
             }
             None => Ok(None),
         }

@@ -8,7 +8,7 @@ use journal_log::OwnerIds;
 use journal_log::disk::Fs;
 use journal_log::disk::real::RealFs;
 
-use crate::tool::exit::Usage;
+use crate::tool::exit::UsageError;
 
 /// An open data directory, locked against other processes.
 pub struct DataDir {
@@ -27,7 +27,7 @@ pub struct GroupDir {
 
 impl DataDir {
     pub fn open(dir: &Path) -> anyhow::Result<DataDir> {
-        let usage = |text: String| anyhow::Error::from(Usage(text));
+        let usage = |text: String| anyhow::Error::from(UsageError(text));
         if !dir.join("node").is_file() {
             let text = format!(
                 "{} is not a node's data directory: it has no file `node`",

@@ -9,7 +9,7 @@ use journal_log::inspect::dump::{self, DumpLine, EntryLine};
 use journal_log::{EntryStamp, FrameHeader, LogId, Vote};
 use serde_json::json;
 
-use crate::tool::exit::Usage;
+use crate::tool::exit::UsageError;
 use crate::tool::format::time;
 
 #[derive(clap::Args)]
@@ -34,7 +34,7 @@ pub struct Args {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let segments = segments(&args.path)?;
     if segments.is_empty() {
-        return Err(Usage(format!("{} has no segments", args.path.display())).into());
+        return Err(UsageError(format!("{} has no segments", args.path.display())).into());
     }
     let mut out = io::BufWriter::new(io::stdout().lock());
     for path in segments {
@@ -92,7 +92,7 @@ fn segments(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
         return Ok(vec![path.to_owned()]);
     }
     if !path.is_dir() {
-        return Err(Usage(format!("{} does not exist", path.display())).into());
+        return Err(UsageError(format!("{} does not exist", path.display())).into());
     }
     let groups = path.join("groups");
     if !groups.is_dir() {

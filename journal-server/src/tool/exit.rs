@@ -28,13 +28,13 @@ const NO_ANSWER: u8 = 3;
 /// Damage was found, and its details are printed already.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Damage(pub String);
+pub struct DamageFound(pub String);
 
 /// An invalid argument that is detected after the command line was parsed, such as the name of an
 /// unknown node.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Usage(pub String);
+pub struct UsageError(pub String);
 
 /// Prints the error, if there is one, and returns the exit code. `hint` is printed too if TLS may
 /// have failed. `is_check` is true for commands such as `verify`, whose exit code 0 means that no
@@ -73,10 +73,10 @@ fn may_be_tls(error: &str) -> bool {
 
 fn number(error: &anyhow::Error) -> u8 {
     for cause in error.chain() {
-        if cause.is::<Damage>() {
+        if cause.is::<DamageFound>() {
             return 1;
         }
-        if cause.is::<Usage>() {
+        if cause.is::<UsageError>() {
             return 2;
         }
         match cause.downcast_ref() {
@@ -126,8 +126,8 @@ mod tests {
             "that node is not a member",
         ));
         assert_eq!(number(&refused.into()), 1);
-        assert_eq!(number(&Damage("2 frames".into()).into()), 1);
-        assert_eq!(number(&Usage("no such node".into()).into()), 2);
+        assert_eq!(number(&DamageFound("2 frames".into()).into()), 1);
+        assert_eq!(number(&UsageError("no such node".into()).into()), 2);
         assert_eq!(number(&anyhow::anyhow!("anything else")), 1);
     }
 }

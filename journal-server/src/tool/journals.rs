@@ -11,9 +11,9 @@ use proto::JournalName;
 use proto::tool::JOURNAL_TOOL;
 
 use crate::tool::confirm::needs_yes;
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 use crate::tool::format::{Table, bytes, generation, limits};
-use crate::tool::retention::{Limits, keeps};
+use crate::tool::retention::{RetentionFlags, keeps};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -24,7 +24,7 @@ Examples:
   journal create audit --quota 10GiB
   journal create audit --max-age 30d --max-size 10GiB
   journal create kubernetes --policy checkpointed")]
-pub struct Create {
+pub struct CreateArgs {
     /// Up to 64 characters of a-z 0-9 - _ .
     name: JournalName,
     /// Who may trim it
@@ -34,7 +34,7 @@ pub struct Create {
     #[arg(long, value_name = "SIZE", value_parser = size::<u64>, default_value = "0")]
     quota: u64,
     #[command(flatten)]
-    limits: Limits,
+    limits: RetentionFlags,
     /// Fail if it exists already
     #[arg(long)]
     new: bool,
@@ -55,7 +55,7 @@ A journal is in use while a client follows it, and for a minute after an append.
 Examples:
   journal delete audit --yes
   journal delete kubernetes.closed-7 --yes  # the journal that a restore has replaced")]
-pub struct Delete {
+pub struct DeleteArgs {
     name: JournalName,
     /// Carry out the plan
     #[arg(long)]
@@ -67,7 +67,7 @@ pub struct Delete {
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:\n  journal list --json | jq -r '.[].name'")]
-pub struct List {
+pub struct ListArgs {
     /// Print a JSON array
     #[arg(long)]
     json: bool,
@@ -79,14 +79,14 @@ Examples:
   journal quota audit
   journal quota audit 20GiB
   journal quota audit 0          # unlimited")]
-pub struct Quota {
+pub struct QuotaArgs {
     name: JournalName,
     /// The new quota; without it, the current quota is shown
     #[arg(value_name = "SIZE", value_parser = size::<u64>)]
     size: Option<u64>,
 }
 
-pub async fn create(connection: &Connection, args: Create) -> anyhow::Result<()> {
+pub async fn create(connection: &ConnectionFlags, args: CreateArgs) -> anyhow::Result<()> {
     let policy = match args.policy {
         Policy::Free => TrimPolicy::Free,
         Policy::Checkpointed => TrimPolicy::Checkpointed,
@@ -123,7 +123,7 @@ pub async fn create(connection: &Connection, args: Create) -> anyhow::Result<()>
     Ok(())
 }
 
-pub async fn delete(connection: &Connection, args: Delete) -> anyhow::Result<()> {
+pub async fn delete(connection: &ConnectionFlags, args: DeleteArgs) -> anyhow::Result<()> {
     if !args.yes {
         let what = format!(
             "This permanently deletes {} and all its entries on every node.",
@@ -185,7 +185,7 @@ fn why_kept(journal: &Journal) -> Option<String> {
     }
 }
 
-pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
+pub async fn list(connection: &ConnectionFlags, args: ListArgs) -> anyhow::Result<()> {
     let journals = connection
         .admin()?
         .list()
@@ -233,7 +233,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub async fn quota(connection: &Connection, args: Quota) -> anyhow::Result<()> {
+pub async fn quota(connection: &ConnectionFlags, args: QuotaArgs) -> anyhow::Result<()> {
     let admin = connection.admin()?;
     let journal = match args.size {
         Some(size) => {

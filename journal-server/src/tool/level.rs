@@ -1,6 +1,6 @@
 //! `journal raise-level`: raises the nodes' feature level without the day's wait.
 
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -13,7 +13,7 @@ pub struct Args {
     level: u32,
 }
 
-pub async fn run(connection: &Connection, Args { level }: Args) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, Args { level }: Args) -> anyhow::Result<()> {
     println!(
         "level {} is in force",
         connection.admin()?.raise_level(level).await?

@@ -14,8 +14,8 @@ use proto::tool::JOURNAL_TOOL;
 use tokio::time::{Instant, sleep};
 
 use crate::tool::confirm::needs_yes;
-use crate::tool::connect::Connection;
-use crate::tool::exit::Usage;
+use crate::tool::connect::ConnectionFlags;
+use crate::tool::exit::UsageError;
 use crate::tool::format::Table;
 use crate::view::{NOT_A_MEMBER, View};
 
@@ -31,7 +31,7 @@ To grow a cluster, start the new node with --join, then
   journal members promote n4 --wait
 To replace a node by one at another address, start the new node with --join, then
   journal members replace n2 10.0.0.5:7400 --wait")]
-pub enum Command {
+pub enum MembersCommand {
     /// List the members
     #[command(after_help = "Example:\n  journal members list --json")]
     List {
@@ -95,25 +95,27 @@ pub struct Wait {
     wait_timeout: Duration,
 }
 
-pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, command: MembersCommand) -> anyhow::Result<()> {
     let admin = connection.admin()?;
     // The output refers to the node by the same name, address or id that the operator typed.
     let named = match &command {
-        Command::List { .. } => String::new(),
-        Command::Add { address, .. } => address.clone(),
-        Command::Promote { node, .. }
-        | Command::Remove { node, .. }
-        | Command::SetAddress { node, .. } => node.clone(),
-        Command::Replace { new, .. } => new.clone(),
+        MembersCommand::List { .. } => String::new(),
+        MembersCommand::Add { address, .. } => address.clone(),
+        MembersCommand::Promote { node, .. }
+        | MembersCommand::Remove { node, .. }
+        | MembersCommand::SetAddress { node, .. } => node.clone(),
+        MembersCommand::Replace { new, .. } => new.clone(),
     };
     let (change, wait) = match command {
-        Command::List { json } => return list(&admin, json).await,
-        Command::Add { address, wait } => (MembershipChange::AddLearner { address }, Some(wait)),
-        Command::Promote { node, wait } => {
+        MembersCommand::List { json } => return list(&admin, json).await,
+        MembersCommand::Add { address, wait } => {
+            (MembershipChange::AddLearner { address }, Some(wait))
+        }
+        MembersCommand::Promote { node, wait } => {
             let node = find(&admin, &node).await?;
             (MembershipChange::Promote { node }, Some(wait))
         }
-        Command::Remove { node, yes, wait } => {
+        MembersCommand::Remove { node, yes, wait } => {
             let id = find(&admin, &node).await?;
             check_keeps_member(&admin, id).await?;
             if !yes {
@@ -124,14 +126,14 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
             }
             (MembershipChange::Remove { node: id }, Some(wait))
         }
-        Command::Replace { old, new, wait } => (
+        MembersCommand::Replace { old, new, wait } => (
             MembershipChange::Replace {
                 old: find_old(&admin, &old).await?,
                 new_address: new,
             },
             Some(wait),
         ),
-        Command::SetAddress { node, address } => (
+        MembersCommand::SetAddress { node, address } => (
             MembershipChange::SetAddress {
                 node: find(&admin, &node).await?,
                 address,
@@ -223,7 +225,7 @@ pub async fn find(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
     }
     let names: Vec<_> = view.nodes.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
-    Err(Usage(format!(
+    Err(UsageError(format!(
         "there is no node `{query}`, or several match (then use the id); known nodes: {names}"
     ))
     .into())

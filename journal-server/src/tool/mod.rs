@@ -35,7 +35,7 @@ use journal_service::command_line::{
 pub(crate) use journal_view::format;
 use proto::tool::JOURNAL_TOOL;
 
-use connect::Connection;
+use connect::ConnectionFlags;
 
 #[derive(Parser)]
 #[command(
@@ -48,7 +48,7 @@ use connect::Connection;
 )]
 struct Cli {
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionFlags,
     #[command(subcommand)]
     command: Command,
 }
@@ -59,19 +59,19 @@ enum Command {
     Status(status::Args),
 
     /// Create a journal
-    Create(journals::Create),
+    Create(journals::CreateArgs),
     /// Delete a journal and everything in it
-    Delete(journals::Delete),
+    Delete(journals::DeleteArgs),
     /// List the journals
-    List(journals::List),
+    List(journals::ListArgs),
     /// Show or set the disk quota of a journal
-    Quota(journals::Quota),
+    Quota(journals::QuotaArgs),
     /// Show or set the limits by age and size beyond which a journal is trimmed
     Retention(retention::Args),
 
     /// List and change the members of the cluster
     #[command(subcommand)]
-    Members(members::Command),
+    Members(members::MembersCommand),
     /// Move the leadership of one journal, or all leaderships of a node
     TransferLeader(transfer::Args),
     /// Raise the feature level now, instead of a day after an upgrade
@@ -84,7 +84,7 @@ enum Command {
     /// Trim the entries below a position
     Trim(trim::Args),
     /// Copy a journal to a file
-    Backup(backup::Backup),
+    Backup(backup::BackupArgs),
     /// Create a journal from the file of a backup, or from the data directory of a stopped node
     Restore(restore::Args),
 

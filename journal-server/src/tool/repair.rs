@@ -16,8 +16,8 @@ use serde_json::json;
 
 use crate::tool::confirm::needs_yes;
 use crate::tool::data_dir::{DataDir, GroupDir, name};
-use crate::tool::exit::Damage;
-use crate::tool::verify::{Progress, START_IS_ENOUGH, check, entries};
+use crate::tool::exit::DamageFound;
+use crate::tool::verify::{START_IS_ENOUGH, VerifyProgressBar, check, entries};
 
 /// The file that records accepted losses, one JSON object per line.
 const RECORD: &str = "accepted-losses.jsonl";
@@ -68,7 +68,7 @@ struct Loss {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let data = DataDir::open(&args.dir)?;
     let groups = data.groups()?;
-    let progress = Progress::new(&groups, false)?;
+    let progress = VerifyProgressBar::new(&groups, false)?;
     let mut losses = Vec::new();
     let mut irreparable = 0;
     for group in groups {
@@ -109,7 +109,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     if irreparable > 0 {
         let why = "some of the damage cannot be repaired: replace this node";
-        return Err(Damage(why.into()).into());
+        return Err(DamageFound(why.into()).into());
     }
     Ok(())
 }
@@ -166,9 +166,10 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
         ..LogOptions::default()
     };
     let explain = |error: Error| match error {
-        Error::Refused { why } => {
-            anyhow::Error::from(Damage(format!("{}: {why}; nothing was cut", dir.display())))
-        }
+        Error::Refused { why } => anyhow::Error::from(DamageFound(format!(
+            "{}: {why}; nothing was cut",
+            dir.display()
+        ))),
         error => anyhow::Error::from(error).context(what()),
     };
     let mut opened = journal_log::open(Arc::new(RealFs), dir, *ids, options).with_context(what)?;

@@ -10,10 +10,10 @@ use anyhow::Context;
 use journal_log::disk::real::RealFs;
 use proto::JournalName;
 
-use crate::restore::{Source, restore};
+use crate::restore::{RestoreSource, restore};
 use crate::tool::backup;
 use crate::tool::confirm::needs_yes;
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 use crate::tool::data_dir::DataDir;
 
 #[derive(clap::Args)]
@@ -47,7 +47,7 @@ pub struct Args {
 }
 
 pub async fn run(
-    connection: &Connection,
+    connection: &ConnectionFlags,
     Args {
         journal,
         from,
@@ -71,7 +71,8 @@ pub async fn run(
         return restore(&cluster, &journal, source, replace, now_ms, &mut report).await;
     }
     let locked = DataDir::open(&from)?;
-    let source = Source::of_directory(Arc::new(RealFs), &locked.dir, &journal, &mut report).await?;
+    let source =
+        RestoreSource::of_directory(Arc::new(RealFs), &locked.dir, &journal, &mut report).await?;
     // NAME.closed-ID is restored as NAME.
     let name = source.name.parse()?;
     restore(&cluster, &name, source, replace, now_ms, &mut report).await

@@ -6,7 +6,7 @@ use journal_service::values::{duration, size};
 use proto::JournalName;
 
 use crate::tool::confirm::needs_yes;
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 use crate::tool::format::{bytes, period};
 use crate::tool::journals::find;
 
@@ -22,14 +22,14 @@ Examples:
 pub struct Args {
     name: JournalName,
     #[command(flatten)]
-    limits: Limits,
+    limits: RetentionFlags,
     /// Carry out the plan
     #[arg(long)]
     yes: bool,
 }
 
 #[derive(clap::Args)]
-pub struct Limits {
+pub struct RetentionFlags {
     /// Trim the entries that are older than this, such as 12h or 30d; `none` for no limit
     #[arg(long, value_name = "TIME", value_parser = |text: &str| limit(text, |it| Ok(duration(it)?.as_secs())))]
     max_age: Option<u64>,
@@ -49,7 +49,7 @@ fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, Stri
         .ok_or_else(|| "it would keep nothing: for no limit, write `none`".into())
 }
 
-impl Limits {
+impl RetentionFlags {
     /// The given limits, and those of `present` for the rest.
     pub fn over(&self, present: Retention) -> Retention {
         Retention {
@@ -73,7 +73,10 @@ pub fn keeps(retention: Retention) -> String {
     }
 }
 
-pub async fn run(connection: &Connection, Args { name, limits, yes }: Args) -> anyhow::Result<()> {
+pub async fn run(
+    connection: &ConnectionFlags,
+    Args { name, limits, yes }: Args,
+) -> anyhow::Result<()> {
     let admin = connection.admin()?;
     let mut journal = find(&admin, &name).await?;
     let old = journal.retention;

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::bail;
 
 use crate::tool::checkpoints;
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 use crate::tool::format::{Table, age, bytes, count, generation, limits, millis, plural};
 use crate::view::{Journal, Node, Verdict, View};
 
@@ -36,7 +36,7 @@ pub struct Args {
     pub check: bool,
 }
 
-pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let view = View::take(&connection.admin()?).await;
     let mut out = std::io::stdout().lock();
     if view.is_err() && !args.json {

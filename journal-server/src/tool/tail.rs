@@ -14,8 +14,8 @@ use proto::{JournalName, Position};
 
 use crate::journal::ReadFrom;
 use crate::node::retention::bisect;
-use crate::tool::connect::Connection;
-use crate::tool::exit::Damage;
+use crate::tool::connect::ConnectionFlags;
+use crate::tool::exit::DamageFound;
 use crate::tool::format::{time, write_json_line};
 
 #[derive(clap::Args)]
@@ -61,7 +61,7 @@ pub struct Args {
     node: Option<String>,
 }
 
-pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let prefer = args.node.clone().map_or(TailFrom::Leader, TailFrom::Node);
     let cluster = connection.cluster_read_from(prefer)?;
     let journal = cluster.journal(&args.journal).await;
@@ -177,7 +177,7 @@ fn explain(error: TailError) -> anyhow::Error {
             )
         }
         TailError::Broken { at, why } => {
-            Damage(format!("invalid data received at {at}: {why}")).into()
+            DamageFound(format!("invalid data received at {at}: {why}")).into()
         }
         TailError::Failed(error) => {
             anyhow::Error::from(Error::clone(&error)).context("reading failed")

@@ -6,8 +6,8 @@ use journal_client::Error;
 use proto::JournalId;
 use proto::tool::JOURNAL_TOOL;
 
-use crate::tool::connect::Connection;
-use crate::tool::exit::Usage;
+use crate::tool::connect::ConnectionFlags;
+use crate::tool::exit::UsageError;
 use crate::tool::members::find;
 use crate::view::View;
 
@@ -34,7 +34,7 @@ pub struct Args {
     to: Option<String>,
 }
 
-pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let admin = connection.admin()?;
     let to = match &args.to {
         Some(to) => Some(find(&admin, to).await?),
@@ -43,7 +43,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let view = View::take(&admin).await?;
     let address_of = |query: &str| {
         let missing = || {
-            Usage(format!(
+            UsageError(format!(
                 "there is no node `{query}`, or several match (then use the id)"
             ))
         };

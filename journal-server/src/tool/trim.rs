@@ -5,7 +5,7 @@ use journal_client::{Journal, ReadJournal, TrimPolicy};
 use proto::{JournalName, Position};
 
 use crate::tool::confirm::needs_yes;
-use crate::tool::connect::Connection;
+use crate::tool::connect::ConnectionFlags;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -41,7 +41,7 @@ fn parse(text: &str) -> Result<Before, String> {
     }
 }
 
-pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
+pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let journal = connection.journal(&args.journal).await?;
     let before = match args.before {
         Before::Position(position) => Position(position),

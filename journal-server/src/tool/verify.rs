@@ -12,7 +12,7 @@ use journal_log::inspect::verify::{self, VerificationReport};
 use serde_json::json;
 
 use crate::tool::data_dir::{DataDir, GroupDir, name};
-use crate::tool::exit::Damage;
+use crate::tool::exit::DamageFound;
 use crate::tool::format::{bytes, count, plural};
 
 #[derive(clap::Args)]
@@ -41,7 +41,7 @@ pub struct Args {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let data = DataDir::open(&args.dir)?;
     let groups = data.groups()?;
-    let progress = Progress::new(&groups, args.quiet)?;
+    let progress = VerifyProgressBar::new(&groups, args.quiet)?;
     let mut checked = Vec::new();
     for group in groups {
         let verdict = check(&group, &progress)?;
@@ -70,7 +70,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     match damaged {
         0 => Ok(()),
-        damaged => Err(Damage(format!(
+        damaged => Err(DamageFound(format!(
             "{} of {} damaged",
             damaged,
             plural(checked.len(), "log")
@@ -86,7 +86,7 @@ pub const START_IS_ENOUGH: &str =
 
 /// Checks one log. Besides damaged frames, two cases count as damage: the log is missing although
 /// the node file lists it, or the log cannot be read at all.
-pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<VerificationReport> {
+pub fn check(group: &GroupDir, progress: &VerifyProgressBar) -> anyhow::Result<VerificationReport> {
     let done = progress.done.clone();
     let display = progress.clone();
     let on_read = move |read: u64| {
@@ -244,15 +244,15 @@ fn as_json(group: &GroupDir, verdict: &VerificationReport) -> serde_json::Value 
 
 /// A progress bar on standard error, if that is a terminal.
 #[derive(Clone)]
-pub struct Progress {
+pub struct VerifyProgressBar {
     done: Arc<AtomicU64>,
     shown: Arc<AtomicU64>,
     all: u64,
     on: bool,
 }
 
-impl Progress {
-    pub fn new(groups: &[GroupDir], quiet: bool) -> anyhow::Result<Progress> {
+impl VerifyProgressBar {
+    pub fn new(groups: &[GroupDir], quiet: bool) -> anyhow::Result<VerifyProgressBar> {
         let sizes = groups
             .iter()
             .filter(|group| group.dir.is_dir())
@@ -261,7 +261,7 @@ impl Progress {
             .sum::<std::io::Result<u64>>()
             .context("cannot list the segments")?;
         let on = !quiet && std::io::stderr().is_terminal();
-        Ok(Progress {
+        Ok(VerifyProgressBar {
             done: Arc::default(),
             shown: Arc::default(),
             all,

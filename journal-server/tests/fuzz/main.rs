@@ -10,7 +10,7 @@ use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use journal_server::fuzz::{TARGETS, Target, target};
+use journal_server::fuzz::{FuzzTarget, TARGETS, target};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -75,7 +75,7 @@ fn no_input_makes_a_target_panic() {
     }
 }
 
-fn seeds(target: Target) -> Vec<Vec<u8>> {
+fn seeds(target: FuzzTarget) -> Vec<Vec<u8>> {
     let mut corpus = (target.corpus)();
     let mut kept: Vec<PathBuf> = match std::fs::read_dir(found().join(target.name)) {
         Ok(dir) => dir.map(|entry| entry.unwrap().path()).collect(),
@@ -88,7 +88,7 @@ fn seeds(target: Target) -> Vec<Vec<u8>> {
 
 /// Runs one input. An input that breaks the target is kept, and the command that tries it again is
 /// printed.
-fn try_one(target: Target, input: &[u8]) -> &'static str {
+fn try_one(target: FuzzTarget, input: &[u8]) -> &'static str {
     match catch_unwind(AssertUnwindSafe(|| (target.run)(input))) {
         Ok(end) => end,
         Err(_) => {

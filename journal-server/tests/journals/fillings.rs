@@ -12,7 +12,7 @@ use journal_client::{
     TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
-use journal_server::restore::{Source, restore};
+use journal_server::restore::{RestoreSource, restore};
 use local_cluster::Timers;
 use proto::journal::CloseRequest;
 use proto::journal::journal_client::JournalClient;
@@ -91,13 +91,13 @@ impl Node {
     }
 
     /// Restores `audit`, with --replace.
-    async fn replace_from(&self, source: Source) -> anyhow::Result<()> {
+    async fn replace_from(&self, source: RestoreSource) -> anyhow::Result<()> {
         restore(&self.client, &name(), source, true, 5000, &mut drop).await
     }
 
     /// The journal `audit` of this stopped node.
-    async fn source(&self) -> Source {
-        Source::of_directory(Arc::new(RealFs), self.dir.path(), &name(), &mut drop)
+    async fn source(&self) -> RestoreSource {
+        RestoreSource::of_directory(Arc::new(RealFs), self.dir.path(), &name(), &mut drop)
             .await
             .unwrap()
     }
@@ -194,7 +194,7 @@ async fn a_source_with_another_last_entry_is_not_taken_for_restored() {
     let (lost, held) = lost_node().await;
     let new = Node::ready().await;
     let last = held.last().unwrap();
-    let ending_in = async |entry: TailEntry| Source {
+    let ending_in = async |entry: TailEntry| RestoreSource {
         committed: last.position,
         last_in_doubt: Some(entry),
         ..lost.source().await

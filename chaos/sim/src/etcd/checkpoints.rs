@@ -19,7 +19,7 @@ use etcd_state::mvcc::{At, Restore, State};
 use futures::StreamExt;
 use journal_client::{ReadJournal, RetiredJournal};
 use journal_server::api::stopped_journal;
-use journal_server::node::catalogue::Groups;
+use journal_server::node::catalogue::RaftGroups;
 use proto::Position;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -495,7 +495,7 @@ pub(super) async fn write_until_trimmed(
 
 /// Where the adapters' journal begins.
 fn start_of(adapters: &Adapters) -> Position {
-    let group = |groups: Arc<Groups>| groups.get(adapters.journal.id().0).ok();
+    let group = |groups: Arc<RaftGroups>| groups.get(adapters.journal.id().0).ok();
     let groups = adapters
         .world
         .nodes

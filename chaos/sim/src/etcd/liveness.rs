@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::{select_all, try_join_all};
-use journal_server::raft::Role;
+use journal_server::raft::RaftRole;
 use local_cluster::check::history::Outcome as Appended;
 use proto::JournalId;
 use proto::etcd::watch_client::WatchClient;
@@ -239,7 +239,7 @@ fn may_hand_over(world: &World, majority: &[Host], slowness: Slowness) -> bool {
         };
         if majority.contains(&node.host) {
             let all = groups.all();
-            majority_leads |= all.iter().any(|it| it.status().role == Role::Leader);
+            majority_leads |= all.iter().any(|it| it.status().role == RaftRole::Leader);
         } else {
             minority_runs = true;
         }
@@ -358,7 +358,7 @@ fn is_led(world: &World, group: u64, term: u64) -> bool {
     running
         .filter_map(|groups| groups.get(group).ok())
         .map(|group| group.status())
-        .any(|status| status.role == Role::Leader && status.term == term)
+        .any(|status| status.role == RaftRole::Leader && status.term == term)
 }
 
 /// One watch on each of some adapters. It requires a leader, as the watches of Kubernetes do.

@@ -10,7 +10,7 @@ use tonic::body::Body;
 use crate::refusal::{Refusal, RefusalReason};
 
 #[derive(Debug, Serialize)]
-pub(super) struct Failure {
+pub(super) struct HttpFailure {
     #[serde(skip)]
     pub status: StatusCode,
     outcome: &'static str,
@@ -22,14 +22,14 @@ pub(super) struct Failure {
     start: Option<u64>,
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for HttpFailure {
     fn from(
         Refusal {
             reason,
             message,
             leader,
         }: Refusal,
-    ) -> Failure {
+    ) -> HttpFailure {
         let status = match reason {
             RefusalReason::NotLeader | RefusalReason::Moved if leader.is_some() => {
                 StatusCode::TEMPORARY_REDIRECT
@@ -45,7 +45,7 @@ impl From<Refusal> for Failure {
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         let reason = wire::Reason::from(reason).as_str_name().to_lowercase();
-        Failure {
+        HttpFailure {
             status,
             outcome: "rejected",
             reason,
@@ -56,51 +56,51 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl Failure {
-    pub fn invalid(status: StatusCode, message: impl Into<String>) -> Failure {
-        Failure {
+impl HttpFailure {
+    pub fn invalid(status: StatusCode, message: impl Into<String>) -> HttpFailure {
+        HttpFailure {
             status,
             ..Refusal::new(RefusalReason::Invalid, message).into()
         }
     }
 
-    pub fn unknown(message: String) -> Failure {
+    pub fn unknown(message: String) -> HttpFailure {
         let outcome = "unknown";
         let reason = "undecided".into();
-        Failure {
+        HttpFailure {
             outcome,
             reason,
-            ..Failure::invalid(StatusCode::GATEWAY_TIMEOUT, message)
+            ..HttpFailure::invalid(StatusCode::GATEWAY_TIMEOUT, message)
         }
     }
 
-    pub fn trimmed(start: u64) -> Failure {
+    pub fn trimmed(start: u64) -> HttpFailure {
         let message = format!("these entries were trimmed: the journal begins at {start} now");
-        Failure {
+        HttpFailure {
             reason: "trimmed".into(),
             start: Some(start),
-            ..Failure::invalid(StatusCode::GONE, message)
+            ..HttpFailure::invalid(StatusCode::GONE, message)
         }
     }
 
     /// The answer to a read from a time, if a trimmed journal has no older entry.
-    pub fn perhaps_trimmed(start: u64) -> Failure {
+    pub fn perhaps_trimmed(start: u64) -> HttpFailure {
         let message = format!(
             "entries since that time may have been trimmed: all that are left begin at {start}"
         );
-        Failure {
+        HttpFailure {
             message,
-            ..Failure::trimmed(start)
+            ..HttpFailure::trimmed(start)
         }
     }
 
     /// The answer to a request whose `identity` is not that of the journal with its name.
-    pub fn replaced() -> Failure {
+    pub fn replaced() -> HttpFailure {
         let message = "another journal has this name now, for example after a restore: positions \
                        of the earlier one may hold other entries";
-        Failure {
+        HttpFailure {
             reason: "replaced".into(),
-            ..Failure::invalid(StatusCode::CONFLICT, message)
+            ..HttpFailure::invalid(StatusCode::CONFLICT, message)
         }
     }
 
@@ -141,7 +141,7 @@ mod tests {
     /// Tests with real nodes cause the other answers.
     #[test]
     fn a_full_disk_is_a_rejection_with_507() {
-        let failure = Failure::from(Refusal::new(RefusalReason::OutOfSpace, "full"));
+        let failure = HttpFailure::from(Refusal::new(RefusalReason::OutOfSpace, "full"));
         assert_eq!(failure.status, 507);
         assert_eq!(
             failure.line(),

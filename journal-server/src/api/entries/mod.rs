@@ -28,13 +28,13 @@ use proto::tool::JOURNAL_TOOL;
 use tokio::time::timeout;
 use tonic::body::Body;
 
-use self::failure::Failure;
-use self::query::{Operation, Query};
-use super::rules::{Action, Permission};
+use self::failure::HttpFailure;
+use self::query::{HttpOperation, UrlQuery};
+use super::rules::{AccessAction, StreamPermission};
 use super::{ServiceContext, ServiceGate, append, caller};
-use crate::journal::{Group, OfferedEntry};
+use crate::journal::{OfferedEntry, RaftGroup};
 use crate::process::metrics;
-use crate::raft::outcomes::Outcomes;
+use crate::raft::outcomes::OutcomeRun;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::TrimPolicy;
 
@@ -63,7 +63,7 @@ where
         let now_ms = context.groups.shared().env.wall_clock.now_ms();
         let now = UNIX_EPOCH + Duration::from_millis(now_ms);
         let text = request.uri.query().unwrap_or_default();
-        Ok::<_, Failure>((Query::parse(&request.method, text, now)?, context))
+        Ok::<_, HttpFailure>((UrlQuery::parse(&request.method, text, now)?, context))
     };
     let (query, context) = match admitted() {
         Ok(admitted) => admitted,
@@ -77,7 +77,7 @@ where
         let extensions = &request.extensions;
         let name = request.uri.path().strip_prefix(PATH).unwrap_or_default();
         let (mut response, id) = match query.operation {
-            Operation::Append { at } => {
+            HttpOperation::Append { at } => {
                 // Read the body first here, too. The extensions keep its charge on the client's
                 // budget until this function returns.
                 let payload = receive(
@@ -86,15 +86,27 @@ where
                     context.groups.shared().limits.entry_bytes,
                 )
                 .await?;
-                let (group, _) =
-                    find(&context, extensions, Action::Append, name, query.identity).await?;
+                let (group, _) = find(
+                    &context,
+                    extensions,
+                    AccessAction::Append,
+                    name,
+                    query.identity,
+                )
+                .await?;
                 let position = append(&group, caller(extensions).writer(), at, payload).await?;
                 let line = format!("{{\"position\":{position}}}\n");
                 (json(StatusCode::OK, line.into()), group.id())
             }
-            Operation::Read(wanted) => {
-                let (group, permission) =
-                    find(&context, extensions, Action::Read, name, query.identity).await?;
+            HttpOperation::Read(wanted) => {
+                let (group, permission) = find(
+                    &context,
+                    extensions,
+                    AccessAction::Read,
+                    name,
+                    query.identity,
+                )
+                .await?;
                 let id = group.id();
                 let lines = read::open(&context, extensions, group, permission, wanted).await?;
                 (respond(StatusCode::OK, "application/x-ndjson", lines), id)
@@ -103,11 +115,11 @@ where
         let identity = format!("{:016x}", identity_of(&context, id));
         let identity = HeaderValue::try_from(identity).expect("hexadecimal digits are valid");
         response.headers_mut().insert(IDENTITY_HEADER, identity);
-        Ok::<_, Failure>(response)
+        Ok::<_, HttpFailure>(response)
     };
     served
         .await
-        .unwrap_or_else(|failure: Failure| failure.into_response(&request.uri, has_tls))
+        .unwrap_or_else(|failure: HttpFailure| failure.into_response(&request.uri, has_tls))
 }
 
 /// Refuses every request that a web page may have caused. A page can call loopback, and the browser
@@ -150,12 +162,12 @@ fn refuse_web_pages(request: &Parts, has_tls: bool) -> Result<(), Refusal> {
 }
 
 /// Reads the whole body of a request, or fails. A part of a body must never become an entry.
-async fn receive<B>(mut body: B, version: Version, bytes_max: usize) -> Result<Bytes, Failure>
+async fn receive<B>(mut body: B, version: Version, bytes_max: usize) -> Result<Bytes, HttpFailure>
 where
     B: hyper::body::Body<Data = Bytes, Error = Box<dyn Error + Send + Sync>> + Unpin,
 {
     let incomplete =
-        |status, why: &str| Failure::invalid(status, format!("the body is incomplete: {why}"));
+        |status, why: &str| HttpFailure::invalid(status, format!("the body is incomplete: {why}"));
     let received = async {
         let mut payload = Vec::new();
         loop {
@@ -215,10 +227,10 @@ fn identity_of(context: &ServiceContext, id: u64) -> u64 {
 async fn find(
     context: &ServiceContext,
     extensions: &Extensions,
-    action: Action,
+    action: AccessAction,
     name: &str,
     identity: Option<u64>,
-) -> Result<(Arc<Group>, Permission), Failure> {
+) -> Result<(Arc<RaftGroup>, StreamPermission), HttpFailure> {
     let groups = &context.groups;
     context.allow(
         extensions,
@@ -263,7 +275,7 @@ async fn find(
         return Err(Refusal::new(RefusalReason::Forbidden, why).into());
     }
     if !is_meant(id) {
-        return Err(Failure::replaced());
+        return Err(HttpFailure::replaced());
     }
     Ok(context.group_for_stream(extensions, action, id)?)
 }
@@ -277,20 +289,20 @@ fn too_slow() -> Refusal {
 
 /// Appends one entry, and returns its position.
 async fn append(
-    group: &Arc<Group>,
+    group: &Arc<RaftGroup>,
     writer: Arc<str>,
     at: Option<u64>,
     payload: Bytes,
-) -> Result<u64, Failure> {
+) -> Result<u64, HttpFailure> {
     let rejected = |why: Refusal| {
         append::refused(group.metrics_label(), &why);
-        Failure::from(why)
+        HttpFailure::from(why)
     };
     let unknown = |why: String| {
         metrics::journal_append_unknown_total
             .series([group.metrics_label()])
             .increment(1);
-        Failure::unknown(why)
+        HttpFailure::unknown(why)
     };
     let mut stream = group.append(writer).map_err(rejected)?.conditional(at);
     let decided = async {
@@ -305,9 +317,9 @@ async fn append(
         loop {
             stream.feed_granted().await;
             match (stream.take().pop(), stream.ended()) {
-                (Some(Outcomes::Committed { first, .. }), _) => return Ok(first),
-                (Some(Outcomes::Rejected { why, .. }), _) => return Err(rejected(why)),
-                (Some(Outcomes::Unknown { why, .. }), _) => return Err(unknown(why)),
+                (Some(OutcomeRun::Committed { first, .. }), _) => return Ok(first),
+                (Some(OutcomeRun::Rejected { why, .. }), _) => return Err(rejected(why)),
+                (Some(OutcomeRun::Unknown { why, .. }), _) => return Err(unknown(why)),
                 // The stream has ended, and owes no outcome. So Raft has never received the entry.
                 (None, Some((why, true))) => return Err(rejected(why.clone())),
                 (None, _) => {}

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use http::{Method, StatusCode};
 
-use super::failure::Failure;
+use super::failure::HttpFailure;
 use crate::journal::ReadFrom;
 
 const OF_POST: &str = "a POST takes `at=POSITION` and `identity=HEX`";
@@ -14,21 +14,21 @@ const OF_GET: &str = "a GET takes `follow`, `limit=COUNT`, `identity=HEX`, and `
                       `start`, `tail`, a time in UTC such as `2026-12-24T14:03:00Z`, or an age such as `2h+ago`";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Query {
-    pub operation: Operation,
+pub(super) struct UrlQuery {
+    pub operation: HttpOperation,
     /// The key of the journal that the client means. Without it, any journal of the name serves.
     pub identity: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Operation {
+pub(super) enum HttpOperation {
     Append { at: Option<u64> },
-    Read(Wanted),
+    Read(WantedEntries),
 }
 
 /// The entries that a GET asks for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct WantedEntries {
     pub from: ReadFrom,
     /// The answer ends after this many entries.
     pub limit: Option<NonZeroUsize>,
@@ -36,12 +36,12 @@ pub(super) struct Wanted {
     pub follows: bool,
 }
 
-impl Query {
+impl UrlQuery {
     /// An age in `from` counts back from `now`.
-    pub fn parse(method: &Method, text: &str, now: SystemTime) -> Result<Query, Failure> {
+    pub fn parse(method: &Method, text: &str, now: SystemTime) -> Result<UrlQuery, HttpFailure> {
         let appends = method == Method::POST;
         if !appends && method != Method::GET {
-            return Err(Failure::invalid(
+            return Err(HttpFailure::invalid(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "use POST to append, and GET to read",
             ));
@@ -71,22 +71,22 @@ impl Query {
             };
             if !is_valid {
                 let known = if appends { OF_POST } else { OF_GET };
-                return Err(Failure::invalid(
+                return Err(HttpFailure::invalid(
                     StatusCode::BAD_REQUEST,
                     format!("`{pair:.40}` is unknown, malformed or repeated: {known}"),
                 ));
             }
         }
         let operation = if appends {
-            Operation::Append { at }
+            HttpOperation::Append { at }
         } else {
-            Operation::Read(Wanted {
+            HttpOperation::Read(WantedEntries {
                 from: from.unwrap_or(ReadFrom::Start),
                 limit,
                 follows,
             })
         };
-        Ok(Query {
+        Ok(UrlQuery {
             operation,
             identity,
         })
@@ -118,15 +118,15 @@ mod tests {
     use super::*;
 
     /// Parses at three hours past the beginning of 1970.
-    fn parse(method: Method, text: &str) -> Option<Query> {
-        Query::parse(&method, text, UNIX_EPOCH + Duration::from_secs(3 * 3600)).ok()
+    fn parse(method: Method, text: &str) -> Option<UrlQuery> {
+        UrlQuery::parse(&method, text, UNIX_EPOCH + Duration::from_secs(3 * 3600)).ok()
     }
 
     #[test]
     fn a_mistyped_parameter_is_refused() {
         assert_eq!(
             parse(Method::POST, "at=7&timeout=30s").unwrap().operation,
-            Operation::Append { at: Some(7) }
+            HttpOperation::Append { at: Some(7) }
         );
         for text in [
             "at",
@@ -171,12 +171,12 @@ mod tests {
             ("1970-01-01T01%3A00%3a00%2B00%3A00", one_hour),
         ] {
             let query = parse(Method::GET, &format!("follow&from={text}&limit=3")).unwrap();
-            let wanted = Wanted {
+            let wanted = WantedEntries {
                 from,
                 limit: NonZeroUsize::new(3),
                 follows: true,
             };
-            assert_eq!(query.operation, Operation::Read(wanted), "{text}");
+            assert_eq!(query.operation, HttpOperation::Read(wanted), "{text}");
         }
     }
 }

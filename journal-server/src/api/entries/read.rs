@@ -18,17 +18,17 @@ use journal_log::LogEntry;
 use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
-use super::failure::Failure;
-use super::query::Wanted;
+use super::failure::HttpFailure;
+use super::query::WantedEntries;
 use super::{ANSWER_TIMEOUT, too_slow};
-use crate::api::clients::{Client, with_charge};
+use crate::api::clients::{ClientAccount, with_charge};
 use crate::api::journal::charged;
-use crate::api::readers::Reader;
-use crate::api::rules::Permission;
+use crate::api::readers::TailReader;
+use crate::api::rules::StreamPermission;
 use crate::api::{ServiceContext, denied};
-use crate::journal::{Group, Leadership, ReadFrom, Run, TailCursor, TailEnd};
+use crate::journal::{CommittedRun, Leadership, RaftGroup, ReadFrom, TailCursor, TailEnd};
 use crate::node::retention::find_time;
-use crate::process::offload::Offload;
+use crate::process::offload::BlockingOffload;
 use crate::raft::ConfirmedTail;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::view::format::write_json_line;
@@ -44,7 +44,7 @@ const LAST_LINE_PAUSE: Duration = Duration::from_millis(50);
 const INLINE_BYTES_MAX: usize = 256 << 10;
 
 struct Reading {
-    group: Arc<Group>,
+    group: Arc<RaftGroup>,
     cursor: TailCursor,
     /// All entries below this position were handed to the transport.
     next: u64,
@@ -52,35 +52,37 @@ struct Reading {
     end: u64,
     /// Number of further entries that the reader's limit allows. It is above 0 until `end`.
     entries_left: usize,
-    permission: Permission,
-    client: Option<Arc<Client>>,
-    reader: Reader,
-    offload: Offload,
+    permission: StreamPermission,
+    client: Option<Arc<ClientAccount>>,
+    reader: TailReader,
+    offload: BlockingOffload,
 }
 
 /// Unless the reader follows, the body ends at the linearizable tail. A limit may end it earlier.
 pub(super) async fn open(
     context: &ServiceContext,
     extensions: &Extensions,
-    group: Arc<Group>,
-    permission: Permission,
-    wanted: Wanted,
-) -> Result<Body, Failure> {
+    group: Arc<RaftGroup>,
+    permission: StreamPermission,
+    wanted: WantedEntries,
+) -> Result<Body, HttpFailure> {
     let found = timeout(ANSWER_TIMEOUT, up_to_tail(context, &group, wanted.from)).await;
     let Range {
         start: from,
         end: tail,
     } = found.map_err(|_| too_slow())??;
-    let client = extensions.get::<Arc<Client>>().cloned();
+    let client = extensions.get::<Arc<ClientAccount>>().cloned();
     let reading = Reading {
         cursor: group.tail(from),
         next: from,
         end: if wanted.follows { u64::MAX } else { tail },
         entries_left: wanted.limit.map_or(usize::MAX, NonZeroUsize::get),
         permission,
-        reader: context
-            .readers
-            .begin(group.id(), client.as_deref().map_or("", Client::name), from),
+        reader: context.readers.begin(
+            group.id(),
+            client.as_deref().map_or("", ClientAccount::name),
+            from,
+        ),
         client,
         offload: context.groups.shared().offload(),
         group,
@@ -95,9 +97,9 @@ pub(super) async fn open(
 /// The positions from `from` up to the linearizable tail.
 async fn up_to_tail(
     context: &ServiceContext,
-    group: &Arc<Group>,
+    group: &Arc<RaftGroup>,
     from: ReadFrom,
-) -> Result<Range<u64>, Failure> {
+) -> Result<Range<u64>, HttpFailure> {
     let ConfirmedTail { start, tail, .. } = group.check_tail().await?;
     let position = match from {
         ReadFrom::Start => start,
@@ -108,13 +110,13 @@ async fn up_to_tail(
             let position = found.map_err(|error| failure_of(TailEnd::Failed(error.to_string())))?;
             // Only an older entry proves that no entry since that time was trimmed.
             if position == start && start > 1 {
-                return Err(Failure::perhaps_trimmed(start));
+                return Err(HttpFailure::perhaps_trimmed(start));
             }
             position
         }
     };
     if position < start {
-        return Err(Failure::trimmed(start));
+        return Err(HttpFailure::trimmed(start));
     }
     if position > tail {
         // Such a reader would skip the next entries without knowing it.
@@ -144,7 +146,7 @@ fn chunks(reading: Reading) -> impl Stream<Item = io::Result<Bytes>> + Send {
 }
 
 impl Reading {
-    async fn chunk(&mut self) -> Result<Bytes, Failure> {
+    async fn chunk(&mut self) -> Result<Bytes, HttpFailure> {
         let is_idle = self.next >= self.group.progress().tail;
         let read = tokio::select! {
             biased;
@@ -192,7 +194,7 @@ fn line_bytes_max(entry: &LogEntry) -> usize {
     6 * (entry.body.len() + entry.stamp.writer().len()) + 128
 }
 
-fn lines_of(run: &Run) -> io::Result<Bytes> {
+fn lines_of(run: &CommittedRun) -> io::Result<Bytes> {
     let mut lines = Vec::new();
     for entry in &run.entries {
         write_json_line(
@@ -211,9 +213,9 @@ fn position_line(to: u64) -> String {
     format!("{{\"to\":{to}}}\n")
 }
 
-fn failure_of(end: TailEnd) -> Failure {
-    Failure::from(match end {
-        TailEnd::Gap { start } => return Failure::trimmed(start),
+fn failure_of(end: TailEnd) -> HttpFailure {
+    HttpFailure::from(match end {
+        TailEnd::Gap { start } => return HttpFailure::trimmed(start),
         TailEnd::Behind { holds_from } => Refusal::new(
             RefusalReason::NotReady,
             format!("this node has no entries below {holds_from}"),
@@ -234,14 +236,14 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
-    use crate::api::caller::Caller;
-    use crate::api::clients::{Budget, one_client};
-    use crate::api::readers::Readers;
-    use crate::api::rules::{Action, Rules};
+    use crate::api::caller::CallerIdentity;
+    use crate::api::clients::{BudgetKind, one_client};
+    use crate::api::readers::TailReaders;
+    use crate::api::rules::{AccessAction, AccessRules};
     use crate::journal::test_group;
 
     /// Follows a journal from its only entry on.
-    async fn follow(payload: Vec<u8>, rules: &Rules, client: &Arc<Client>) -> Reading {
+    async fn follow(payload: Vec<u8>, rules: &AccessRules, client: &Arc<ClientAccount>) -> Reading {
         let (shared, group) = test_group::open().await;
         test_group::append(&group, payload.into()).await;
         let next = group.progress().tail - 1;
@@ -251,21 +253,25 @@ mod tests {
             next,
             end: u64::MAX,
             entries_left: usize::MAX,
-            permission: rules.permit(&Caller::Anonymous, Action::Read, "a").unwrap(),
+            permission: rules
+                .permit(&CallerIdentity::Anonymous, AccessAction::Read, "a")
+                .unwrap(),
             client: Some(client.clone()),
-            reader: Readers::default().begin(1, "", next),
+            reader: TailReaders::default().begin(1, "", next),
             offload: shared.offload(),
         }
     }
 
     #[tokio::test]
     async fn unsent_lines_are_charged_with_their_encoded_size() {
-        let share = Budget::Reads.client_bytes();
+        let share = BudgetKind::Reads.client_bytes();
         let client = one_client();
         let mut chunks = pin!(chunks(
-            follow(vec![0; 50_000], &Rules::open(None), &client).await
+            follow(vec![0; 50_000], &AccessRules::open(None), &client).await
         ));
-        let others = client.try_charge(Budget::Reads, share - 100_000).unwrap();
+        let others = client
+            .try_charge(BudgetKind::Reads, share - 100_000)
+            .unwrap();
         assert!(
             futures::poll!(chunks.next()).is_pending(),
             "the budget covers the payload, but not its line"
@@ -275,23 +281,23 @@ mod tests {
         assert!(unsent.len() > 300_000);
         assert!(
             client
-                .try_charge(Budget::Reads, share - unsent.len())
+                .try_charge(BudgetKind::Reads, share - unsent.len())
                 .is_some()
         );
         assert!(
             client
-                .try_charge(Budget::Reads, share - unsent.len() + 1)
+                .try_charge(BudgetKind::Reads, share - unsent.len() + 1)
                 .is_none()
         );
         drop(unsent);
-        assert!(client.try_charge(Budget::Reads, share).is_some());
+        assert!(client.try_charge(BudgetKind::Reads, share).is_some());
     }
 
     #[tokio::test]
     async fn a_limit_counts_across_runs_and_ends_within_one() {
         let reading = Reading {
             entries_left: 2,
-            ..follow("one".into(), &Rules::open(None), &one_client()).await
+            ..follow("one".into(), &AccessRules::open(None), &one_client()).await
         };
         let group = reading.group.clone();
         let mut chunks = pin!(chunks(reading));
@@ -307,7 +313,7 @@ mod tests {
     #[tokio::test]
     async fn an_idle_reader_gets_its_position_until_its_rule_is_gone() {
         let path = Path::new("rules");
-        let rules = Rules::parse(
+        let rules = AccessRules::parse(
             path,
             "[[rule]]\nwho = ['*']\nmay = ['read']\njournals = ['a']",
             None,

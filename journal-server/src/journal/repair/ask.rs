@@ -7,8 +7,8 @@ use proto::JournalId;
 use proto::peer::FetchRequest;
 use proto::tool::JOURNAL_TOOL;
 
-use crate::journal::Shared;
-use crate::journal::repair::registry::Answer;
+use crate::journal::SharedGroupResources;
+use crate::journal::repair::registry::RepairAnswer;
 use crate::raft::log_entry_in;
 use journal_log::{Hole, LogEntry, LogId, Vote};
 
@@ -18,7 +18,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member that may have the missing entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source {
+pub struct RepairSource {
     pub node: u64,
     pub name: String,
     pub address: String,
@@ -27,14 +27,14 @@ pub struct Source {
 /// A member's answer, or why there is none.
 #[derive(Debug, Clone)]
 pub struct PeerAnswer {
-    pub source: Source,
-    pub state: Result<Answer, String>,
+    pub source: RepairSource,
+    pub state: Result<RepairAnswer, String>,
 }
 
 /// The members to ask. They come from three lists in the node file: the last known members of this
 /// group, those of `system` (the catalogue's group), and the members that the cluster had when this
 /// node formed or joined it.
-pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
+pub fn sources(shared: &SharedGroupResources, group: u64) -> Vec<RepairSource> {
     let file = shared.identity.file();
     let of_group = file.groups.get(&JournalId(group)).into_iter().flatten();
     let of_system = file.groups.get(&JournalId::SYSTEM).into_iter().flatten();
@@ -42,7 +42,7 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     let mut sources = BTreeMap::new();
     for member in of_group.chain(of_system).chain(of_cluster) {
         let node = member.node_id.0;
-        sources.entry(node).or_insert(Source {
+        sources.entry(node).or_insert(RepairSource {
             node,
             name: member.name.clone(),
             address: member.address.clone(),
@@ -55,7 +55,7 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
 /// Moves the members that did not answer to the end of `sources`. Asking such a member may take
 /// seconds, and for the next hole it need not be asked at all if the other members can fill that
 /// hole.
-pub fn move_silent_last(sources: &mut [Source], answers: &[PeerAnswer]) {
+pub fn move_silent_last(sources: &mut [RepairSource], answers: &[PeerAnswer]) {
     sources.sort_by_key(|source| {
         answers
             .iter()
@@ -67,9 +67,9 @@ pub fn move_silent_last(sources: &mut [Source], answers: &[PeerAnswer]) {
 /// passes the entries to `offer`. Returns the first page's answer, because it describes the state
 /// of the member's log.
 pub async fn ask<F>(
-    shared: &Shared,
+    shared: &SharedGroupResources,
     group: u64,
-    source: &Source,
+    source: &RepairSource,
     hole: &Hole,
     mut offer: impl FnMut(Vec<LogEntry>) -> F,
 ) -> PeerAnswer
@@ -77,7 +77,7 @@ where
     F: Future<Output = Result<(), String>>,
 {
     let mut at = hole.first;
-    let mut first: Option<Answer> = None;
+    let mut first: Option<RepairAnswer> = None;
     while at <= hole.last {
         let page = match page(shared, group, source, at, hole.last + 1).await {
             Ok(page) => page,
@@ -118,12 +118,12 @@ where
 }
 
 async fn page(
-    shared: &Shared,
+    shared: &SharedGroupResources,
     group: u64,
-    source: &Source,
+    source: &RepairSource,
     from: u64,
     to: u64,
-) -> Result<Answer, String> {
+) -> Result<RepairAnswer, String> {
     let peer = shared.peers.get(source.node, &source.address);
     let request = peer.stamped(FetchRequest {
         group_id: group,
@@ -147,7 +147,7 @@ async fn page(
     let entries = entries
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| error.to_string())?;
-    Ok(Answer {
+    Ok(RepairAnswer {
         entries,
         vote: reply.vote.map(|v| Vote {
             term: v.term,
@@ -206,7 +206,7 @@ fn is_trimmed_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
 /// lost ones. Waiting does not help then: only this node held the lost entries, so no other node
 /// can ever receive them.
 fn conflicts_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
-    let holds_all = |state: &Answer| {
+    let holds_all = |state: &RepairAnswer| {
         state.first <= hole.first
             && state.last.is_some_and(|last| last.position >= hole.last)
             && state.damaged.is_empty()
@@ -250,15 +250,15 @@ mod tests {
     }
 
     fn answer(name: &str, state: Result<u64, &str>) -> PeerAnswer {
-        let source = Source {
+        let source = RepairSource {
             node: 1,
             name: name.to_owned(),
             address: String::new(),
         };
-        let holding = |first| Answer {
+        let holding = |first| RepairAnswer {
             first,
             last: Some(LogId::new(1, 50)),
-            ..Answer::default()
+            ..RepairAnswer::default()
         };
         PeerAnswer {
             source,
@@ -273,7 +273,7 @@ mod tests {
         let answers = [answer("n1", Err("does not answer")), answer("n2", Ok(1))];
         let mut sources =
             [&answers[0], &answers[1], &answer("n3", Ok(1))].map(|answer| answer.source.clone());
-        let names = |sources: &[Source]| {
+        let names = |sources: &[RepairSource]| {
             sources
                 .iter()
                 .map(|source| source.name.clone())

@@ -67,7 +67,7 @@
 use std::collections::BTreeSet;
 
 use super::ask::PeerAnswer;
-use crate::journal::repair::registry::Answer;
+use crate::journal::repair::registry::RepairAnswer;
 use journal_log::{Hole, LogId, Vote};
 
 /// The facts about this node's lowest hole that decide whether it may be cut.
@@ -86,7 +86,7 @@ pub struct HoleFacts {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decision {
+pub enum CutDecision {
     /// Store this vote, then cut.
     Cut { vote: Vote },
     /// The entry may be committed.
@@ -128,7 +128,7 @@ impl HoleFacts {
     }
 
     /// Applies the rule to the answers of the other members.
-    pub fn rule(&self, answers: &[PeerAnswer]) -> Decision {
+    pub fn rule(&self, answers: &[PeerAnswer]) -> CutDecision {
         let mut without = BTreeSet::new();
         let mut newest: Option<Vote> = None;
         for (node, vote) in self.ruled_out_by(answers) {
@@ -145,13 +145,13 @@ impl HoleFacts {
         match newest {
             // Store the vote as uncommitted (a promise only), because no leader of that term has
             // contacted this node.
-            Some(vote) if all_blocked => Decision::Cut {
+            Some(vote) if all_blocked => CutDecision::Cut {
                 vote: Vote {
                     committed: false,
                     ..vote
                 },
             },
-            _ => Decision::Wait,
+            _ => CutDecision::Wait,
         }
     }
 
@@ -166,7 +166,7 @@ impl HoleFacts {
     }
 
     /// Whether a member's answer proves that its log lacks the entry.
-    fn lacks(&self, state: &Answer) -> bool {
+    fn lacks(&self, state: &RepairAnswer) -> bool {
         if state.last.is_none_or(|last| last.position < self.first) {
             return true;
         }
@@ -187,7 +187,7 @@ impl HoleFacts {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ask::Source;
+    use super::super::ask::RepairSource;
     use super::*;
     use journal_log::{EntryKind, LogEntry};
 
@@ -222,24 +222,24 @@ mod tests {
             )],
             _ => Vec::new(),
         };
-        let source = Source {
+        let source = RepairSource {
             node,
             name: format!("n{node}"),
             address: String::new(),
         };
         PeerAnswer {
             source,
-            state: Ok(Answer {
+            state: Ok(RepairAnswer {
                 entries,
                 vote,
                 last: Some(last),
-                ..Answer::default()
+                ..RepairAnswer::default()
             }),
         }
     }
 
-    fn cut(node: u64, term: u64) -> Decision {
-        Decision::Cut {
+    fn cut(node: u64, term: u64) -> CutDecision {
+        CutDecision::Cut {
             vote: Vote {
                 term,
                 node,
@@ -257,8 +257,11 @@ mod tests {
             case(THREE).rule(&[answer(2, 6, shorter), answer(3, 7, shorter)]),
             cut(3, 7)
         );
-        assert_eq!(case(THREE).rule(&[answer(2, 6, shorter)]), Decision::Wait);
-        assert_eq!(case(THREE).rule(&[]), Decision::Wait);
+        assert_eq!(
+            case(THREE).rule(&[answer(2, 6, shorter)]),
+            CutDecision::Wait
+        );
+        assert_eq!(case(THREE).rule(&[]), CutDecision::Wait);
     }
 
     #[test]
@@ -266,7 +269,7 @@ mod tests {
         let shorter = LogId::new(5, 9);
         assert_eq!(
             case(THREE).rule(&[answer(2, 5, shorter), answer(3, 7, shorter)]),
-            Decision::Wait
+            CutDecision::Wait
         );
     }
 
@@ -283,7 +286,7 @@ mod tests {
         });
         assert_eq!(
             case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
-            Decision::Wait
+            CutDecision::Wait
         );
         assert_eq!(
             case.rule(&[answer(2, 9, shorter), answer(3, 9, shorter)]),
@@ -301,7 +304,7 @@ mod tests {
         );
         assert_eq!(
             case.rule(&[answer(2, 7, shorter), answer(3, 8, shorter)]),
-            Decision::Wait
+            CutDecision::Wait
         );
     }
 
@@ -316,23 +319,25 @@ mod tests {
         let same = LogId::new(5, 20);
         assert_eq!(
             case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, same)]),
-            Decision::Wait
+            CutDecision::Wait
         );
         let mut damaged = answer(3, 6, other);
-        damaged.state = damaged.state.map(|state| Answer {
+        damaged.state = damaged.state.map(|state| RepairAnswer {
             entries: Vec::new(),
             damaged: vec![10],
             ..state
         });
         assert_eq!(
             case(THREE).rule(&[answer(2, 6, shorter), damaged]),
-            Decision::Wait
+            CutDecision::Wait
         );
         let mut trimmed = answer(3, 6, other);
-        trimmed.state = trimmed.state.map(|state| Answer { first: 15, ..state });
+        trimmed.state = trimmed
+            .state
+            .map(|state| RepairAnswer { first: 15, ..state });
         assert_eq!(
             case(THREE).rule(&[answer(2, 6, shorter), trimmed]),
-            Decision::Wait
+            CutDecision::Wait
         );
     }
 
@@ -352,7 +357,7 @@ mod tests {
                 answer(2, 7, LogId::new(5, 9)),
                 answer(3, 7, LogId::new(4, 10))
             ]),
-            Decision::Wait
+            CutDecision::Wait
         );
     }
 
@@ -362,7 +367,7 @@ mod tests {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
         assert_eq!(
             case(joint).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
-            Decision::Wait
+            CutDecision::Wait
         );
         let all = [
             answer(2, 6, shorter),
@@ -377,7 +382,7 @@ mod tests {
     fn half_of_the_voters_cannot_rule_an_entry_out() {
         let four = case(&[&[1, 2, 3, 4]]);
         let answers = [2, 3, 4].map(|node| answer(node, 6, LogId::new(5, 9)));
-        assert_eq!(four.rule(&answers[1..]), Decision::Wait);
+        assert_eq!(four.rule(&answers[1..]), CutDecision::Wait);
         assert_eq!(four.rule(&answers), cut(2, 6));
     }
 
@@ -386,11 +391,11 @@ mod tests {
         let shorter = LogId::new(5, 9);
         assert_eq!(
             case(THREE).rule(&[answer(2, 6, shorter), answer(9, 6, shorter)]),
-            Decision::Wait
+            CutDecision::Wait
         );
         assert_eq!(
             case(&[]).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
-            Decision::Wait
+            CutDecision::Wait
         );
     }
 }

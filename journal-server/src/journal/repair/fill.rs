@@ -13,12 +13,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::ask::{self, Source};
-use crate::journal::Shared;
-use crate::journal::repair::registry::{Holder, Registration};
+use super::ask::{self, RepairSource};
+use crate::journal::SharedGroupResources;
+use crate::journal::repair::registry::{RegisteredLog, RepairRegistration};
 use crate::raft::progress::ProgressTracker;
 use crate::raft::reading::READ_TIMEOUT;
-use crate::raft::{Replica, Role};
+use crate::raft::{RaftReplica, RaftRole};
 use journal_log::{Error, Hole, Log, LogEntry};
 
 /// Interval at which the damaged frames are read from the disk again, in case they have become
@@ -27,19 +27,19 @@ const RECHECK: Duration = Duration::from_secs(3);
 
 /// Fills the holes of one running log.
 pub struct HoleFiller {
-    shared: Arc<Shared>,
+    shared: Arc<SharedGroupResources>,
     group: u64,
     log: Log,
     progress: Arc<ProgressTracker>,
     /// The group's replica. Not set while Raft starts.
-    replica: OnceLock<Arc<Replica>>,
+    replica: OnceLock<Arc<RaftReplica>>,
     /// Set once the damage for which the group was stopped is repaired.
     recovered: AtomicBool,
 }
 
 impl HoleFiller {
     pub fn new(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedGroupResources>,
         group: u64,
         log: Log,
         progress: Arc<ProgressTracker>,
@@ -55,7 +55,7 @@ impl HoleFiller {
     }
 
     /// Sets the replica that is stopped if a hole cannot be filled in time.
-    pub fn set_replica(&self, replica: Arc<Replica>) {
+    pub fn set_replica(&self, replica: Arc<RaftReplica>) {
         // Cannot fail, because the group calls this only once.
         let _ = self.replica.set(replica);
     }
@@ -72,9 +72,9 @@ impl HoleFiller {
         let registration = self
             .shared
             .repairs
-            .register(self.group, Holder::Running(self.log.clone()));
+            .register(self.group, RegisteredLog::Running(self.log.clone()));
         async move {
-            let _: &Registration = &registration;
+            let _: &RepairRegistration = &registration;
             stop.run_until_cancelled(self.keep_filling()).await;
         }
     }
@@ -124,7 +124,7 @@ impl HoleFiller {
                     || self
                         .replica
                         .get()
-                        .is_some_and(|replica| replica.status().role == Role::Stopped);
+                        .is_some_and(|replica| replica.status().role == RaftRole::Stopped);
             }
             if Instant::now() >= deadline && !stopped && self.is_needed() {
                 stopped = true;
@@ -168,7 +168,7 @@ impl HoleFiller {
         let follows = self
             .replica
             .get()
-            .is_some_and(|replica| replica.status().role != Role::Leader);
+            .is_some_and(|replica| replica.status().role != RaftRole::Leader);
         !follows || self.log.holes().iter().any(|hole| hole.last >= start)
     }
 
@@ -213,7 +213,7 @@ impl HoleFiller {
     }
 
     /// Fills a hole from the other members. Returns why it is still open, or None if it is filled.
-    async fn fill(&self, hole: &Hole, sources: &mut [Source]) -> Option<String> {
+    async fn fill(&self, hole: &Hole, sources: &mut [RepairSource]) -> Option<String> {
         let mut answers = Vec::new();
         let mut filled = false;
         for source in sources.iter() {
@@ -252,19 +252,19 @@ impl HoleFiller {
 
     /// The members to ask. Once Raft has started, these are the group's current members. Before
     /// that, they are the members in the node file.
-    fn sources(&self) -> Vec<Source> {
+    fn sources(&self) -> Vec<RepairSource> {
         let nodes = self
             .replica
             .get()
             .map(|replica| replica.status().nodes)
             .unwrap_or_default();
         let own = self.shared.node();
-        let source = |(node, member): (u64, crate::state::Member)| Source {
+        let source = |(node, member): (u64, crate::state::GroupMember)| RepairSource {
             node,
             name: member.name,
             address: member.address,
         };
-        let sources: Vec<Source> = nodes
+        let sources: Vec<RepairSource> = nodes
             .into_iter()
             .filter(|(node, _)| *node != own)
             .map(source)

@@ -22,10 +22,10 @@ mod start;
 
 pub use fill::HoleFiller;
 pub use scrub::scrub;
-pub use scrub_pace::Pace;
+pub use scrub_pace::ScrubPace;
 pub use start::before_start;
 
 use std::sync::Arc;
 
 /// Called with the reason why a group does not run yet.
-pub type OnWait = Arc<dyn Fn(String) + Send + Sync>;
+pub type WaitCallback = Arc<dyn Fn(String) + Send + Sync>;

@@ -1,4 +1,4 @@
-//! [`Repairs`] is the registry of all logs of this node, running or waiting for repair. It answers
+//! [`RepairRegistry`] is the registry of all logs of this node, running or waiting for repair. It answers
 //! the repair requests of peers even while no group runs here, so two nodes that are damaged in
 //! different places can repair each other.
 
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::process::offload::Offload;
+use crate::process::offload::BlockingOffload;
 use journal_log::{DamagedLog, Log, LogEntry, LogId, Vote};
 
 /// A log that waits for its repair. The repair task shares it with the code that answers the repair
@@ -55,30 +55,30 @@ impl LogUnderRepair {
 }
 
 #[derive(Clone)]
-pub(super) enum Holder {
+pub(super) enum RegisteredLog {
     Running(Log),
     Waiting(Arc<LogUnderRepair>),
 }
 
 /// Every log of this node, by group.
 #[derive(Default)]
-pub struct Repairs {
-    holders: Mutex<BTreeMap<u64, (u64, Holder)>>,
+pub struct RepairRegistry {
+    holders: Mutex<BTreeMap<u64, (u64, RegisteredLog)>>,
     registered: AtomicU64,
     /// Number of filled holes, summed over the logs that are closed now.
     past: AtomicU64,
 }
 
 /// Removes a log from the registry when it is dropped.
-pub(super) struct Registration {
-    repairs: Arc<Repairs>,
+pub(super) struct RepairRegistration {
+    repairs: Arc<RepairRegistry>,
     group: u64,
     number: u64,
 }
 
 /// The answer to a peer's repair request: the entries that this node holds in a range of positions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct RepairAnswer {
     pub entries: Vec<LogEntry>,
     /// This node's vote. It is durable before the answer is sent.
     pub vote: Option<Vote>,
@@ -91,11 +91,15 @@ pub struct Answer {
     pub cut: Option<(LogId, u64)>,
 }
 
-impl Repairs {
-    pub(super) fn register(self: &Arc<Self>, group: u64, holder: Holder) -> Registration {
+impl RepairRegistry {
+    pub(super) fn register(
+        self: &Arc<Self>,
+        group: u64,
+        holder: RegisteredLog,
+    ) -> RepairRegistration {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         self.holders.lock().insert(group, (number, holder));
-        Registration {
+        RepairRegistration {
             repairs: self.clone(),
             group,
             number,
@@ -110,12 +114,12 @@ impl Repairs {
     /// missing here, the peer may rely on its absence for as long as this node's vote is unchanged.
     pub async fn answer(
         &self,
-        offload: Offload,
+        offload: BlockingOffload,
         group: u64,
         from: u64,
         to: u64,
         max_bytes: usize,
-    ) -> io::Result<Option<Answer>> {
+    ) -> io::Result<Option<RepairAnswer>> {
         let holder = self
             .holders
             .lock()
@@ -123,13 +127,13 @@ impl Repairs {
             .map(|(_, holder)| holder.clone());
         match holder {
             None => Ok(None),
-            Some(Holder::Waiting(log)) => {
+            Some(RegisteredLog::Waiting(log)) => {
                 let read = move || {
                     Ok(log.try_with(|damaged| answer_waiting(damaged, from, to, max_bytes)))
                 };
                 offload.run(read).await
             }
-            Some(Holder::Running(log)) => {
+            Some(RegisteredLog::Running(log)) => {
                 let reader = log.clone();
                 let answer = offload
                     .run(move || Ok(answer_running(&reader, from, to, max_bytes)))
@@ -161,29 +165,29 @@ impl Repairs {
     }
 }
 
-impl Holder {
+impl RegisteredLog {
     fn repaired(&self) -> u64 {
         match self {
-            Holder::Running(log) => log.repaired(),
-            Holder::Waiting(log) => log.repaired.load(Ordering::Relaxed),
+            RegisteredLog::Running(log) => log.repaired(),
+            RegisteredLog::Waiting(log) => log.repaired.load(Ordering::Relaxed),
         }
     }
 
     fn damaged_segments(&self) -> u64 {
         match self {
-            Holder::Running(log) => log.damaged_segments(),
-            Holder::Waiting(log) => log.damaged_segments.load(Ordering::Relaxed),
+            RegisteredLog::Running(log) => log.damaged_segments(),
+            RegisteredLog::Waiting(log) => log.damaged_segments.load(Ordering::Relaxed),
         }
     }
 }
 
-impl Drop for Registration {
+impl Drop for RepairRegistration {
     fn drop(&mut self) {
         let mut holders = self.repairs.holders.lock();
         let own = holders
             .get(&self.group)
             .is_some_and(|(number, _)| *number == self.number);
-        if own && let Some((_, Holder::Running(log))) = holders.remove(&self.group) {
+        if own && let Some((_, RegisteredLog::Running(log))) = holders.remove(&self.group) {
             self.repairs
                 .past
                 .fetch_add(log.repaired(), Ordering::Relaxed);
@@ -195,7 +199,7 @@ impl Drop for Registration {
 /// answers.
 const DAMAGED_MAX: usize = 4096;
 
-fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
+fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> RepairAnswer {
     // Read the vote first. The vote's term never decreases, so everything that is read afterwards
     // shows the log in that term or a later one.
     let vote = log.vote();
@@ -203,12 +207,12 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
     let last = log.last();
     let mut at = from.max(first);
     let end = to.min(last.map_or(0, |id| id.position + 1));
-    let mut answer = Answer {
+    let mut answer = RepairAnswer {
         vote,
         last,
         first,
         cut: log.purge_mark(),
-        ..Answer::default()
+        ..RepairAnswer::default()
     };
     let mut bytes_left = max_bytes;
     while at < end && bytes_left > 0 && answer.damaged.len() < DAMAGED_MAX {
@@ -234,10 +238,10 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
     answer
 }
 
-fn answer_waiting(damaged: &DamagedLog, from: u64, to: u64, max_bytes: usize) -> Answer {
+fn answer_waiting(damaged: &DamagedLog, from: u64, to: u64, max_bytes: usize) -> RepairAnswer {
     let (entries, bad) = damaged.read(from, to, max_bytes);
     let first = damaged.purged().map_or(0, |mark| mark.position + 1);
-    Answer {
+    RepairAnswer {
         entries,
         vote: damaged.vote(),
         last: damaged.last(),
@@ -284,7 +288,7 @@ mod tests {
             let result = writer.perform(&plan);
             writer.done(plan, result);
         }
-        let positions = |answer: Answer| {
+        let positions = |answer: RepairAnswer| {
             answer
                 .entries
                 .iter()

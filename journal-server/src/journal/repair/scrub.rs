@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::journal::{Pace, Shared};
-use crate::process::offload::Offload;
+use crate::journal::{ScrubPace, SharedGroupResources};
+use crate::process::offload::BlockingOffload;
 use journal_log::{Log, ScrubOutcome, Scrubber};
 
 /// Pause after a disk error.
@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 const REST_MIN: Duration = Duration::from_secs(1);
 
 /// Reads the sealed segments of a log, pass after pass, until `stop`.
-pub async fn scrub(shared: Arc<Shared>, log: Log, stop: CancellationToken) {
+pub async fn scrub(shared: Arc<SharedGroupResources>, log: Log, stop: CancellationToken) {
     if shared.scrub.bytes_per_second == 0 {
         return;
     }
@@ -39,7 +39,12 @@ pub async fn scrub(shared: Arc<Shared>, log: Log, stop: CancellationToken) {
     .await;
 }
 
-async fn pass(pace: &Pace, offload: Offload, journal: &str, mut scrubber: Scrubber) -> Scrubber {
+async fn pass(
+    pace: &ScrubPace,
+    offload: BlockingOffload,
+    journal: &str,
+    mut scrubber: Scrubber,
+) -> Scrubber {
     loop {
         let turn = pace.turn.lock().await;
         let begun = Instant::now();
@@ -115,9 +120,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn all_journals_share_one_scrub_rate() {
         const JOURNALS: u64 = 10;
-        let pace = Pace::new(1 << 20, Duration::ZERO);
+        let pace = ScrubPace::new(1 << 20, Duration::ZERO);
         let begun = Instant::now();
-        let pass = |group| pass(&pace, Offload::Inline, "a", log(group).scrubber());
+        let pass = |group| pass(&pace, BlockingOffload::Inline, "a", log(group).scrubber());
         join_all((1..=JOURNALS).map(pass)).await;
         let took = begun.elapsed();
         assert!(

@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 /// How fast the scrubbers of a node read, and how often each scrubber makes a pass over its whole
 /// journal.
 #[derive(Debug)]
-pub struct Pace {
+pub struct ScrubPace {
     /// Rate limit for all journals together; 0 disables the scrubbers.
     pub(super) bytes_per_second: u64,
     /// Time from the start of one pass to the start of the next.
@@ -17,9 +17,9 @@ pub struct Pace {
     pub(super) turn: Mutex<()>,
 }
 
-impl Pace {
-    pub fn new(bytes_per_second: u64, every: Duration) -> Pace {
-        Pace {
+impl ScrubPace {
+    pub fn new(bytes_per_second: u64, every: Duration) -> ScrubPace {
+        ScrubPace {
             bytes_per_second,
             every,
             turn: Mutex::default(),

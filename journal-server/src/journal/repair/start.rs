@@ -11,11 +11,11 @@ use journal_client::Backoff;
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
-use super::OnWait;
+use super::WaitCallback;
 use super::ask::{self, PeerAnswer};
-use super::cut::{Decision, HoleFacts};
-use crate::journal::Shared;
-use crate::journal::repair::registry::{Holder, LogUnderRepair};
+use super::cut::{CutDecision, HoleFacts};
+use crate::journal::SharedGroupResources;
+use crate::journal::repair::registry::{LogUnderRepair, RegisteredLog};
 use crate::raft;
 use journal_log::{DamagedLog, Error, Hole, LogEntry, OpenedLog};
 
@@ -29,14 +29,16 @@ const STEP_BYTES: usize = 4 << 20;
 /// Repairs the log, and opens it again once nothing is missing. Fails only if the disk fails or
 /// `give_up` is cancelled.
 pub async fn before_start(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedGroupResources>,
     group: u64,
     damaged: DamagedLog,
     give_up: &CancellationToken,
-    on_wait: &OnWait,
+    on_wait: &WaitCallback,
 ) -> anyhow::Result<OpenedLog> {
     let log = LogUnderRepair::new(damaged);
-    let _registration = shared.repairs.register(group, Holder::Waiting(log.clone()));
+    let _registration = shared
+        .repairs
+        .register(group, RegisteredLog::Waiting(log.clone()));
     let mut backoff = Backoff::RESTART.up_to(PAUSE_MAX);
     let mut voters = Voters::default();
     loop {
@@ -84,7 +86,7 @@ type Voters = Option<(u64, Vec<BTreeSet<u64>>)>;
 
 /// Asks all members once for all missing entries.
 async fn round(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedGroupResources>,
     group: u64,
     log: &Arc<LogUnderRepair>,
     voters: &mut Voters,
@@ -135,7 +137,7 @@ async fn round(
 }
 
 async fn fill(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedGroupResources>,
     log: Arc<LogUnderRepair>,
     entries: Vec<LogEntry>,
 ) -> Result<(), String> {
@@ -154,7 +156,7 @@ async fn fill(
 
 /// Cuts the log at the lowest hole, if the entries from there on cannot have been committed.
 async fn cut(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedGroupResources>,
     log: &Arc<LogUnderRepair>,
     hole: Hole,
     answers: &[PeerAnswer],
@@ -197,7 +199,7 @@ async fn cut(
         .as_ref()
         .map(|(_, voters)| voters.clone())
         .unwrap_or_default();
-    let Decision::Cut { vote: newer } = facts.rule(answers) else {
+    let CutDecision::Cut { vote: newer } = facts.rule(answers) else {
         return Ok(false);
     };
     let log = log.clone();
@@ -231,7 +233,7 @@ async fn cut(
 /// Reads the state of the damaged log. This runs as offloaded work, because another thread may hold
 /// the lock while it reads entries for a peer.
 async fn inspect<T: Send + 'static>(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedGroupResources>,
     log: &Arc<LogUnderRepair>,
     inspect: impl FnOnce(&DamagedLog) -> T + Send + 'static,
 ) -> io::Result<T> {

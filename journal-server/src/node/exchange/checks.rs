@@ -27,7 +27,7 @@ const FIT_MISSES_ONE_IN: usize = 12;
 const BACKOFF_MAX: u32 = 60;
 
 #[derive(Debug)]
-pub struct Checks {
+pub struct FailureDetector {
     /// Twice the setting `replace-after`.
     window: Duration,
     reports: BTreeMap<u64, Report>,
@@ -57,10 +57,10 @@ impl Results {
     }
 }
 
-impl Checks {
-    pub fn new(replace_after: Duration) -> Checks {
+impl FailureDetector {
+    pub fn new(replace_after: Duration) -> FailureDetector {
         let window = 2 * replace_after;
-        Checks {
+        FailureDetector {
             window,
             reports: BTreeMap::new(),
             members: BTreeMap::new(),

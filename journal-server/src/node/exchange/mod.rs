@@ -18,20 +18,20 @@ use futures::future::{join, join_all};
 use proto::{NodeId, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use self::checks::Checks;
+use self::checks::FailureDetector;
 use self::checks::INTERVAL;
-use self::rules::Answers;
+use self::rules::ProbeAnswers;
 use crate::journal::Leadership;
-use crate::node::Node;
-use crate::node::catalogue::Groups;
+use crate::node::LocalNode;
+use crate::node::catalogue::RaftGroups;
 use crate::refusal::RefusalReason;
-use crate::state::{Catalogue, Command, ExchangeStep, Member, MemberChange};
+use crate::state::{Catalogue, ControlCommand, ExchangeStep, GroupMember, MemberChange};
 
 /// Longest time for one step, with its probes. A step that is given up is decided again.
 const STEP_MAX: Duration = Duration::from_secs(10);
 
 /// Runs until the node stops.
-pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
+pub async fn run(node: Arc<LocalNode>, groups: Arc<RaftGroups>) {
     let check = async {
         let mut ticks = interval(INTERVAL);
         // Missed checks are not made up for, because a process that was paused has observed
@@ -66,7 +66,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
         .await;
 }
 
-async fn step(node: &Node, groups: &Groups) -> anyhow::Result<()> {
+async fn step(node: &LocalNode, groups: &RaftGroups) -> anyhow::Result<()> {
     let answers = probe(node, groups).await;
     let time_ms = groups.shared().env.wall_clock.now_ms();
     let command = groups.with_catalogue(|catalogue| {
@@ -81,7 +81,7 @@ async fn step(node: &Node, groups: &Groups) -> anyhow::Result<()> {
     let Some(command) = command else {
         return Ok(());
     };
-    if let Command::AutomaticChange {
+    if let ControlCommand::AutomaticChange {
         change: MemberChange::AddLearner { node: id, member },
         ..
     } = &command
@@ -89,7 +89,7 @@ async fn step(node: &Node, groups: &Groups) -> anyhow::Result<()> {
         admit(node, groups, *id, member).await?;
     }
     groups.system().command(&command).await?;
-    if let Command::AutomaticChange { step, .. } = command {
+    if let ControlCommand::AutomaticChange { step, .. } = command {
         tracing::warn!(trouble = %Trouble::NODE_REPLACED, step = step.text, "exchange step taken");
     }
     Ok(())
@@ -99,14 +99,14 @@ async fn step(node: &Node, groups: &Groups) -> anyhow::Result<()> {
 /// member that answers.
 fn decide(
     catalogue: &Catalogue,
-    checks: &Checks,
-    answers: &Answers,
+    checks: &FailureDetector,
+    answers: &ProbeAnswers,
     now: Instant,
     time_ms: u64,
-) -> Option<Command> {
+) -> Option<ControlCommand> {
     let new_zone = catalogue.members.iter().find_map(|(node, record)| {
         let zone = checks.zone_of(*node).filter(|zone| *zone != record.zone)?;
-        Some(Command::SetZone {
+        Some(ControlCommand::SetZone {
             node: *node,
             zone: zone.to_owned(),
         })
@@ -117,7 +117,7 @@ fn decide(
             time_ms,
             text: describe(catalogue, &change),
         };
-        Some(Command::AutomaticChange {
+        Some(ControlCommand::AutomaticChange {
             change,
             after: catalogue.changed_at,
             step,
@@ -143,7 +143,7 @@ fn describe(catalogue: &Catalogue, change: &MemberChange) -> String {
         }
         MemberChange::AddLearner {
             node,
-            member: Member { name, address, .. },
+            member: GroupMember { name, address, .. },
         } => {
             format!(
                 "admit: {name} ({}) answers at {address} and becomes a spare",
@@ -159,7 +159,7 @@ fn describe(catalogue: &Catalogue, change: &MemberChange) -> String {
 
 /// Asks which nodes run at the addresses of the silent and failed members. Nodes of another cluster
 /// are left out.
-async fn probe(node: &Node, groups: &Groups) -> Answers {
+async fn probe(node: &LocalNode, groups: &RaftGroups) -> ProbeAnswers {
     let addresses: BTreeSet<String> = groups.with_catalogue(|catalogue| {
         let checks = node.checks.lock();
         rules::suspects(catalogue, &checks)
@@ -176,7 +176,7 @@ async fn probe(node: &Node, groups: &Groups) -> Answers {
                 .ok()
                 .filter(|it| it.cluster.is_none() || it.cluster == ours)?;
             Some((
-                Member {
+                GroupMember {
                     name: answer.name,
                     address,
                     kind: answer.kind,
@@ -188,7 +188,12 @@ async fn probe(node: &Node, groups: &Groups) -> Answers {
 }
 
 /// Makes the node `id` join this cluster.
-async fn admit(node: &Node, groups: &Groups, id: u64, member: &Member) -> anyhow::Result<()> {
+async fn admit(
+    node: &LocalNode,
+    groups: &RaftGroups,
+    id: u64,
+    member: &GroupMember,
+) -> anyhow::Result<()> {
     // Confirm the leadership first, because a node that has accepted the offer cannot join another
     // cluster.
     groups.caught_up().await?;

@@ -26,20 +26,20 @@ use std::collections::BTreeMap;
 use proto::NodeKind;
 use tokio::time::Instant;
 
-use super::checks::Checks;
-use crate::state::{Catalogue, Member, MemberChange, MemberRecord};
+use super::checks::FailureDetector;
+use crate::state::{Catalogue, GroupMember, MemberChange, MemberRecord};
 
 /// The ids of the nodes that answered a probe, by their name, their kind and the address that was
 /// probed.
-pub type Answers = BTreeMap<Member, u64>;
+pub type ProbeAnswers = BTreeMap<GroupMember, u64>;
 
 /// The members that are gone, each with the id of the node that answers in its place.
 type Gone<'a> = BTreeMap<u64, (&'a MemberRecord, u64)>;
 
 pub fn next_change(
     catalogue: &Catalogue,
-    checks: &Checks,
-    answers: &Answers,
+    checks: &FailureDetector,
+    answers: &ProbeAnswers,
     now: Instant,
 ) -> Option<MemberChange> {
     // The usual case costs nothing more.
@@ -106,7 +106,7 @@ fn separate(catalogue: &Catalogue) -> impl Iterator<Item = (u64, &MemberRecord)>
 /// The members whose addresses are probed.
 pub fn suspects<'a>(
     catalogue: &'a Catalogue,
-    checks: &'a Checks,
+    checks: &'a FailureDetector,
 ) -> impl Iterator<Item = (u64, &'a MemberRecord)> {
     separate(catalogue).filter(move |(node, _)| checks.is_silent(*node) || checks.has_failed(*node))
 }
@@ -164,7 +164,7 @@ fn remove(catalogue: &Catalogue, gone: &Gone<'_>) -> Option<MemberChange> {
 /// members.
 fn admit(
     catalogue: &Catalogue,
-    checks: &Checks,
+    checks: &FailureDetector,
     gone: &Gone<'_>,
     now: Instant,
 ) -> Option<MemberChange> {

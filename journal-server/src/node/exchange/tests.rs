@@ -9,15 +9,15 @@ use proto::peer::NodeHealth;
 
 use super::*;
 use crate::state::{
-    Checkpoint, GroupState, GroupView, JournalRecord, MemberRecord, MemberStep, Outcome,
-    Registered, next_step,
+    CatalogueCheckpoint, CommandOutcome, GroupState, GroupView, JournalRecord, MemberRecord,
+    MemberStep, RegisteredCheckpoint, next_step,
 };
 
 const DEFAULT: Duration = Duration::from_secs(30);
 
 /// A machine keeps its name and address. A new disk gives it a new node id.
 struct Machine {
-    member: Member,
+    member: GroupMember,
     zone: String,
     node: u64,
     runs: bool,
@@ -30,7 +30,7 @@ struct World {
     machines: Vec<Machine>,
     catalogue: Catalogue,
     group: GroupView,
-    checks: Checks,
+    checks: FailureDetector,
     now: Instant,
     position: u64,
     voters: usize,
@@ -43,7 +43,7 @@ impl World {
     /// have run for a window.
     fn new(zones: &str, voters: usize, replace_after: Duration) -> World {
         let machine = |(node, zone): (u64, char)| Machine {
-            member: Member::separate(format!("n{node}"), format!("h{node}:1")),
+            member: GroupMember::separate(format!("n{node}"), format!("h{node}:1")),
             zone: zone.to_string().replace('-', ""),
             node,
             runs: true,
@@ -68,7 +68,7 @@ impl World {
                 ..GroupView::default()
             },
             machines,
-            checks: Checks::new(replace_after),
+            checks: FailureDetector::new(replace_after),
             now: Instant::now(),
             position: 100,
             voters,
@@ -78,12 +78,12 @@ impl World {
         world
     }
 
-    fn apply(&mut self, command: &Command) {
+    fn apply(&mut self, command: &ControlCommand) {
         self.position += 1;
         let mut state = GroupState::Catalogue(std::mem::take(&mut self.catalogue));
         let outcome = state.apply(self.position, command);
         assert!(
-            !matches!(outcome, Outcome::Refused(_)),
+            !matches!(outcome, CommandOutcome::Refused(_)),
             "{command:?}: {outcome:?}"
         );
         let GroupState::Catalogue(catalogue) = state else {
@@ -120,7 +120,7 @@ impl World {
     fn tick(&mut self) {
         self.now += INTERVAL;
         self.reconcile();
-        let mut answers = Answers::new();
+        let mut answers = ProbeAnswers::new();
         for Machine {
             member,
             zone,
@@ -149,7 +149,7 @@ impl World {
         };
         let majority_before = self.zone_with_majority();
         self.apply(&command);
-        let Command::AutomaticChange { change, step, .. } = command else {
+        let ControlCommand::AutomaticChange { change, step, .. } = command else {
             return;
         };
         self.steps
@@ -191,7 +191,7 @@ impl World {
             }
         }
         if let Some(change_id) = self.catalogue.change.as_ref().map(|change| change.id) {
-            self.apply(&Command::ChangeReconciled {
+            self.apply(&ControlCommand::ChangeReconciled {
                 change_id,
                 group_id: 0,
             });
@@ -226,7 +226,7 @@ impl World {
 
     /// Checks that every machine is one member, and that no change is pending.
     fn assert_whole(&self) {
-        let nodes: BTreeMap<u64, Member> = self
+        let nodes: BTreeMap<u64, GroupMember> = self
             .machines
             .iter()
             .map(|it| (it.node, it.member.clone()))
@@ -316,7 +316,7 @@ fn a_leader_that_restarts_or_pauses_accuses_no_member() {
     world.run(600);
     assert_eq!(world.words(), [""; 0]);
     world.machines[1].runs = false;
-    world.checks = Checks::new(DEFAULT);
+    world.checks = FailureDetector::new(DEFAULT);
     assert_eq!(world.next(), ("exchange".into(), 55));
 }
 
@@ -349,7 +349,7 @@ fn no_zone_gains_a_majority() {
 #[test]
 fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
     let mut world = World::new("-----", 3, DEFAULT);
-    let registered = Some(Registered {
+    let registered = Some(RegisteredCheckpoint {
         position: 1,
         end: 2,
         bytes: 3,
@@ -357,7 +357,7 @@ fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
         time_ms: 0,
     });
     let checkpoint = |registered| {
-        let checkpoint = Some(Checkpoint {
+        let checkpoint = Some(CatalogueCheckpoint {
             bytes_max: 9,
             begun_ms: 0,
             registered,
@@ -380,7 +380,7 @@ fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
         .iter_mut()
         .for_each(|machine| machine.checkpoints_held = vec![7]);
     world.machines[4].checkpoints_held = vec![6];
-    world.apply(&Command::Quarantine { node: 3 });
+    world.apply(&ControlCommand::Quarantine { node: 3 });
     world.machines[1].runs = false;
     world.run(300);
     assert_eq!(world.words(), [""; 0]);
@@ -411,7 +411,7 @@ fn a_wiped_voter_is_taken_in_however_long_it_catches_up() {
 fn successors_vote_at_once_one_after_the_other() {
     for zones in ["abc", "abca"] {
         let mut world = World::new(zones, 3, DEFAULT);
-        world.checks = Checks::new(DEFAULT);
+        world.checks = FailureDetector::new(DEFAULT);
         for machine in 0..3 {
             world.wipe(machine);
             world.run(5);
@@ -533,7 +533,7 @@ fn a_change_of_an_operator_blocks_all_steps() {
     let mut world = World::new("-----", 3, DEFAULT);
     (world.machines[1].runs, world.machines[3].runs) = (false, false);
     let member = world.machines[3].member.clone();
-    world.apply(&Command::ChangeMembers(MemberChange::Replace {
+    world.apply(&ControlCommand::ChangeMembers(MemberChange::Replace {
         old: 1,
         new: 3,
         member,

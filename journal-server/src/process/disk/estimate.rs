@@ -10,7 +10,7 @@
 /// A measured number of bytes, and the value that [`SpaceEstimate::taken`] had before the
 /// measurement began.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Measured {
+pub struct MeasuredSpace {
     pub bytes: u64,
     pub taken: u64,
 }
@@ -20,9 +20,9 @@ pub struct SpaceEstimate {
     /// Bytes of all entries that the node has taken since it started, as a leader or as a follower.
     pub taken: u64,
     /// The free space of the file system.
-    pub free: Measured,
+    pub free: MeasuredSpace,
     /// The space that the journals hold, which counts against the quota.
-    pub journals: Measured,
+    pub journals: MeasuredSpace,
 }
 
 impl SpaceEstimate {
@@ -42,8 +42,8 @@ impl SpaceEstimate {
 mod tests {
     use super::*;
 
-    fn measured(bytes: u64, taken: u64) -> Measured {
-        Measured { bytes, taken }
+    fn measured(bytes: u64, taken: u64) -> MeasuredSpace {
+        MeasuredSpace { bytes, taken }
     }
 
     #[test]

@@ -17,8 +17,8 @@ use journal_log::disk::{DiskSpace, Fs};
 use journal_log::{PurgedSegments, SegmentFile};
 use proto::NodeKind;
 
-use crate::process::env::{Env, WallClock};
-use crate::state::Registered;
+use crate::process::env::{NodeEnv, WallClock};
+use crate::state::RegisteredCheckpoint;
 
 /// The history takes at most this many bytes on any disk, which bounds the number of its files.
 const BYTES_MAX: u64 = 64 << 30;
@@ -53,28 +53,28 @@ pub fn spare_bytes(space: DiskSpace, needed_bytes: u64, quota_left: Option<u64>)
 
 /// What the history may take of the disk. The default is nothing.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Limit {
+pub struct HistoryLimit {
     /// Beyond this size, the oldest files are deleted.
     bytes: u64,
     pub takes_new_files: bool,
 }
 
-impl Limit {
+impl HistoryLimit {
     /// The history gets only half of the spare space. The other half takes what is written until
     /// the next sample.
     ///
     /// A member stops taking files long before it deletes any for lack of space. Otherwise
     /// kubeadm's `cp -r` would lower the limit, and then fail at the files that it has displaced.
-    pub fn of(kind: NodeKind, spare_bytes: u64, journal_bytes: u64) -> Limit {
+    pub fn of(kind: NodeKind, spare_bytes: u64, journal_bytes: u64) -> HistoryLimit {
         let half = spare_bytes / 2;
         match kind {
-            NodeKind::Separate => Limit {
+            NodeKind::Separate => HistoryLimit {
                 bytes: half.min(BYTES_MAX),
                 takes_new_files: half > 0,
             },
             NodeKind::Managed => {
                 let node_bytes = MEMBER_BYTES_MAX.saturating_add(journal_bytes);
-                Limit {
+                HistoryLimit {
                     bytes: half.min(MEMBER_BYTES_MAX),
                     takes_new_files: spare_bytes / AMPLE_FACTOR >= node_bytes,
                 }
@@ -85,7 +85,7 @@ impl Limit {
 
 /// One file of the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct HistoryFile {
     /// The id of the node that has kept it. Another node of this directory cannot read it.
     node: u64,
     journal: u64,
@@ -93,11 +93,11 @@ pub struct Kept {
     kept_ms: u64,
     /// The id and the record of the checkpoint whose pieces it holds. `None` if it holds entries of
     /// the journal itself.
-    pub checkpoint: Option<(u64, Registered)>,
+    pub checkpoint: Option<(u64, RegisteredCheckpoint)>,
     pub segment: SegmentFile,
 }
 
-impl Kept {
+impl HistoryFile {
     /// The size of the file, without the zeros of a segment that was ended early.
     pub fn bytes(&self) -> u64 {
         self.segment.frames_end
@@ -129,7 +129,7 @@ impl Kept {
     }
 
     /// `None` for a name that no node has made.
-    fn at(path: PathBuf) -> Option<Kept> {
+    fn at(path: PathBuf) -> Option<HistoryFile> {
         let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?;
         let numbers = name.split('-').map(|it| u64::from_str_radix(it, 16).ok());
         let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
@@ -139,7 +139,7 @@ impl Kept {
             [] => None,
             [id, position, end, bytes, time_ms, high, low] => {
                 let hash = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-                let registered = Registered {
+                let registered = RegisteredCheckpoint {
                     position,
                     end,
                     bytes,
@@ -150,7 +150,7 @@ impl Kept {
             }
             _ => return None,
         };
-        Some(Kept {
+        Some(HistoryFile {
             node,
             journal,
             kept_ms,
@@ -165,8 +165,8 @@ impl Kept {
 }
 
 /// The total size of these files.
-pub fn bytes_of<'a>(files: impl IntoIterator<Item = &'a Kept>) -> u64 {
-    let sizes = files.into_iter().map(Kept::bytes);
+pub fn bytes_of<'a>(files: impl IntoIterator<Item = &'a HistoryFile>) -> u64 {
+    let sizes = files.into_iter().map(HistoryFile::bytes);
     sizes.fold(0, u64::saturating_add)
 }
 
@@ -187,7 +187,7 @@ pub struct HistoryFiles {
 }
 
 impl HistoryFiles {
-    pub fn new(env: &Env, data_dir: &Path, node: u64, age: Duration) -> Arc<HistoryFiles> {
+    pub fn new(env: &NodeEnv, data_dir: &Path, node: u64, age: Duration) -> Arc<HistoryFiles> {
         Arc::new(HistoryFiles {
             fs: env.fs.clone(),
             clock: env.wall_clock.clone(),
@@ -224,11 +224,16 @@ impl HistoryFiles {
 
     /// Moves a segment of a journal, or of one of its checkpoints, into the history if there is
     /// room.
-    pub fn keep(&self, journal: u64, checkpoint: Option<(u64, Registered)>, segment: &SegmentFile) {
+    pub fn keep(
+        &self,
+        journal: u64,
+        checkpoint: Option<(u64, RegisteredCheckpoint)>,
+        segment: &SegmentFile,
+    ) {
         if !self.has_room() {
             return;
         }
-        let kept = Kept {
+        let kept = HistoryFile {
             node: self.node,
             journal,
             kept_ms: self.clock.now_ms(),
@@ -249,7 +254,7 @@ impl HistoryFiles {
     }
 
     /// The files of a journal, oldest first.
-    pub fn of_journal(&self, journal: u64) -> Vec<Kept> {
+    pub fn of_journal(&self, journal: u64) -> Vec<HistoryFile> {
         let mut files = self.list();
         files.retain(|file| self.is_on() && file.node == self.node && file.journal == journal);
         files
@@ -263,18 +268,18 @@ impl HistoryFiles {
     /// Deletes the files that are too old, or that exceed the limit. `limit_for` gets the present
     /// size of the history, and returns the limit. Returns the bytes that may count as free:
     /// those that are freed, and those that can be freed at any time.
-    pub fn prune(&self, limit_for: impl FnOnce(u64) -> Limit) -> u64 {
+    pub fn prune(&self, limit_for: impl FnOnce(u64) -> HistoryLimit) -> u64 {
         let files = self.list();
         let held_bytes = bytes_of(&files);
         let limit = if self.is_on() {
             limit_for(held_bytes)
         } else {
-            Limit::default()
+            HistoryLimit::default()
         };
         self.has_room
             .store(limit.takes_new_files, Ordering::Relaxed);
         self.limit_bytes.store(limit.bytes, Ordering::Relaxed);
-        let (own, mut unwanted): (Vec<Kept>, Vec<Kept>) =
+        let (own, mut unwanted): (Vec<HistoryFile>, Vec<HistoryFile>) =
             files.into_iter().partition(|file| file.node == self.node);
         let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
         let old_below_ms = self.clock.now_ms().saturating_sub(age_ms);
@@ -287,15 +292,15 @@ impl HistoryFiles {
     }
 
     /// All files, by journal, and oldest first.
-    fn list(&self) -> Vec<Kept> {
+    fn list(&self) -> Vec<HistoryFile> {
         let paths = self.note(self.fs.list(&self.dir)).unwrap_or_default();
-        let mut files: Vec<Kept> = paths.into_iter().filter_map(Kept::at).collect();
+        let mut files: Vec<HistoryFile> = paths.into_iter().filter_map(HistoryFile::at).collect();
         files.sort_by_key(|file| (file.journal, file.rank()));
         files
     }
 
     /// Returns whether all these files are gone.
-    fn delete(&self, files: &[Kept]) -> bool {
+    fn delete(&self, files: &[HistoryFile]) -> bool {
         let mut are_gone = true;
         for file in files {
             match self.fs.unlink(&file.segment.path) {
@@ -336,9 +341,9 @@ impl PurgedSegments for Taker {
 
 /// The files to delete. Beyond `bytes_max`, the journal with the largest history loses its oldest
 /// file, so that a busy journal does not displace the history of a quiet one.
-fn surplus(files: &[Kept], old_below_ms: u64, bytes_max: u64) -> Vec<Kept> {
+fn surplus(files: &[HistoryFile], old_below_ms: u64, bytes_max: u64) -> Vec<HistoryFile> {
     let mut surplus = Vec::new();
-    let mut journals: Vec<(u64, &[Kept])> = Vec::new();
+    let mut journals: Vec<(u64, &[HistoryFile])> = Vec::new();
     for journal in files.chunk_by(|one, next| one.journal == next.journal) {
         let (expired, rest) = journal.split_at(expired_count(journal, old_below_ms));
         surplus.extend_from_slice(expired);
@@ -359,12 +364,12 @@ fn surplus(files: &[Kept], old_below_ms: u64, bytes_max: u64) -> Vec<Kept> {
 
 /// The number of a journal's oldest files that no recent moment needs. A replay of such a moment
 /// begins at a checkpoint before it, so the newest old checkpoint stays, with all that follows.
-fn expired_count(files: &[Kept], old_below_ms: u64) -> usize {
-    let is_old = |file: &Kept| file.kept_ms < old_below_ms;
+fn expired_count(files: &[HistoryFile], old_below_ms: u64) -> usize {
+    let is_old = |file: &HistoryFile| file.kept_ms < old_below_ms;
     if files.iter().all(is_old) {
         return files.len();
     }
-    let is_old_checkpoint = |file: &&Kept| file.checkpoint.is_some() && is_old(file);
+    let is_old_checkpoint = |file: &&HistoryFile| file.checkpoint.is_some() && is_old(file);
     let base = files.iter().rfind(is_old_checkpoint);
     base.map_or(0, |base| {
         files.partition_point(|file| file.rank() < base.rank())
@@ -380,8 +385,8 @@ pub(crate) mod tests {
     pub const FILE_BYTES: u64 = 1 << 20;
 
     /// A file with ten entries of journal 1, which was kept at the time `from + 10`.
-    pub fn entries(from: u64) -> Kept {
-        Kept {
+    pub fn entries(from: u64) -> HistoryFile {
+        HistoryFile {
             node: 1,
             journal: 1,
             kept_ms: from + 10,
@@ -396,15 +401,15 @@ pub(crate) mod tests {
 
     /// A file with all pieces of a checkpoint, which was registered and kept at the time
     /// `position`.
-    pub fn checkpoint(position: u64) -> Kept {
-        let registered = Registered {
+    pub fn checkpoint(position: u64) -> HistoryFile {
+        let registered = RegisteredCheckpoint {
             position,
             end: 10,
             bytes: FILE_BYTES,
             hash: (u128::MAX - u128::from(position)).to_be_bytes(),
             time_ms: position,
         };
-        Kept {
+        HistoryFile {
             kept_ms: position,
             checkpoint: Some((position, registered)),
             ..entries(0)
@@ -428,7 +433,7 @@ pub(crate) mod tests {
     fn a_name_says_all_that_is_known_of_its_file() {
         for mut file in [entries(20), checkpoint(25)] {
             file.segment.path = Path::new("/data/history").join(file.name());
-            assert_eq!(Kept::at(file.segment.path.clone()), Some(file));
+            assert_eq!(HistoryFile::at(file.segment.path.clone()), Some(file));
         }
         for name in [
             "notes.txt",
@@ -436,7 +441,7 @@ pub(crate) mod tests {
             "1-2-3-4-5-6-7.old",
             "1-2-3-4-5-x.old",
         ] {
-            assert_eq!(Kept::at(name.into()), None, "{name}");
+            assert_eq!(HistoryFile::at(name.into()), None, "{name}");
         }
     }
 
@@ -458,7 +463,7 @@ pub(crate) mod tests {
 
     #[test]
     fn the_largest_history_gives_up_its_oldest_files() {
-        let quiet = Kept {
+        let quiet = HistoryFile {
             journal: 2,
             ..entries(0)
         };
@@ -490,20 +495,20 @@ pub(crate) mod tests {
             };
             let quota_left = quota_left.map(|left: u64| left * GIB);
             let spare = spare_bytes(space, needed * GIB, quota_left);
-            let limit = Limit::of(NodeKind::Separate, spare, 0);
+            let limit = HistoryLimit::of(NodeKind::Separate, spare, 0);
             assert_eq!(limit.bytes, expected * GIB);
         }
     }
 
     #[test]
     fn files_go_with_their_journal_their_node_or_the_setting() {
-        let env = Env::production(FaultDisk::new(1).mount());
+        let env = NodeEnv::production(FaultDisk::new(1).mount());
         let open = |node: u64, seconds: u64| {
             HistoryFiles::new(&env, Path::new("/data"), node, Duration::from_secs(seconds))
         };
         let files = open(1, 86_400);
         let count_after = |pruning: &HistoryFiles| {
-            pruning.prune(|_| Limit::of(NodeKind::Separate, u64::MAX, 0));
+            pruning.prune(|_| HistoryLimit::of(NodeKind::Separate, u64::MAX, 0));
             files.list().len()
         };
         offer(&*env.fs, &files, 1, 0);

@@ -1,11 +1,11 @@
 //! The disk under a node: its free space, and its health, which is judged by the latency of its
 //! syncs.
 //!
-//! [`Disk`] is the one handle for space and health. A leader consults it before admitting an entry,
+//! [`NodeDisk`] is the one handle for space and health. A leader consults it before admitting an entry,
 //! and a follower before accepting an entry. The logs' writers report every sync to it. The
 //! decision logic is in `space_level` and `slow`. This file takes the samples, publishes the
 //! results and updates the metrics. It does not move leaderships away from a slow disk. The
-//! maintenance loop, which watches [`Disk::transfers`], does that.
+//! maintenance loop, which watches [`NodeDisk::transfers`], does that.
 //!
 //! The free space includes the space of the [`history`], and each sample first deletes the history
 //! that the disk has no room for. So the space level is what it would be without history.
@@ -31,13 +31,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::process::env::Env;
+use crate::process::env::NodeEnv;
 use crate::process::fatal::{ExitReason, FatalError};
-use crate::process::health::Check;
-use crate::process::latencies::{Latencies, RecentLatencies};
+use crate::process::health::HealthCheck;
+use crate::process::latencies::{LatencySummary, RecentLatencies};
 use crate::process::metrics::{self, Gauge};
 pub use checkpoint_space::CheckpointSizes;
-use estimate::{Measured, SpaceEstimate};
+use estimate::{MeasuredSpace, SpaceEstimate};
 use history::HistoryFiles;
 use journal_log::disk::{DiskSpace, Fs};
 pub use slow::{DiskAction, DiskHealth, LatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
@@ -67,7 +67,7 @@ pub enum DiskError {
 
 /// The node's disk. Clones share its state.
 #[derive(Debug, Clone)]
-pub struct Disk(Arc<Inner>);
+pub struct NodeDisk(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
@@ -84,7 +84,7 @@ struct Inner {
     estimate: Mutex<SpaceEstimate>,
     /// Bytes that ordinary entries must now leave free for checkpoints.
     kept_free: AtomicU64,
-    /// The amount that [`Disk::keep_free_for`] computed last. It may exceed `kept_free`, because an
+    /// The amount that [`NodeDisk::keep_free_for`] computed last. It may exceed `kept_free`, because an
     /// increase takes effect one call later.
     kept_free_next: AtomicU64,
     health: AtomicU8,
@@ -102,20 +102,20 @@ struct Syncs {
     recent: RecentLatencies,
 }
 
-impl Disk {
+impl NodeDisk {
     /// Creates the handle, and takes the first sample of the free space. Blocks on the file system.
     pub fn open(
         fs: Arc<dyn Fs>,
         config: &Config,
         history: Arc<HistoryFiles>,
-    ) -> Result<Disk, DiskError> {
+    ) -> Result<NodeDisk, DiskError> {
         let dir = config.data_dir.clone();
         let space = fs
             .space(&dir)
             .map_err(|error| DiskError::Unreadable(dir.clone(), error))?;
         let thresholds = SpaceThresholds::of(config.space_low, space.total_bytes)
             .map_err(DiskError::SpaceThresholds)?;
-        let disk = Disk(Arc::new(Inner {
+        let disk = NodeDisk(Arc::new(Inner {
             fs,
             dir,
             thresholds,
@@ -163,12 +163,12 @@ impl Disk {
         without(self.0.history.prune(limit_for))
     }
 
-    fn history_limit(&self, space: DiskSpace) -> history::Limit {
+    fn history_limit(&self, space: DiskSpace) -> history::HistoryLimit {
         let needed_bytes = self.0.thresholds.low().saturating_add(self.kept_free());
         let journal_bytes = self.journal_bytes();
         let left_of = |quota: u64| quota.saturating_sub(journal_bytes);
         let spare_bytes = history::spare_bytes(space, needed_bytes, self.0.quota.map(left_of));
-        history::Limit::of(self.0.kind, spare_bytes, journal_bytes)
+        history::HistoryLimit::of(self.0.kind, spare_bytes, journal_bytes)
     }
 
     /// The data directory.
@@ -211,7 +211,7 @@ impl Disk {
     /// Sets how many bytes the journals of this node hold on disk. They count against the quota.
     pub fn set_journal_bytes(&self, bytes: u64) {
         let mut estimate = self.0.estimate.lock();
-        estimate.journals = Measured {
+        estimate.journals = MeasuredSpace {
             bytes,
             taken: estimate.taken,
         };
@@ -277,7 +277,7 @@ impl Disk {
     }
 
     /// Latencies of the recent syncs.
-    pub fn sync_times(&self) -> Latencies {
+    pub fn sync_times(&self) -> LatencySummary {
         self.0.syncs.lock().recent.get(Instant::now())
     }
 
@@ -287,8 +287,8 @@ impl Disk {
     }
 
     /// Samples the free space, and reports every change of the space level, for ever. A node may be
-    /// short of space when it starts, so the level that [`Disk::open`] found is reported first.
-    pub async fn watch_space(self, env: Env, check: Check) {
+    /// short of space when it starts, so the level that [`NodeDisk::open`] found is reported first.
+    pub async fn watch_space(self, env: NodeEnv, check: HealthCheck) {
         let gauges = Gauges::new();
         let mut reported = SpaceLevel::Ok;
         let mut warned = false;
@@ -321,7 +321,7 @@ impl Disk {
 
     /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if
     /// the disk hangs and a healthy majority remains without this node.
-    pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
+    pub async fn watch_health(self, check: HealthCheck, fatal_error: FatalError) {
         let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let gauge = metrics::journal_disk_health.series([]);
@@ -380,7 +380,7 @@ impl Disk {
             .total_bytes
             .store(space.total_bytes, Ordering::Relaxed);
         self.update(|estimate| {
-            estimate.free = Measured {
+            estimate.free = MeasuredSpace {
                 bytes: space.free_bytes,
                 taken,
             }
@@ -413,7 +413,7 @@ impl Disk {
         fills_in.clamp(SAMPLE_MIN, SAMPLE_MAX)
     }
 
-    fn log_level_change(&self, before: SpaceLevel, space_level: SpaceLevel, check: &Check) {
+    fn log_level_change(&self, before: SpaceLevel, space_level: SpaceLevel, check: &HealthCheck) {
         let free_bytes = self.space().free_bytes;
         let kept_free = self.kept_free();
         if space_level == SpaceLevel::Ok {
@@ -459,7 +459,7 @@ impl Disk {
 /// One sync under way. Dropping it without [`SyncTimer::done`] discards the measurement.
 #[derive(Debug)]
 pub struct SyncTimer {
-    disk: Disk,
+    disk: NodeDisk,
     number: u64,
     began: Instant,
 }
@@ -503,7 +503,7 @@ impl Gauges {
         }
     }
 
-    fn set(&self, disk: &Disk, space_level: SpaceLevel) {
+    fn set(&self, disk: &NodeDisk, space_level: SpaceLevel) {
         self.total.set(disk.space().total_bytes as f64);
         self.free.set(disk.space().free_bytes as f64);
         self.journal.set(disk.journal_bytes() as f64);
@@ -520,7 +520,7 @@ mod tests {
     use super::history::tests::{FILE_BYTES, entries, offer};
     use super::*;
     use crate::process::env::BlockingMode;
-    use crate::process::health::Health;
+    use crate::process::health::HealthRegistry;
 
     /// Another program takes the free space at once: first a part of it, then nearly all that
     /// writes can spare, then all of it.
@@ -528,16 +528,16 @@ mod tests {
     async fn history_goes_before_the_space_level_rises() {
         let device = FaultDisk::new(1);
         device.set_capacity(48 * FILE_BYTES);
-        let env = Env {
+        let env = NodeEnv {
             blocking_mode: BlockingMode::Tasks,
-            ..Env::production(device.mount())
+            ..NodeEnv::production(device.mount())
         };
         let flags = ["node", "--name=a", "--data-dir=/data", "--space-low=8MiB"];
         let config = Config::load(flags, Default::default()).unwrap();
         let files = HistoryFiles::new(&env, &config.data_dir, 1, config.history);
-        let disk = Disk::open(env.fs.clone(), &config, files.clone()).unwrap();
+        let disk = NodeDisk::open(env.fs.clone(), &config, files.clone()).unwrap();
         let levels = disk.space_levels();
-        let check = Health::default().check("space");
+        let check = HealthRegistry::default().check("space");
         tokio::spawn(disk.clone().watch_space(env.clone(), check));
         for number in 0..12 {
             offer(&*env.fs, &files, 1, 10 * number);
@@ -564,13 +564,13 @@ mod tests {
         const GIB: u64 = 1 << 30;
         let mut sizes = Vec::new();
         for free in 0..60 {
-            let env = Env::production(FaultDisk::new(1).mount());
+            let env = NodeEnv::production(FaultDisk::new(1).mount());
             let flags = ["node", "--name=a", "--data-dir=/data", "--space-low=8MiB"];
             let mut config = Config::load(flags, Default::default()).unwrap();
             config.kind = NodeKind::Managed;
             env.fs.create_dir(&config.data_dir).unwrap();
             let files = HistoryFiles::new(&env, &config.data_dir, 1, config.history);
-            let disk = Disk::open(env.fs.clone(), &config, files.clone()).unwrap();
+            let disk = NodeDisk::open(env.fs.clone(), &config, files.clone()).unwrap();
             disk.set_journal_bytes(GIB);
             let held_bytes = || history::bytes_of(&files.of_journal(1));
             let sample_with = |copy_bytes: u64| {

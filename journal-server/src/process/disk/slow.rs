@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::SlowDisk;
+use crate::config::SlowDiskThresholds;
 
 /// The recent health of the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,7 +78,7 @@ const PEERS_HEALTHY_FOR: Duration = Duration::from_secs(1);
 /// Watches one disk.
 #[derive(Debug)]
 pub struct LatencyMonitor {
-    limits: SlowDisk,
+    limits: SlowDiskThresholds,
     /// The end and the duration of the last sync that took at least `limits.degraded`.
     last_degraded: Option<(Instant, Duration)>,
     /// The end and the duration of the last sync that took at least `limits.slow`.
@@ -90,7 +90,7 @@ pub struct LatencyMonitor {
 }
 
 impl LatencyMonitor {
-    pub fn new(limits: SlowDisk) -> LatencyMonitor {
+    pub fn new(limits: SlowDiskThresholds) -> LatencyMonitor {
         LatencyMonitor {
             limits,
             last_degraded: None,
@@ -156,7 +156,7 @@ impl LatencyMonitor {
 mod tests {
     use super::*;
 
-    const LIMITS: SlowDisk = SlowDisk {
+    const LIMITS: SlowDiskThresholds = SlowDiskThresholds {
         degraded: Duration::from_millis(100),
         slow: Duration::from_secs(1),
         failed: Duration::from_secs(10),

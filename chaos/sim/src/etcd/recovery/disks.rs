@@ -125,7 +125,7 @@ impl Recovery {
     }
 
     /// The states of all replicas of journals at the site.
-    fn replicas(&self) -> impl Iterator<Item = state::Journal> {
+    fn replicas(&self) -> impl Iterator<Item = state::JournalGroupState> {
         let groups = self
             .machines()
             .into_iter()

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_server::node::catalogue::Groups;
+use journal_server::node::catalogue::RaftGroups;
 use journal_server::process::fatal::ExitReason;
 use journal_server::state::Catalogue;
 use parking_lot::Mutex;
@@ -166,7 +166,7 @@ impl Members {
         }
     }
 
-    fn look_at_catalogue(&self, seen: &mut Seen, node: &str, groups: &Groups) {
+    fn look_at_catalogue(&self, seen: &mut Seen, node: &str, groups: &RaftGroups) {
         let trace = &self.world.trace;
         let applied = groups.system().progress().applied;
         groups.with_catalogue(|catalogue| {

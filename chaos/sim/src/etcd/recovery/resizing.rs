@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use journal_client::{AdminClient, MembershipChange, NodeStatus, RecordedChange, TrimPolicy};
-use journal_server::config::{Config, InitialCluster, Start};
-use journal_server::journal::Group;
-use journal_server::node::catalogue::Groups;
+use journal_server::config::{Config, InitialCluster, StartMode};
+use journal_server::journal::RaftGroup;
+use journal_server::node::catalogue::RaftGroups;
 use journal_server::state::Catalogue;
 use proto::{JournalId, NodeId};
 use rand::Rng;
@@ -62,7 +62,7 @@ impl Recovery {
         // With its list of one, the first machine would form a cluster whenever it is emptied.
         let first = self.slots[0].machine.clone();
         first.configure(Config {
-            start: Start::Join,
+            start: StartMode::Join,
             ..first.config()
         });
         let mut creator = JoinSet::new();
@@ -89,7 +89,7 @@ impl Recovery {
             machine,
             ..
         } = &self.slots[slot];
-        let start = Start::Form(InitialCluster {
+        let start = StartMode::Form(InitialCluster {
             members: [(name.clone(), address.address())].into(),
             token: "recovered".to_owned(),
         });
@@ -279,7 +279,7 @@ impl Recovery {
         let catalogue = groups.with_catalogue(Catalogue::clone);
         let voters = catalogue.members.iter().filter(|(_, it)| it.voter);
         let voters: BTreeSet<u64> = voters.map(|(node, _)| *node).collect();
-        let has_synced = |group: &Group| {
+        let has_synced = |group: &RaftGroup| {
             let status = group.status();
             let durable = group.replica().log().durable();
             status.configs == [voters.clone()] && status.members_at <= durable.map(|it| it.position)
@@ -363,14 +363,14 @@ impl Recovery {
         slot.with_context(|| format!("{name} has no slot"))
     }
 
-    fn running_groups(&self) -> impl Iterator<Item = Arc<Groups>> {
+    fn running_groups(&self) -> impl Iterator<Item = Arc<RaftGroups>> {
         let servers = self.slots.iter().filter_map(|slot| slot.machine.server());
         servers.filter_map(|server| server.groups())
     }
 
     /// The groups of the running node that has applied most of the catalogue.
-    fn newest_groups(&self) -> anyhow::Result<Arc<Groups>> {
-        let applied = |groups: &Arc<Groups>| groups.system().progress().applied;
+    fn newest_groups(&self) -> anyhow::Result<Arc<RaftGroups>> {
+        let applied = |groups: &Arc<RaftGroups>| groups.system().progress().applied;
         let newest = self.running_groups().max_by_key(applied);
         newest.context("no node of the cluster runs")
     }
