@@ -18,8 +18,8 @@ use futures::future::join_all;
 use http::Method;
 use journal_client::transport::check_address;
 use journal_server::tool::status::{head, journals, nodes, reaches};
-use journal_server::view::format::{Table, age, bytes, count, millis};
-use journal_server::view::{Answers, Node, View};
+use journal_server::view::format::{TextTable, age, bytes, count, millis};
+use journal_server::view::{ClusterView, NodeAnswers, NodeView};
 use proto::tool::TOOL;
 use tokio::time::timeout;
 
@@ -102,10 +102,10 @@ pub async fn run(
         None => main,
     };
     // Ask the nodes last, because a silent adapter takes long, and their answers must be fresh.
-    let system = asked.with_nodes(View::ask(&admin).await);
+    let system = asked.with_nodes(ClusterView::ask(&admin).await);
     let of_kind = async |kind| {
         let adapters = ask_kind(&asked, kind).await;
-        KindSystem::new(kind, adapters.with_nodes(View::ask(&admin).await))
+        KindSystem::new(kind, adapters.with_nodes(ClusterView::ask(&admin).await))
     };
     let kinds = join_all(system.split_off.iter().map(|&kind| of_kind(kind))).await;
     let mut system = system.with_kinds(kinds);
@@ -196,7 +196,7 @@ impl Asked {
         hints
     }
 
-    fn with_nodes(&self, answers: anyhow::Result<Answers>) -> System {
+    fn with_nodes(&self, answers: anyhow::Result<NodeAnswers>) -> System {
         let answers = answers.map_err(|error| format!("{error:#}"));
         let reports: Vec<Report> = self.reports.values().cloned().collect();
         System::of(&self.journal, answers, &reports, &self.silent)
@@ -285,8 +285,8 @@ fn lines(system: &System) -> Vec<String> {
 
 /// The tables and notes of one journal.
 fn details(system: &System, with_nodes: bool) -> Vec<String> {
-    let mut adapters = Table::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
-    let mut members = Table::new(&[
+    let mut adapters = TextTable::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
+    let mut members = TextTable::new(&[
         "MEMBER",
         "STATE",
         "ADDRESS",
@@ -308,7 +308,7 @@ fn details(system: &System, with_nodes: bool) -> Vec<String> {
             ]),
         }
     }
-    let mut partitions = Table::new(&["PARTITION", ">USED", ">SIZE", ">QUOTA", ">KEYS"]);
+    let mut partitions = TextTable::new(&["PARTITION", ">USED", ">SIZE", ">QUOTA", ">KEYS"]);
     for it in &system.partitions {
         let used = it.quota.map_or("-".into(), |quota| {
             format!("{} %", it.bytes.saturating_mul(100) / quota.max(1))
@@ -351,7 +351,7 @@ fn details(system: &System, with_nodes: bool) -> Vec<String> {
 }
 
 /// A member is ready only if both its adapter and its node are.
-fn member_row(adapter: &Adapter, node: &Node) -> Vec<String> {
+fn member_row(adapter: &Adapter, node: &NodeView) -> Vec<String> {
     let state = match adapter.state {
         AdapterState::Ready if !node.ready => AdapterState::Unready,
         AdapterState::Unknown if !node.answers => AdapterState::Down,
@@ -408,7 +408,7 @@ async fn state_hashes(access: &Access, reports: &BTreeMap<String, Report>) -> Ve
         Ok(serde_json::from_str(&page)?)
     };
     let answers = join_all(reports.keys().map(|url| ask(url))).await;
-    let mut table = Table::new(&["STATE HASH", ">POSITION", ">REVISION", "OF"]);
+    let mut table = TextTable::new(&["STATE HASH", ">POSITION", ">REVISION", "OF"]);
     let mut lines = Vec::new();
     for (url, answer) in reports.keys().zip(answers) {
         match answer {
@@ -438,7 +438,7 @@ async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>
         .await?;
     let mut parts = serde_json::from_str::<Usage>(&page)?.parts;
     parts.sort_by_key(|part| Reverse(part.totals.bytes));
-    let mut table = Table::new(&["LARGEST KINDS", ">SIZE", ">OBJECTS"]);
+    let mut table = TextTable::new(&["LARGEST KINDS", ">SIZE", ">OBJECTS"]);
     for part in parts.into_iter().take(KINDS_MAX) {
         let name = if part.kind.is_empty() {
             part.prefix

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use journal_client::MembershipChange;
-use journal_server::view::View;
+use journal_server::view::ClusterView;
 use local_cluster::check::traffic::Load;
 use local_cluster::{Node, Options, Timers, eventually, let_pass};
 use proto::NodeId;
@@ -71,23 +71,23 @@ async fn id_of(test: &ClusterTest, number: usize) -> NodeId {
 async fn wait_for_view(
     test: &ClusterTest,
     what: &str,
-    is_expected: impl Fn(&View) -> bool,
-) -> View {
+    is_expected: impl Fn(&ClusterView) -> bool,
+) -> ClusterView {
     let admin = test.cluster.client().unwrap().admin();
-    let has_settled = async || match View::take(&admin).await {
+    let has_settled = async || match ClusterView::take(&admin).await {
         Ok(view) if view.change.is_none() && is_expected(&view) => Ok(view),
         view => Err(format!("{view:?}")),
     };
     eventually(what, has_settled).await.unwrap()
 }
 
-fn has_role(view: &View, id: NodeId, role: &str) -> bool {
+fn has_role(view: &ClusterView, id: NodeId, role: &str) -> bool {
     view.nodes
         .iter()
         .any(|node| node.node_id() == Some(id) && node.role == role)
 }
 
-fn is_whole(view: &View, nodes: usize) -> bool {
+fn is_whole(view: &ClusterView, nodes: usize) -> bool {
     let learners = nodes - 3;
     view.problems.is_empty()
         && view.nodes.len() == nodes
@@ -97,7 +97,7 @@ fn is_whole(view: &View, nodes: usize) -> bool {
             .all(|journal| (journal.voters.len(), journal.learners.len()) == (3, learners))
 }
 
-fn steps(view: &View) -> Vec<&str> {
+fn steps(view: &ClusterView) -> Vec<&str> {
     view.steps
         .iter()
         .map(|step| step.text.split(':').next().unwrap())

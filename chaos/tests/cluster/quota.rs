@@ -1,7 +1,7 @@
 //! A journal with a disk quota.
 
 use journal_client::{AppendError, Entry, Error, Journal, ReadJournal, RefusalReason, TrimPolicy};
-use journal_server::view::View;
+use journal_server::view::ClusterView;
 use local_cluster::{Cluster, Options, eventually};
 use proto::Position;
 
@@ -56,7 +56,13 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     })
     .await
     .unwrap();
-    let verdict = async || View::take(&client.admin()).await.unwrap().verdict.sentence;
+    let verdict = async || {
+        ClusterView::take(&client.admin())
+            .await
+            .unwrap()
+            .verdict
+            .sentence
+    };
     assert_eq!(
         verdict().await,
         "Writes to small have stopped: the journal's quota is used up."

@@ -34,7 +34,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 
 use crate::tool::exit::UsageError;
-use crate::tool::format::{Table, time};
+use crate::tool::format::{TextTable, time};
 
 const AUTHORITY: &str = "authority";
 /// The folder for the adapters' client port. It has its own authority, and a folder for each
@@ -234,7 +234,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
     let last = journal.authority.end.min(etcd.authority.end);
     let end = now.saturating_add(args.valid_for).min(last);
-    let mut table = Table::new(&["FOLDER", "NAME", "HOSTS", "DONE"]);
+    let mut table = TextTable::new(&["FOLDER", "NAME", "HOSTS", "DONE"]);
     journal.issue(now, end, &mut table)?;
     etcd.issue(now, end, &mut table)?;
     if !dir.join("rules.toml").exists() {
@@ -294,7 +294,7 @@ fn add_program(args: &Args, program: &str) -> anyhow::Result<()> {
     let end = now
         .saturating_add(args.valid_for)
         .min(folders.authority.end);
-    let mut table = Table::new(&["FOLDER", "NAME", "HOSTS", "DONE"]);
+    let mut table = TextTable::new(&["FOLDER", "NAME", "HOSTS", "DONE"]);
     folders.issue(now, end, &mut table)?;
     folders.store.put_file("rules.toml", &rules)?;
 
@@ -387,7 +387,7 @@ impl Folders {
     }
 
     /// Creates or renews each certificate, and adds a row about it to the table.
-    fn issue(&self, now: Duration, end: Duration, table: &mut Table) -> anyhow::Result<()> {
+    fn issue(&self, now: Duration, end: Duration, table: &mut TextTable) -> anyhow::Result<()> {
         let Folders {
             store,
             authority,

@@ -2,12 +2,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::tool::format::{Table, age, bytes, count};
-use crate::view::Journal;
+use crate::tool::format::{TextTable, age, bytes, count};
+use crate::view::JournalView;
 
 /// A table of the checkpoints of all journals, followed by what each journal's next trim waits for.
 /// Empty if there are no checkpoints.
-pub fn lines(journals: &[Journal]) -> Vec<String> {
+pub fn lines(journals: &[JournalView]) -> Vec<String> {
     let now_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
@@ -15,8 +15,8 @@ pub fn lines(journals: &[Journal]) -> Vec<String> {
     lines_at(journals, now_ms)
 }
 
-fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
-    let mut table = Table::new(&[
+fn lines_at(journals: &[JournalView], now_ms: u64) -> Vec<String> {
+    let mut table = TextTable::new(&[
         "CHECKPOINTS OF",
         ">ID",
         ">POSITION",
@@ -60,7 +60,7 @@ fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::view::Checkpoint;
+    use crate::view::CheckpointView;
     use proto::journal as wire;
 
     use super::*;
@@ -85,11 +85,11 @@ mod tests {
             bytes_max: 2 << 30,
             ..Default::default()
         };
-        let journal = Journal {
+        let journal = JournalView {
             name: "k8s".into(),
-            checkpoints: [&finished, &begun].map(Checkpoint::from).into(),
+            checkpoints: [&finished, &begun].map(CheckpointView::from).into(),
             trim_waits_for: "a second checkpoint".into(),
-            ..Journal::default()
+            ..JournalView::default()
         };
         let expected = [
             "CHECKPOINTS OF  ID   POSITION    AGE     SIZE     TAIL  STATE",
@@ -98,6 +98,6 @@ mod tests {
             "the next trim of k8s is waiting for a second checkpoint",
         ];
         assert_eq!(lines_at(&[journal], 180_000), expected);
-        assert!(lines_at(&[Journal::default()], 0).is_empty());
+        assert!(lines_at(&[JournalView::default()], 0).is_empty());
     }
 }

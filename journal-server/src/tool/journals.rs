@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use crate::view::{Journal, JournalState, View};
+use crate::view::{ClusterView, JournalState, JournalView};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use journal_client::{AdminClient, JournalInfo, JournalStage, NewJournal, Retention, TrimPolicy};
@@ -12,7 +12,7 @@ use proto::tool::JOURNAL_TOOL;
 
 use crate::tool::confirm::needs_yes;
 use crate::tool::connect::ConnectionFlags;
-use crate::tool::format::{Table, bytes, generation, limits};
+use crate::tool::format::{TextTable, bytes, generation, limits};
 use crate::tool::retention::{RetentionFlags, keeps};
 
 #[derive(clap::Args)]
@@ -134,7 +134,7 @@ pub async fn delete(connection: &ConnectionFlags, args: DeleteArgs) -> anyhow::R
     let admin = connection.admin()?;
     if !args.force {
         // Ask all nodes, because each knows only its own readers.
-        let view = View::take(&admin).await?;
+        let view = ClusterView::take(&admin).await?;
         let id = view
             .journals
             .iter()
@@ -160,7 +160,7 @@ pub async fn delete(connection: &ConnectionFlags, args: DeleteArgs) -> anyhow::R
 }
 
 /// Why deleting this journal is probably a mistake, as a sentence without its subject.
-fn why_kept(journal: &Journal) -> Option<String> {
+fn why_kept(journal: &JournalView) -> Option<String> {
     let mut readers: Vec<&str> = journal
         .readers
         .iter()
@@ -197,7 +197,7 @@ pub async fn list(connection: &ConnectionFlags, args: ListArgs) -> anyhow::Resul
         writeln!(out, "{}", serde_json::to_string_pretty(&list)?)?;
         return Ok(());
     }
-    let mut table = Table::new(&[
+    let mut table = TextTable::new(&[
         "JOURNAL", ">ID", "POLICY", ">QUOTA", "LIMIT", "LINEAGE", "RESTORED",
     ]);
     for journal in &journals {

@@ -7,8 +7,8 @@ use anyhow::bail;
 
 use crate::tool::checkpoints;
 use crate::tool::connect::ConnectionFlags;
-use crate::tool::format::{Table, age, bytes, count, generation, limits, millis, plural};
-use crate::view::{Journal, Node, Verdict, View};
+use crate::tool::format::{TextTable, age, bytes, count, generation, limits, millis, plural};
+use crate::view::{ClusterView, JournalView, NodeView, StatusVerdict};
 
 /// How long a step of automatic exchange is shown. A week leaves time to look at its ticket.
 const STEP_SHOWN: Duration = Duration::from_secs(7 * 86_400);
@@ -37,10 +37,10 @@ pub struct Args {
 }
 
 pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
-    let view = View::take(&connection.admin()?).await;
+    let view = ClusterView::take(&connection.admin()?).await;
     let mut out = std::io::stdout().lock();
     if view.is_err() && !args.json {
-        let verdict = Verdict::unknown(
+        let verdict = StatusVerdict::unknown(
             "no node answers",
             "Check that the nodes run, and check their addresses.",
         );
@@ -62,7 +62,7 @@ pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()>
 }
 
 /// The beginning of every status: the verdict, what to do, and the problems.
-pub fn head(view: &View) -> Vec<String> {
+pub fn head(view: &ClusterView) -> Vec<String> {
     let mut lines = vec![view.verdict.sentence.clone()];
     lines.extend((!view.verdict.advice.is_empty()).then(|| view.verdict.advice.clone()));
     if !view.problems.is_empty() {
@@ -73,7 +73,7 @@ pub fn head(view: &View) -> Vec<String> {
 }
 
 /// The whole view as text.
-pub fn lines(view: &View) -> Vec<String> {
+pub fn lines(view: &ClusterView) -> Vec<String> {
     let mut lines = head(view);
     lines.extend([String::new(), summary(view), String::new()]);
     lines.extend(nodes(&view.nodes).lines());
@@ -120,9 +120,9 @@ pub fn lines(view: &View) -> Vec<String> {
 }
 
 /// How far back the history of each journal of adapters reaches, as sentences.
-pub fn reaches(journals: &[Journal]) -> Vec<String> {
+pub fn reaches(journals: &[JournalView]) -> Vec<String> {
     let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    let sentence = |journal: &Journal| {
+    let sentence = |journal: &JournalView| {
         Some(format!(
             "The history of {} reaches back {}, and takes up to {} on a node.",
             journal.name,
@@ -134,7 +134,7 @@ pub fn reaches(journals: &[Journal]) -> Vec<String> {
 }
 
 /// A summary in one line.
-fn summary(view: &View) -> String {
+fn summary(view: &ClusterView) -> String {
     let ready = view.nodes.iter().filter(|node| node.ready).count();
     let journals = view
         .journals
@@ -159,8 +159,8 @@ fn summary(view: &View) -> String {
     )
 }
 
-pub fn nodes(nodes: &[Node]) -> Table {
-    let mut table = Table::new(&[
+pub fn nodes(nodes: &[NodeView]) -> TextTable {
+    let mut table = TextTable::new(&[
         "NODE",
         "ID",
         "ADDRESS",
@@ -218,8 +218,8 @@ pub fn nodes(nodes: &[Node]) -> Table {
     table
 }
 
-pub fn journals(journals: &[Journal]) -> Table {
-    let mut table = Table::new(&[
+pub fn journals(journals: &[JournalView]) -> TextTable {
+    let mut table = TextTable::new(&[
         "JOURNAL", ">ID", "RESTORED", "POLICY", "LEADER", ">TERM", ">START", ">TAIL", ">LAG",
         ">DISK", ">QUOTA", "LIMIT", "VOTERS",
     ]);
@@ -248,7 +248,7 @@ pub fn journals(journals: &[Journal]) -> Table {
 }
 
 /// The lag and name of the slowest follower.
-fn lag(journal: &Journal) -> String {
+fn lag(journal: &JournalView) -> String {
     match journal
         .peers
         .iter()
@@ -262,7 +262,7 @@ fn lag(journal: &Journal) -> String {
     }
 }
 
-fn members(journal: &Journal) -> String {
+fn members(journal: &JournalView) -> String {
     let mut text = journal.voters.join(" ");
     if !journal.learners.is_empty() {
         text.push_str(&format!(" + {}", journal.learners.join(" ")));
@@ -273,26 +273,26 @@ fn members(journal: &Journal) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::Peer;
+    use crate::view::FollowerView;
 
     #[test]
     fn the_slowest_follower_is_named() {
-        let peer = |name: &str, lag| Peer {
+        let peer = |name: &str, lag| FollowerView {
             name: name.into(),
             lag,
             connected: true,
-            ..Peer::default()
+            ..FollowerView::default()
         };
-        let mut journal = Journal {
+        let mut journal = JournalView {
             peers: vec![peer("n2", 3), peer("n3", 1_200)],
-            ..Journal::default()
+            ..JournalView::default()
         };
         assert_eq!(lag(&journal), "unknown");
         journal.leader = Some("n1".into());
         assert_eq!(lag(&journal), "1,200 (n3)");
         journal.peers = vec![peer("n2", 0)];
         assert_eq!(lag(&journal), "0");
-        journal.peers.push(Peer {
+        journal.peers.push(FollowerView {
             connected: false,
             ..peer("n3", 0)
         });
@@ -301,15 +301,15 @@ mod tests {
 
     #[test]
     fn an_unreachable_node_is_listed() {
-        let view = View {
-            nodes: vec![Node {
+        let view = ClusterView {
+            nodes: vec![NodeView {
                 name: "n1".into(),
                 address: "h:1".into(),
                 role: "voter".into(),
-                ..Node::default()
+                ..NodeView::default()
             }],
             problems: vec!["n1 does not answer: no connection".into()],
-            ..View::default()
+            ..ClusterView::default()
         };
         let text = lines(&view).join("\n");
         assert!(

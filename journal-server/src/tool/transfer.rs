@@ -9,7 +9,7 @@ use proto::tool::JOURNAL_TOOL;
 use crate::tool::connect::ConnectionFlags;
 use crate::tool::exit::UsageError;
 use crate::tool::members::find;
-use crate::view::View;
+use crate::view::ClusterView;
 
 #[derive(clap::Args)]
 #[command(
@@ -40,7 +40,7 @@ pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()>
         Some(to) => Some(find(&admin, to).await?),
         None => None,
     };
-    let view = View::take(&admin).await?;
+    let view = ClusterView::take(&admin).await?;
     let address_of = |query: &str| {
         let missing = || {
             UsageError(format!(

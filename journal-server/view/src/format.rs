@@ -3,16 +3,16 @@
 use std::fmt::Write;
 
 /// Lays out columns as wide as their widest cell.
-pub struct Table {
+pub struct TextTable {
     header: Vec<&'static str>,
     right: Vec<bool>,
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
+impl TextTable {
     /// A header that begins with `>` marks a column that is aligned to the right.
-    pub fn new(header: &[&'static str]) -> Table {
-        Table {
+    pub fn new(header: &[&'static str]) -> TextTable {
+        TextTable {
             right: header.iter().map(|name| name.starts_with('>')).collect(),
             header: header
                 .iter()
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn columns_fit_their_widest_cell() {
-        let mut table = Table::new(&["NAME", ">TAIL"]);
+        let mut table = TextTable::new(&["NAME", ">TAIL"]);
         table.row(vec!["a".into(), "7".into()]);
         table.row(vec!["longer".into(), "12345".into()]);
         assert_eq!(

@@ -1,5 +1,5 @@
 //! Combines the status reports of all nodes into one view of the cluster, and shows it to people.
-//! This crate owns that view, its [`Verdict`], and the [`live`] page. It may not know how a node
+//! This crate owns that view, its [`StatusVerdict`], and the [`live`] page. It may not know how a node
 //! works, because adapters show the view, too.
 //!
 //! Reports may contradict each other for a moment, and the report of a removed node may stay wrong
@@ -20,17 +20,17 @@ use proto::tool::JOURNAL_TOOL;
 use proto::{HistoryReach, JournalId, Lineage, MemberRole, NodeId, NodeKind, Position, Trouble};
 use serde::{Deserialize, Serialize};
 
-pub use verdict::{Verdict, Writes};
+pub use verdict::{StatusVerdict, WriteAvailability};
 
 /// The cluster as `status` prints it and the live page draws it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct View {
-    pub verdict: Verdict,
+pub struct ClusterView {
+    pub verdict: StatusVerdict,
     pub cluster_id: String,
     /// The feature level in force.
     pub level: u32,
-    pub nodes: Vec<Node>,
-    pub journals: Vec<Journal>,
+    pub nodes: Vec<NodeView>,
+    pub journals: Vec<JournalView>,
     /// The membership change in progress.
     pub change: Option<String>,
     /// The latest steps of automatic exchange, the newest last.
@@ -40,7 +40,7 @@ pub struct View {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Node {
+pub struct NodeView {
     pub id: Option<String>,
     pub name: String,
     pub address: String,
@@ -87,7 +87,7 @@ pub struct Disk {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Journal {
+pub struct JournalView {
     pub id: u64,
     pub name: String,
     pub policy: String,
@@ -120,8 +120,8 @@ pub struct Journal {
     pub voter_sets: Vec<Vec<String>>,
     /// The names of the learners.
     pub learners: Vec<String>,
-    pub peers: Vec<Peer>,
-    pub checkpoints: Vec<Checkpoint>,
+    pub peers: Vec<FollowerView>,
+    pub checkpoints: Vec<CheckpointView>,
     /// The clients that follow the journal.
     pub readers: Vec<Reader>,
     /// What the next trim is waiting for, such as "a second checkpoint"; empty if it is not
@@ -152,7 +152,7 @@ pub enum JournalState {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Checkpoint {
+pub struct CheckpointView {
     pub id: u64,
     /// The position of the last entry that the checkpoint covers. `None` while the checkpoint is
     /// being written.
@@ -168,10 +168,10 @@ pub struct Checkpoint {
     pub tail_bytes: Option<u64>,
 }
 
-impl From<&proto::journal::Checkpoint> for Checkpoint {
-    fn from(checkpoint: &proto::journal::Checkpoint) -> Checkpoint {
+impl From<&proto::journal::Checkpoint> for CheckpointView {
+    fn from(checkpoint: &proto::journal::Checkpoint) -> CheckpointView {
         let registered = checkpoint.registered.as_ref();
-        Checkpoint {
+        CheckpointView {
             id: checkpoint.id,
             position: registered.map(|it| it.position),
             since_ms: registered.map_or(checkpoint.begun_ms, |it| it.registered_ms),
@@ -202,7 +202,7 @@ pub struct Reader {
 
 /// The leader's view of a follower.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Peer {
+pub struct FollowerView {
     pub name: String,
     pub lag: u64,
     /// Whether `lag` is known: the follower answers, and the leader knows its log.
@@ -211,16 +211,16 @@ pub struct Peer {
 }
 
 /// The status of the node at each address, or why the node did not answer.
-pub type Answers = BTreeMap<String, Result<NodeStatus, String>>;
+pub type NodeAnswers = BTreeMap<String, Result<NodeStatus, String>>;
 
-impl View {
-    pub async fn take(admin: &AdminClient) -> anyhow::Result<View> {
-        View::ask(admin).await.map(View::of)
+impl ClusterView {
+    pub async fn take(admin: &AdminClient) -> anyhow::Result<ClusterView> {
+        ClusterView::ask(admin).await.map(ClusterView::of)
     }
 
     /// Asks the configured nodes for their status, and then all other members that their answers
     /// list.
-    pub async fn ask(admin: &AdminClient) -> anyhow::Result<Answers> {
+    pub async fn ask(admin: &AdminClient) -> anyhow::Result<NodeAnswers> {
         let answers = admin.status_of_all().await;
         // No node answered: report one of the errors.
         if answers.values().all(Result::is_err) {
@@ -239,11 +239,11 @@ impl View {
             .collect())
     }
 
-    pub fn of(answers: Answers) -> View {
+    pub fn of(answers: NodeAnswers) -> ClusterView {
         let statuses: Vec<&NodeStatus> = answers.values().flatten().collect();
         let names = names(&statuses);
         let member_reports = member_list_sources(&statuses);
-        let mut view = View {
+        let mut view = ClusterView {
             cluster_id: statuses
                 .iter()
                 .map(|status| status.cluster_id.clone())
@@ -258,7 +258,7 @@ impl View {
                 .iter()
                 .map(|status| status.change.clone())
                 .find(|change| !change.is_empty()),
-            ..View::default()
+            ..ClusterView::default()
         };
         let steps = member_reports
             .iter()
@@ -282,11 +282,11 @@ impl View {
     /// outside the cluster share a name or an address, the member is returned. If several members
     /// have the same name, that name matches no node, because an operator could otherwise remove
     /// the wrong member.
-    pub fn node(&self, query: &str) -> Option<&Node> {
-        let matches = |node: &&Node| {
+    pub fn node(&self, query: &str) -> Option<&NodeView> {
+        let matches = |node: &&NodeView| {
             node.name == query || node.address == query || node.id.as_deref() == Some(query)
         };
-        let exact: Vec<&Node> = self.nodes.iter().filter(matches).collect();
+        let exact: Vec<&NodeView> = self.nodes.iter().filter(matches).collect();
         let mut members = exact
             .iter()
             .copied()
@@ -297,7 +297,7 @@ impl View {
             (None, _) => {}
         }
         let by_prefix = || {
-            let begins = |node: &&Node| {
+            let begins = |node: &&NodeView| {
                 query.len() >= 4 && node.id.as_ref().is_some_and(|id| id.starts_with(query))
             };
             let mut found = self.nodes.iter().filter(begins);
@@ -307,7 +307,7 @@ impl View {
     }
 }
 
-impl Node {
+impl NodeView {
     pub fn node_id(&self) -> Option<NodeId> {
         self.id.as_ref()?.parse().ok()
     }
@@ -352,7 +352,11 @@ fn name_of(names: &BTreeMap<u64, String>, id: u64) -> String {
         .unwrap_or_else(|| NodeId(id).to_string())
 }
 
-fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]) -> Vec<Node> {
+fn nodes(
+    answers: &NodeAnswers,
+    member_reports: &[&NodeStatus],
+    journals: &[JournalView],
+) -> Vec<NodeView> {
     // Members by id, so that an old address of a member is not shown as a second node.
     let members: BTreeMap<u64, _> = member_reports
         .iter()
@@ -368,14 +372,14 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
                 .copied()
                 .find(|member| member.address == *address),
         };
-        let mut node = Node {
+        let mut node = NodeView {
             address: address.clone(),
             role: member.map_or(NOT_A_MEMBER.into(), |member| member.role.clone()),
             name: member.map_or_else(|| address.clone(), |member| member.name.clone()),
             zone: member.map(|member| member.zone.clone()).unwrap_or_default(),
             is_managed: member.is_some_and(|member| member.kind() == NodeKind::Managed),
             id: member.map(|member| NodeId(member.node_id).to_string()),
-            ..Node::default()
+            ..NodeView::default()
         };
         match answer {
             Ok(status) => {
@@ -409,7 +413,7 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
         // A node that answers at two addresses is shown once.
         if !nodes
             .iter()
-            .any(|other: &Node| other.id.is_some() && other.id == node.id)
+            .any(|other: &NodeView| other.id.is_some() && other.id == node.id)
         {
             nodes.push(node);
         }
@@ -430,7 +434,7 @@ fn unreachable_member(
     id: Option<String>,
     member: &proto::journal::MemberStatus,
     at_its_address: Option<&Result<NodeStatus, String>>,
-) -> Node {
+) -> NodeView {
     let why = match at_its_address {
         Some(Ok(status)) => {
             let there = NodeId(status.node_id);
@@ -446,7 +450,7 @@ fn unreachable_member(
     let address = member.address.clone();
     let role = member.role.clone();
     let is_managed = member.kind() == NodeKind::Managed;
-    Node {
+    NodeView {
         id,
         name,
         address,
@@ -454,7 +458,7 @@ fn unreachable_member(
         zone: member.zone.clone(),
         is_managed,
         troubles: vec![down(&why)],
-        ..Node::default()
+        ..NodeView::default()
     }
 }
 
@@ -474,7 +478,7 @@ fn disk(disk: &proto::journal::DiskStatus) -> Disk {
     }
 }
 
-fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Journal> {
+fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<JournalView> {
     // Each checkpoint has a Raft group of its own. Skip these groups below, because the view shows
     // a checkpoint as part of the journal that it belongs to.
     let checkpoints = statuses
@@ -500,7 +504,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
             }
         }
     }
-    let mut journals: Vec<Journal> = best
+    let mut journals: Vec<JournalView> = best
         .into_iter()
         .map(|(id, (status, group))| {
             let info = group.journal.clone().unwrap_or_default();
@@ -516,10 +520,10 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 let ids = set.node_ids.iter();
                 ids.map(|id| NodeId(*id).to_string()).collect()
             };
-            let mut peers: Vec<Peer> = group
+            let mut peers: Vec<FollowerView> = group
                 .peers
                 .iter()
-                .map(|peer| Peer {
+                .map(|peer| FollowerView {
                     name: name_of(names, peer.node_id),
                     lag: peer.lag,
                     connected: peer.connected
@@ -533,7 +537,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 .filter(|it| !it.removed && it.cluster_id == status.cluster_id)
                 .filter_map(|it| it.group(JournalId(id))?.history.clone())
                 .collect();
-            Journal {
+            JournalView {
                 id,
                 name: if info.name.is_empty() {
                     "system".into()
@@ -568,7 +572,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 voter_sets: group.voter_sets.iter().map(ids).collect(),
                 learners: named(&group.learners),
                 peers,
-                checkpoints: group.checkpoints.iter().map(Checkpoint::from).collect(),
+                checkpoints: group.checkpoints.iter().map(CheckpointView::from).collect(),
                 readers: readers(statuses, id, group.tail),
                 trim_waits_for: group.trim_waits_for.clone(),
                 archived_ms: statuses
@@ -617,7 +621,7 @@ fn down(why: &str) -> String {
     format!("{}: {why}", Trouble::NODE_DOWN)
 }
 
-fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
+fn problems(view: &ClusterView, statuses: &[&NodeStatus]) -> Vec<String> {
     let mut problems: Vec<String> = Vec::new();
     if view.is_out_of_space() {
         problems.push(format!(
@@ -668,7 +672,7 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
 }
 
 /// The problem that an import or restore leaves if it is interrupted.
-fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
+fn unfinished(JournalView { name, state, .. }: &JournalView) -> Option<String> {
     let what = match state {
         JournalState::Open | JournalState::Replaced => return None,
         JournalState::Filling => format!(
@@ -685,7 +689,7 @@ fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
     Some(format!("{}: {what}", Trouble::UNFINISHED_FILLING))
 }
 
-fn problems_of(node: &Node) -> Vec<String> {
+fn problems_of(node: &NodeView) -> Vec<String> {
     let state = match node {
         node if node.removed => {
             return vec![format!(
@@ -788,7 +792,7 @@ mod tests {
             connected: true,
             ..PeerProgress::default()
         }];
-        let view = View::of(answers(vec![
+        let view = ClusterView::of(answers(vec![
             status(1, vec![group("follower", 5, 2, 90)]),
             status(2, vec![leading]),
             status(3, vec![group("follower", 5, 2, 93)]),
@@ -808,7 +812,7 @@ mod tests {
     fn a_silent_node_neither_leads_nor_has_a_known_lag() {
         let follower = status(1, vec![group("follower", 5, 2, 90)]);
         assert_eq!(
-            View::of(answers(vec![follower.clone()])).journals[0].leader,
+            ClusterView::of(answers(vec![follower.clone()])).journals[0].leader,
             None
         );
 
@@ -821,7 +825,7 @@ mod tests {
             })
             .into();
         let mut leader = status(2, vec![leading]);
-        let view = View::of(answers(vec![follower, leader.clone()]));
+        let view = ClusterView::of(answers(vec![follower, leader.clone()]));
         assert_eq!(
             view.journals[0]
                 .peers
@@ -831,12 +835,15 @@ mod tests {
             [true, false]
         );
         leader.groups[0].lacks_quorum = true;
-        assert_eq!(View::of(answers(vec![leader])).journals[0].leader, None);
+        assert_eq!(
+            ClusterView::of(answers(vec![leader])).journals[0].leader,
+            None
+        );
     }
 
     #[test]
     fn an_unreachable_node_has_the_name_that_its_peers_know() {
-        let view = View::of(answers(vec![status(1, vec![]), status(2, vec![])]));
+        let view = ClusterView::of(answers(vec![status(1, vec![]), status(2, vec![])]));
         assert_eq!(view.nodes.len(), 3);
         let silent = view.node("n3").unwrap();
         assert!(!silent.answers);
@@ -854,7 +861,7 @@ mod tests {
             ..status(9, vec![])
         };
         (new_node.name, new_node.address) = ("n2".into(), "h2:1".into());
-        let view = View::of(answers(vec![
+        let view = ClusterView::of(answers(vec![
             status(1, vec![]),
             new_node,
             status(3, vec![]),
@@ -889,7 +896,7 @@ mod tests {
         let mut removed = status(3, vec![system("candidate")]);
         removed.change = "removing n3".into();
         removed.ready = false;
-        let view = View::of(answers(vec![leader, status(2, vec![]), removed]));
+        let view = ClusterView::of(answers(vec![leader, status(2, vec![]), removed]));
         assert_eq!(view.change, None);
         assert_eq!(view.node("n3").unwrap().role, NOT_A_MEMBER);
         assert!(view.problems.is_empty(), "{:?}", view.problems);
@@ -906,7 +913,7 @@ mod tests {
         leader.members.truncate(2);
         let mut removed = status(3, vec![system("stopped")]);
         (removed.removed, removed.ready) = (true, false);
-        let view = View::of(answers(vec![leader, status(2, vec![]), removed]));
+        let view = ClusterView::of(answers(vec![leader, status(2, vec![]), removed]));
         assert_eq!(
             view.problems,
             ["node-removed: n3 still runs, and may be shut down"]
@@ -918,7 +925,7 @@ mod tests {
         let mut waiting = status(1, vec![group("candidate", 5, 0, 90)]);
         waiting.ready = false;
         waiting.troubles = vec!["no-leader: audit: an election is under way".into()];
-        let view = View::of(answers(vec![waiting, status(2, vec![]), status(3, vec![])]));
+        let view = ClusterView::of(answers(vec![waiting, status(2, vec![]), status(3, vec![])]));
         assert_eq!(
             view.problems,
             [
@@ -942,7 +949,7 @@ mod tests {
             ..status(id, vec![system.clone()])
         };
         let refuses = |levels: &[&str]| {
-            let view = View::of(answers(
+            let view = ClusterView::of(answers(
                 (1..)
                     .zip(levels)
                     .map(|(id, level)| with(id, level))
@@ -965,7 +972,7 @@ mod tests {
 
     #[test]
     fn a_node_is_found_by_name_address_id_or_unique_prefix() {
-        let view = View::of(answers(vec![status(1, vec![]), status(2, vec![])]));
+        let view = ClusterView::of(answers(vec![status(1, vec![]), status(2, vec![])]));
         assert_eq!(view.node("h2:1").unwrap().name, "n2");
         assert_eq!(view.node("0000000000000002").unwrap().name, "n2");
         assert_eq!(view.node("0000"), None, "a prefix of three ids");
@@ -978,8 +985,11 @@ mod tests {
     fn a_name_of_two_members_finds_neither() {
         let mut copied = status(2, vec![]);
         copied.name = "n3".into();
-        let view = View::of(answers(vec![status(1, vec![]), copied, status(3, vec![])]));
+        let view = ClusterView::of(answers(vec![status(1, vec![]), copied, status(3, vec![])]));
         assert_eq!(view.node("n3"), None);
-        assert_eq!(view.node("h3:1").and_then(Node::node_id), Some(NodeId(3)));
+        assert_eq!(
+            view.node("h3:1").and_then(NodeView::node_id),
+            Some(NodeId(3))
+        );
     }
 }

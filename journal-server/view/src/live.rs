@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::{Answers, View};
+use crate::{ClusterView, NodeAnswers};
 
 /// The HTML page. It loads only `status.json`, from the server that served the page.
 const PAGE: &str = include_str!("page.html");
@@ -40,13 +40,13 @@ pub const PAGE_POLICY: &str =
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The answers of the nodes, or why there are none.
-pub type Answer = Result<Answers, String>;
+pub type PollResult = Result<NodeAnswers, String>;
 
 /// Asks the nodes of the cluster for their status. Clones share the answers.
 #[derive(Clone)]
 pub struct LiveView {
     admin: AdminClient,
-    last: Arc<Mutex<Option<(Instant, Answer)>>>,
+    last: Arc<Mutex<Option<(Instant, PollResult)>>>,
 }
 
 impl LiveView {
@@ -62,10 +62,12 @@ impl LiveView {
     pub async fn json(&self, limit: impl Fn(&mut NodeStatus)) -> Result<String, String> {
         let mut answers = self.answers().await?;
         answers.values_mut().flatten().for_each(limit);
-        page_data(Ok(answers), |answers| View::of(answers.unwrap_or_default()))
+        page_data(Ok(answers), |answers| {
+            ClusterView::of(answers.unwrap_or_default())
+        })
     }
 
-    pub async fn answers(&self) -> Answer {
+    pub async fn answers(&self) -> PollResult {
         let mut last = self.last.clone().lock_owned().await;
         if let Some((at, answers)) = &*last
             && at.elapsed() < CACHE_TTL
@@ -76,7 +78,7 @@ impl LiveView {
         // bypass the cache.
         let admin = self.admin.clone();
         let asking = tokio::spawn(async move {
-            let answers = View::ask(&admin)
+            let answers = ClusterView::ask(&admin)
                 .await
                 .map_err(|error| format!("{error:#}"));
             *last = Some((Instant::now(), answers.clone()));
@@ -89,8 +91,8 @@ impl LiveView {
 /// The content of `status.json`: the view that `combine` makes of the answers, and each node's
 /// latencies.
 pub fn page_data<V: Serialize>(
-    answers: Answer,
-    combine: impl FnOnce(Answer) -> V,
+    answers: PollResult,
+    combine: impl FnOnce(PollResult) -> V,
 ) -> Result<String, String> {
     let mut histories = serde_json::Map::new();
     for (address, answer) in answers.iter().flatten() {

@@ -7,14 +7,14 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format::plural;
-use crate::{Journal, JournalState, NOT_A_MEMBER, Node, View};
+use crate::{ClusterView, JournalState, JournalView, NOT_A_MEMBER, NodeView};
 
 const UNKNOWN: &str = "It is unknown whether writes work";
 
 /// From the best to the worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Writes {
+pub enum WriteAvailability {
     Work,
     /// They work, but one more failure would stop them.
     AtRisk,
@@ -24,30 +24,34 @@ pub enum Writes {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Verdict {
-    pub writes: Writes,
+pub struct StatusVerdict {
+    pub writes: WriteAvailability,
     pub sentence: String,
     /// What to do. Empty if all is well.
     pub advice: String,
 }
 
-impl Verdict {
-    pub fn at_risk(why: &str, advice: &str) -> Verdict {
-        Verdict::new(
-            Writes::AtRisk,
+impl StatusVerdict {
+    pub fn at_risk(why: &str, advice: &str) -> StatusVerdict {
+        StatusVerdict::new(
+            WriteAvailability::AtRisk,
             format!("Writes work, but a failure would stop them: {why}."),
             advice,
         )
     }
 
-    pub fn unknown(why: &str, advice: &str) -> Verdict {
-        Verdict::new(Writes::Unknown, format!("{UNKNOWN}: {why}."), advice)
+    pub fn unknown(why: &str, advice: &str) -> StatusVerdict {
+        StatusVerdict::new(
+            WriteAvailability::Unknown,
+            format!("{UNKNOWN}: {why}."),
+            advice,
+        )
     }
 
-    /// `which` is `Writes`, or names some of them, as in `Writes to audit`.
-    pub fn stopped(which: &str, why: &str, advice: &str) -> Verdict {
-        Verdict::new(
-            Writes::Stopped,
+    /// `which` is `WriteAvailability`, or names some of them, as in `WriteAvailability to audit`.
+    pub fn stopped(which: &str, why: &str, advice: &str) -> StatusVerdict {
+        StatusVerdict::new(
+            WriteAvailability::Stopped,
             format!("{which} have stopped: {why}."),
             advice,
         )
@@ -55,7 +59,10 @@ impl Verdict {
 
     /// The first of the worst findings. Without any, the sentence depends on the number of
     /// problems.
-    pub fn worst(findings: impl IntoIterator<Item = Verdict>, problems: usize) -> Verdict {
+    pub fn worst(
+        findings: impl IntoIterator<Item = StatusVerdict>,
+        problems: usize,
+    ) -> StatusVerdict {
         let worst = findings.into_iter().reduce(|worst, next| {
             if next.writes > worst.writes {
                 next
@@ -64,9 +71,9 @@ impl Verdict {
             }
         });
         worst.unwrap_or_else(|| match problems {
-            0 => Verdict::new(Writes::Work, "All is well.".into(), ""),
-            _ => Verdict::new(
-                Writes::Work,
+            0 => StatusVerdict::new(WriteAvailability::Work, "All is well.".into(), ""),
+            _ => StatusVerdict::new(
+                WriteAvailability::Work,
                 format!(
                     "Writes work and would survive a failure, despite {}.",
                     plural(problems, "problem")
@@ -78,16 +85,16 @@ impl Verdict {
 
     /// Rewords the verdict "unknown" for a caller that has other proof that writes work.
     #[must_use]
-    pub fn despite_writes(self) -> Verdict {
+    pub fn despite_writes(self) -> StatusVerdict {
         let sentence = self.sentence.replace(
             UNKNOWN,
             "Writes work, but it is unknown whether they survive a failure",
         );
-        Verdict { sentence, ..self }
+        StatusVerdict { sentence, ..self }
     }
 
-    fn new(writes: Writes, sentence: String, advice: &str) -> Verdict {
-        Verdict {
+    fn new(writes: WriteAvailability, sentence: String, advice: &str) -> StatusVerdict {
+        StatusVerdict {
             writes,
             sentence,
             advice: advice.to_owned(),
@@ -95,23 +102,23 @@ impl Verdict {
     }
 }
 
-impl View {
+impl ClusterView {
     /// Whether a check passes. A cluster that is too small to survive a failure does, because
     /// nothing in it is broken.
     pub fn is_sound(&self) -> bool {
-        self.problems.is_empty() && self.verdict.writes <= Writes::AtRisk
+        self.problems.is_empty() && self.verdict.writes <= WriteAvailability::AtRisk
     }
 
     /// The verdict on all journals that clients can append to, or on the catalogue if there are
     /// none.
-    pub(crate) fn judge(&self) -> Verdict {
-        let takes_writes = |it: &&Journal| {
+    pub(crate) fn judge(&self) -> StatusVerdict {
+        let takes_writes = |it: &&JournalView| {
             matches!(
                 it.state,
                 JournalState::Open | JournalState::AwaitsReplacement
             )
         };
-        let named: Vec<&Journal> = self
+        let named: Vec<&JournalView> = self
             .journals
             .iter()
             .filter(takes_writes)
@@ -122,12 +129,12 @@ impl View {
         } else {
             named
         };
-        let has_stopped = |it: &&Journal| {
+        let has_stopped = |it: &&JournalView| {
             self.finding(it, "")
-                .is_some_and(|it| it.writes == Writes::Stopped)
+                .is_some_and(|it| it.writes == WriteAvailability::Stopped)
         };
         let have_all_stopped = judged.iter().all(has_stopped);
-        let which = |it: &Journal| {
+        let which = |it: &JournalView| {
             if have_all_stopped {
                 "Writes".into()
             } else {
@@ -138,18 +145,18 @@ impl View {
         let advice = "Start all nodes of `initial-cluster`. The problems below say what each node waits for.";
         let unformed = judged
             .is_empty()
-            .then(|| Verdict::stopped("Writes", "the nodes have no cluster", advice));
-        Verdict::worst(findings.chain(unformed), self.problems.len())
+            .then(|| StatusVerdict::stopped("Writes", "the nodes have no cluster", advice));
+        StatusVerdict::worst(findings.chain(unformed), self.problems.len())
     }
 
     /// What keeps the writes to this journal from working, or from surviving the loss of a node.
-    /// `None` if nothing does. `which` is as for [`Verdict::stopped`].
-    pub fn finding(&self, journal: &Journal, which: &str) -> Option<Verdict> {
+    /// `None` if nothing does. `which` is as for [`StatusVerdict::stopped`].
+    pub fn finding(&self, journal: &JournalView, which: &str) -> Option<StatusVerdict> {
         let members = || self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
         let answering = self.weakest_set(journal, |node| node.answers);
         let ready = self.weakest_set(journal, |node| node.ready);
         let lacks_majority = answering.lacks_majority();
-        let stopped = |why: &str, advice: &str| Some(Verdict::stopped(which, why, advice));
+        let stopped = |why: &str, advice: &str| Some(StatusVerdict::stopped(which, why, advice));
 
         if journal.state == JournalState::AwaitsReplacement {
             let advice = "Wait for the restore or recovery. If it was interrupted, run it again.";
@@ -164,7 +171,7 @@ impl View {
                 .find(|node| node.ready)
                 .filter(|_| !answering.lacking.is_empty())
             {
-                Some(ready) => Some(Verdict::unknown(
+                Some(ready) => Some(StatusVerdict::unknown(
                     &format!(
                         "{} still reports a leader, but there is no answer from {names}",
                         ready.name
@@ -203,7 +210,7 @@ impl View {
             None
         } else if unready.is_empty() {
             let why = format!("the journal has only {}", plural(*voters, "voter"));
-            Some(Verdict::at_risk(
+            Some(StatusVerdict::at_risk(
                 &why,
                 "To survive a failure, run three nodes or members.",
             ))
@@ -216,12 +223,12 @@ impl View {
                 "Start or repair {}. Until then, restart no other machine.",
                 unready.join(" and ")
             );
-            Some(Verdict::at_risk(&why, &advice))
+            Some(StatusVerdict::at_risk(&why, &advice))
         }
     }
 
     /// Whether too few of the journal's voters answer.
-    pub fn lacks_majority(&self, journal: &Journal) -> bool {
+    pub fn lacks_majority(&self, journal: &JournalView) -> bool {
         self.weakest_set(journal, |node| node.answers)
             .lacks_majority()
     }
@@ -233,23 +240,24 @@ impl View {
             return false;
         };
         let mut voters = catalogue.voter_sets.iter().flatten();
-        let has_space = |node: &Node| node.disk.as_ref().is_some_and(|it| it.space_level == "ok");
-        let is_short = |node: &Node| node.disk.is_some() && !has_space(node);
+        let has_space =
+            |node: &NodeView| node.disk.as_ref().is_some_and(|it| it.space_level == "ok");
+        let is_short = |node: &NodeView| node.disk.is_some() && !has_space(node);
         voters.any(|id| self.member(id).is_some_and(is_short))
             && self.weakest_set(catalogue, has_space).lacks_majority()
     }
 
-    fn catalogue(&self) -> Option<&Journal> {
+    fn catalogue(&self) -> Option<&JournalView> {
         self.journals.iter().find(|it| it.id == 0)
     }
 
-    fn member(&self, id: &str) -> Option<&Node> {
+    fn member(&self, id: &str) -> Option<&NodeView> {
         let mut members = self.nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
         members.find(|node| node.id.as_deref() == Some(id))
     }
 
     /// During a change of members, the catalogue can lose its quorum while a journal keeps its own.
-    fn catalogue_finding(&self) -> Option<Verdict> {
+    fn catalogue_finding(&self) -> Option<StatusVerdict> {
         let catalogue = self.catalogue()?;
         let answering = self.weakest_set(catalogue, |node| node.answers);
         if catalogue.leader.is_some() || !answering.lacks_majority() {
@@ -259,11 +267,19 @@ impl View {
             "Writes work, but the cluster has no quorum for checkpoints or changes of members: {}.",
             answering.unreached()
         );
-        Some(Verdict::new(Writes::AtRisk, sentence, &answering.advice()))
+        Some(StatusVerdict::new(
+            WriteAvailability::AtRisk,
+            sentence,
+            &answering.advice(),
+        ))
     }
 
     /// The journal's set of voters in which the nodes with some property are closest to a minority.
-    fn weakest_set<'a>(&'a self, journal: &'a Journal, has: fn(&Node) -> bool) -> VoterCount<'a> {
+    fn weakest_set<'a>(
+        &'a self,
+        journal: &'a JournalView,
+        has: fn(&NodeView) -> bool,
+    ) -> VoterCount<'a> {
         let name_if_lacking = |id: &'a String| match self.member(id) {
             Some(node) if has(node) => None,
             Some(node) => Some(node.name.as_str()),
@@ -314,35 +330,35 @@ mod tests {
     use super::*;
 
     /// Each letter is a voter: ready, unready or silent.
-    fn view(nodes: &str, leaders: &[Option<&str>]) -> View {
-        let node = |(state, name): (char, char)| Node {
+    fn view(nodes: &str, leaders: &[Option<&str>]) -> ClusterView {
+        let node = |(state, name): (char, char)| NodeView {
             id: Some(name.into()),
             name: name.into(),
             role: "voter".into(),
             answers: state != 's',
             ready: state == 'r',
-            ..Node::default()
+            ..NodeView::default()
         };
-        let nodes: Vec<Node> = nodes.chars().zip('a'..).map(node).collect();
+        let nodes: Vec<NodeView> = nodes.chars().zip('a'..).map(node).collect();
         let voters: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-        let journal = |(leader, id): (&Option<&str>, u64)| Journal {
+        let journal = |(leader, id): (&Option<&str>, u64)| JournalView {
             id,
             name: format!("j{id}"),
             leader: leader.map(Into::into),
             voter_sets: vec![voters.clone()],
-            ..Journal::default()
+            ..JournalView::default()
         };
-        View {
+        ClusterView {
             journals: leaders.iter().zip(1..).map(journal).collect(),
             nodes,
-            ..View::default()
+            ..ClusterView::default()
         }
     }
 
     #[test]
     fn a_lost_voter_does_not_answer_through_its_namesake() {
         let mut view = view("ssu", &[None]);
-        let successor = Node {
+        let successor = NodeView {
             id: Some("new".into()),
             answers: true,
             ..view.nodes[1].clone()
@@ -357,9 +373,9 @@ mod tests {
     fn a_catalogue_without_a_quorum_is_reported_although_writes_work() {
         let mut view = view("suu", &[Some("b")]);
         let sets = ["ab", "abc"].map(|set| set.chars().map(String::from).collect());
-        let catalogue = Journal {
+        let catalogue = JournalView {
             voter_sets: sets.into(),
-            ..Journal::default()
+            ..JournalView::default()
         };
         view.journals.insert(0, catalogue);
         let verdict = view.judge();

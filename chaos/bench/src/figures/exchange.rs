@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use journal_client::MembershipChange;
-use journal_server::view::View;
+use journal_server::view::ClusterView;
 use local_cluster::{Cluster, Deployment, Options, Recorder, Timers, Workload};
 use proto::NodeId;
 use tokio::time::{Instant, sleep};
@@ -113,7 +113,7 @@ async fn wait_for_vote(cluster: &Cluster, id: NodeId) -> anyhow::Result<()> {
     let admin = cluster.client()?.admin();
     let begun = Instant::now();
     loop {
-        let view = View::take(&admin).await?;
+        let view = ClusterView::take(&admin).await?;
         if view.change.is_none()
             && view
                 .nodes

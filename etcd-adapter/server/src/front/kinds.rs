@@ -4,7 +4,7 @@
 //! journal cannot hide an outage of another.
 
 use etcd_state::kind::Kind;
-use journal_view::{JournalState, Verdict, View, Writes};
+use journal_view::{ClusterView, JournalState, StatusVerdict, WriteAvailability};
 use proto::Trouble;
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ impl KindSystem {
     }
 
     /// The kind's verdict, with its name. `None` if its writes work and survive a failure.
-    fn finding(&self) -> Option<Verdict> {
+    fn finding(&self) -> Option<StatusVerdict> {
         let name = &self.name;
         let which = format!("Writes of {name}");
         let view = &self.system.view;
@@ -33,20 +33,21 @@ impl KindSystem {
         let is_missing = !view.nodes.is_empty() && self.system.own_journal().is_none();
         let mut verdict = view.verdict.clone();
         match verdict.writes {
-            Writes::Work => return None,
-            Writes::Stopped if is_missing => {
-                return Some(Verdict::stopped(
+            WriteAvailability::Work => return None,
+            WriteAvailability::Stopped if is_missing => {
+                return Some(StatusVerdict::stopped(
                     &which,
                     &lost,
                     "Follow dedicated/sharding.md.",
                 ));
             }
             // The nodes do not show a journal to a caller that may not use it.
-            Writes::Unknown if is_missing => {
+            WriteAvailability::Unknown if is_missing => {
                 verdict.advice =
                     format!("Unless the access rules hide it, {lost} (dedicated/sharding.md).");
             }
-            Writes::AtRisk | Writes::Unknown | Writes::Stopped => {}
+            WriteAvailability::AtRisk | WriteAvailability::Unknown | WriteAvailability::Stopped => {
+            }
         }
         verdict.sentence = verdict
             .sentence
@@ -70,10 +71,10 @@ impl System {
         self.kinds = kinds;
         let unarchived = self.partly_archived();
         self.view.problems.extend(unarchived);
-        let own = Some(self.view.verdict.clone()).filter(|it| it.writes != Writes::Work);
+        let own = Some(self.view.verdict.clone()).filter(|it| it.writes != WriteAvailability::Work);
         let of_kinds = self.kinds.iter().filter_map(KindSystem::finding);
         let findings = own.into_iter().chain(of_kinds);
-        self.view.verdict = Verdict::worst(findings, self.view.problems.len());
+        self.view.verdict = StatusVerdict::worst(findings, self.view.problems.len());
         self
     }
 
@@ -97,10 +98,10 @@ impl System {
 /// Compares the nodes' journals with the markers in the `report` of an adapter of `main`. Returns
 /// the kinds that are split off, and a finding if two stores take one kind.
 pub(super) fn account_for_kinds(
-    view: &mut View,
+    view: &mut ClusterView,
     main: &str,
     report: Option<&Report>,
-) -> (Vec<Kind>, Option<Verdict>) {
+) -> (Vec<Kind>, Option<StatusVerdict>) {
     let mut split_off = Vec::new();
     let mut finding = None;
     for kind in Kind::ALL {
@@ -116,7 +117,7 @@ pub(super) fn account_for_kinds(
         let is_in_main = !is_moved && report.is_some_and(|it| it.is_current);
         if is_in_main && is_open {
             let why = format!("`{name}` is open, but the main store holds {kind} too");
-            finding = Some(Verdict::unknown(
+            finding = Some(StatusVerdict::unknown(
                 &why,
                 "Merge them (dedicated/sharding.md).",
             ));
@@ -134,14 +135,14 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::UNIX_EPOCH;
 
-    use journal_view::live::Answer;
+    use journal_view::live::PollResult;
 
     use super::*;
     use crate::front::status::AdapterState::{self, Down, Ready, Unknown, Unready};
     use crate::front::status::tests::{nodes, report};
 
     /// The nodes of these tests have only the journal `k`.
-    fn asked(journal: &str, nodes: Answer, own: AdapterState, other: AdapterState) -> System {
+    fn asked(journal: &str, nodes: PollResult, own: AdapterState, other: AdapterState) -> System {
         System::of(journal, nodes, &[report(own, &[], other)], &BTreeMap::new())
     }
 

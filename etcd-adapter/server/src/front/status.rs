@@ -15,8 +15,8 @@ use etcd_state::command::AlarmKind;
 use etcd_state::kind::Kind;
 use etcd_state::mvcc::{Member, State};
 use journal_view::format::age;
-use journal_view::live::Answer;
-use journal_view::{Answers, Journal, Node, Verdict, View};
+use journal_view::live::PollResult;
+use journal_view::{ClusterView, JournalView, NodeAnswers, NodeView, StatusVerdict};
 use proto::{NodeId, Trouble};
 use serde::{Deserialize, Serialize};
 
@@ -93,7 +93,7 @@ pub struct System {
     /// The nodes and the adapters' journal. The verdict and the problems are those of the whole
     /// system.
     #[serde(flatten)]
-    pub view: View,
+    pub view: ClusterView,
     pub journal: String,
     /// `None` unless an adapter that knows the present has answered.
     pub revision: Option<i64>,
@@ -227,7 +227,7 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
 
 impl Adapter {
     /// Whether this adapter and the node are one member.
-    pub fn runs(&self, node: &Node) -> bool {
+    pub fn runs(&self, node: &NodeView) -> bool {
         self.node
             .is_some_and(|id| node.node_id() == Some(NodeId(id)))
     }
@@ -244,7 +244,7 @@ impl System {
     /// `silent` has the addresses of adapters that were asked in vain, each with the reason.
     pub fn of(
         journal: &str,
-        nodes: Answer,
+        nodes: PollResult,
         reports: &[Report],
         silent: &BTreeMap<String, String>,
     ) -> System {
@@ -253,13 +253,13 @@ impl System {
             .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
         let adapters = combine(best, reports, silent);
         let mut view = match nodes {
-            Ok(answers) => View::of(with_names_of_members(
+            Ok(answers) => ClusterView::of(with_names_of_members(
                 without_former_nodes(answers),
                 &adapters,
             )),
-            Err(why) => View {
+            Err(why) => ClusterView {
                 problems: vec![format!("{}: no node answers: {why}", Trouble::NODE_DOWN)],
-                ..View::default()
+                ..ClusterView::default()
             },
         };
         let (split_off, unaccounted) = account_for_kinds(&mut view, journal, best);
@@ -299,7 +299,7 @@ impl System {
             unaccounted,
         ];
         system.view.verdict =
-            Verdict::worst(findings.into_iter().flatten(), system.view.problems.len());
+            StatusVerdict::worst(findings.into_iter().flatten(), system.view.problems.len());
         let proves_writes =
             |it: &Report| it.is_current && (system.view.nodes.is_empty() || !system.is_foreign(it));
         if reports.iter().any(proves_writes) {
@@ -309,17 +309,17 @@ impl System {
     }
 
     /// A journal whose adapters were not asked. The nodes still show whether any adapter runs.
-    pub(super) fn of_nodes(journal: &str, nodes: Answer) -> System {
+    pub(super) fn of_nodes(journal: &str, nodes: PollResult) -> System {
         let mut system = System::of(journal, nodes, &[], &BTreeMap::new());
         let unused = system.own_journal().filter(|it| is_unused(it));
         let findings = [system.judge_nodes(&[]), unused.map(|_| no_adapter())];
         system.view.verdict =
-            Verdict::worst(findings.into_iter().flatten(), system.view.problems.len());
+            StatusVerdict::worst(findings.into_iter().flatten(), system.view.problems.len());
         system.partitions_note.clear();
         system
     }
 
-    pub(super) fn own_journal(&self) -> Option<&Journal> {
+    pub(super) fn own_journal(&self) -> Option<&JournalView> {
         self.view.journals.iter().find(|it| it.name == self.journal)
     }
 
@@ -438,13 +438,13 @@ impl System {
         }
     }
 
-    fn judge_nodes(&self, reports: &[Report]) -> Option<Verdict> {
+    fn judge_nodes(&self, reports: &[Report]) -> Option<StatusVerdict> {
         const CHECK: &str =
             "Check that the nodes run, and check the network and the certificate for them";
         if self.view.nodes.is_empty() {
             let cut_off = self.names(|it| it.has(Trouble::NO_JOURNAL));
             if cut_off.is_empty() || cut_off.len() < reports.len() {
-                return Some(Verdict::unknown(
+                return Some(StatusVerdict::unknown(
                     "no node answers",
                     &format!("{CHECK} (guides/monitoring.md)."),
                 ));
@@ -452,7 +452,7 @@ impl System {
             let which = cut_off.join(" and ");
             let advice =
                 format!("{CHECK}. If they are lost, follow troubleshooting/quorum-loss.md.");
-            return Some(Verdict::stopped(
+            return Some(StatusVerdict::stopped(
                 &format!("Writes through {which}"),
                 "no node answers",
                 &advice,
@@ -460,7 +460,7 @@ impl System {
         }
         if reports.iter().any(|it| self.is_foreign(it)) {
             let why = "an adapter belongs to another cluster than the nodes";
-            return Some(Verdict::unknown(
+            return Some(StatusVerdict::unknown(
                 why,
                 "Correct --endpoints or --journal-endpoints.",
             ));
@@ -474,13 +474,13 @@ impl System {
         // The nodes do not show a journal to a caller that may not use it.
         let is_missing = !reports.is_empty() && reports.iter().all(|it| !it.is_current);
         Some(if is_missing {
-            Verdict::stopped("Writes", &why, advice)
+            StatusVerdict::stopped("Writes", &why, advice)
         } else {
-            Verdict::unknown(&why, advice)
+            StatusVerdict::unknown(&why, advice)
         })
     }
 
-    fn judge_adapters(&self, reports: &[Report]) -> Option<Verdict> {
+    fn judge_adapters(&self, reports: &[Report]) -> Option<StatusVerdict> {
         let ready = self.names(|it| it.state == AdapterState::Ready);
         let are_all_known = reports.iter().any(|it| !it.adapters.is_empty())
             && self
@@ -492,26 +492,26 @@ impl System {
             [only] if are_all_known => {
                 let advice =
                     format!("Start or repair a second adapter. Until then, do not restart {only}.");
-                Some(Verdict::at_risk(
+                Some(StatusVerdict::at_risk(
                     &format!("only the adapter {only} is ready"),
                     &advice,
                 ))
             }
             [] if are_all_known || self.own_journal().is_some_and(is_unused) => Some(no_adapter()),
-            _ if reports.is_empty() => Some(Verdict::unknown(
+            _ if reports.is_empty() => Some(StatusVerdict::unknown(
                 "no adapter answers",
                 "Name an adapter with --endpoints, and check the certificate and the user for it (guides/monitoring.md).",
             )),
-            _ => Some(Verdict::unknown(
+            _ => Some(StatusVerdict::unknown(
                 "no adapter that answers has the journal's newest entries",
                 SEE_ADAPTER_DOWN,
             )),
         }
     }
 
-    fn judge_space(&self, reports: &[Report]) -> Option<Verdict> {
+    fn judge_space(&self, reports: &[Report]) -> Option<StatusVerdict> {
         if reports.iter().any(|it| it.is_corrupt) {
-            return Some(Verdict::stopped(
+            return Some(StatusVerdict::stopped(
                 "Writes",
                 "the alarm CORRUPT is raised",
                 "Follow troubleshooting/index.md.",
@@ -523,7 +523,7 @@ impl System {
             .is_empty()
         {
             let advice = "Free space, as guides/quotas.md describes.";
-            return Some(Verdict::stopped(
+            return Some(StatusVerdict::stopped(
                 "Writes",
                 "a quota or a disk is full",
                 advice,
@@ -536,22 +536,22 @@ impl System {
         let full: Vec<&str> = full.map(|it| it.name.as_str()).collect();
         let which = format!("Writes of new keys to {}", full.join(" and "));
         let advice = "Delete keys or raise the quota, as guides/quotas.md describes.";
-        (!full.is_empty()).then(|| Verdict::stopped(&which, "the partition is full", advice))
+        (!full.is_empty()).then(|| StatusVerdict::stopped(&which, "the partition is full", advice))
     }
 }
 
 /// A running adapter follows its journal, and appends to it every second.
-fn is_unused(journal: &Journal) -> bool {
+fn is_unused(journal: &JournalView) -> bool {
     journal.leader.is_some() && (journal.readers.is_empty() || !journal.appended_recently)
 }
 
-fn no_adapter() -> Verdict {
-    Verdict::stopped("Writes", "no adapter is ready", SEE_ADAPTER_DOWN)
+fn no_adapter() -> StatusVerdict {
+    StatusVerdict::stopped("Writes", "no adapter is ready", SEE_ADAPTER_DOWN)
 }
 
 /// Drops the silent addresses that no node lists. An adapter's settings name a node long after its
 /// removal.
-fn without_former_nodes(mut answers: Answers) -> Answers {
+fn without_former_nodes(mut answers: NodeAnswers) -> NodeAnswers {
     let members = answers
         .values()
         .flatten()
@@ -564,7 +564,7 @@ fn without_former_nodes(mut answers: Answers) -> Answers {
 
 /// Calls each member's node by the member's name, instead of by its address. etcd lets members share
 /// a name. Their nodes keep the addresses, because the view tells voters apart by name.
-fn with_names_of_members(mut answers: Answers, adapters: &[Adapter]) -> Answers {
+fn with_names_of_members(mut answers: NodeAnswers, adapters: &[Adapter]) -> NodeAnswers {
     let is_unique = |name: &str| adapters.iter().filter(|it| it.name == name).count() == 1;
     let rename = |node: u64, name: &mut String| {
         let member = adapters.iter().find(|it| it.node == Some(node));
@@ -623,7 +623,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Three sound nodes, and a former one.
-    pub fn nodes(archived_ms: Option<u64>) -> Answer {
+    pub fn nodes(archived_ms: Option<u64>) -> PollResult {
         let member = |node_id| {
             let name = format!("n{node_id}");
             MemberStatus {
