@@ -19,7 +19,7 @@ use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::{Config, Journal as JournalConfig, kind};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::Journal;
 use journal_service::values::duration;
 
@@ -50,7 +50,7 @@ pub enum Command {
         from: String,
         /// Show the archive of this kind's journal
         #[arg(long, value_name = "events|leases|pods")]
-        kind: Option<Kind>,
+        kind: Option<ObjectKind>,
     },
     /// Serve an earlier moment to etcd clients. Their writes are kept only in memory
     Serve(Box<Serve>),

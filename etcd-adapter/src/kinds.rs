@@ -6,14 +6,14 @@ use std::time::Duration;
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_replica::summary::{Summary, address_of};
 use etcd_server::config::kind;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use futures::future::join_all;
 
 /// Longest wait for the summary of an adapter.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// Where the adapters of a kind listen if they run beside these main adapters.
-pub fn beside<'a>(main: impl IntoIterator<Item = &'a String>, kind: Kind) -> Vec<String> {
+pub fn beside<'a>(main: impl IntoIterator<Item = &'a String>, kind: ObjectKind) -> Vec<String> {
     let moved = main.into_iter().map(|it| kind::address_of(it, kind));
     moved.flatten().collect()
 }

@@ -9,7 +9,7 @@ use etcd_recovery::undelete::printable;
 use etcd_replica::summary::address_of;
 use etcd_server::config::{ConfigLoadError, Journal, kind};
 use etcd_server::front::status::System;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use tokio::time::timeout;
 
 use crate::ask::Certificates;
@@ -159,7 +159,7 @@ fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
 /// The status page of the adapter on this machine.
 pub async fn local_page(
     installed: &BTreeMap<String, String>,
-    kind: Option<Kind>,
+    kind: Option<ObjectKind>,
 ) -> Option<System> {
     const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
     let urls = std::env::var(VARIABLE)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use etcd_recovery::archive::archive_of;
 use etcd_server::config::{ConfigLoadError, Journal as JournalConfig};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::{ClientSettings, Cluster, TcpConnector};
 
 use crate::flags::JournalFlags;
@@ -17,7 +17,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 pub const JOURNAL_PREFIX: &str = "journal:";
 
 /// The archive of the main journal, or of one of its kinds.
-pub fn place_of(main: &str, kind: Option<Kind>) -> String {
+pub fn place_of(main: &str, kind: Option<ObjectKind>) -> String {
     kind.map_or_else(|| main.to_owned(), |kind| archive_of(main, kind))
 }
 

@@ -17,7 +17,7 @@ use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::summary::address_of;
 use etcd_server::config::{ConfigLoadError, Journal, kind};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use futures::future::try_join_all;
 use journal_client::transport::check_address;
 use journal_service::values::duration;
@@ -162,7 +162,7 @@ struct Recovery {
 }
 
 /// How the recovery of one journal has ended, with the kind unless it is the first journal.
-type End = (Option<Kind>, anyhow::Result<Outcome>);
+type End = (Option<ObjectKind>, anyhow::Result<Outcome>);
 
 impl Recovery {
     /// The main journal comes first, because only its state says which kinds it lacks.
@@ -205,7 +205,7 @@ impl Recovery {
             }
         }
         if are_markers_known {
-            let in_main = Kind::ALL.into_iter().filter(|it| !moved.contains(it));
+            let in_main = ObjectKind::ALL.into_iter().filter(|it| !moved.contains(it));
             let asking = in_main.map(|kind| self.left_behind(first, kind));
             ends.extend(try_join_all(asking).await?.into_iter().flatten());
         }
@@ -214,7 +214,7 @@ impl Recovery {
 
     /// The failure for a kind without a marker, if an adapter has a store of that kind. The main
     /// journal may then be from before the split, and serve old objects that no API server asks for.
-    async fn left_behind(&self, main: &Journal, kind: Kind) -> anyhow::Result<Option<End>> {
+    async fn left_behind(&self, main: &Journal, kind: ObjectKind) -> anyhow::Result<Option<End>> {
         let (dialer, adapters) = self.adapters_for(kind)?;
         let name = format!("{}-{kind}", main.name);
         let mut summaries = kinds::summaries(&dialer, &adapters).await.into_iter();
@@ -231,7 +231,7 @@ impl Recovery {
     }
 
     /// Whether an adapter of the main journal serves this kind.
-    async fn main_holds(&self, journal: &Journal, kind: Kind) -> anyhow::Result<bool> {
+    async fn main_holds(&self, journal: &Journal, kind: ObjectKind) -> anyhow::Result<bool> {
         let (dialer, adapters) = self.adapters_for(kind)?;
         let summaries = kinds::summaries(&dialer, &adapters).await;
         let mut serving = summaries.iter().filter(|it| it.has_leader);
@@ -239,7 +239,7 @@ impl Recovery {
         Ok(serving.any(|it| it.journal_name == main && !it.moved_kinds().contains(&kind)))
     }
 
-    async fn kind(&mut self, main: &Journal, kind: Kind) -> anyhow::Result<Outcome> {
+    async fn kind(&mut self, main: &Journal, kind: ObjectKind) -> anyhow::Result<Outcome> {
         let journal = Journal {
             name: kind::journal_of(&main.name, kind).map_err(anyhow::Error::msg)?,
             kind: Some(kind),
@@ -250,7 +250,7 @@ impl Recovery {
     }
 
     /// The addresses at which the main adapters and those of a kind may listen.
-    fn adapters_for(&self, kind: Kind) -> anyhow::Result<(Dialer, Vec<String>)> {
+    fn adapters_for(&self, kind: ObjectKind) -> anyhow::Result<(Dialer, Vec<String>)> {
         let (_, dialer) = self.flags.access.dialer("")?;
         let mut adapters = [self.flags.addresses()?, self.hints.clone()].concat();
         adapters.extend(kinds::beside(&adapters, kind));
@@ -438,7 +438,8 @@ mod tests {
 
     #[test]
     fn a_recovery_succeeds_only_if_every_journal_works() {
-        let with_pods = |pods| conclude(&[(None, Ok(Outcome::Serving)), (Some(Kind::Pods), pods)]);
+        let with_pods =
+            |pods| conclude(&[(None, Ok(Outcome::Serving)), (Some(ObjectKind::Pods), pods)]);
         assert!(matches!(
             with_pods(Ok(Outcome::Serving)),
             Ok(Conclusion::Done)

@@ -17,7 +17,7 @@ use etcd_recovery::restore::{
     self, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
 };
 use etcd_recovery::split::merge::{Beside, Merge, check_archive_is_older};
-use etcd_recovery::split::{Held, Journals, Kind};
+use etcd_recovery::split::{Held, Journals, ObjectKind};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::directory::{Directory, is_data_directory, read_stopped};
@@ -83,7 +83,7 @@ pub struct Args {
         value_delimiter = ',',
         requires = "merge"
     )]
-    without: Vec<Kind>,
+    without: Vec<ObjectKind>,
     /// Carry out the plan of --replace
     #[arg(long)]
     yes: bool,
@@ -441,7 +441,7 @@ impl Args {
             ensure!(
                 label == Some(kind),
                 "the source is the store of {}, and not of {kind}: correct --kind or --from. Nothing was changed",
-                label.map_or("a whole cluster or its main journal", Kind::name)
+                label.map_or("a whole cluster or its main journal", ObjectKind::name)
             );
         }
         if let Some(kind) = label {
@@ -469,7 +469,7 @@ impl Args {
         }
         let name = content.journal_name.as_deref().unwrap_or_default();
         let moment = self.moment_of(content);
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             let checked = check_archive_is_older(&self.from, name, moment, kind, content).await;
             checked.context("the file may not be the whole cluster: add --merge")?;
         }

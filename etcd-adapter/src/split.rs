@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::Context;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::check_api_servers_stopped;
-use etcd_recovery::split::{Journals, Kind, Split};
+use etcd_recovery::split::{Journals, ObjectKind, Split};
 use etcd_recovery::transfer::remote::{call, request};
 use etcd_recovery::transfer::until_stopped;
 use etcd_replica::partitions::KUBERNETES_KEY;
@@ -40,7 +40,7 @@ Examples:
 pub struct Args {
     /// events, leases or pods
     #[arg(value_name = "KIND", required = true)]
-    kinds: Vec<Kind>,
+    kinds: Vec<ObjectKind>,
     /// Carry out the plan
     #[arg(long)]
     yes: bool,
@@ -67,7 +67,7 @@ pub struct Args {
 /// The main journal of these flags, and the way to the journals of its kinds.
 pub fn journals(flags: &Journal) -> anyhow::Result<Journals> {
     // The operator may have named the journal of a kind with --journal.
-    let main = match Kind::of_journal(flags.main_name.as_str()) {
+    let main = match ObjectKind::of_journal(flags.main_name.as_str()) {
         Some((main, _)) => main.parse()?,
         None => flags.main_name.clone(),
     };
@@ -97,7 +97,7 @@ impl Args {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let addresses = self.endpoints.iter().map(|url| address_of(url).to_owned());
         let addresses: Vec<String> = addresses.collect();
-        let print_flags = |when: &str, moved: &BTreeSet<Kind>| {
+        let print_flags = |when: &str, moved: &BTreeSet<ObjectKind>| {
             if !moved.is_empty() {
                 println!("{when}: {}", flags(moved, scheme, &addresses));
             }
@@ -107,7 +107,7 @@ impl Args {
         let main = main.with_context(|| format!("there is no journal `{name}`"))?;
         let identity = main.identity();
         let serves_main = |adapter: &Summary| adapter.journal().lineage == identity.lineage;
-        let wanted: BTreeSet<Kind> = self.kinds.iter().copied().collect();
+        let wanted: BTreeSet<ObjectKind> = self.kinds.iter().copied().collect();
         // A closed journal serves no API server, and its split must end without the adapters.
         if !main.closed {
             let summaries = kinds::summaries(&dialer, &addresses).await;
@@ -169,7 +169,7 @@ impl Args {
 }
 
 /// What the API servers need for these kinds, given the addresses of the main adapters.
-fn flags(kinds: &BTreeSet<Kind>, scheme: &str, addresses: &[String]) -> String {
+fn flags(kinds: &BTreeSet<ObjectKind>, scheme: &str, addresses: &[String]) -> String {
     let mut overrides = Vec::new();
     let mut live = Vec::new();
     let mut ready = Vec::new();
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn the_flags_name_every_kind_at_every_adapter() {
-        let kinds = BTreeSet::from([Kind::Pods, Kind::Leases]);
+        let kinds = BTreeSet::from([ObjectKind::Pods, ObjectKind::Leases]);
         let text = flags(&kinds, "https", &["a:2379".into(), "[::1]:2379".into()]);
         let indented = text.lines().filter_map(|line| line.strip_prefix("  "));
         let expected = [

@@ -13,7 +13,7 @@ use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::pages::PROCESS_SILENT;
 use etcd_server::front::status::{Adapter, AdapterState, Report, System};
 use etcd_server::front::usage::{Usage, WALK_MAX};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use futures::future::join_all;
 use http::Method;
 use journal_client::transport::check_address;
@@ -188,7 +188,7 @@ struct Asked {
 
 impl Asked {
     /// Where the adapters of a kind may listen, if these are the main adapters.
-    fn hints_for(&self, kind: Kind) -> Vec<String> {
+    fn hints_for(&self, kind: ObjectKind) -> Vec<String> {
         let name = name_of(&self.journal, Some(kind));
         let named = self.others.iter().filter(|(_, it)| **it == name);
         let mut hints = kinds::beside(self.reports.keys().chain(self.silent.keys()), kind);
@@ -203,7 +203,7 @@ impl Asked {
     }
 }
 
-fn name_of(main: &str, kind: Option<Kind>) -> String {
+fn name_of(main: &str, kind: Option<ObjectKind>) -> String {
     kind.map_or_else(|| main.to_owned(), |kind| format!("{main}-{kind}"))
 }
 
@@ -212,13 +212,13 @@ fn name_of(main: &str, kind: Option<Kind>) -> String {
 async fn ask_adapters(
     access: &Access,
     cluster: &Journal,
-    kind: Option<Kind>,
+    kind: Option<ObjectKind>,
     endpoints: Vec<String>,
     hints: Vec<String>,
 ) -> Asked {
     let main = cluster.main_name.as_str();
     let journal = name_of(main, kind);
-    let of_kinds = Kind::ALL.map(|kind| name_of(main, Some(kind)));
+    let of_kinds = ObjectKind::ALL.map(|kind| name_of(main, Some(kind)));
     let ask = async |url: &str| -> anyhow::Result<Report> {
         let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/status"))
             .await

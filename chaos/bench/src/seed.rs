@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use etcd_file::{Checksum, Writer};
-use etcd_state::mvcc::{At, Row, State, Version, etcd_row};
+use etcd_state::mvcc::{MvccState, Row, Version, VersionPlace, etcd_row};
 use local_cluster::{Deployment, Running, Server};
 
 /// The smallest and the largest value, in bytes. Pods have these sizes.
@@ -59,7 +59,7 @@ fn write(path: &Path, bytes: u64) -> anyhow::Result<Seed> {
     let mut file = File::create(path)?;
     let mut buffer = Vec::new();
     let mut writer = Writer::new(
-        &State::new(0),
+        &MvccState::new(0),
         1,
         None,
         versions.iter().map(length),
@@ -100,7 +100,7 @@ fn versions(bytes: u64) -> Vec<Version> {
         // An empty cluster has revision 1.
         let revision = versions.len() as i64 + 2;
         let version = Version {
-            at: At::start_of(revision),
+            at: VersionPlace::start_of(revision),
             create: revision,
             version: 1,
             lease: 0,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
-use etcd_state::mvcc::{At, Revision, Row, State};
+use etcd_state::mvcc::{MvccState, Revision, Row, VersionPlace};
 use local_cluster::{Client, Deployment, Options, eventually, let_pass};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
@@ -225,9 +225,10 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
 struct ThreeOfFour;
 
 impl KnownRows for ThreeOfFour {
-    fn each(&self, visitor: &mut dyn FnMut(At, u64)) {
+    fn each(&self, visitor: &mut dyn FnMut(VersionPlace, u64)) {
         let known = (1..=REVISIONS).filter(|revision| revision % 4 > 0);
-        known.for_each(|revision| visitor(At::start_of(revision), row_bytes(1, 20 << 10)));
+        known
+            .for_each(|revision| visitor(VersionPlace::start_of(revision), row_bytes(1, 20 << 10)));
     }
 }
 
@@ -253,10 +254,10 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     };
     // All rows can have the same value, because each is larger than a block, and blocks are
     // compressed separately.
-    let state = State::new(1);
+    let state = MvccState::new(1);
     let value = bytes::Bytes::from(noise(20 << 10));
     for main in 1..=REVISIONS {
-        let at = At::start_of(main);
+        let at = VersionPlace::start_of(main);
         let key = "k".as_bytes().into();
         let mut batch = Batch::default();
         batch.add(

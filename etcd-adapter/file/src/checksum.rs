@@ -1,6 +1,6 @@
 //! The checksum at the end of a snapshot file.
 
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 /// With this metadata key, a call of Snapshot gets a file that ends in a [`Checksum::crc32c`].
@@ -31,7 +31,7 @@ impl Checksum {
 
     /// Makes `etcdutl snapshot restore` refuse the file if this state is a part of a split cluster.
     /// etcd would answer with empty lists for the other parts, on which kubelets stop every pod.
-    pub fn for_state(self, state: &State) -> Checksum {
+    pub fn for_state(self, state: &MvccState) -> Checksum {
         match self.0 {
             Sum::Sha256(context) if state.is_split() => Checksum(Sum::Inverted(context)),
             sum => Checksum(sum),

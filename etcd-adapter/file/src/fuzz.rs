@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
-use etcd_state::mvcc::At;
+use etcd_state::mvcc::VersionPlace;
 
 use crate::{Live, Reader, Tail, Unreadable, wal};
 
@@ -31,7 +31,7 @@ fn database(bytes: &[u8]) -> Result<(), Unreadable> {
 fn live(bytes: Bytes) -> Result<(), Unreadable> {
     let file = Live::opened_by(move || Ok(Cursor::new(bytes.clone())));
     file.head()?;
-    file.rows(At::start_of(3))?;
+    file.rows(VersionPlace::start_of(3))?;
     file.leases().map(drop)
 }
 

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::PathBuf;
 
-use etcd_state::mvcc::{Alarm, At, Auth, Member, Revision, Row, etcd_row};
+use etcd_state::mvcc::{Alarm, AuthState, Member, Revision, Row, VersionPlace, etcd_row};
 
 use crate::bolt::{Database, Item, Window};
 use crate::buckets::{KEY, LEASE};
@@ -51,7 +51,7 @@ pub struct Head {
 /// All that a database holds beside rows and leases.
 #[derive(Debug)]
 pub struct Records {
-    pub auth: Auth,
+    pub auth: AuthState,
     pub alarms: Vec<Alarm>,
     pub members: Vec<Member>,
 }
@@ -77,7 +77,7 @@ impl<F: Read + Seek> Live<F> {
     }
 
     /// The first rows at or after a place.
-    pub fn rows(&self, from: At) -> Result<Piece, Unreadable> {
+    pub fn rows(&self, from: VersionPlace) -> Result<Piece, Unreadable> {
         let mut key = Vec::new();
         etcd_row::put_key(&mut key, from, false);
         let found = self.items(KEY, &key)?;
@@ -233,7 +233,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use bytes::Bytes;
-    use etcd_state::mvcc::{Imported, Restore, Version};
+    use etcd_state::mvcc::{ImportedState, StateRestorer, Version};
 
     use super::*;
     use crate::bolt::PAGE_BYTES;
@@ -244,7 +244,7 @@ mod tests {
         let row = |number: u32| {
             let main = Revision::from(2 + number / 3);
             Row {
-                at: At {
+                at: VersionPlace {
                     main,
                     sub: number % 3,
                 },
@@ -259,14 +259,14 @@ mod tests {
     }
 
     fn database(rows: &[Row], leases: Vec<(i64, i64)>) -> Bytes {
-        let imported = Imported {
+        let imported = ImportedState {
             revision: rows.last().map_or(1, |row| row.at.main),
             compact_revision: -1,
             leases,
             alarms: Vec::new(),
-            auth: Auth::default(),
+            auth: AuthState::default(),
         };
-        let state = Restore::import(imported).finish().unwrap();
+        let state = StateRestorer::import(imported).finish().unwrap();
         let lengths = rows
             .iter()
             .map(|row| etcd_row::length(&row.key, &Version::of(row)));
@@ -327,7 +327,9 @@ mod tests {
         }
         let head = file.head().unwrap();
         assert_eq!(head.last_row.as_ref(), all.last());
-        let beyond = file.rows(At::start_of(head.revision + 1)).unwrap();
+        let beyond = file
+            .rows(VersionPlace::start_of(head.revision + 1))
+            .unwrap();
         assert!(beyond.rows.is_empty() && beyond.is_last);
     }
 
@@ -358,7 +360,7 @@ mod tests {
                 position: 0,
             };
             let file = Live::opened_by(move || Ok(file.clone()));
-            let Piece { rows, is_last, .. } = file.rows(At::default()).unwrap();
+            let Piece { rows, is_last, .. } = file.rows(VersionPlace::default()).unwrap();
             if is_last {
                 assert!(rows == old || rows == new, "{reads}: {rows:?}");
             } else {

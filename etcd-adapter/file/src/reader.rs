@@ -17,7 +17,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use etcd_state::command::{AlarmKind, PasswordHash, convert};
-use etcd_state::mvcc::{self, Alarm, At, Auth, Imported, Key, Member, Revision, Row};
+use etcd_state::mvcc::{
+    self, Alarm, AuthState, ImportedState, Key, Member, Revision, Row, VersionPlace,
+};
 use proto::etcd::{AlarmMember, AlarmType};
 use proto::mvccpb::KeyValue;
 
@@ -48,14 +50,14 @@ pub struct Compaction {
 /// A database that is being read.
 pub struct Reader<F> {
     /// All of the state except its rows.
-    pub imported: Imported,
+    pub imported: ImportedState,
     /// The source of the file, if an adapter wrote it and no etcd has changed a key since.
     pub stamp: Option<Stamp>,
     /// The Raft index of the last log entry that etcd applied to this database.
     pub index: u64,
     database: Database<F>,
     rows: Cursor,
-    last: At,
+    last: VersionPlace,
 }
 
 impl Reader<File> {
@@ -97,7 +99,7 @@ impl<F: Read + Seek> Reader<F> {
             .transpose()?;
         let revision = last.map_or(1, |(at, _)| at.main).max(compact_revision);
         let rows = database.bucket(KEY)?.ok_or(Unreadable::NoDatabase)?;
-        let imported = Imported {
+        let imported = ImportedState {
             revision,
             compact_revision,
             leases,
@@ -112,7 +114,7 @@ impl<F: Read + Seek> Reader<F> {
             index,
             database,
             rows,
-            last: At::default(),
+            last: VersionPlace::default(),
         })
     }
 
@@ -229,7 +231,7 @@ fn all<F: Read + Seek, T>(
         .collect()
 }
 
-pub(crate) fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> {
+pub(crate) fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<AuthState, Unreadable> {
     let is_enabled = get(database, AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled[..] == [1]);
     let revision = match get(database, AUTH, AUTH_REVISION)? {
         Some(value) => u64::from_be_bytes(
@@ -245,7 +247,7 @@ pub(crate) fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, U
     let roles = all(database, AUTH_ROLES, |item| {
         role(item).ok_or(Unreadable::Malformed("role"))
     })?;
-    Ok(Auth::new(is_enabled, revision.max(1), users, roles))
+    Ok(AuthState::new(is_enabled, revision.max(1), users, roles))
 }
 
 /// Checks the checksum at the end of the file, if it has one.
@@ -287,18 +289,18 @@ fn check_version(version: &[u8]) -> Result<(), Unreadable> {
 
 /// Decodes a key of the bucket `key`, which holds the rows. Returns the row's place (main and sub
 /// revision), and whether the row is a tombstone.
-fn place(key: &[u8]) -> Option<(At, bool)> {
+fn place(key: &[u8]) -> Option<(VersionPlace, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let main = Revision::from_be_bytes(*main);
-    let at = At {
+    let at = VersionPlace {
         main,
         sub: u64::from_be_bytes(*sub).try_into().ok()?,
     };
     (main >= 0 && (mark.is_empty() || mark == b"t")).then_some((at, !mark.is_empty()))
 }
 
-fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
+fn row(at: VersionPlace, is_tombstone: bool, value: Bytes) -> Option<Row> {
     let KeyValue {
         key,
         create_revision: create,
@@ -392,14 +394,14 @@ fn alarm(key: Bytes) -> Option<Alarm> {
 mod tests {
     use std::io::Cursor;
 
-    use etcd_state::command::{Access, Permission};
-    use etcd_state::mvcc::{Restore, State};
+    use etcd_state::command::{AccessType, Permission};
+    use etcd_state::mvcc::{MvccState, StateRestorer};
 
     use super::*;
     use crate::Writer;
     use crate::bolt::{self, Items};
 
-    fn read(file: &[u8]) -> Result<Imported, Unreadable> {
+    fn read(file: &[u8]) -> Result<ImportedState, Unreadable> {
         Reader::new(Cursor::new(file)).map(|reader| reader.imported)
     }
 
@@ -408,7 +410,7 @@ mod tests {
         for (checksum, checksum_bytes) in [(Checksum::sha256(), 32), (Checksum::crc32c(), 4)] {
             let mut file = Vec::new();
             let writer = Writer::new(
-                &State::new(1),
+                &MvccState::new(1),
                 2,
                 None,
                 std::iter::empty(),
@@ -431,7 +433,7 @@ mod tests {
     fn a_written_database_names_no_version_that_an_older_etcd_refuses() {
         let mut file = Vec::new();
         Writer::new(
-            &State::new(1),
+            &MvccState::new(1),
             2,
             None,
             std::iter::empty(),
@@ -463,7 +465,7 @@ mod tests {
             };
             let mut file = Vec::new();
             Writer::new(
-                &State::new(1),
+                &MvccState::new(1),
                 2,
                 Some(stamp),
                 std::iter::empty(),
@@ -491,7 +493,7 @@ mod tests {
             client_urls,
             ..Member::default()
         };
-        let mut state = State::new(1);
+        let mut state = MvccState::new(1);
         let mut file = Vec::new();
         state.keep_members([member.clone()]);
         Writer::new(
@@ -539,8 +541,8 @@ mod tests {
             range_end: "z".into(),
         };
         let role = mvcc::Role::new(vec![
-            permission(Access::Read, "a"),
-            permission(Access::ReadWrite, "b"),
+            permission(AccessType::Read, "a"),
+            permission(AccessType::ReadWrite, "b"),
         ]);
         let user = |password: Option<&str>, roles: &[&str]| mvcc::User {
             password: password.map(|hash| PasswordHash(hash.into())),
@@ -551,15 +553,15 @@ mod tests {
             ("root", user(None, &["root", "r"])),
         ];
         let users = users.map(|(name, user)| (name.to_owned(), user));
-        let auth = Auth::new(true, 7, users, [("r".to_owned(), role)]);
-        let imported = Imported {
+        let auth = AuthState::new(true, 7, users, [("r".to_owned(), role)]);
+        let imported = ImportedState {
             revision: 1,
             compact_revision: -1,
             leases: Vec::new(),
             alarms: Vec::new(),
             auth: auth.clone(),
         };
-        let state = Restore::import(imported).finish().unwrap();
+        let state = StateRestorer::import(imported).finish().unwrap();
         let mut file = Vec::new();
         Writer::new(
             &state,

@@ -1,7 +1,7 @@
 //! Writes a state as an etcd database, in one pass over its rows and without a second copy of them.
 
 use etcd_state::command::convert;
-use etcd_state::mvcc::{At, Member, Row, State, etcd_row};
+use etcd_state::mvcc::{Member, MvccState, Row, VersionPlace, etcd_row};
 use prost::Message;
 use proto::authpb::UserAddOptions;
 use proto::etcd::AlarmMember;
@@ -33,7 +33,7 @@ impl Writer {
     /// which the caller adds afterwards with [`Writer::rows`]. `lengths` are the lengths of those
     /// rows ([`etcd_row::length`]), in order.
     pub fn new(
-        state: &State,
+        state: &MvccState,
         term: u64,
         stamp: Option<Stamp>,
         lengths: impl Iterator<Item = usize>,
@@ -94,7 +94,7 @@ impl Writer {
 }
 
 /// All buckets except `key`, which holds the rows.
-fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], Items); 9] {
+fn others(state: &MvccState, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], Items); 9] {
     let item = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
     let alarm = |alarm: etcd_state::mvcc::Alarm| {
         let kind = convert::alarm_kind(alarm.kind);
@@ -137,7 +137,11 @@ fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], It
     meta.extend(stamp.map(|stamp| item(STAMP, &stamp.encode())));
     if state.compact_revision() >= 0 {
         let mut revision = Vec::new();
-        etcd_row::put_key(&mut revision, At::start_of(state.compact_revision()), false);
+        etcd_row::put_key(
+            &mut revision,
+            VersionPlace::start_of(state.compact_revision()),
+            false,
+        );
         meta.extend([
             item(SCHEDULED_COMPACTION, &revision),
             item(FINISHED_COMPACTION, &revision),

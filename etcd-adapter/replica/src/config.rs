@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use proto::{JournalName, NodeId, Position};
 
 use crate::process::store_space::{self, FileSystem};
@@ -143,7 +143,7 @@ pub enum Source {
 
 impl Source {
     /// The kind that the journal holds. `None` for the main journal.
-    pub fn kind(&self) -> Option<Kind> {
+    pub fn kind(&self) -> Option<ObjectKind> {
         match self {
             Source::Cluster(journal) => journal.kind,
             Source::Ephemeral => None,
@@ -157,7 +157,7 @@ pub struct Journal {
     pub name: JournalName,
     /// The value of `--journal`. It differs from `name` only with `--kind`.
     pub main_name: JournalName,
-    pub kind: Option<Kind>,
+    pub kind: Option<ObjectKind>,
     pub endpoints: Vec<String>,
     pub tls: Option<journal_client::TlsFiles>,
     pub allow_plaintext: bool,
@@ -210,7 +210,7 @@ pub fn request_bytes_max(entry_bytes_max: u64) -> u64 {
 #[cfg(test)]
 impl ReplicaConfig {
     /// The settings of a replica whose journal is on a node that never answers.
-    pub(crate) fn on_journal(name: &str, kind: Option<Kind>) -> ReplicaConfig {
+    pub(crate) fn on_journal(name: &str, kind: Option<ObjectKind>) -> ReplicaConfig {
         let journal = Journal {
             name: name.parse().unwrap(),
             main_name: "kubernetes".parse().unwrap(),

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 use journal_client::JournalIdentity;
 
 use crate::env::DataDirectory;
@@ -211,7 +211,7 @@ pub fn is_data_directory(dir: &Path) -> bool {
 
 /// Opens the store of a stopped adapter, or one that was set aside, and changes nothing there. No
 /// adapter can open the store until the returned one is dropped.
-pub fn read_stopped(data_dir: &Path) -> anyhow::Result<(JournalIdentity, Store, State)> {
+pub fn read_stopped(data_dir: &Path) -> anyhow::Result<(JournalIdentity, Store, MvccState)> {
     let directory = Directory::below(data_dir);
     let shown = data_dir.display();
     let record = directory

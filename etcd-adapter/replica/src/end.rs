@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use etcd_state::mvcc::Refusal;
+use etcd_state::mvcc::CommandRefusal;
 use proto::Position;
 
 use crate::record::Forked;
@@ -31,7 +31,7 @@ pub enum End {
     /// This adapter's member was removed.
     Removed,
     /// The member list has no place for this adapter.
-    NoMember(Refusal),
+    NoMember(CommandRefusal),
     /// Another running adapter had this name first.
     NameInUse(String),
     /// Another process has taken the name from this adapter.
@@ -49,8 +49,8 @@ pub struct CannotContinue(pub String);
 
 impl End {
     /// The end of an adapter whose `Hello` is refused for good.
-    pub fn of_hello(refusal: Refusal) -> End {
-        if refusal == Refusal::HelloRemoved {
+    pub fn of_hello(refusal: CommandRefusal) -> End {
+        if refusal == CommandRefusal::HelloRemoved {
             End::Removed
         } else {
             End::NoMember(refusal)

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use etcd_state::mvcc::{Revision, Row, State};
+use etcd_state::mvcc::{MvccState, Revision, Row};
 use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{BlockingMode, WallClock};
@@ -57,7 +57,7 @@ pub struct Env {
 pub struct OpenStore {
     pub store: Store,
     pub origin: Origin,
-    pub state: State,
+    pub state: MvccState,
 }
 
 /// Returns the id of the cluster that a member's node belongs to, once it belongs to one.

@@ -25,7 +25,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::process::liveness;
 use crate::store::{EngineSnapshot, StoreError};
 use crate::view::View;
-use etcd_state::mvcc::{At, Key, Revision, Row, etcd_row};
+use etcd_state::mvcc::{Key, Revision, Row, VersionPlace, etcd_row};
 
 /// Number of keys that a walk visits each time it locks the index.
 const STEP_KEYS: usize = 1000;
@@ -223,8 +223,8 @@ pub struct Place {
 }
 
 impl Place {
-    fn at(self) -> At {
-        At {
+    fn at(self) -> VersionPlace {
+        VersionPlace {
             main: self.main,
             sub: self.sub,
         }
@@ -238,7 +238,7 @@ pub struct Snapshot {
     pub revision: Revision,
     pub compact_revision: Revision,
     pub hash: u128,
-    /// [`State::records_hash`](etcd_state::mvcc::State::records_hash)
+    /// [`MvccState::records_hash`](etcd_state::mvcc::MvccState::records_hash)
     pub records_hash: u128,
     content: Content,
     /// The versions that belong to the snapshot.
@@ -256,7 +256,7 @@ impl Snapshot {
     /// revision up to the snapshot's revision. A content hash covers the same versions.
     async fn list(&mut self) {
         let floor = self.compact_revision;
-        let bound = At::end_of(self.revision);
+        let bound = VersionPlace::end_of(self.revision);
         // Reserved exactly, because a growing list could take twice the memory.
         self.places
             .reserve_exact(self.view.with_state(|state| state.index().versions()) as usize);
@@ -267,7 +267,7 @@ impl Snapshot {
                 state
                     .index()
                     .content(&from, floor, bound, STEP_KEYS, &mut |key, version| {
-                        let At { main, sub } = version.at;
+                        let VersionPlace { main, sub } = version.at;
                         let length = etcd_row::length(key, version) as u32;
                         places.push(Place { main, sub, length });
                     })
@@ -342,7 +342,7 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
-    use etcd_state::mvcc::{Imported, Restore, State};
+    use etcd_state::mvcc::{ImportedState, MvccState, StateRestorer};
     use parking_lot::RwLock;
 
     use super::*;
@@ -352,7 +352,7 @@ mod tests {
     #[test]
     fn versions_are_sorted_when_they_are_read() {
         let row = |main, key: &str| {
-            let at = At::start_of(main);
+            let at = VersionPlace::start_of(main);
             let key = key.as_bytes().into();
             let value = Bytes::from_static(b"v");
             Row {
@@ -365,15 +365,15 @@ mod tests {
             }
         };
         let rows = vec![row(2, "b"), row(3, "a")];
-        let auth = State::new(1).auth().clone();
-        let imported = Imported {
+        let auth = MvccState::new(1).auth().clone();
+        let imported = ImportedState {
             revision: 3,
             compact_revision: -1,
             leases: Vec::new(),
             alarms: Vec::new(),
             auth,
         };
-        let mut restore = Restore::import(imported);
+        let mut restore = StateRestorer::import(imported);
         rows.iter().for_each(|row| restore.row(row).unwrap());
         let store = Store::memory(Arc::new(Memory::new()));
         store.append(rows.clone()).unwrap();

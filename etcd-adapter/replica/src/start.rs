@@ -40,7 +40,7 @@ use crate::metrics::Metrics;
 use crate::process::tasks::Tasks;
 use crate::record::Record;
 use etcd_state::command::{HelloNode, StatusReport};
-use etcd_state::mvcc::{Member, State};
+use etcd_state::mvcc::{Member, MvccState};
 
 /// Timeout at startup for appending the status report which announces that this adapter is serving.
 const REPORT_MAX: Duration = Duration::from_secs(2);
@@ -582,7 +582,7 @@ async fn clear_if_full(
     Ok(())
 }
 
-fn own_member<'a>(config: &ReplicaConfig, state: &'a State) -> Option<&'a Member> {
+fn own_member<'a>(config: &ReplicaConfig, state: &'a MvccState) -> Option<&'a Member> {
     state.member_of(&config.name, config.node.map(|node| node.id))
 }
 

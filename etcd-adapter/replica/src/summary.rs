@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::State;
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::MvccState;
 use journal_client::JournalIdentity;
 use proto::{BranchMark, Lineage, Position};
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,7 @@ impl From<SummaryMark> for BranchMark {
 }
 
 impl Summary {
-    pub fn moved_kinds(&self) -> BTreeSet<Kind> {
+    pub fn moved_kinds(&self) -> BTreeSet<ObjectKind> {
         self.moved.iter().filter_map(|it| it.parse().ok()).collect()
     }
 
@@ -95,7 +95,7 @@ impl Summary {
 
 /// The adapters that may have written after this state, by name, each with the host and port of its
 /// first client URL. Those that are stopped count too, because they may have started since.
-pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
+pub fn known_adapters(state: &MvccState) -> BTreeMap<String, String> {
     let named = state.members().filter(|member| !member.name.is_empty());
     named
         .map(|it| {
@@ -111,17 +111,17 @@ pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
 }
 
 /// The names of those [`known_adapters`] that are stopped, and that no node belongs to.
-pub fn departed_adapters(state: &State) -> BTreeSet<String> {
+pub fn departed_adapters(state: &MvccState) -> BTreeSet<String> {
     state.departed().map(|member| member.name.clone()).collect()
 }
 
 /// The names of the kinds that a state lacks.
-pub fn moved_names(state: &State) -> Vec<String> {
-    state.moved().iter().map(Kind::to_string).collect()
+pub fn moved_names(state: &MvccState) -> Vec<String> {
+    state.moved().iter().map(ObjectKind::to_string).collect()
 }
 
 /// The names of the members of the program `etcd`, by the addresses of their nodes.
-pub fn member_names(state: &State) -> BTreeMap<String, String> {
+pub fn member_names(state: &MvccState) -> BTreeMap<String, String> {
     let named = state
         .members()
         .filter(|member| member.node.is_some() && !member.name.is_empty());
@@ -132,7 +132,7 @@ pub fn member_names(state: &State) -> BTreeMap<String, String> {
 
 /// The time of a state in milliseconds since 1970: that of its last status report, or 0. Each
 /// adapter reports at least once a second.
-pub fn reported_ms(state: &State) -> u64 {
+pub fn reported_ms(state: &MvccState) -> u64 {
     state
         .producers()
         .values()

@@ -31,8 +31,8 @@ use crate::process::liveness;
 use crate::store::{Store, StoreError};
 use etcd_state::command::{AlarmKind, Compare, Op, Range, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{
-    At, Comparison, Found, RangeScan, Refusal, Revision, Row, RowRef, Selection, State, ValueLost,
-    Values,
+    CommandRefusal, ComparisonScan, FoundKey, MvccState, RangeResult, RangeScan, Revision, Row,
+    RowRef, ValueLost, ValueReader, VersionPlace,
 };
 
 /// Maximum number of keys that one step of a read visits while it holds the index lock. Small,
@@ -73,7 +73,7 @@ async fn yield_to_others() {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] CommandRefusal),
     /// The versions that the response must show may be deleted by now, because the response was
     /// built too late.
     #[error("the versions to be read were deleted by a compaction")]
@@ -117,14 +117,14 @@ pub struct Published {
     pub learners: bool,
     /// Authentication is enabled.
     pub auth: bool,
-    /// See [`State::is_split`].
+    /// See [`MvccState::is_split`].
     pub is_split: bool,
-    /// The term of the adapters' leader: [`State::term`].
+    /// The term of the adapters' leader: [`MvccState::term`].
     pub term: u64,
 }
 
 impl Published {
-    pub fn of(state: &State) -> Published {
+    pub fn of(state: &MvccState) -> Published {
         Published {
             revision: state.revision(),
             applied: state.applied(),
@@ -144,7 +144,7 @@ impl Published {
 pub struct View(Arc<Inner>);
 
 struct Inner {
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<MvccState>>,
     store: Store,
     /// How many parts of one read are fetched at once.
     read_threads: usize,
@@ -183,7 +183,7 @@ struct Pages {
 }
 
 impl View {
-    pub fn new(state: Arc<RwLock<State>>, store: Store) -> View {
+    pub fn new(state: Arc<RwLock<MvccState>>, store: Store) -> View {
         let published = Published::of(&state.read());
         let read_threads = store.read_threads();
         View(Arc::new(Inner {
@@ -219,7 +219,7 @@ impl View {
     /// The versions that a compaction makes unreadable are deleted long after this call, so a read
     /// that began just before the compaction still finds them.
     pub fn publish(&self, published: Published) {
-        // A view shows one `State` for its whole life, because a rebuilt store gets a new view.
+        // A view shows one `MvccState` for its whole life, because a rebuilt store gets a new view.
         // Even a restore of the journal only raises that state's revision.
         let Published {
             revision, applied, ..
@@ -313,14 +313,14 @@ impl View {
         self.0.logical_bytes.load(Ordering::Relaxed)
     }
 
-    /// The published value of [`etcd_state::mvcc::Index::written_bytes`].
+    /// The published value of [`etcd_state::mvcc::KeyIndex::written_bytes`].
     pub fn written_bytes(&self) -> u64 {
         self.0.written_bytes.load(Ordering::Acquire)
     }
 
     /// Whether this member is a learner. Takes no lock while the cluster has no learners.
     pub fn is_learner(&self, id: u64) -> bool {
-        let learner = |state: &State| state.member(id).is_some_and(|member| member.learner);
+        let learner = |state: &MvccState| state.member(id).is_some_and(|member| member.learner);
         self.0.learners.load(Ordering::Acquire) && self.with_state(learner)
     }
 
@@ -341,7 +341,7 @@ impl View {
     /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is
     /// published, so use [`View::published`] for data that clients see. `inspect` must be short,
     /// because apply waits for the lock.
-    pub fn with_state<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+    pub fn with_state<T>(&self, inspect: impl FnOnce(&MvccState) -> T) -> T {
         inspect(&self.0.state.read())
     }
 
@@ -349,7 +349,7 @@ impl View {
     /// second at most. The wait matters for a failover: a standby adapter catches up only to the
     /// served position, which covers what is published. A client that had seen unpublished data
     /// might not find it on the standby adapter.
-    pub async fn published<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+    pub async fn published<T>(&self, inspect: impl FnOnce(&MvccState) -> T) -> T {
         let (seen, applied) = self.with_state(|state| (inspect(state), state.applied()));
         let is_published = async {
             while self.applied() < applied {
@@ -361,7 +361,7 @@ impl View {
     }
 
     /// Like [`View::with_state`], but returns `None` instead of waiting for the lock.
-    pub fn try_with_state<T>(&self, inspect: impl FnOnce(&State) -> T) -> Option<T> {
+    pub fn try_with_state<T>(&self, inspect: impl FnOnce(&MvccState) -> T) -> Option<T> {
         self.0.state.try_read().map(|state| inspect(&state))
     }
 
@@ -400,7 +400,7 @@ impl View {
             match self.range_at(request, revision, published, claim).await {
                 // The request asked for the current revision, and that revision was compacted
                 // during the read. Retry at the new current revision.
-                Err(ReadError::Refused(Refusal::Compacted))
+                Err(ReadError::Refused(CommandRefusal::Compacted))
                     if request.revision <= 0 && published < self.revision() => {}
                 answer => return self.record_failure(answer),
             }
@@ -417,7 +417,7 @@ impl View {
         self.check(revision, published)?;
         let page = async {
             let selection = self
-                .select(request.clone(), At::end_of(revision), claim)
+                .select(request.clone(), VersionPlace::end_of(revision), claim)
                 .await?;
             let kvs = self
                 .fetch(&selection.found, request.keys_only, claim)
@@ -433,8 +433,8 @@ impl View {
         // The read fails only if its versions may be deleted by now, which happens long after the
         // compaction itself. If the read failed as soon as its revision was compacted, a client
         // that compacts all the time would keep every long read from finishing.
-        match self.in_time(At::end_of(revision), page.await) {
-            Err(ReadError::Late) => Err(Refusal::Compacted.into()),
+        match self.in_time(VersionPlace::end_of(revision), page.await) {
+            Err(ReadError::Late) => Err(CommandRefusal::Compacted.into()),
             page => page,
         }
     }
@@ -444,7 +444,7 @@ impl View {
     pub async fn range_in_txn(
         &self,
         request: Range,
-        bound: At,
+        bound: VersionPlace,
         claim: &mut Claim,
     ) -> Result<Page, ReadError> {
         let keys_only = request.keys_only;
@@ -464,8 +464,12 @@ impl View {
     /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. In that
     /// case `read` is discarded, even if it is an error about a missing row, because the deletion
     /// explains that error.
-    pub(super) fn in_time<T>(&self, bound: At, read: Result<T, ReadError>) -> Result<T, ReadError> {
-        if At::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
+    pub(super) fn in_time<T>(
+        &self,
+        bound: VersionPlace,
+        read: Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        if VersionPlace::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
             Err(ReadError::Late)
         } else {
             self.record_failure(read)
@@ -481,7 +485,7 @@ impl View {
             // If versions that the read needs were deleted meanwhile, retry at the current
             // revision.
             match self.in_time(
-                At::end_of(revision),
+                VersionPlace::end_of(revision),
                 self.txn_at(txn, revision, claim).await,
             ) {
                 Err(ReadError::Late) => {}
@@ -497,7 +501,7 @@ impl View {
         claim: &mut Claim,
     ) -> Result<TxnRead, ReadError> {
         self.0.state.read().check_budget(None, txn)?;
-        let now = At::end_of(revision);
+        let now = VersionPlace::end_of(revision);
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded = self.holds(compare, now).await?;
@@ -527,7 +531,7 @@ impl View {
             let mut pages = Vec::new();
             for range in ranges() {
                 let bound = if range.revision > 0 {
-                    At::end_of(range.revision)
+                    VersionPlace::end_of(range.revision)
                 } else {
                     now
                 };
@@ -547,8 +551,8 @@ impl View {
             .filter(|requested| *requested > 0)
             .min()
             .unwrap_or(revision);
-        match self.in_time(At::end_of(oldest), pages.await) {
-            Err(ReadError::Late) if oldest < revision => Err(Refusal::Compacted.into()),
+        match self.in_time(VersionPlace::end_of(oldest), pages.await) {
+            Err(ReadError::Late) if oldest < revision => Err(CommandRefusal::Compacted.into()),
             pages => Ok(TxnRead {
                 revision,
                 succeeded,
@@ -558,8 +562,8 @@ impl View {
     }
 
     /// Whether a comparison holds at `bound`. The values are read without the index lock.
-    async fn holds(&self, compare: &Compare, bound: At) -> Result<bool, ReadError> {
-        let mut comparison = Comparison::new(compare, bound);
+    async fn holds(&self, compare: &Compare, bound: VersionPlace) -> Result<bool, ReadError> {
+        let mut comparison = ComparisonScan::new(compare, bound);
         loop {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
             let places = comparison.wanted();
@@ -579,7 +583,7 @@ impl View {
     /// Reads the versions that the write at `revision` replaced, for `prev_kv` in its response.
     pub async fn replaced(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         revision: Revision,
         claim: &mut Claim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
@@ -612,7 +616,7 @@ impl View {
                 .store
                 .visit(part, &mut visitor)
                 .map_err(ReadError::from);
-            self.in_time(At::end_of(revision - 1), read)?;
+            self.in_time(VersionPlace::end_of(revision - 1), read)?;
             if part.len() == FETCH_ROWS {
                 yield_to_others().await;
             }
@@ -622,10 +626,10 @@ impl View {
 
     fn check(&self, revision: Revision, published: Revision) -> Result<(), ReadError> {
         if revision > published {
-            return Err(Refusal::FutureRevision.into());
+            return Err(CommandRefusal::FutureRevision.into());
         }
         if revision < self.compact_revision() {
-            Err(Refusal::Compacted.into())
+            Err(CommandRefusal::Compacted.into())
         } else {
             Ok(())
         }
@@ -634,9 +638,9 @@ impl View {
     async fn select(
         &self,
         request: Range,
-        bound: At,
+        bound: VersionPlace,
         claim: &mut Claim,
-    ) -> Result<Selection, ReadError> {
+    ) -> Result<RangeResult, ReadError> {
         // Only a request with an explicit revision can have a cached count, because clients ask for
         // further pages at the revision of the first page.
         let cached_count = match request.revision {
@@ -659,14 +663,14 @@ impl View {
             // ones may each find millions of keys.
             let found = scan.found_bytes();
             if !claim.grow(found - claimed) {
-                return Ok(Selection::default());
+                return Ok(RangeResult::default());
             }
             claimed = found;
             yield_to_others().await;
         }
         // A sort by value reads the values of all keys found, so their memory is claimed too.
         if !claim.grow(scan.value_bytes()) {
-            return Ok(Selection::default());
+            return Ok(RangeResult::default());
         }
         let mut values = Vec::new();
         loop {
@@ -686,11 +690,11 @@ impl View {
 
     async fn fetch(
         &self,
-        found: &[Found],
+        found: &[FoundKey],
         keys_only: bool,
         claim: &mut Claim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
-        let value = |found: &Found| {
+        let value = |found: &FoundKey| {
             if keys_only {
                 0
             } else {
@@ -699,7 +703,7 @@ impl View {
         };
         // Claim twice the size of each key and value, because the bytes are in memory as they are
         // read and again as they are sent.
-        let cost = |found: &Found| 2 * (found.key.len() + value(found)) + KEY_BYTES;
+        let cost = |found: &FoundKey| 2 * (found.key.len() + value(found)) + KEY_BYTES;
         if !claim.grow(found.iter().map(cost).sum()) {
             return Ok(Vec::new());
         }
@@ -731,7 +735,7 @@ impl View {
     /// The caller has claimed the part's memory. A cancelled call releases its claim while its
     /// parts are still being read. But each of them keeps its permit until it ends, so the permits
     /// limit that memory, too.
-    async fn fetch_part(&self, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
+    async fn fetch_part(&self, part: &[FoundKey]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
         if let Ok(permit) = self.0.fetchers.clone().try_acquire_owned() {
             let store = self.0.store.clone();
             let part = part.to_vec();
@@ -752,7 +756,7 @@ impl View {
 
     /// Caches how many keys remain after this page, because a client that got a page with `more`
     /// set asks for the next one at the same revision.
-    fn expect_next_page(&self, request: &Range, revision: Revision, page: &Selection) {
+    fn expect_next_page(&self, request: &Range, revision: Revision, page: &RangeResult) {
         let in_key_order =
             request.sort_target == SortTarget::Key && request.sort_order != SortOrder::Descend;
         let predictable = page.more && in_key_order && !request.has_filters();
@@ -782,7 +786,7 @@ impl View {
 }
 
 /// How many of these versions the next part of a read has. It has at least one, if there is any.
-fn part_len(found: &[Found]) -> usize {
+fn part_len(found: &[FoundKey]) -> usize {
     let mut bytes = 0;
     let within = found.iter().take(FETCH_ROWS).take_while(|found| {
         let is_first = bytes == 0;
@@ -794,8 +798,8 @@ fn part_len(found: &[Found]) -> usize {
 
 /// Reads the keys and values of a part into one buffer, because a page has thousands of them, and
 /// allocating each separately would cost more than copying it.
-fn read_part(store: &Store, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
-    let places: Vec<At> = part.iter().map(|found| found.version.at).collect();
+fn read_part(store: &Store, part: &[FoundKey]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
+    let places: Vec<VersionPlace> = part.iter().map(|found| found.version.at).collect();
     let mut kvs: Vec<_> = places
         .iter()
         .map(|at| mvccpb::KeyValue {
@@ -833,8 +837,8 @@ fn read_part(store: &Store, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, Sto
 /// read.
 struct ValuesRead(Cell<Vec<Bytes>>);
 
-impl Values for ValuesRead {
-    fn values(&self, _places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for ValuesRead {
+    fn values(&self, _places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         Ok(self.0.take())
     }
 }
@@ -855,7 +859,7 @@ pub fn key_value(row: &Row) -> mvccpb::KeyValue {
     }
 }
 
-fn key_only(found: &Found) -> mvccpb::KeyValue {
+fn key_only(found: &FoundKey) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: Bytes::copy_from_slice(&found.key),
         create_revision: found.version.create,
@@ -870,13 +874,13 @@ fn key_only(found: &Found) -> mvccpb::KeyValue {
 mod tests {
     use super::*;
     use crate::store::{Memory, RocksOptions};
-    use etcd_state::mvcc::{Imported, Restore, Version};
+    use etcd_state::mvcc::{ImportedState, StateRestorer, Version};
 
     #[tokio::test]
     async fn a_long_read_is_the_same_with_and_without_free_threads() {
         const KEYS: i64 = 5 * FETCH_ROWS as i64 + 1;
         let row = |n: i64| {
-            let at = At::start_of(n + 2);
+            let at = VersionPlace::start_of(n + 2);
             let key = format!("k{:05}", n * 97 % KEYS);
             Row {
                 at,
@@ -888,15 +892,15 @@ mod tests {
             }
         };
         let mut rows = (0..KEYS).map(row).collect::<Vec<_>>();
-        let auth = State::new(1).auth().clone();
-        let imported = Imported {
+        let auth = MvccState::new(1).auth().clone();
+        let imported = ImportedState {
             revision: KEYS + 1,
             compact_revision: -1,
             leases: vec![],
             alarms: vec![],
             auth,
         };
-        let mut restore = Restore::import(imported);
+        let mut restore = StateRestorer::import(imported);
         rows.iter().for_each(|row| restore.row(row).unwrap());
         let dir = tempfile::tempdir().unwrap();
         let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
@@ -921,10 +925,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_state_is_shown_once_it_is_published() {
-        let state = Arc::new(RwLock::new(State::new(1)));
+        let state = Arc::new(RwLock::new(MvccState::new(1)));
         let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
         state.write().advance(Position(5));
-        let mut shown = std::pin::pin!(view.published(State::applied));
+        let mut shown = std::pin::pin!(view.published(MvccState::applied));
         assert!(
             timeout(PUBLISHED_MAX / 2, &mut shown).await.is_err(),
             "a standby adapter may not have it"
@@ -935,10 +939,10 @@ mod tests {
 
     #[test]
     fn a_remembered_page_keeps_no_message_alive() {
-        let state = Arc::new(RwLock::new(State::new(1)));
+        let state = Arc::new(RwLock::new(MvccState::new(1)));
         let view = View::new(state, Store::memory(Arc::new(Memory::new())));
         let version = Version {
-            at: At::end_of(1),
+            at: VersionPlace::end_of(1),
             create: 1,
             version: 1,
             lease: 0,
@@ -947,8 +951,8 @@ mod tests {
         };
         let message = Bytes::from(vec![b'x'; 1 << 20]);
         let remembers = |last: &[u8], range_end: Bytes| {
-            let page = Selection {
-                found: vec![Found {
+            let page = RangeResult {
+                found: vec![FoundKey {
                     key: last.into(),
                     version,
                 }],

@@ -5,7 +5,7 @@ use anyhow::{Context, bail};
 use etcd_recovery::undelete::{Target, Write};
 use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY, Table, Tier};
 use etcd_server::front::capacity::Capacity;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{MemberListRequest, MemberListResponse, RangeRequest};
@@ -129,7 +129,7 @@ impl Client<'_> {
             // A kind's store refuses that read, and has the built-in table too.
             Err(error) => {
                 let mut labels = 0;
-                for kind in Kind::ALL {
+                for kind in ObjectKind::ALL {
                     labels += call(kv.range(get(kind.label_key()))).await?.count;
                 }
                 if labels == 0 {

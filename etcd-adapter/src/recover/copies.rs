@@ -9,7 +9,7 @@ use etcd_recovery::recover::{Given, Place, Recoverer};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::directory::is_data_directory;
 use etcd_server::config::Journal;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::RetiredJournal;
 use journal_log::disk::real::RealFs;
 use journal_server::api::stopped_journal;
@@ -107,7 +107,7 @@ impl Copies {
     }
 
     /// The snapshots and stores of kinds that no recovery has got.
-    pub fn unused(&self) -> impl Iterator<Item = (Kind, &Place)> {
+    pub fn unused(&self) -> impl Iterator<Item = (ObjectKind, &Place)> {
         let states = self.states.iter();
         states.filter_map(|it| Some((it.kind()?, it.place())))
     }

@@ -3,8 +3,8 @@
 //!
 //! The stream begins with the records, in any order: leases, members and the other parts of the
 //! state that have no revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by
-//! main and sub revision ([`At`]). The stream is compressed with zstd and cut into pieces at any
-//! byte, so a row may be larger than a piece. The last piece is the [`Manifest`], with the counts
+//! main and sub revision ([`VersionPlace`]). The stream is compressed with zstd and cut into pieces at any
+//! byte, so a row may be larger than a piece. The last piece is the [`CheckpointManifest`], with the counts
 //! and hashes that a reader verifies.
 //!
 //! ```text
@@ -26,8 +26,8 @@ use proto::Position;
 use zstd::stream::raw::{Decoder as Decompressor, InBuffer, Operation, OutBuffer};
 use zstd::stream::write::Encoder as Compressor;
 
-use crate::command::wire::{FieldReader, Malformed, put_bytes, put_int, put_uint};
-use crate::mvcc::{At, Key, MetaKey, Revision, Row};
+use crate::command::wire::{FieldReader, MalformedBytes, put_bytes, put_int, put_uint};
+use crate::mvcc::{Key, MetaKey, Revision, Row, VersionPlace};
 
 /// The largest piece, in bytes.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -56,7 +56,7 @@ const FORMAT: u8 = 1;
 
 /// The last piece of a checkpoint: its position, and the counts and hashes of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Manifest {
+pub struct CheckpointManifest {
     /// The position of the last entry that the checkpoint covers. An imported state has no such
     /// entry, and its journal begins right after this position.
     pub position: Position,
@@ -64,9 +64,9 @@ pub struct Manifest {
     pub checksum: u32,
     pub revision: Revision,
     pub compact_revision: Revision,
-    /// [`State::hash`](crate::mvcc::State::hash)
+    /// [`MvccState::hash`](crate::mvcc::MvccState::hash)
     pub state_hash: u128,
-    /// [`ContentHash`](crate::mvcc::ContentHash)
+    /// [`ContentHasher`](crate::mvcc::ContentHasher)
     pub content_hash: u128,
     pub records: u64,
     pub rows: u64,
@@ -76,9 +76,9 @@ pub struct Manifest {
 
 /// Why a checkpoint cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum Unreadable {
+pub enum UnreadableCheckpoint {
     #[error("it is malformed: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedBytes),
     #[error("it cannot be decompressed: {0}")]
     Compression(#[from] io::Error),
     #[error("it is of format {0}, which this program does not know: upgrade this program")]
@@ -94,7 +94,7 @@ pub enum Unreadable {
 }
 
 /// Writes a checkpoint.
-pub struct Encoder {
+pub struct CheckpointEncoder {
     piece_bytes: usize,
     stream: Compressor<'static, Vec<u8>>,
     item: Vec<u8>,
@@ -104,17 +104,17 @@ pub struct Encoder {
     bytes: u64,
 }
 
-impl Encoder {
-    pub fn new() -> io::Result<Encoder> {
-        Encoder::with_pieces_of(PIECE_BYTES)
+impl CheckpointEncoder {
+    pub fn new() -> io::Result<CheckpointEncoder> {
+        CheckpointEncoder::with_pieces_of(PIECE_BYTES)
     }
 
-    /// Like [`Encoder::new`], but with pieces of at most `bytes_max`. Needed if a journal limits
+    /// Like [`CheckpointEncoder::new`], but with pieces of at most `bytes_max`. Needed if a journal limits
     /// its entries to less than [`PIECE_BYTES`].
-    pub fn with_pieces_of(bytes_max: usize) -> io::Result<Encoder> {
+    pub fn with_pieces_of(bytes_max: usize) -> io::Result<CheckpointEncoder> {
         let stream = Compressor::new(vec![PART], COMPRESSION_LEVEL)?;
         let piece_bytes = bytes_max.clamp(2, PIECE_BYTES);
-        Ok(Encoder {
+        Ok(CheckpointEncoder {
             piece_bytes,
             stream,
             item: Vec::new(),
@@ -173,10 +173,10 @@ impl Encoder {
     }
 
     /// Ends the stream, fills in the counts of the manifest, and returns the last pieces.
-    pub fn finish(mut self, manifest: Manifest) -> io::Result<Vec<Bytes>> {
+    pub fn finish(mut self, manifest: CheckpointManifest) -> io::Result<Vec<Bytes>> {
         self.item.push(END);
         self.write()?;
-        let Encoder {
+        let CheckpointEncoder {
             piece_bytes,
             stream,
             records,
@@ -190,7 +190,7 @@ impl Encoder {
             pieces.push(cut(&mut written, piece_bytes));
         }
         pieces.push(
-            Manifest {
+            CheckpointManifest {
                 records,
                 rows,
                 bytes,
@@ -212,7 +212,7 @@ fn cut(written: &mut Vec<u8>, piece_bytes: usize) -> Bytes {
     piece.into()
 }
 
-impl Manifest {
+impl CheckpointManifest {
     fn encode(&self) -> Bytes {
         let mut out = vec![MANIFEST, FORMAT];
         put_uint(&mut out, self.position.0);
@@ -228,16 +228,16 @@ impl Manifest {
     }
 
     /// Reads the last piece of a checkpoint. Returns `None` for any other piece.
-    pub fn decode(piece: &Bytes) -> Result<Option<Manifest>, Unreadable> {
+    pub fn decode(piece: &Bytes) -> Result<Option<CheckpointManifest>, UnreadableCheckpoint> {
         let mut reader = FieldReader::new(piece.clone());
         if reader.byte()? != MANIFEST {
             return Ok(None);
         }
         match reader.byte()? {
             FORMAT => {}
-            other => return Err(Unreadable::Format(other)),
+            other => return Err(UnreadableCheckpoint::Format(other)),
         }
-        let manifest = Manifest {
+        let manifest = CheckpointManifest {
             position: Position(reader.uint()?),
             checksum: reader.u32()?,
             revision: reader.int()?,
@@ -255,30 +255,30 @@ impl Manifest {
 
 /// One part of a state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Item {
+pub enum CheckpointItem {
     Record(MetaKey, Bytes),
     Row(Row),
 }
 
 /// Reads a checkpoint, piece by piece.
-pub struct Decoder {
+pub struct CheckpointDecoder {
     stream: Decompressor<'static>,
     /// Decompressed bytes that are not a whole item yet.
     rest: Vec<u8>,
-    last: At,
+    last: VersionPlace,
     records: u64,
     rows: u64,
     bytes: u64,
     ended: bool,
 }
 
-impl Decoder {
-    pub fn new() -> io::Result<Decoder> {
+impl CheckpointDecoder {
+    pub fn new() -> io::Result<CheckpointDecoder> {
         let stream = Decompressor::new()?;
-        Ok(Decoder {
+        Ok(CheckpointDecoder {
             stream,
             rest: Vec::new(),
-            last: At::default(),
+            last: VersionPlace::default(),
             records: 0,
             rows: 0,
             bytes: 0,
@@ -288,17 +288,17 @@ impl Decoder {
 
     /// Decodes the next piece, and calls `take` with each item that is now complete. For the last
     /// piece, checks that nothing is missing and returns the manifest.
-    pub fn piece<E: From<Unreadable>>(
+    pub fn piece<E: From<UnreadableCheckpoint>>(
         &mut self,
         piece: &Bytes,
-        take: &mut dyn FnMut(Item) -> Result<(), E>,
-    ) -> Result<Option<Manifest>, E> {
-        if let Some(manifest) = Manifest::decode(piece)? {
+        take: &mut dyn FnMut(CheckpointItem) -> Result<(), E>,
+    ) -> Result<Option<CheckpointManifest>, E> {
+        if let Some(manifest) = CheckpointManifest::decode(piece)? {
             self.check(&manifest)?;
             return Ok(Some(manifest));
         }
         if piece[0] != PART {
-            return Err(Unreadable::from(Malformed::Unknown("piece")).into());
+            return Err(UnreadableCheckpoint::from(MalformedBytes::Unknown("piece")).into());
         }
         let mut from = InBuffer::around(&piece[1..]);
         loop {
@@ -307,7 +307,7 @@ impl Decoder {
             let mut out = OutBuffer::around_pos(&mut self.rest, length);
             self.stream
                 .run(&mut from, &mut out)
-                .map_err(Unreadable::from)?;
+                .map_err(UnreadableCheckpoint::from)?;
             let is_full = out.pos() == out.capacity();
             self.items(take)?;
             // If the buffer was filled, the decompressor may hold more output.
@@ -317,15 +317,15 @@ impl Decoder {
         }
     }
 
-    fn items<E: From<Unreadable>>(
+    fn items<E: From<UnreadableCheckpoint>>(
         &mut self,
-        take: &mut dyn FnMut(Item) -> Result<(), E>,
+        take: &mut dyn FnMut(CheckpointItem) -> Result<(), E>,
     ) -> Result<(), E> {
         let rest = std::mem::take(&mut self.rest);
         let mut left = &rest[..];
         while !left.is_empty() {
             if self.ended {
-                return Err(Unreadable::Longer.into());
+                return Err(UnreadableCheckpoint::Longer.into());
             }
             match self.item(left) {
                 Ok((item, length)) => {
@@ -337,8 +337,8 @@ impl Decoder {
                     }
                 }
                 // The item continues in the next piece.
-                Err(Malformed::Short) if left.len() <= ITEM_BYTES_MAX => break,
-                Err(why) => return Err(Unreadable::from(why).into()),
+                Err(MalformedBytes::Short) if left.len() <= ITEM_BYTES_MAX => break,
+                Err(why) => return Err(UnreadableCheckpoint::from(why).into()),
             }
         }
         let consumed = rest.len() - left.len();
@@ -349,7 +349,7 @@ impl Decoder {
 
     /// Decodes the item at the beginning of `bytes`. Returns the item (`None` at the end of the
     /// stream) and its length.
-    fn item(&mut self, bytes: &[u8]) -> Result<(Option<Item>, usize), Malformed> {
+    fn item(&mut self, bytes: &[u8]) -> Result<(Option<CheckpointItem>, usize), MalformedBytes> {
         let mut reader = FieldReader::new(bytes);
         let kind = reader.byte()?;
         let item = match kind {
@@ -358,15 +358,19 @@ impl Decoder {
                 let key = reader.slice()?;
                 let value = reader.slice()?;
                 self.records += 1;
-                Some(Item::Record(
+                Some(CheckpointItem::Record(
                     MetaKey::from_bytes(key)?,
                     Bytes::copy_from_slice(value),
                 ))
             }
             VERSION | DELETION => {
-                let above = i64::try_from(reader.uint()?).map_err(|_| Malformed::Number)?;
-                let main = self.last.main.checked_add(above).ok_or(Malformed::Number)?;
-                let at = At {
+                let above = i64::try_from(reader.uint()?).map_err(|_| MalformedBytes::Number)?;
+                let main = self
+                    .last
+                    .main
+                    .checked_add(above)
+                    .ok_or(MalformedBytes::Number)?;
+                let at = VersionPlace {
                     main,
                     sub: reader.u32()?,
                 };
@@ -381,26 +385,27 @@ impl Decoder {
                 };
                 if kind == VERSION {
                     row.create = reader.int()?;
-                    row.version = i64::try_from(reader.uint()?).map_err(|_| Malformed::Number)?;
+                    row.version =
+                        i64::try_from(reader.uint()?).map_err(|_| MalformedBytes::Number)?;
                     row.lease = reader.int()?;
                     row.value = Bytes::copy_from_slice(reader.slice()?);
                     if row.version == 0 {
-                        return Err(Malformed::Number);
+                        return Err(MalformedBytes::Number);
                     }
                 }
                 if self.rows > 0 && at <= self.last {
-                    return Err(Malformed::Order);
+                    return Err(MalformedBytes::Order);
                 }
                 self.rows += 1;
                 self.last = at;
-                Some(Item::Row(row))
+                Some(CheckpointItem::Row(row))
             }
-            _ => return Err(Malformed::Unknown("item")),
+            _ => return Err(MalformedBytes::Unknown("item")),
         };
         Ok((item, bytes.len() - reader.left()))
     }
 
-    fn check(&self, manifest: &Manifest) -> Result<(), Unreadable> {
+    fn check(&self, manifest: &CheckpointManifest) -> Result<(), UnreadableCheckpoint> {
         let counts = [
             ("bytes", self.bytes, manifest.bytes),
             ("records", self.records, manifest.records),
@@ -410,12 +415,12 @@ impl Decoder {
             .into_iter()
             .find(|(_, found, expected)| found != expected)
         {
-            Some((what, found, expected)) => Err(Unreadable::Incomplete {
+            Some((what, found, expected)) => Err(UnreadableCheckpoint::Incomplete {
                 what,
                 found,
                 expected,
             }),
-            None if !self.ended => Err(Malformed::Short.into()),
+            None if !self.ended => Err(MalformedBytes::Short.into()),
             None => Ok(()),
         }
     }
@@ -441,7 +446,7 @@ mod tests {
             any::<i64>(),
         )
             .prop_map(|(above, key, value, create, version, lease)| {
-                let at = At::default();
+                let at = VersionPlace::default();
                 let row = Row {
                     at,
                     key: Key::from(key),
@@ -465,12 +470,14 @@ mod tests {
             })
     }
 
-    fn read(pieces: &[Bytes]) -> Result<(Vec<Item>, Option<Manifest>), Unreadable> {
-        let mut decoder = Decoder::new()?;
+    fn read(
+        pieces: &[Bytes],
+    ) -> Result<(Vec<CheckpointItem>, Option<CheckpointManifest>), UnreadableCheckpoint> {
+        let mut decoder = CheckpointDecoder::new()?;
         let mut items = Vec::new();
         let mut manifest = None;
         for piece in pieces {
-            manifest = decoder.piece::<Unreadable>(piece, &mut |item| {
+            manifest = decoder.piece::<UnreadableCheckpoint>(piece, &mut |item| {
                 items.push(item);
                 Ok(())
             })?;
@@ -478,13 +485,13 @@ mod tests {
         Ok((items, manifest))
     }
 
-    fn write(items: &[Item], manifest: Manifest) -> Vec<Bytes> {
-        let mut encoder = Encoder::new().unwrap();
+    fn write(items: &[CheckpointItem], manifest: CheckpointManifest) -> Vec<Bytes> {
+        let mut encoder = CheckpointEncoder::new().unwrap();
         let mut pieces = Vec::new();
         for item in items {
             match item {
-                Item::Record(key, value) => encoder.record(*key, value).unwrap(),
-                Item::Row(row) => encoder.row(row).unwrap(),
+                CheckpointItem::Record(key, value) => encoder.record(*key, value).unwrap(),
+                CheckpointItem::Row(row) => encoder.row(row).unwrap(),
             }
             pieces.extend(std::iter::from_fn(|| encoder.piece()));
         }
@@ -501,14 +508,14 @@ mod tests {
             rows in proptest::collection::vec(row(), 0..20),
             checksum: u32, state_hash: u128,
         ) {
-            let records = leases.into_iter().map(|(id, value)| Item::Record(MetaKey::Lease(id), value.into()));
-            let mut at = At::default();
+            let records = leases.into_iter().map(|(id, value)| CheckpointItem::Record(MetaKey::Lease(id), value.into()));
+            let mut at = VersionPlace::default();
             let rows = rows.into_iter().map(|(above, row)| {
-                at = At { main: at.main + i64::from(above % 3), sub: at.sub + above % 1000 + 1 };
-                Item::Row(Row { at, ..row })
+                at = VersionPlace { main: at.main + i64::from(above % 3), sub: at.sub + above % 1000 + 1 };
+                CheckpointItem::Row(Row { at, ..row })
             });
-            let items: Vec<Item> = records.chain(rows).collect();
-            let pieces = write(&items, Manifest { checksum, state_hash, ..Manifest::default() });
+            let items: Vec<CheckpointItem> = records.chain(rows).collect();
+            let pieces = write(&items, CheckpointManifest { checksum, state_hash, ..CheckpointManifest::default() });
             prop_assert!(pieces.iter().all(|piece| piece.len() <= PIECE_BYTES));
             let (read, manifest) = read(&pieces).unwrap();
             prop_assert!(read == items);
@@ -531,8 +538,8 @@ mod tests {
             let value = noise
                 .slice((main as usize - 1) * PIECE_BYTES..)
                 .slice(..PIECE_BYTES);
-            Item::Row(Row {
-                at: At::start_of(main),
+            CheckpointItem::Row(Row {
+                at: VersionPlace::start_of(main),
                 key,
                 value,
                 create: 1,
@@ -540,7 +547,7 @@ mod tests {
                 lease: 0,
             })
         };
-        let pieces = write(&[row(1), row(2), row(3)], Manifest::default());
+        let pieces = write(&[row(1), row(2), row(3)], CheckpointManifest::default());
         assert!(pieces.len() > 3, "{} pieces", pieces.len());
         for missing in 0..pieces.len() - 1 {
             let mut pieces = pieces.clone();
@@ -554,7 +561,7 @@ mod tests {
     /// level on.
     #[test]
     fn a_checkpoint_of_level_1_keeps_its_bytes() {
-        let at = At { main: 5, sub: 1 };
+        let at = VersionPlace { main: 5, sub: 1 };
         let key = Key::from(&b"k"[..]);
         let row = Row {
             at,
@@ -564,7 +571,7 @@ mod tests {
             version: 2,
             lease: 4,
         };
-        let at = At { main: 7, sub: 0 };
+        let at = VersionPlace { main: 7, sub: 0 };
         let deletion = Row {
             at,
             value: Bytes::new(),
@@ -574,23 +581,23 @@ mod tests {
             ..row.clone()
         };
         let items = [
-            Item::Record(MetaKey::Scalars, "r".into()),
-            Item::Row(row),
-            Item::Row(deletion),
+            CheckpointItem::Record(MetaKey::Scalars, "r".into()),
+            CheckpointItem::Row(row),
+            CheckpointItem::Row(deletion),
         ];
         let position = Position(9);
         let state_hash = 10;
         let content_hash = 11;
-        let manifest = Manifest {
+        let manifest = CheckpointManifest {
             position,
             checksum: 8,
             revision: 7,
             compact_revision: -1,
-            ..Manifest::default()
+            ..CheckpointManifest::default()
         };
         let pieces = write(
             &items,
-            Manifest {
+            CheckpointManifest {
                 state_hash,
                 content_hash,
                 ..manifest
@@ -620,7 +627,7 @@ mod tests {
     /// A journal may limit its entries to less than the default piece size.
     #[test]
     fn pieces_respect_a_smaller_size_limit() {
-        let at = At::start_of(1);
+        let at = VersionPlace::start_of(1);
         let row = Row {
             at,
             key: Key::from(&b"k"[..]),
@@ -629,11 +636,11 @@ mod tests {
             version: 1,
             lease: 0,
         };
-        let mut encoder = Encoder::with_pieces_of(1000).unwrap();
+        let mut encoder = CheckpointEncoder::with_pieces_of(1000).unwrap();
         encoder.row(&row).unwrap();
         let mut pieces: Vec<Bytes> = std::iter::from_fn(|| encoder.piece()).collect();
-        pieces.extend(encoder.finish(Manifest::default()).unwrap());
+        pieces.extend(encoder.finish(CheckpointManifest::default()).unwrap());
         assert!(pieces.len() > 10 && pieces.iter().all(|piece| piece.len() <= 1000));
-        assert_eq!(read(&pieces).unwrap().0, [Item::Row(row)]);
+        assert_eq!(read(&pieces).unwrap().0, [CheckpointItem::Row(row)]);
     }
 }

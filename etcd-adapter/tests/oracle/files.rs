@@ -10,7 +10,9 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use etcd_file::{Reader, Tail, Unreadable};
 use etcd_state::command::{self, EntryBody, Hello};
-use etcd_state::mvcc::{At, HashKv, Restore, Row, State, ValueLost, Values, apply};
+use etcd_state::mvcc::{
+    KvHasher, MvccState, Row, StateRestorer, ValueLost, ValueReader, VersionPlace, apply,
+};
 use local_cluster::members::{Member, Program, Stock, stock};
 use local_cluster::{Channel, Deployment, Server, eventually, peer};
 use proto::Position;
@@ -429,22 +431,22 @@ async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
 
 /// The state in a database, and its rows.
 struct Content {
-    state: State,
+    state: MvccState,
     rows: Rows,
 }
 
 #[derive(Default)]
-struct Rows(BTreeMap<At, Row>);
+struct Rows(BTreeMap<VersionPlace, Row>);
 
-impl Values for Rows {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for Rows {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         Ok(places.iter().map(|at| self.0[at].value.clone()).collect())
     }
 }
 
 impl Content {
     fn read<F: Read + Seek>(reader: &mut Reader<F>) -> Content {
-        let mut restore = Restore::import(reader.imported.clone());
+        let mut restore = StateRestorer::import(reader.imported.clone());
         let mut rows = Rows::default();
         while let Some(piece) = Some(reader.rows().unwrap()).filter(|piece| !piece.is_empty()) {
             for row in piece {
@@ -503,7 +505,7 @@ impl Content {
     }
 
     fn hash(&self, revision: i64) -> u32 {
-        HashKv::new(revision, self.state.compact_revision())
+        KvHasher::new(revision, self.state.compact_revision())
             .over(self.state.index(), self.rows.0.values())
             .hash
     }

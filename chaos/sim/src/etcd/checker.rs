@@ -150,7 +150,7 @@ impl Checker<'_> {
                     }
                     if let (
                         Outcome::Decided { succeeded, .. },
-                        Ok(etcd_state::mvcc::Answer::Txn(answer)),
+                        Ok(etcd_state::mvcc::CommandAnswer::Txn(answer)),
                     ) = (&call.outcome, &effect.reply.result)
                         && *succeeded != answer.succeeded
                     {

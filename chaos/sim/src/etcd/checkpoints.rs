@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_state::checkpoint::{Decoder, Item, Unreadable};
+use etcd_state::checkpoint::{CheckpointDecoder, CheckpointItem, UnreadableCheckpoint};
 use etcd_state::command;
-use etcd_state::mvcc::{At, Restore, State};
+use etcd_state::mvcc::{MvccState, StateRestorer, VersionPlace};
 use futures::StreamExt;
 use journal_client::{ReadJournal, RetiredJournal};
 use journal_server::api::stopped_journal;
@@ -159,7 +159,7 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
         diverged.apply_status().is_none()
     })
     .await?;
-    diverged.lose(At::start_of(revision));
+    diverged.lose(VersionPlace::start_of(revision));
     // In most seeds, pause the uploads of the other adapters, so that the diverged adapter writes
     // the next checkpoint.
     let names: Vec<String> = adapters.machines[1..]
@@ -560,7 +560,7 @@ async fn cold_start(adapters: &mut Adapters) -> anyhow::Result<()> {
 
 /// The state that can be restored from one node alone: its newest checkpoint, plus the entries
 /// after that checkpoint.
-async fn restored(journal: &RetiredJournal) -> anyhow::Result<State> {
+async fn restored(journal: &RetiredJournal) -> anyhow::Result<MvccState> {
     let start = journal.description().start;
     let checkpoints = journal.description().checkpoints.iter();
     let (id, registered) = checkpoints
@@ -572,21 +572,21 @@ async fn restored(journal: &RetiredJournal) -> anyhow::Result<State> {
         "its journal begins at {start}, after its checkpoint"
     );
     let pieces = journal.read_checkpoint(id);
-    let mut decoder = Decoder::new()?;
-    let mut restore = Restore::new();
+    let mut decoder = CheckpointDecoder::new()?;
+    let mut restore = StateRestorer::new();
     let mut rows = Vec::new();
     for (_, piece) in entries(&*pieces, Position(1), registered.end).await? {
         decoder.piece(&piece, &mut |item| {
             match item {
-                Item::Record(key, record) => restore
+                CheckpointItem::Record(key, record) => restore
                     .record(key, record)
                     .expect("checkpoints hold known records"),
-                Item::Row(row) => {
+                CheckpointItem::Row(row) => {
                     restore.row(&row).expect("checkpoints hold rows in order");
                     rows.push(row);
                 }
             }
-            Ok::<_, Unreadable>(())
+            Ok::<_, UnreadableCheckpoint>(())
         })?;
     }
     let mut reference = Reference::beginning_with(restore.finish()?, rows);

@@ -16,8 +16,8 @@ use etcd_server::adapter::Adapter;
 use etcd_server::config::kind::journal_of;
 use etcd_server::config::{Config, OwnNode, Source, Url};
 use etcd_server::front::listen::ClientListener;
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::At;
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::VersionPlace;
 use journal_client::Journal;
 use journal_client::transport::Io;
 use journal_server::process::env::Net;
@@ -171,7 +171,7 @@ impl Machine {
 
     /// Like [`Machine::set_journal`], for `--kind`. The ports stay, because each simulated machine
     /// has only one.
-    pub fn set_kind(&self, kind: Kind) {
+    pub fn set_kind(&self, kind: ObjectKind) {
         if let Source::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = journal_of(&journal.main_name, kind).expect("a valid name");
             journal.kind = Some(kind);
@@ -203,7 +203,7 @@ impl Machine {
     }
 
     /// Removes a row from the store, to simulate data loss.
-    pub fn lose(&self, at: At) {
+    pub fn lose(&self, at: VersionPlace) {
         self.state.lock().store.memory().lose(at);
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use etcd_replica::checkpoint::note::Note;
 use etcd_replica::lease_clock::GRACE;
-use etcd_state::checkpoint::Manifest;
+use etcd_state::checkpoint::CheckpointManifest;
 use etcd_state::command::{self, Command};
 use futures::StreamExt;
 use journal_client::{
@@ -312,7 +312,8 @@ impl Appender for UploadProbe {
     async fn append(&self, pieces: Vec<Entry>) -> Vec<AppendTicket> {
         let mut tickets = Vec::new();
         for piece in pieces {
-            let is_last = Manifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
+            let is_last =
+                CheckpointManifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
             self.uploads
                 .pass(
                     &self.adapter,

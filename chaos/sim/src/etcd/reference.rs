@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use etcd_state::command::{self, Command, EntryBody, Op};
 use etcd_state::mvcc::{
-    self, Answer, At, ContentHash, HashKv, Outcome, Reply, Row, State, ValueLost, Values,
+    self, CommandAnswer, CommandReply, ContentHasher, EntryOutcome, KvHasher, MvccState, Row,
+    ValueLost, ValueReader, VersionPlace,
 };
 use proto::Position;
 use proto::mvccpb::KeyValue;
@@ -17,15 +18,15 @@ use super::history::Tag;
 #[derive(Debug, Clone)]
 pub struct Effect {
     pub position: Position,
-    pub reply: Reply,
+    pub reply: CommandReply,
     /// Whether it created a revision.
     pub changed: bool,
 }
 
 pub struct Reference {
-    pub state: State,
-    rows: BTreeMap<At, Row>,
-    by_key: BTreeMap<Bytes, Vec<At>>,
+    pub state: MvccState,
+    rows: BTreeMap<VersionPlace, Row>,
+    by_key: BTreeMap<Bytes, Vec<VersionPlace>>,
     /// The state hash after each entry, keyed by the position that follows the entry.
     hashes: BTreeMap<Position, u128>,
     pub effects: BTreeMap<Tag, Vec<Effect>>,
@@ -47,11 +48,11 @@ pub struct Reference {
     pub contents: BTreeMap<Position, u128>,
 }
 
-struct Past<'a>(&'a BTreeMap<At, Row>);
+struct Past<'a>(&'a BTreeMap<VersionPlace, Row>);
 
-impl Values for Past<'_> {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
-        let value = |at: &At| match self.0.get(at) {
+impl ValueReader for Past<'_> {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+        let value = |at: &VersionPlace| match self.0.get(at) {
             Some(row) => Ok(row.value.clone()),
             None => Err(ValueLost {
                 at: *at,
@@ -64,7 +65,7 @@ impl Values for Past<'_> {
 
 impl Reference {
     /// Begins with a state that has these rows.
-    pub fn beginning_with(state: State, rows: Vec<Row>) -> Reference {
+    pub fn beginning_with(state: MvccState, rows: Vec<Row>) -> Reference {
         Reference {
             state,
             rows: rows.into_iter().map(|row| (row.at, row)).collect(),
@@ -88,7 +89,7 @@ impl Reference {
         entries: &[(Position, Bytes)],
         checkpoints: &[Position],
     ) -> anyhow::Result<Reference> {
-        let mut reference = Reference::beginning_with(State::new(cluster), Vec::new());
+        let mut reference = Reference::beginning_with(MvccState::new(cluster), Vec::new());
         reference.hashes.insert(Position(0), reference.state.hash());
         for (position, payload) in entries {
             // Like an adapter, skip entries that cannot be decoded.
@@ -99,7 +100,7 @@ impl Reference {
             if checkpoints.contains(position) {
                 reference
                     .contents
-                    .insert(*position, ContentHash::of(&reference.state));
+                    .insert(*position, ContentHasher::of(&reference.state));
             }
         }
         Ok(reference)
@@ -109,7 +110,7 @@ impl Reference {
         let mut revision = self.state.revision();
         let applied = mvcc::apply(&mut self.state, position, body, &Past(&self.rows))?;
         self.hashes.insert(position.next(), applied.hash);
-        if applied.outcome != Outcome::Taken {
+        if applied.outcome != EntryOutcome::Taken {
             self.skipped += 1;
             return Ok(());
         }
@@ -137,7 +138,7 @@ impl Reference {
                 (Command::LeaseRevoke { id }, Ok(_)) => {
                     self.ended.insert(*id, (position, false));
                 }
-                (Command::Expire { lease, .. }, Ok(Answer::Expire { expired: true })) => {
+                (Command::Expire { lease, .. }, Ok(CommandAnswer::Expire { expired: true })) => {
                     self.ended.insert(*lease, (position, true));
                 }
                 _ => {}
@@ -164,7 +165,7 @@ impl Reference {
 
     /// What `HashKV` returns at a revision.
     pub fn hash_kv(&self, revision: i64) -> u32 {
-        let hash = HashKv::new(revision, self.state.compact_revision());
+        let hash = KvHasher::new(revision, self.state.compact_revision());
         hash.over(self.state.index(), self.rows.values()).hash
     }
 

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use etcd_file::Live;
 use etcd_recovery::transfer::{Content, Progress};
 use etcd_replica::store::Store;
-use etcd_state::mvcc::{At, Auth, ContentHash, Imported, Row, State};
+use etcd_state::mvcc::{AuthState, ContentHasher, ImportedState, MvccState, Row, VersionPlace};
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
@@ -56,11 +56,11 @@ pub async fn wait_for(file: &Live, base: Base) -> anyhow::Result<()> {
 pub async fn import(
     file: &Live,
     base: Base,
-    auth: Auth,
+    auth: AuthState,
     store: Store,
     progress: Progress<'_>,
 ) -> anyhow::Result<(Content, u64)> {
-    let imported = Imported {
+    let imported = ImportedState {
         revision: base.revision,
         compact_revision: base.compact_revision,
         // A lease that is missing here was revoked after the base, and a round deletes its keys.
@@ -78,7 +78,7 @@ pub async fn import(
 /// Fails if etcd's data has the marker or the label of a kind. A member's adapter refuses such a
 /// state, but only after the commit, when etcd cannot serve any more. No round can add one, because
 /// apply refuses a put of these keys.
-pub fn check_whole(state: &State) -> anyhow::Result<()> {
+pub fn check_whole(state: &MvccState) -> anyhow::Result<()> {
     ensure!(
         !state.is_split(),
         "etcd's database is only a part of a cluster that was split, and a member needs all of it: \
@@ -89,12 +89,12 @@ pub fn check_whole(state: &State) -> anyhow::Result<()> {
 
 /// Adds a row to a sum of rows. These sums are the lower halves of those in the state hash.
 pub fn add_to_sum(sum: u64, row: &Row) -> u64 {
-    sum.wrapping_add(ContentHash::of_row(row) as u64)
+    sum.wrapping_add(ContentHasher::of_row(row) as u64)
 }
 
 /// The first place after a row.
-pub fn place_after(row: &Row) -> At {
-    At {
+pub fn place_after(row: &Row) -> VersionPlace {
+    VersionPlace {
         main: row.at.main,
         sub: row.at.sub.saturating_add(1),
     }
@@ -105,7 +105,7 @@ pub struct BaseRows<'a> {
     file: &'a Live,
     base: Base,
     /// `None` after the last row.
-    next: Option<At>,
+    next: Option<VersionPlace>,
     /// The sum of the rows so far.
     pub sum: u64,
 }
@@ -115,7 +115,7 @@ impl<'a> BaseRows<'a> {
         BaseRows {
             file,
             base,
-            next: Some(At::default()),
+            next: Some(VersionPlace::default()),
             sum: 0,
         }
     }

@@ -16,7 +16,7 @@ use etcd_file::{Compaction, Live, Records};
 use etcd_state::command::{
     Command, DeleteRange, EntryBody, Hello, LEVEL, Op, Put, Txn, encode, encoded_len,
 };
-use etcd_state::mvcc::{At, Auth, Member, Revision, Row, State};
+use etcd_state::mvcc::{AuthState, Member, MvccState, Revision, Row, VersionPlace};
 use futures::StreamExt;
 use journal_client::{AppendError, Backoff, Entry, Journal};
 use proto::Position;
@@ -47,13 +47,13 @@ pub struct Feeder {
     sum: u64,
     /// The TTLs of the leases that the journal has.
     leases: BTreeMap<i64, i64>,
-    auth: Auth,
+    auth: AuthState,
     members: Vec<Member>,
 }
 
 impl Feeder {
     /// `state` must be the state at the journal's end, which has no producer.
-    pub async fn begin(journal: Arc<dyn Journal>, state: &State) -> anyhow::Result<Feeder> {
+    pub async fn begin(journal: Arc<dyn Journal>, state: &MvccState) -> anyhow::Result<Feeder> {
         let leases = state.leases().iter();
         Ok(Feeder {
             producer: Producer::begin(journal, state).await?,
@@ -71,7 +71,7 @@ impl Feeder {
         self.check_unchanged(&file.records()?)?;
         let mut rows: Vec<Row> = Vec::new();
         loop {
-            let first = At::start_of(self.revision + 1);
+            let first = VersionPlace::start_of(self.revision + 1);
             let piece = file.rows(rows.last().map_or(first, place_after))?;
             // A later compaction may have deleted a tombstone, or a version, that the copy lacks.
             ensure!(piece.compaction.revision <= self.revision, OVERTAKEN);
@@ -220,7 +220,7 @@ struct Producer {
 impl Producer {
     /// The `Hello` repeats the record of the member with the lowest id. Without a node, a `Hello`
     /// takes the first member of its name, so no other record changes even if names are equal.
-    async fn begin(journal: Arc<dyn Journal>, state: &State) -> anyhow::Result<Producer> {
+    async fn begin(journal: Arc<dyn Journal>, state: &MvccState) -> anyhow::Result<Producer> {
         let member = state.members().next().context("etcd has no member")?;
         let hello = encode(&EntryBody::hello(Hello {
             name: member.name.clone(),

@@ -23,7 +23,7 @@ use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
 use etcd_server::config::Source;
 use etcd_state::command::AlarmKind;
-use etcd_state::mvcc::{ContentHash, Imported, Member, State};
+use etcd_state::mvcc::{ContentHasher, ImportedState, Member, MvccState};
 use journal_client::transport::ChannelOptions;
 use journal_client::{Cluster, FillingKind, ReadJournal};
 use proto::{JournalId, JournalName, ListedName};
@@ -524,21 +524,21 @@ impl Worker<'_> {
 
 /// Fails unless etcd's database holds this state: every version of every key, the revisions,
 /// leases, users and roles.
-fn check_database(path: &Path, state: &State) -> anyhow::Result<()> {
+fn check_database(path: &Path, state: &MvccState) -> anyhow::Result<()> {
     let mut reader = Reader::open(path)?;
     let mut hash = 0u128;
     while let rows @ [_, ..] = &reader.rows()?[..] {
         hash = rows
             .iter()
-            .map(ContentHash::of_row)
+            .map(ContentHasher::of_row)
             .fold(hash, u128::wrapping_add);
     }
-    let expected = ContentHash::of(state);
+    let expected = ContentHasher::of(state);
     ensure!(
         hash == expected,
         "it has the content hash {hash:032x}, and the journal has {expected:032x}"
     );
-    let Imported {
+    let ImportedState {
         revision,
         compact_revision,
         leases,

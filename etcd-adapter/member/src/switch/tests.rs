@@ -14,10 +14,10 @@ use etcd_replica::store::{Memory, Store};
 use etcd_state::command::{
     AlarmAction, AlarmKind, AuthCommand, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn,
 };
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{
-    At, Auth, ContentHash, Imported, Member, Restore, Revision, Row, State, Version, apply,
-    etcd_row,
+    AuthState, ContentHasher, ImportedState, Member, MvccState, Revision, Row, StateRestorer,
+    Version, VersionPlace, apply, etcd_row,
 };
 use futures::StreamExt;
 use journal_client::{Entry, Journal, MemoryJournal, PlannedOutcome, ReadJournal};
@@ -32,7 +32,7 @@ use super::rule::Base;
 use crate::settings::tests::load;
 
 struct Etcd {
-    state: State,
+    state: MvccState,
     rows: Vec<Row>,
     seq: u64,
     dir: TempDir,
@@ -69,12 +69,12 @@ impl Etcd {
 
     /// Its two members have the same name.
     fn restored(revision: Revision, compact_revision: Revision, rows: Vec<Row>) -> Etcd {
-        let mut restore = Restore::import(Imported {
+        let mut restore = StateRestorer::import(ImportedState {
             revision,
             compact_revision,
             leases: Vec::new(),
             alarms: Vec::new(),
-            auth: Auth::new(true, 5, Vec::new(), Vec::new()),
+            auth: AuthState::new(true, 5, Vec::new(), Vec::new()),
         });
         rows.iter().for_each(|row| restore.row(row).unwrap());
         let mut state = restore.finish().unwrap();
@@ -264,14 +264,14 @@ async fn assert_equals_an_offline_import(copy: &LocalCopy, etcd: &Etcd) {
     )
     .await;
     let offline = offline.unwrap();
-    let describe = |state: &State| {
+    let describe = |state: &MvccState| {
         let leases = state.leases().iter();
         let leases: Vec<_> = leases
             .map(|(id, it)| (*id, it.ttl, it.keys.clone()))
             .collect();
         let revisions = [state.revision(), state.compact_revision()];
         let auth = (state.auth().is_enabled(), state.auth().revision());
-        (ContentHash::of(state), revisions, leases, auth)
+        (ContentHasher::of(state), revisions, leases, auth)
     };
     let state = &copy.open.state;
     assert_eq!(describe(state), describe(offline.state()));
@@ -332,7 +332,7 @@ async fn a_bumped_revision_is_followed() {
     let mut rows = Etcd::new().rows;
     // `etcdutl snapshot restore --bump-revision` writes this row.
     rows.push(Row {
-        at: At::start_of(1000),
+        at: VersionPlace::start_of(1000),
         key: b""[..].into(),
         value: Bytes::new(),
         create: 1000,
@@ -448,7 +448,7 @@ async fn a_copy_with_other_versions_than_etcd_does_not_join() {
 
 #[tokio::test]
 async fn a_part_of_a_split_cluster_ends_the_attempt_before_the_stop() {
-    for key in [Kind::Pods.marker_key(), Kind::Pods.label_key()] {
+    for key in [ObjectKind::Pods.marker_key(), ObjectKind::Pods.label_key()] {
         let mut etcd = Etcd::new();
         let mut attempt = Attempt::begin(&etcd).await;
         etcd.put("renamed", 0);
@@ -459,8 +459,14 @@ async fn a_part_of_a_split_cluster_ends_the_attempt_before_the_stop() {
         let file = etcd.file();
         let base = base::choose(&file).await.unwrap();
         let mut progress = |_: u64, _: u64| ();
-        let imported =
-            base::import(&file, base, Auth::default(), empty_store(), &mut progress).await;
+        let imported = base::import(
+            &file,
+            base,
+            AuthState::default(),
+            empty_store(),
+            &mut progress,
+        )
+        .await;
         let why = imported.err().unwrap();
         assert!(why.to_string().contains("only a part"), "{why}");
     }

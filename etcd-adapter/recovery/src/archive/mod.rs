@@ -20,10 +20,10 @@ mod prune;
 pub mod restorable;
 pub mod store;
 
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 
 /// The archive of a kind, given that of the main journal. It lies inside the main archive, which
 /// ignores a folder that is not named like a timeline.
-pub fn archive_of(main: &str, kind: Kind) -> String {
+pub fn archive_of(main: &str, kind: ObjectKind) -> String {
     format!("{}/{kind}", main.trim_end_matches('/'))
 }

@@ -10,8 +10,8 @@ use etcd_replica::failover::served;
 use etcd_replica::record::Record;
 use etcd_replica::store::Store;
 use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::State;
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::MvccState;
 use journal_client::{JournalIdentity, RetiredJournal};
 use proto::Position;
 use proto::tool::TOOL;
@@ -101,7 +101,7 @@ impl Given {
     pub fn store(
         path: &str,
         record: Record,
-        (store, state): (Store, State),
+        (store, state): (Store, MvccState),
         served: Option<Position>,
     ) -> anyhow::Result<Given> {
         let summary = Summary {
@@ -142,7 +142,7 @@ impl Given {
     }
 
     /// The kind whose store this is. `None` for a main store, and for a copy without a state.
-    pub fn kind(&self) -> Option<Kind> {
+    pub fn kind(&self) -> Option<ObjectKind> {
         match &self.held {
             Held::State(state) => state.1.state().label(),
             Held::Log(_) | Held::Served(_) => None,

@@ -47,7 +47,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::{Cluster, JournalIdentity};
 use proto::tool::TOOL;
 use proto::{JournalName, Position};
@@ -128,7 +128,7 @@ pub enum Outcome {
 #[derive(Debug)]
 pub struct Kinds {
     /// The markers, from the source, or else from the adapters of the working journal.
-    pub moved: BTreeSet<Kind>,
+    pub moved: BTreeSet<ObjectKind>,
     /// The addresses of the main adapters, beside which the adapters of the kinds may run.
     pub adapters: Vec<String>,
 }
@@ -324,7 +324,7 @@ impl Recoverer {
     async fn check_kinds(
         &self,
         serving: JournalIdentity,
-        markers: &mut Option<(JournalIdentity, BTreeSet<Kind>)>,
+        markers: &mut Option<(JournalIdentity, BTreeSet<ObjectKind>)>,
     ) -> Option<Cause> {
         let journals = Journals {
             main: self.name.clone(),

@@ -4,7 +4,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::JournalIdentity;
 use proto::Position;
 use tokio::time::Instant;
@@ -28,7 +28,7 @@ pub(super) struct Outage {
     /// The report, once this instance has published the new journal.
     pub published: Option<Box<Report>>,
     /// See [`Kinds::moved`](super::Kinds::moved).
-    pub moved: BTreeSet<Kind>,
+    pub moved: BTreeSet<ObjectKind>,
 }
 
 /// The times that decide how long a recovery waits.

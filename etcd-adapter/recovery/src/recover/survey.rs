@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use etcd_replica::summary::Summary;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::{JournalDescription, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
 use proto::{BranchMark, JournalId, Lineage, ListedName, NodeId, NodeKind, Position};
@@ -231,14 +231,14 @@ impl Known {
 
 /// The name of the main journal, given that name or the name of a kind's journal.
 pub fn main_of(name: &str) -> &str {
-    Kind::of_journal(name).map_or(name, |(main, _)| main)
+    ObjectKind::of_journal(name).map_or(name, |(main, _)| main)
 }
 
 /// Whether a node holds a later main journal than the `working` nodes, or a later journal of one of
 /// its kinds. `name` is any of these journals.
 pub fn is_ahead(node: &NodeStatus, working: &[&NodeStatus], name: &str) -> bool {
     let main = main_of(name);
-    let of_kinds = Kind::ALL.map(|kind| format!("{main}-{kind}"));
+    let of_kinds = ObjectKind::ALL.map(|kind| format!("{main}-{kind}"));
     let mut names = of_kinds.iter().map(String::as_str).chain([main]);
     names.any(|name| {
         let generation = |node: &NodeStatus| Known::on(node, name).map(|it| it.identity.generation);

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use etcd_file::{Reader, Tail};
 use etcd_replica::env::Env;
 use etcd_replica::store::Store;
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 use journal_client::JournalIdentity;
 use proto::Position;
 use proto::etcd::StatusRequest;
@@ -86,7 +86,7 @@ pub async fn read_adapter(
 /// Takes the store of a stopped adapter, and prints what it may lack. `served` is the served
 /// position in its data directory, with the key of the journal that it belongs to.
 pub fn read_store(
-    (journal, store, state): (JournalIdentity, Store, State),
+    (journal, store, state): (JournalIdentity, Store, MvccState),
     served: Option<(u64, Position)>,
     print: Print<'_>,
 ) -> anyhow::Result<Content> {

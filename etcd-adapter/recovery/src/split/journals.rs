@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::{
     Cluster, Error, JournalDescription, JournalIdentity, JournalInfo, JournalStage, ReadJournal,
     RefusalReason, TrimPolicy,
@@ -31,7 +31,7 @@ pub struct Journals {
 }
 
 impl Journals {
-    pub(super) fn name_of(&self, kind: Kind) -> String {
+    pub(super) fn name_of(&self, kind: ObjectKind) -> String {
         format!("{}-{kind}", self.main)
     }
 
@@ -47,7 +47,7 @@ impl Journals {
 
     /// The journal of a kind, open or closed. One that was merely created has the generation 0, and
     /// does not count.
-    pub async fn of_kind(&self, kind: Kind) -> anyhow::Result<Option<JournalDescription>> {
+    pub async fn of_kind(&self, kind: ObjectKind) -> anyhow::Result<Option<JournalDescription>> {
         let name = self.name_of(kind);
         self.find(|it| {
             it.name == name && it.generation > 0 && it.policy == TrimPolicy::Checkpointed
@@ -83,7 +83,7 @@ impl Journals {
     }
 
     /// The unfinished filling for the journal of a kind.
-    pub(super) async fn filling_of(&self, kind: Kind) -> anyhow::Result<Option<JournalInfo>> {
+    pub(super) async fn filling_of(&self, kind: ObjectKind) -> anyhow::Result<Option<JournalInfo>> {
         let name = self.name_of(kind);
         let mut journals = self.list().await?.into_iter();
         Ok(journals.find(|it| {
@@ -92,9 +92,9 @@ impl Journals {
     }
 
     /// The kinds whose journals take writes.
-    pub async fn open_kinds(&self) -> anyhow::Result<BTreeSet<Kind>> {
+    pub async fn open_kinds(&self) -> anyhow::Result<BTreeSet<ObjectKind>> {
         let mut open = BTreeSet::new();
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             if self.of_kind(kind).await?.is_some_and(|it| !it.closed) {
                 open.insert(kind);
             }
@@ -125,7 +125,7 @@ impl Journals {
     }
 
     /// Fails if a kind has an open journal, although it is not among those that have `moved`.
-    pub async fn check_accounted(&self, moved: &BTreeSet<Kind>) -> anyhow::Result<()> {
+    pub async fn check_accounted(&self, moved: &BTreeSet<ObjectKind>) -> anyhow::Result<()> {
         match self.open_kinds().await?.difference(moved).next() {
             Some(&kind) => Err(self.unaccounted(kind)),
             None => Ok(()),
@@ -133,7 +133,7 @@ impl Journals {
     }
 
     /// Fails unless exactly the kinds that have `moved` have open journals.
-    pub async fn check_split(&self, moved: &BTreeSet<Kind>) -> anyhow::Result<()> {
+    pub async fn check_split(&self, moved: &BTreeSet<ObjectKind>) -> anyhow::Result<()> {
         for &kind in moved {
             let journal = self.of_kind(kind).await?.ok_or_else(|| self.lost(kind))?;
             ensure!(
@@ -185,7 +185,7 @@ impl Journals {
         {
             self.cluster.journal_with_id(main.id).close().await?;
         }
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             // A split that still runs must not publish its filling later. If it has just done so,
             // the deletion fails, and the next run finds the journal.
             if let Some(filling) = self.filling_of(kind).await? {
@@ -205,7 +205,7 @@ impl Journals {
     /// Reports which writes to the kinds' journals a new main state lacks, although it takes these
     /// kinds itself.
     pub async fn report_loss(&self, main: &Content, mut print: Print<'_>) -> anyhow::Result<()> {
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             if main.state().label().is_some() || main.state().moved().contains(&kind) {
                 continue;
             }
@@ -225,14 +225,14 @@ impl Journals {
     }
 
     /// The error for a kind that the main state lacks, and that has no journal.
-    pub fn lost(&self, kind: Kind) -> anyhow::Error {
+    pub fn lost(&self, kind: ObjectKind) -> anyhow::Error {
         anyhow!(
             "{kind} were moved and their journal is lost: run `{TOOL} recover`, or restore them. {}",
             self.advise_empty(kind)
         )
     }
 
-    pub fn advise_empty(&self, kind: Kind) -> String {
+    pub fn advise_empty(&self, kind: ObjectKind) -> String {
         format!(
             "If no copy of them exists, `{TOOL} restore --from journal:{} --merge --without {kind} --replace` \
              begins them empty",
@@ -242,7 +242,7 @@ impl Journals {
 
     /// The error for an open journal of a kind that the main state holds itself. A main journal
     /// that has gone back to before the split leaves such a journal.
-    pub fn unaccounted(&self, kind: Kind) -> anyhow::Error {
+    pub fn unaccounted(&self, kind: ObjectKind) -> anyhow::Error {
         let main = &self.main;
         let name = self.name_of(kind);
         anyhow!(

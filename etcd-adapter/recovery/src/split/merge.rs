@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, bail, ensure};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::Cluster;
 use proto::JournalName;
 
@@ -34,7 +34,7 @@ pub enum Beside<'a> {
 pub struct Merge<'a> {
     /// The kinds whose journals and archives are not read. They begin empty, unless the main state
     /// holds them.
-    pub without: &'a [Kind],
+    pub without: &'a [ObjectKind],
     pub work: NewWork<'a>,
     /// The time, in milliseconds since 1970.
     pub now_ms: u64,
@@ -109,7 +109,10 @@ impl Merge<'_> {
             }
         }
         let mut found = Vec::new();
-        for kind in Kind::ALL.into_iter().filter(|it| !kinds.contains_key(it)) {
+        for kind in ObjectKind::ALL
+            .into_iter()
+            .filter(|it| !kinds.contains_key(it))
+        {
             if self.without.contains(&kind) {
                 (self.print)(format!(
                     "Not restored: all {kind} that were split off. The merged state has {} {kind}.",
@@ -142,7 +145,7 @@ impl Merge<'_> {
     /// Reads a kind from its place beside the main source. `None` if the main state holds it.
     async fn find(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         main: &Content,
         beside: Beside<'_>,
     ) -> anyhow::Result<Option<Held>> {
@@ -217,7 +220,7 @@ pub async fn check_archive_is_older(
     place: &str,
     main_name: &str,
     moment: Moment,
-    kind: Kind,
+    kind: ObjectKind,
     main: &Content,
 ) -> anyhow::Result<()> {
     let archive = Archive::open(&archive_of(place, kind))?;

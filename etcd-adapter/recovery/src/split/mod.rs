@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::summary::member_names;
-pub use etcd_state::kind::Kind;
+pub use etcd_state::kind::ObjectKind;
 use journal_client::{
     FilledFrom, FillingJournal, FillingKind, JournalDescription, JournalIdentity,
     NewFillingJournal, ReadJournal, TrimPolicy,
@@ -62,20 +62,20 @@ pub struct Split<'a> {
 
 pub struct Plan {
     /// The kinds that have journals of their own afterwards.
-    pub moved: BTreeSet<Kind>,
+    pub moved: BTreeSet<ObjectKind>,
     /// Those of them that the main state still holds.
-    leaving: BTreeSet<Kind>,
+    leaving: BTreeSet<ObjectKind>,
     /// Those of them that have no journal yet.
-    to_copy: BTreeSet<Kind>,
+    to_copy: BTreeSet<ObjectKind>,
 }
 
 impl Split<'_> {
     /// Finds out what each kind needs, and prints it. Changes nothing.
-    pub async fn plan(&self, wanted: &BTreeSet<Kind>) -> anyhow::Result<Plan> {
+    pub async fn plan(&self, wanted: &BTreeSet<ObjectKind>) -> anyhow::Result<Plan> {
         let content = self.replay().await?;
         content.flush()?;
         let mut published = content.state().moved().clone();
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             let journal = self.journals.of_kind(kind).await?;
             if journal.is_some_and(|it| is_split_of(it.filled_from, self.main.identity())) {
                 published.insert(kind);
@@ -105,7 +105,7 @@ impl Split<'_> {
         })
     }
 
-    async fn check_may_copy(&self, kind: Kind) -> anyhow::Result<()> {
+    async fn check_may_copy(&self, kind: ObjectKind) -> anyhow::Result<()> {
         let name = self.journals.name_of(kind);
         let is_taken = self.journals.list().await?.iter().any(|it| it.name == name);
         ensure!(
@@ -162,7 +162,7 @@ impl Split<'_> {
         })
     }
 
-    async fn begin(&self, kind: Kind) -> anyhow::Result<FillingJournal> {
+    async fn begin(&self, kind: ObjectKind) -> anyhow::Result<FillingJournal> {
         let name = self.journals.name_of(kind);
         let new = NewFillingJournal {
             name: name.parse()?,
@@ -193,7 +193,7 @@ impl Split<'_> {
     async fn close_and_publish(
         &self,
         plan: &Plan,
-        fillings: Vec<(Kind, FillingJournal)>,
+        fillings: Vec<(ObjectKind, FillingJournal)>,
     ) -> anyhow::Result<()> {
         let Journals { main, cluster } = self.journals;
         cluster.journal_with_id(self.main.id).close().await?;

@@ -5,7 +5,7 @@
 //! threads or stdout, because the simulation runs it too.
 
 use anyhow::{Context, bail, ensure};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_client::{
     Cluster, Error, FillingJournal, FillingKind, JournalDescription, JournalStage,
     NewFillingJournal, PublishedJournal, ReadJournal, TrimPolicy,
@@ -116,7 +116,7 @@ impl Destination {
     fn check_kind(&self, content: &Content) -> anyhow::Result<()> {
         let name = &self.name;
         let label = content.state().label();
-        match (label, Kind::of_journal(name.as_str())) {
+        match (label, ObjectKind::of_journal(name.as_str())) {
             (None, None) => Ok(()),
             (Some(held), Some((_, kind))) if held == kind => Ok(()),
             (Some(kind), _) => bail!(

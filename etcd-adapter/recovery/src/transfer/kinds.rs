@@ -9,8 +9,10 @@ use bytes::Bytes;
 use etcd_replica::boot::generation;
 use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::Store;
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::{At, Auth, Imported, KeyRange, Restore, Revision, Row, Version};
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::{
+    AuthState, ImportedState, KeyRange, Revision, Row, StateRestorer, Version, VersionPlace,
+};
 use tokio::task::yield_now;
 
 use super::{Content, PART_BYTES, bytes_of};
@@ -18,14 +20,14 @@ use super::{Content, PART_BYTES, bytes_of};
 impl Content {
     /// The revision of the split that has made this state's marker or label of a kind. Both sides
     /// of one split have the same, and a later split has a higher one.
-    pub fn split_at(&self, kind: Kind) -> Option<Revision> {
+    pub fn split_at(&self, kind: ObjectKind) -> Option<Revision> {
         let live = |key: &str| self.state.index().live_version(key.as_bytes());
         let (_, version) = live(kind.marker_key()).or(live(kind.label_key()))?;
         Some(version.at.main)
     }
 
     /// The number of live keys of a kind.
-    pub fn keys_of(&self, kind: Kind) -> u64 {
+    pub fn keys_of(&self, kind: ObjectKind) -> u64 {
         let range = KeyRange::new(kind.prefix().into(), kind.prefix_end().into());
         self.state.index().live_in(&range).keys
     }
@@ -36,13 +38,13 @@ impl Content {
     /// All parts read their values from this state's store, so they need no further space.
     pub fn split(
         self,
-        kinds: &BTreeSet<Kind>,
-    ) -> anyhow::Result<(Content, BTreeMap<Kind, Content>)> {
+        kinds: &BTreeSet<ObjectKind>,
+    ) -> anyhow::Result<(Content, BTreeMap<ObjectKind, Content>)> {
         let revision = self.state.revision() + 1;
         let markers = kinds.iter().map(|kind| kind.marker_key());
         let labels = kinds.iter().map(|kind| kind.label_key());
         let row = |(key, sub): (&str, _)| Row {
-            at: At {
+            at: VersionPlace {
                 main: revision,
                 sub,
             },
@@ -58,29 +60,30 @@ impl Content {
 
         let mut parts = BTreeMap::new();
         for (&kind, label) in kinds.iter().zip(labels.chunks(1)) {
-            let wants = |key: &[u8]| Kind::of_key(key) == Some(kind) || key == TABLE_KEY.as_bytes();
-            let imported = Imported {
+            let wants =
+                |key: &[u8]| ObjectKind::of_key(key) == Some(kind) || key == TABLE_KEY.as_bytes();
+            let imported = ImportedState {
                 revision,
                 compact_revision: revision,
                 leases: self.leases_of(wants),
                 alarms: Vec::new(),
-                auth: Auth::default(),
+                auth: AuthState::default(),
             };
             parts.insert(kind, self.part(imported, wants, label)?);
         }
-        let stays = |key: &[u8]| Kind::of_key(key).is_none_or(|it| !kinds.contains(&it));
+        let stays = |key: &[u8]| ObjectKind::of_key(key).is_none_or(|it| !kinds.contains(&it));
         Ok((self.part(self.records(revision), stays, markers)?, parts))
     }
 
     /// The live keys that `wants` accepts, and then the `new` rows, which must be in the store.
     fn part(
         &self,
-        imported: Imported,
+        imported: ImportedState,
         wants: impl Fn(&[u8]) -> bool,
         new: &[Row],
     ) -> anyhow::Result<Content> {
         let all = KeyRange::new(Bytes::new(), Bytes::from_static(b"\0"));
-        let now = At::end_of(self.state.revision());
+        let now = VersionPlace::end_of(self.state.revision());
         let index = self.state.index();
         let mut live: Vec<(_, Version)> = Vec::new();
         index.walk(&all, now, None, usize::MAX, &mut |key, version| {
@@ -88,7 +91,7 @@ impl Content {
             true
         });
         live.sort_unstable_by_key(|(_, version)| version.at);
-        let mut restore = Restore::import(imported);
+        let mut restore = StateRestorer::import(imported);
         for (key, version) in live {
             restore.version(&key, version)?;
         }
@@ -99,9 +102,9 @@ impl Content {
     }
 
     /// This state's leases, alarms and users, for a state that begins at `revision`.
-    fn records(&self, revision: Revision) -> Imported {
+    fn records(&self, revision: Revision) -> ImportedState {
         let leases = self.state.leases().iter();
-        Imported {
+        ImportedState {
             revision,
             compact_revision: revision,
             leases: leases.map(|(id, it)| (*id, it.ttl)).collect(),
@@ -118,7 +121,7 @@ impl Content {
     /// later restore still begins above them.
     pub async fn merge(
         &self,
-        kinds: &BTreeMap<Kind, &Content>,
+        kinds: &BTreeMap<ObjectKind, &Content>,
         now_ms: u64,
         store: Store,
     ) -> anyhow::Result<Content> {
@@ -132,7 +135,7 @@ impl Content {
         let mut leases: BTreeMap<i64, i64> = imported.leases.into_iter().collect();
         let mut new_ids = BTreeMap::new();
         for (&kind, content) in kinds {
-            for (id, ttl) in content.leases_of(|key| Kind::of_key(key) == Some(kind)) {
+            for (id, ttl) in content.leases_of(|key| ObjectKind::of_key(key) == Some(kind)) {
                 // A split copies leases with their ids, so two journals may have the same one.
                 let mut free = id;
                 while free == 0 || leases.contains_key(&free) {
@@ -145,9 +148,11 @@ impl Content {
 
         imported.leases = leases.into_iter().collect();
         let mut assembly = Assembly::new(imported, store);
-        let stays = |key: &[u8]| match Kind::of_key(key) {
+        let stays = |key: &[u8]| match ObjectKind::of_key(key) {
             Some(kind) => !kinds.contains_key(&kind),
-            None => Kind::ALL.iter().all(|it| key != it.marker_key().as_bytes()),
+            None => ObjectKind::ALL
+                .iter()
+                .all(|it| key != it.marker_key().as_bytes()),
         };
         assembly.add_live(self, stays, |row| row).await?;
         let mut last = revision - count;
@@ -155,12 +160,12 @@ impl Content {
             let renumber = |row: Row| {
                 last += 1;
                 Row {
-                    at: At::start_of(last),
+                    at: VersionPlace::start_of(last),
                     lease: new_ids.get(&(kind, row.lease)).copied().unwrap_or(0),
                     ..row
                 }
             };
-            let wants = |key: &[u8]| Kind::of_key(key) == Some(kind);
+            let wants = |key: &[u8]| ObjectKind::of_key(key) == Some(kind);
             assembly.add_live(content, wants, renumber).await?;
         }
         ensure!(last == revision, "the merged state lacks some keys");
@@ -196,7 +201,7 @@ impl Content {
 
 /// A state that is being built from rows, which must come in the order of their places.
 struct Assembly {
-    restore: Restore,
+    restore: StateRestorer,
     store: Store,
     /// The rows that are not in the store yet.
     part: Vec<Row>,
@@ -204,9 +209,9 @@ struct Assembly {
 }
 
 impl Assembly {
-    fn new(imported: Imported, store: Store) -> Assembly {
+    fn new(imported: ImportedState, store: Store) -> Assembly {
         Assembly {
-            restore: Restore::import(imported),
+            restore: StateRestorer::import(imported),
             store,
             part: Vec::new(),
             part_bytes: 0,
@@ -221,7 +226,7 @@ impl Assembly {
         mut change: impl FnMut(Row) -> Row,
     ) -> anyhow::Result<()> {
         let index = source.state.index();
-        let mut from = At::default();
+        let mut from = VersionPlace::default();
         while let Some(rows) = source.rows(&mut from)? {
             for row in rows {
                 let live = index.live_version(&row.key);
@@ -265,17 +270,17 @@ mod tests {
 
     /// A state with one write for each key and lease, from `first` on. The value is the revision.
     fn written(first: Revision, keys: &[(&str, i64)]) -> Content {
-        let imported = Imported {
+        let imported = ImportedState {
             revision: first + keys.len() as Revision,
             compact_revision: -1,
             leases: vec![(7, 60), (9, 30)],
             alarms: Vec::new(),
-            auth: Auth::default(),
+            auth: AuthState::default(),
         };
         let mut assembly = Assembly::new(imported, store());
         for (revision, (key, lease)) in (first..).zip(keys) {
             let row = Row {
-                at: At::start_of(revision),
+                at: VersionPlace::start_of(revision),
                 key: key.as_bytes().into(),
                 value: revision.to_string().into(),
                 create: revision,
@@ -303,8 +308,8 @@ mod tests {
             (TABLE_KEY, 0),
         ];
         let main = written(2, &keys);
-        let (main, parts) = main.split(&BTreeSet::from([Kind::Events])).unwrap();
-        let events = &parts[&Kind::Events];
+        let (main, parts) = main.split(&BTreeSet::from([ObjectKind::Events])).unwrap();
+        let events = &parts[&ObjectKind::Events];
         let expected = [
             "/registry/events/a 3 7",
             "/etcd-adapter/partitions 5 0",
@@ -327,12 +332,15 @@ mod tests {
             ("/registry/masterleases/a", 7),
             ("/registry/events/old", 0),
             ("/registry/pods/kept", 0),
-            (Kind::Leases.marker_key(), 0),
+            (ObjectKind::Leases.marker_key(), 0),
         ];
         let main = written(2, &main);
-        let events = [(Kind::Events.label_key(), 0), ("/registry/events/new", 7)];
+        let events = [
+            (ObjectKind::Events.label_key(), 0),
+            ("/registry/events/new", 7),
+        ];
         let events = written(500, &events);
-        let kinds = BTreeMap::from([(Kind::Events, &events)]);
+        let kinds = BTreeMap::from([(ObjectKind::Events, &events)]);
         let clock = generation::by_clock(NOW_MS);
         // The second clock is behind the revisions.
         for (now_ms, revision) in [(NOW_MS, clock), (0, 503)] {

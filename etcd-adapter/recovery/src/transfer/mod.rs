@@ -33,12 +33,12 @@ use etcd_replica::config::ReplicaConfig;
 use etcd_replica::env::Env;
 use etcd_replica::partitions::{self, Defaults, InForce};
 use etcd_replica::store::{Batch, Origin, Staged, Store};
-use etcd_state::checkpoint::{Encoder, Manifest};
+use etcd_state::checkpoint::{CheckpointEncoder, CheckpointManifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{
-    At, ContentHash, HashKv, Imported, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal,
-    Restore, Revision, Row, State, apply, etcd_row,
+    CommandRefusal, ContentHasher, EntryOutcome, ImportedState, KeyRange, KvHash, KvHasher, Member,
+    MetaKey, MvccState, Revision, Row, StateRestorer, VersionPlace, apply, etcd_row,
 };
 use journal_client::{
     CheckpointWriter, Error, Journal, JournalDescription, JournalIdentity, ReadJournal,
@@ -78,7 +78,7 @@ pub struct Source {
 /// The state of a cluster.
 #[derive(Clone)]
 pub struct Content {
-    state: State,
+    state: MvccState,
     store: Store,
     /// Where etcd's write-ahead log ended, if the source had one.
     pub log_end: Option<LogEnd>,
@@ -93,7 +93,7 @@ pub struct Content {
     /// Other lineages whose adapters are to follow the new journal.
     pub replaces: Vec<Lineage>,
     /// The sources of the kinds that a merge has put into this state.
-    pub merged: BTreeMap<Kind, Source>,
+    pub merged: BTreeMap<ObjectKind, Source>,
 }
 
 impl Content {
@@ -110,7 +110,7 @@ impl Content {
     }
 
     /// The state of a store, which was filled from this journal.
-    pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
+    pub fn of_store(journal: JournalIdentity, store: Store, state: MvccState) -> Content {
         let source = Some(Source {
             journal,
             position: state.applied(),
@@ -122,7 +122,7 @@ impl Content {
         }
     }
 
-    fn new(store: Store, state: State) -> Content {
+    fn new(store: Store, state: MvccState) -> Content {
         Content {
             state,
             store,
@@ -186,12 +186,12 @@ impl Content {
     /// Builds a state from the rows of an etcd database. `next_rows` returns them in revision
     /// order, and no row at the end. `store` must be empty.
     pub async fn of_rows(
-        imported: Imported,
+        imported: ImportedState,
         mut next_rows: impl FnMut() -> anyhow::Result<Vec<Row>>,
         store: Store,
         progress: Progress<'_>,
     ) -> anyhow::Result<Content> {
-        let mut restore = Restore::import(imported);
+        let mut restore = StateRestorer::import(imported);
         let mut part = Vec::new();
         let mut part_bytes = 0;
         let mut done = Done::default();
@@ -222,7 +222,7 @@ impl Content {
     /// been acknowledged. But the next leader may have given their revisions to other values of the
     /// same keys, and a client that has seen those would take its copy for the current one.
     pub async fn renumber_after(&mut self, revision: Revision, now_ms: u64) -> anyhow::Result<()> {
-        let mut from = At::start_of(revision + 1);
+        let mut from = VersionPlace::start_of(revision + 1);
         let mut keys = BTreeSet::new();
         while let Some(rows) = self.rows(&mut from)? {
             keys.extend(
@@ -316,15 +316,15 @@ impl Content {
             // Most refusals are harmless, because etcd refused the same command. But etcd has no
             // counterpart of the refusals below. If one of them occurs, etcd has applied the
             // command, and the imported state would differ from etcd's.
-            let differs = |refusal: &&Refusal| {
+            let differs = |refusal: &&CommandRefusal| {
                 matches!(
                     refusal,
-                    Refusal::Panicked(_)
-                        | Refusal::TooManyKeys
-                        | Refusal::Moved(_)
-                        | Refusal::AuthOfPart
-                        | Refusal::OtherKind(_)
-                        | Refusal::KindKey(_)
+                    CommandRefusal::Panicked(_)
+                        | CommandRefusal::TooManyKeys
+                        | CommandRefusal::Moved(_)
+                        | CommandRefusal::AuthOfPart
+                        | CommandRefusal::OtherKind(_)
+                        | CommandRefusal::KindKey(_)
                 )
             };
             let refusal = applied
@@ -332,7 +332,7 @@ impl Content {
                 .iter()
                 .find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(
-                applied.outcome == Outcome::Taken && refusal.is_none(),
+                applied.outcome == EntryOutcome::Taken && refusal.is_none(),
                 "etcd applied a request in its WAL that this program refuses ({}): start that etcd again, \
                  and import a snapshot of it",
                 refusal.map_or_else(
@@ -366,7 +366,7 @@ impl Content {
         })
     }
 
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &MvccState {
         &self.state
     }
 
@@ -404,7 +404,7 @@ impl Content {
         let mut places = Vec::new();
         self.state.index().walk(
             &all,
-            At::end_of(self.state.revision()),
+            VersionPlace::end_of(self.state.revision()),
             None,
             usize::MAX,
             &mut |key, version| {
@@ -418,17 +418,17 @@ impl Content {
 
     /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the
     /// rows that are visible at or above the compact revision. `None` after the last row.
-    fn rows(&self, from: &mut At) -> anyhow::Result<Option<Vec<Row>>> {
+    fn rows(&self, from: &mut VersionPlace) -> anyhow::Result<Option<Vec<Row>>> {
         let mut rows = self.store.scan(
             *from,
-            At::end_of(self.state.revision()),
+            VersionPlace::end_of(self.state.revision()),
             PIECE_ROWS,
             PIECE_BYTES,
         )?;
         let Some(last) = rows.last() else {
             return Ok(None);
         };
-        *from = At {
+        *from = VersionPlace {
             main: last.at.main,
             sub: last.at.sub + 1,
         };
@@ -441,8 +441,8 @@ impl Content {
 
     /// etcd's `HashKV` at a revision that is readable.
     pub fn hash_kv(&self, revision: Revision) -> anyhow::Result<KvHash> {
-        let mut hash = HashKv::new(revision, self.state.compact_revision());
-        let mut from = At::default();
+        let mut hash = KvHasher::new(revision, self.state.compact_revision());
+        let mut from = VersionPlace::default();
         while let Some(rows) = self.rows(&mut from)? {
             rows.iter()
                 .for_each(|row| hash.row(self.state.index(), row));
@@ -464,7 +464,7 @@ impl Content {
         file: &mut impl Write,
         progress: Progress<'_>,
     ) -> anyhow::Result<()> {
-        let mut from = At::default();
+        let mut from = VersionPlace::default();
         let mut lengths = Vec::new();
         let mut buffer = Vec::new();
         while let Some(rows) = self.rows(&mut from)? {
@@ -493,7 +493,7 @@ impl Content {
             &mut buffer,
         );
         fits(writer.bytes())?;
-        let mut from = At::default();
+        let mut from = VersionPlace::default();
         let mut done = Done::default();
         while let Some(rows) = self.rows(&mut from)? {
             writer.rows(&rows, &mut buffer);
@@ -521,8 +521,9 @@ impl Content {
         self.state.keep_members(self.members.clone());
         let state = &self.state;
 
-        let mut encoder =
-            Encoder::with_pieces_of(description.entry_bytes_max.try_into().unwrap_or(usize::MAX))?;
+        let mut encoder = CheckpointEncoder::with_pieces_of(
+            description.entry_bytes_max.try_into().unwrap_or(usize::MAX),
+        )?;
         let members = state.members().map(|member| MetaKey::Member(member.id));
         for key in state
             .leases()
@@ -539,7 +540,7 @@ impl Content {
             writer.send(pieces).await?;
             anyhow::Ok(writer.flush().await?)
         };
-        let mut from = At::default();
+        let mut from = VersionPlace::default();
         let mut done = Done::default();
         let mut encode = || {
             let Some(rows) = self.rows(&mut from)? else {
@@ -560,14 +561,14 @@ impl Content {
             next = appended.and(encoded)?;
             yield_now().await;
         }
-        let content_hash = ContentHash::of(state);
-        let manifest = Manifest {
+        let content_hash = ContentHasher::of(state);
+        let manifest = CheckpointManifest {
             position,
             revision: state.revision(),
             compact_revision: state.compact_revision(),
             state_hash: state.hash(),
             content_hash,
-            ..Manifest::default()
+            ..CheckpointManifest::default()
         };
         append(encoder.finish(manifest)?).await?;
         let end = writer.finish().await?;

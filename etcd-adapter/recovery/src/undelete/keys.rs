@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{bail, ensure};
 use bytes::Bytes;
 use etcd_replica::partitions::COMPACTOR_KEY;
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{Revision, Row};
-use etcd_state::object::{Object, Owner, Value};
+use etcd_state::object::{KubernetesObject, OwnerReference, ValueContent};
 use proto::tool::TOOL;
 
 pub(super) const NAMESPACES: &str = "namespaces";
@@ -35,7 +35,7 @@ pub struct Selection {
     /// CRDs.
     named_prefixes: usize,
     /// The kinds that have left the store. Their keys are never selected.
-    moved: Vec<Kind>,
+    moved: Vec<ObjectKind>,
 }
 
 /// The parts of a key of Kubernetes: `KIND/NAME` or `KIND/NAMESPACE/NAME`.
@@ -51,7 +51,7 @@ pub(super) struct Place<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct Item {
     pub bytes: Bytes,
-    pub value: Value,
+    pub value: ValueContent,
     pub created: Revision,
     pub modified: Revision,
     pub has_lease: bool,
@@ -121,7 +121,7 @@ impl Selection {
     /// Leaves out a kind that has a journal of its own, because the main store refuses its keys.
     /// Returns whether the selection could have had such keys, and fails if the operator has named
     /// them.
-    pub fn leave_out(&mut self, kind: Kind) -> anyhow::Result<bool> {
+    pub fn leave_out(&mut self, kind: ObjectKind) -> anyhow::Result<bool> {
         let mut names = self.keys.iter().chain(&self.prefixes);
         ensure!(
             !names.any(|name| name.starts_with(kind.prefix())),
@@ -135,7 +135,7 @@ impl Selection {
     }
 
     pub(super) fn is_moved(&self, key: &[u8]) -> bool {
-        Kind::of_key(key).is_some_and(|kind| self.moved.contains(&kind))
+        ObjectKind::of_key(key).is_some_and(|kind| self.moved.contains(&kind))
     }
 
     /// The prefix, if the selection is nothing else.
@@ -300,7 +300,7 @@ impl Selection {
 impl Item {
     pub fn new(bytes: Bytes, created: Revision, modified: Revision, lease: i64) -> Item {
         Item {
-            value: Value::read(&bytes),
+            value: ValueContent::read(&bytes),
             bytes,
             created,
             modified,
@@ -319,12 +319,12 @@ impl Item {
         )
     }
 
-    pub fn object(&self) -> Option<&Object> {
+    pub fn object(&self) -> Option<&KubernetesObject> {
         self.value.object()
     }
 
     pub fn is_encrypted(&self) -> bool {
-        matches!(self.value, Value::Encrypted(_))
+        matches!(self.value, ValueContent::Encrypted(_))
     }
 
     pub fn is_deleting(&self) -> bool {
@@ -336,7 +336,7 @@ impl Item {
         uid.filter(|uid| !uid.is_empty())
     }
 
-    pub fn owners(&self) -> &[Owner] {
+    pub fn owners(&self) -> &[OwnerReference] {
         self.object().map_or(&[], |object| &object.owners)
     }
 

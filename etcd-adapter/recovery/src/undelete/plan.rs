@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etcd_state::mvcc::Revision;
-use etcd_state::object::{Object, Value};
+use etcd_state::object::{KubernetesObject, ValueContent};
 use proto::tool::TOOL;
 
 use super::deleted::Deleted;
@@ -202,7 +202,7 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
         {
             plan.existing += 1;
         } else {
-            let is_doomed = |it: &Object| {
+            let is_doomed = |it: &KubernetesObject| {
                 it.is_deleting && ["Namespace", "CustomResourceDefinition"].contains(&&*it.kind)
             };
             plan.doomed.extend(
@@ -229,11 +229,11 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
 /// against its CRD instead.
 pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option<String> {
     match &item.value {
-        Value::Encrypted(name) => Some(format!("the encryption key {name}")),
-        Value::Object(it) if selection.crd_of(key).is_none() => {
+        ValueContent::Encrypted(name) => Some(format!("the encryption key {name}")),
+        ValueContent::Object(it) if selection.crd_of(key).is_none() => {
             Some(format!("the apiVersion {}", it.api_version))
         }
-        Value::Object(_) | Value::Opaque => None,
+        ValueContent::Object(_) | ValueContent::Opaque => None,
     }
 }
 
@@ -475,7 +475,7 @@ impl<'a> Planner<'a> {
         for (key, item) in &self.wanted {
             let kind = selection.place(key).kind;
             if kind.is_empty() {
-                let is_kubernetes = matches!(item.value, Value::Encrypted(_));
+                let is_kubernetes = matches!(item.value, ValueContent::Encrypted(_));
                 if is_kubernetes || item.object().is_some_and(|it| !it.uid.is_empty()) {
                     refusals
                         .push("objects of Kubernetes lie outside --etcd-prefix: pass their API servers' prefix".into());
@@ -618,7 +618,8 @@ impl<'a> Planner<'a> {
         families.sort_by_cached_key(rank);
         let mut previous = None;
         for family in families {
-            let is_kubernetes = |member: &usize| self.old[keys[*member]].value != Value::Opaque;
+            let is_kubernetes =
+                |member: &usize| self.old[keys[*member]].value != ValueContent::Opaque;
             let start = if previous == Some(Rank::Definition) && rank(&family) != previous {
                 Start::AfterPause
             } else if family.iter().any(is_kubernetes) {

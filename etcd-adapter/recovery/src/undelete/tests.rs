@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use etcd_replica::env::{Change, Observer};
-use etcd_state::mvcc::{At, Row};
+use etcd_state::mvcc::{Row, VersionPlace};
 use futures::StreamExt;
 use journal_client::{
     CheckedTail, ContentHash, Entry, EntryRun, Error, Journal, JournalDescription, MemoryJournal,
@@ -38,7 +38,7 @@ fn shop() -> Selection {
 /// The split has deleted these keys from the main store, which refuses to read or write them.
 #[test]
 fn a_selection_leaves_out_the_kinds_that_have_moved() {
-    use etcd_state::kind::Kind::Leases;
+    use etcd_state::kind::ObjectKind::Leases;
 
     let lease = "/registry/leases/shop/lock";
     let mut selection = shop();
@@ -592,7 +592,7 @@ fn replayed(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> (Deletion
             let version = item.is_some().into();
             let value = item.map(|it| it.bytes).unwrap_or_default();
             Row {
-                at: At::default(),
+                at: VersionPlace::default(),
                 key: key[..].into(),
                 value,
                 create: 5,

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use etcd_state::command::AlarmKind;
-use etcd_state::mvcc::{Alarm, State};
+use etcd_state::mvcc::{Alarm, MvccState};
 use proto::Trouble;
 
 /// The raised alarms, as they were logged last.
@@ -14,7 +14,7 @@ pub struct Alarms(BTreeSet<Alarm>);
 
 impl Alarms {
     /// Logs what changed since the last call.
-    pub fn log_changes(&mut self, state: &State) {
+    pub fn log_changes(&mut self, state: &MvccState) {
         if state.alarms().eq(self.0.iter().copied()) {
             return;
         }

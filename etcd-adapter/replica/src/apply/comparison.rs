@@ -11,7 +11,7 @@ use crate::end::End;
 use crate::env::{Hashes, Replays};
 use crate::view::View;
 use etcd_state::command::{EntryBody, StatusReport};
-use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
+use etcd_state::mvcc::{ApplyResult, CommandAnswer, CommandReply, EntryOutcome, Member};
 
 /// Maximum number of replays in a row that this adapter tries in order to end a disagreement about
 /// the state. A disagreement that survives this many replays would survive further replays too.
@@ -73,7 +73,7 @@ impl Comparison {
 
     /// Compares the replayed state with the state hashes that adapters reported in the journal when
     /// they first applied these entries.
-    pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
+    pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, ApplyResult)]) {
         for (body, applied) in all {
             self.agreement
                 .record_hash(applied.position.next(), applied.hash);
@@ -88,7 +88,8 @@ impl Comparison {
             if begins_producer(applied) {
                 self.history.add_producer(applied.position);
             }
-            if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
+            if let (Some(status_report), EntryOutcome::Taken) =
+                (applied.status_report, applied.outcome)
                 && let Some(agrees) = self.agreement.agrees(status_report)
             {
                 self.history
@@ -106,7 +107,7 @@ impl Comparison {
     /// Remembers this adapter's state hashes after each entry of a batch, and at the batch's end.
     pub(super) fn record_hashes(
         &mut self,
-        all: &[(EntryBody, Applied)],
+        all: &[(EntryBody, ApplyResult)],
         end: Position,
         hash: u128,
     ) {
@@ -217,11 +218,11 @@ impl Comparison {
 }
 
 /// Whether the entry is a `Hello` that was accepted.
-pub(super) fn begins_producer(applied: &Applied) -> bool {
+pub(super) fn begins_producer(applied: &ApplyResult) -> bool {
     matches!(
         applied.replies[..],
-        [Reply {
-            result: Ok(Answer::Hello { .. }),
+        [CommandReply {
+            result: Ok(CommandAnswer::Hello { .. }),
             ..
         }]
     )

@@ -30,7 +30,7 @@ use crate::process::store_space::StoreSpace;
 use crate::snapshot::Snapshots;
 use crate::store::{Depth, StoreError};
 use crate::view::{ReadError, View};
-use etcd_state::mvcc::{Revision, State};
+use etcd_state::mvcc::{MvccState, Revision};
 
 /// The store is flushed when more than this many bytes are unflushed.
 const FLUSH_BYTES: u64 = 64 << 20;
@@ -173,7 +173,7 @@ impl Compaction {
 
 /// Garbage collection: drops the versions that compactions have made unreadable.
 pub struct Collector {
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<MvccState>>,
     view: View,
     blocking_mode: BlockingMode,
     metrics: Arc<Metrics>,
@@ -199,7 +199,7 @@ pub struct Collector {
 
 impl Collector {
     pub(super) fn new(
-        state: Arc<RwLock<State>>,
+        state: Arc<RwLock<MvccState>>,
         view: View,
         blocking_mode: BlockingMode,
         options: &ApplyOptions,
@@ -260,7 +260,7 @@ impl Collector {
             Ok::<_, StoreError>(())
         });
         cleared.await.unwrap_or(Ok(()))?;
-        self.cleared = self.view.with_state(State::logical_bytes);
+        self.cleared = self.view.with_state(MvccState::logical_bytes);
         Ok(())
     }
 

@@ -25,11 +25,11 @@ use crate::proposal::Proposer;
 use crate::snapshot::IndexHold;
 use crate::view::View;
 use etcd_state::command::EntryBody;
-use etcd_state::mvcc::{Applied, ContentHash, Outcome};
+use etcd_state::mvcc::{ApplyResult, ContentHasher, EntryOutcome};
 
 /// The checkpoint whose marker is in this entry, if the entry took effect.
-pub(super) fn marker(body: &EntryBody, applied: &Applied) -> Option<JournalId> {
-    if applied.outcome != Outcome::Taken {
+pub(super) fn marker(body: &EntryBody, applied: &ApplyResult) -> Option<JournalId> {
+    if applied.outcome != EntryOutcome::Taken {
         return None;
     }
     body.commands
@@ -83,7 +83,7 @@ impl Markers {
     /// because the comparison is skipped once the adapter serves clients (has subscribers).
     pub(super) fn agrees_with_checkpoint(&self, marker: Position, work: &Work) -> Option<bool> {
         let registered = self.registered.get(&marker)?;
-        let mut hash = self.view.with_state(ContentHash::new);
+        let mut hash = self.view.with_state(ContentHasher::new);
         while let Ok(false) = self
             .view
             .with_state(|state| hash.step(state.index(), STEP_KEYS))
@@ -109,7 +109,7 @@ impl Markers {
             "a marker ends its batch"
         );
         self.votes.lock().begin(marker);
-        let mut hash = self.view.with_state(ContentHash::new);
+        let mut hash = self.view.with_state(ContentHasher::new);
         let view = self.view.clone();
         let stop = CancellationToken::new();
         // Replacing the guard cancels the hash computation for an earlier marker, if it is still
@@ -138,7 +138,7 @@ impl Markers {
     }
 
     /// Lets the reports of the producers that a `Hello` has ended count for the new producer.
-    pub(super) fn on_hello(&self, hello: &Applied) {
+    pub(super) fn on_hello(&self, hello: &ApplyResult) {
         let mut votes = self.votes.lock();
         for replaced in &hello.ended {
             votes.replace_producer(*replaced, hello.position);

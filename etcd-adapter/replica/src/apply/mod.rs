@@ -53,7 +53,8 @@ pub use source::JournalSource;
 
 use etcd_state::command::{self, Command, DecodeError, EntryBody};
 use etcd_state::mvcc::{
-    Answer, Application, Applied, MetaKey, Outcome, Refusal, Skipped, State, Step, ValueLost,
+    ApplyResult, ApplyStep, CommandAnswer, CommandRefusal, EntryInProgress, EntryOutcome,
+    EntrySkipReason, MetaKey, MvccState, ValueLost,
 };
 
 /// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply
@@ -192,7 +193,7 @@ impl ServedRecord {
 
 /// The task's state.
 pub struct Applier {
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<MvccState>>,
     store: Store,
     pub view: View,
     /// The hash that identifies the journal (see `boot::journal_key`).
@@ -219,7 +220,12 @@ pub struct Applier {
 }
 
 impl Applier {
-    pub fn new(state: State, store: Store, journal: u64, blocking_mode: BlockingMode) -> Applier {
+    pub fn new(
+        state: MvccState,
+        store: Store,
+        journal: u64,
+        blocking_mode: BlockingMode,
+    ) -> Applier {
         Applier::with_options(
             state,
             store,
@@ -230,7 +236,7 @@ impl Applier {
     }
 
     pub fn with_options(
-        state: State,
+        state: MvccState,
         store: Store,
         journal: u64,
         blocking_mode: BlockingMode,
@@ -609,13 +615,13 @@ impl Applier {
     /// Compares this adapter's hashes with those that other adapters report in these entries.
     fn compare_with_others(
         &mut self,
-        all: &[(EntryBody, Applied)],
+        all: &[(EntryBody, ApplyResult)],
         end: Position,
         hash: u128,
     ) -> Result<(), End> {
         self.comparison.record_hashes(all, end, hash);
         for (body, applied) in all {
-            if applied.outcome != Outcome::Taken {
+            if applied.outcome != EntryOutcome::Taken {
                 continue;
             }
             if let Some(status_report) = applied.status_report {
@@ -637,7 +643,7 @@ impl Applier {
         &self,
         entry: &TailEntry,
         batch: &mut Batch,
-    ) -> Result<Option<(EntryBody, Applied)>, Stop> {
+    ) -> Result<Option<(EntryBody, ApplyResult)>, Stop> {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
             Err(DecodeError::AboveLevel { level }) => {
@@ -693,23 +699,23 @@ impl Applier {
         position: Position,
         body: &EntryBody,
         batch: &Batch,
-    ) -> Result<Applied, ValueLost> {
+    ) -> Result<ApplyResult, ValueLost> {
         let staged = Staged {
             store: &self.store,
             batch,
         };
-        let mut entry = Application::begin(position, body);
+        let mut entry = EntryInProgress::begin(position, body);
         loop {
             let mut state = self.state.write();
             match entry.advance(&mut state, &staged, STEP_KEYS)? {
-                Step::Finish => break,
-                Step::Advance => {
+                ApplyStep::Finish => break,
+                ApplyStep::Advance => {
                     // Unlock fairly, because otherwise this thread would lock the state again
                     // before the waiting threads wake up.
                     RwLockWriteGuard::unlock_fair(state);
                     self.work.advance(STEP_KEYS);
                 }
-                Step::Decide => {
+                ApplyStep::Decide => {
                     drop(state);
                     entry.decide(&self.state.read(), &staged)?;
                 }
@@ -719,7 +725,7 @@ impl Applier {
     }
 
     /// Tells the lease clock and the membership task which records an entry has changed.
-    fn announce_records(&self, applied: &Applied) {
+    fn announce_records(&self, applied: &ApplyResult) {
         let Some(subscribers) = &self.subscribers else {
             return;
         };
@@ -749,7 +755,7 @@ impl Applier {
     fn collect_own_entries(
         &mut self,
         body: EntryBody,
-        applied: Applied,
+        applied: ApplyResult,
         own_entries: &mut Vec<AppliedEntry>,
     ) -> Result<(), End> {
         let Some(subscribers) = &self.subscribers else {
@@ -766,7 +772,7 @@ impl Applier {
             && (subscribers.node.is_some() || hello.name == subscribers.name)
         {
             match applied.replies.first().map(|reply| &reply.result) {
-                Some(Ok(Answer::Hello { member })) => {
+                Some(Ok(CommandAnswer::Hello { member })) => {
                     if subscribers.proposer.has_sent_hello(hello.nonce) {
                         self.own = Some(applied.position);
                         // If the `Hello` got a different member ID than this process had before,
@@ -783,9 +789,9 @@ impl Applier {
                     });
                 }
                 Some(Err(
-                    refusal @ (Refusal::HelloRemoved
-                    | Refusal::HelloLostData(_)
-                    | Refusal::HelloNotAdded),
+                    refusal @ (CommandRefusal::HelloRemoved
+                    | CommandRefusal::HelloLostData(_)
+                    | CommandRefusal::HelloNotAdded),
                 )) if subscribers.proposer.has_sent_hello(hello.nonce) => {
                     return Err(End::of_hello(refusal.clone()));
                 }
@@ -805,13 +811,13 @@ impl Applier {
             let seq = applied.seq;
             let position = applied.position;
             match applied.outcome {
-                Outcome::Taken => own_entries.push(AppliedEntry::Applied {
+                EntryOutcome::Taken => own_entries.push(AppliedEntry::Applied {
                     producer,
                     seq,
                     replies: applied.replies,
                 }),
-                Outcome::Skipped(Skipped::NotLive) => {}
-                Outcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped {
+                EntryOutcome::Skipped(EntrySkipReason::NotLive) => {}
+                EntryOutcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped {
                     producer,
                     seq,
                     position,
@@ -833,7 +839,7 @@ impl Drop for Applier {
 struct PendingBatch {
     began: Instant,
     batch: Batch,
-    all: Vec<(EntryBody, Applied)>,
+    all: Vec<(EntryBody, ApplyResult)>,
     decoded_bytes: usize,
     /// The position of the batch's last entry, and the checksum of that entry's payload.
     origin: Option<(Position, u32)>,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use etcd_state::command::EntryBody;
-use etcd_state::mvcc::{Applied, At, Row, ValueLost, Values, Version};
+use etcd_state::mvcc::{ApplyResult, Row, ValueLost, ValueReader, Version, VersionPlace};
 use journal_client::TailEntry;
 
 use super::Applier;
@@ -20,7 +20,7 @@ impl Applier {
         &self,
         entry: &TailEntry,
         body: &EntryBody,
-        applied: &Applied,
+        applied: &ApplyResult,
         batch: &Batch,
     ) -> Result<(), ValueLost> {
         let Some(observer) = &self.observer else {
@@ -32,8 +32,8 @@ impl Applier {
             .filter(|row| observer.wants(&row.key))
         {
             let before = match row.at.sub.checked_sub(1) {
-                Some(sub) => At { sub, ..row.at },
-                None => At::end_of(row.at.main - 1),
+                Some(sub) => VersionPlace { sub, ..row.at },
+                None => VersionPlace::end_of(row.at.main - 1),
             };
             // The index still has this version, because it forgets versions only between batches.
             let version = self

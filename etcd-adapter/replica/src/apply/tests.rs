@@ -15,7 +15,7 @@ use crate::proposal::{Proposals, ProposeError};
 use crate::snapshot::Closed;
 use crate::store::{Memory, RocksOptions};
 use etcd_state::command::{AlarmAction, AlarmKind, DeleteRange, Hello, Put, StatusReport};
-use etcd_state::mvcc::ContentHash;
+use etcd_state::mvcc::ContentHasher;
 use etcd_state::noise;
 
 const TIMEOUT: Duration = Duration::from_secs(7);
@@ -28,7 +28,12 @@ fn put(key: &'static str) -> Command {
 }
 
 fn applier(memory: Arc<Memory>) -> Applier {
-    Applier::new(State::new(1), Store::memory(memory), 1, BlockingMode::Tasks)
+    Applier::new(
+        MvccState::new(1),
+        Store::memory(memory),
+        1,
+        BlockingMode::Tasks,
+    )
 }
 
 /// The services of an adapter that begins with an empty store.
@@ -361,7 +366,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
     let rocks = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
     for store in [Store::memory(Arc::new(Memory::new())), rocks] {
         let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("holding")));
-        let mut applier = Applier::new(State::new(1), store, 1, BlockingMode::Tasks);
+        let mut applier = Applier::new(MvccState::new(1), store, 1, BlockingMode::Tasks);
         applier.notify(subscribers(&proposer));
         applier.garbage.forget_after = Duration::ZERO;
         let puts = (0..KEYS).map(|n| {
@@ -401,7 +406,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
             (Position(3), KEYS as i64 + 1)
         );
         assert_eq!(snapshot.versions(), KEYS, "the index has forgotten some");
-        while applier.view.with_state(State::will_shrink) {
+        while applier.view.with_state(MvccState::will_shrink) {
             applier.maintain().unwrap();
             sleep(REST_MIN).await;
         }
@@ -414,7 +419,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
             .store
             .scan(
                 Default::default(),
-                etcd_state::mvcc::At::end_of(i64::MAX),
+                etcd_state::mvcc::VersionPlace::end_of(i64::MAX),
                 usize::MAX,
                 usize::MAX,
             )
@@ -703,7 +708,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
     before
         .apply(vec![run(Position(1), &payloads[..3])])
         .unwrap();
-    let right = before.view.with_state(ContentHash::of);
+    let right = before.view.with_state(ContentHasher::of);
     for (hash, dispute) in [
         (right, None),
         (

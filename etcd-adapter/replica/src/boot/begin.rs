@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 use futures::StreamExt;
 use journal_client::{
     CheckedTail, Error, JournalDescription, ReadJournal, RegisteredCheckpoint, TailError,
@@ -46,7 +46,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// The condition of the local store at a start.
 enum Local {
-    Usable(Store, Box<State>),
+    Usable(Store, Box<MvccState>),
     Unusable,
     Empty,
 }
@@ -87,7 +87,7 @@ pub struct Sources<'a> {
 
 impl Sources<'_> {
     /// Opens or fills a store. Returns it with the state that it holds.
-    pub async fn begin(&self) -> Result<(Store, State), End> {
+    pub async fn begin(&self) -> Result<(Store, MvccState), End> {
         let record = self
             .data_directory
             .record()
@@ -114,7 +114,7 @@ impl Sources<'_> {
 
     /// Begins with a store that is open already. If it does not fit the journal, it is closed, and
     /// treated like any store that a start finds.
-    pub async fn adopt(&self, open: OpenStore) -> Result<(Store, State), End> {
+    pub async fn adopt(&self, open: OpenStore) -> Result<(Store, MvccState), End> {
         if self.check(open.origin, &open.state).await.is_err() {
             drop(open);
             return self.begin().await;
@@ -127,7 +127,7 @@ impl Sources<'_> {
 
     /// Fills a new store. `has_old` says that there is an unusable store, which the new one
     /// replaces.
-    async fn fill(&self, mut has_old: bool) -> Result<(Store, State), End> {
+    async fn fill(&self, mut has_old: bool) -> Result<(Store, MvccState), End> {
         let place = self.data_directory.place();
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
@@ -299,7 +299,7 @@ impl Sources<'_> {
         Ok(Local::Unusable)
     }
 
-    async fn begin_at_the_first_entry(&self) -> Result<(Store, State), End> {
+    async fn begin_at_the_first_entry(&self) -> Result<(Store, MvccState), End> {
         tracing::info!("beginning with the first entry of the journal");
         let store = self.open(|data_directory| {
             data_directory.discard()?;
@@ -311,7 +311,7 @@ impl Sources<'_> {
                 self.data_directory.place()
             )
         })?;
-        Ok((store, State::new(cluster_id(self.description))))
+        Ok((store, MvccState::new(cluster_id(self.description))))
     }
 
     /// Fills a new store from a checkpoint, and closes the store.
@@ -320,7 +320,7 @@ impl Sources<'_> {
         id: JournalId,
         checkpoint: RegisteredCheckpoint,
         new: Store,
-    ) -> Result<State, CheckpointError> {
+    ) -> Result<MvccState, CheckpointError> {
         let RegisteredCheckpoint {
             position, bytes, ..
         } = checkpoint;
@@ -347,7 +347,7 @@ impl Sources<'_> {
 
     /// Checks that a state belongs to this journal, and that the journal has the entries that come
     /// next.
-    async fn check(&self, origin: Origin, state: &State) -> Result<(), Mismatch> {
+    async fn check(&self, origin: Origin, state: &MvccState) -> Result<(), Mismatch> {
         self.progress.enter(Step::Finding);
         if origin.journal != journal_key(self.description)
             || state.cluster() != cluster_id(self.description)

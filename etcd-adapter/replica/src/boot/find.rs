@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::State;
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::MvccState;
 use futures::StreamExt;
 use journal_client::{
     ClientSettings, Cluster, Error, Journal, JournalDescription, JournalIdentity, LONG_DEADLINE,
@@ -226,7 +226,7 @@ impl Finder {
         }
     }
 
-    fn kind(&self) -> Option<Kind> {
+    fn kind(&self) -> Option<ObjectKind> {
         match self {
             Finder::Given(_) => None,
             Finder::Cluster(nodes) => nodes.1.kind,
@@ -408,7 +408,7 @@ impl Past {
     fn admits(
         &self,
         description: &JournalDescription,
-        kind: Option<Kind>,
+        kind: Option<ObjectKind>,
     ) -> Result<(), CannotContinue> {
         if let Past::Recorded(record) = self {
             check_continues(record, description)?;
@@ -488,7 +488,7 @@ pub async fn is_unused(journal: &dyn ReadJournal) -> Result<bool, Error> {
 
 /// Whether a journal that begins at `start` has its first entry.
 pub(super) fn is_whole(start: Position) -> bool {
-    start <= State::new(0).applied()
+    start <= MvccState::new(0).applied()
 }
 
 #[cfg(test)]
@@ -502,7 +502,7 @@ mod tests {
     async fn a_kind_without_a_journal_is_never_told_to_create_one() {
         let config = ReplicaConfig {
             joins_existing: true,
-            ..ReplicaConfig::on_journal("kubernetes-pods", Some(Kind::Pods))
+            ..ReplicaConfig::on_journal("kubernetes-pods", Some(ObjectKind::Pods))
         };
         let env = Env {
             data_directory: Some(Arc::new(InMemory::default())),

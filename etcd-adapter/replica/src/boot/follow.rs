@@ -6,7 +6,7 @@
 //! a fork two branches have the same positions.
 
 use anyhow::{Context, anyhow};
-use etcd_state::mvcc::ContentHash;
+use etcd_state::mvcc::ContentHasher;
 use futures::StreamExt;
 use proto::tool::TOOL;
 use tokio::time::timeout;
@@ -118,7 +118,7 @@ impl Sources<'_> {
         }
         let hashing = self.open(|data_directory| {
             let loaded = data_directory.open()?.load()?;
-            Ok(loaded.map(|(_, state)| ContentHash::of(&state)))
+            Ok(loaded.map(|(_, state)| ContentHasher::of(&state)))
         });
         let step = Step::Reading(self.data_directory.place());
         let Ok(Some(hash)) = self.progress.follow(step, hashing).await else {

@@ -17,9 +17,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
-use etcd_state::command::wire::Malformed;
-use etcd_state::mvcc::{ContentHash, MetaKey, Restore, Row, State, Unusable};
+use etcd_state::checkpoint::{
+    CheckpointDecoder, CheckpointItem, CheckpointManifest, UnreadableCheckpoint,
+};
+use etcd_state::command::wire::MalformedBytes;
+use etcd_state::mvcc::{ContentHasher, MetaKey, MvccState, Row, StateRestorer, UnusableState};
 use futures::StreamExt;
 use journal_client::{
     Error, ReadJournal, RefusalReason, RegisteredCheckpoint, TailError, TailStream,
@@ -49,9 +51,9 @@ pub enum CheckpointError {
     #[error("none of its pieces arrived for {PIECE_MAX:?}")]
     Silent,
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
+    Unreadable(#[from] UnreadableCheckpoint),
     #[error(transparent)]
-    Unusable(#[from] Unusable),
+    Unusable(#[from] UnusableState),
     #[error("its {0} is not the one that was recorded")]
     Differs(&'static str),
     #[error(transparent)]
@@ -86,7 +88,7 @@ pub async fn load(
     journal: u64,
     blocking_mode: BlockingMode,
     loading: &Loading,
-) -> Result<(Origin, State), CheckpointError> {
+) -> Result<(Origin, MvccState), CheckpointError> {
     let mut pieces = Pieces {
         journal: JournalSource::new(pieces),
         stream: None,
@@ -177,7 +179,7 @@ impl Pieces {
                 }
             }
         }
-        Err(Unreadable::from(Malformed::Short).into())
+        Err(UnreadableCheckpoint::from(MalformedBytes::Short).into())
     }
 }
 
@@ -187,8 +189,8 @@ fn is_deleted(error: &TailError) -> bool {
 
 /// A store that is being filled.
 struct NewStore {
-    decoder: Decoder,
-    restore: Restore,
+    decoder: CheckpointDecoder,
+    restore: StateRestorer,
     records: BTreeSet<MetaKey>,
     writer: Writer,
     /// Rows that are not written yet.
@@ -201,11 +203,11 @@ struct NewStore {
 
 impl NewStore {
     fn begin(store: Store, blocking_mode: BlockingMode) -> Result<NewStore, CheckpointError> {
-        let decoder = Decoder::new().map_err(Unreadable::from)?;
+        let decoder = CheckpointDecoder::new().map_err(UnreadableCheckpoint::from)?;
         let writer = Writer::begin(store, blocking_mode)?;
         Ok(NewStore {
             decoder,
-            restore: Restore::new(),
+            restore: StateRestorer::new(),
             records: BTreeSet::new(),
             writer,
             part: Vec::new(),
@@ -216,7 +218,7 @@ impl NewStore {
 
     /// Decodes the next pieces and adds their contents. Returns the manifest once the checkpoint's
     /// last piece is decoded.
-    fn take(&mut self, pieces: &[Bytes]) -> Result<Option<Manifest>, CheckpointError> {
+    fn take(&mut self, pieces: &[Bytes]) -> Result<Option<CheckpointManifest>, CheckpointError> {
         let NewStore {
             decoder,
             restore,
@@ -228,11 +230,11 @@ impl NewStore {
         } = self;
         let mut take = |item| {
             match item {
-                Item::Record(key, record) => {
+                CheckpointItem::Record(key, record) => {
                     restore.record(key, record)?;
                     records.insert(key);
                 }
-                Item::Row(row) => {
+                CheckpointItem::Row(row) => {
                     restore.row(&row)?;
                     *rows += 1;
                     *bytes += row.key.len() + row.value.len();
@@ -258,8 +260,8 @@ impl NewStore {
         self,
         journal: u64,
         checkpoint: RegisteredCheckpoint,
-        manifest: Manifest,
-    ) -> Result<(Origin, State), CheckpointError> {
+        manifest: CheckpointManifest,
+    ) -> Result<(Origin, MvccState), CheckpointError> {
         let NewStore {
             restore,
             records,
@@ -269,7 +271,7 @@ impl NewStore {
         } = self;
         writer.append(part);
         let state = restore.finish()?;
-        let content = ContentHash::of(&state);
+        let content = ContentHasher::of(&state);
         for (what, is_equal) in [
             (
                 "position",

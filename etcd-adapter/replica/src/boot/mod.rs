@@ -32,8 +32,8 @@ use crate::record::{Forked, Record};
 use crate::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::State;
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::MvccState;
 
 /// Interval at which an adapter looks again for what it waits for: a replacement of its journal,
 /// the end of a dispute, or the entry that raises the revision. A start checks at the same interval
@@ -51,7 +51,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 pub struct Boot {
     pub cluster_id: u64,
     pub store: Store,
-    pub state: State,
+    pub state: MvccState,
     /// Only for a store in the data directory.
     pub store_space: Option<StoreSpace>,
     /// The served position. Only for a store in the data directory.
@@ -75,7 +75,7 @@ pub fn check_policy(description: &JournalDescription) -> anyhow::Result<()> {
 
 /// Checks that a replayed state is the one that this adapter's clients expect: that of its kind, or
 /// else a main store. Any other would lack their objects.
-pub fn check_kind(config: &ReplicaConfig, state: &State) -> Result<(), CannotContinue> {
+pub fn check_kind(config: &ReplicaConfig, state: &MvccState) -> Result<(), CannotContinue> {
     // An ephemeral adapter shows any archived state.
     let Source::Cluster(journal) = &config.source else {
         return Ok(());
@@ -90,7 +90,7 @@ pub fn check_kind(config: &ReplicaConfig, state: &State) -> Result<(), CannotCon
              all of it: import a snapshot that `{TOOL} restore --merge --file` has made"
         ),
         // The commands for that main journal would take this one for their kind's, and close it.
-        (None, None, None) => match Kind::of_journal(name.as_str()) {
+        (None, None, None) => match ObjectKind::of_journal(name.as_str()) {
             Some((main, kind)) => format!(
                 "the name `{name}` is reserved for the {kind} of `{main}`: choose another with --journal"
             ),
@@ -298,7 +298,7 @@ pub fn is_forked(data_dir: &std::path::Path) -> bool {
 pub async fn open_offline(
     config: &ReplicaConfig,
     env: &Env,
-) -> anyhow::Result<Option<(Record, Store, State)>> {
+) -> anyhow::Result<Option<(Record, Store, MvccState)>> {
     let data_directory = data_directory(config, env);
     let Some(record) = data_directory.record()? else {
         return Ok(None);

@@ -30,7 +30,7 @@ use crate::env::{BlockingMode, Env, WallClock, Worker};
 use crate::metrics::Metrics;
 use crate::process::store_space::StoreSpace;
 use crate::store::Store;
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 
 /// Maximum number of times that a replay restarts because the journal was trimmed past the replay's
 /// position.
@@ -154,7 +154,7 @@ pub async fn replay_once(
     env: &Env,
     journal: Arc<dyn ReadJournal>,
     history: &JournalDescription,
-) -> anyhow::Result<(Store, State, Findings)> {
+) -> anyhow::Result<(Store, MvccState, Findings)> {
     let description = journal.describe().await?;
     let booted = boot::boot(config, env, &journal, &description, &Progress::default()).await;
     let Boot { store, state, .. } = booted.map_err(End::into_error)?;
@@ -206,7 +206,7 @@ async fn enter_generation(
     entries: &Arc<dyn ReadJournal>,
     worker: &Worker,
 ) -> Result<(Applier, CheckedTail), End> {
-    while applier.view.with_state(State::generation) < generation {
+    while applier.view.with_state(MvccState::generation) < generation {
         tracing::info!(
             generation,
             "the journal was restored: the revision is raised, and clients list anew"

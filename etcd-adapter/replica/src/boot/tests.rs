@@ -10,9 +10,11 @@ use super::*;
 use crate::apply::Applier;
 use crate::env::BlockingMode;
 use crate::store::StoreError;
-use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
+use etcd_state::checkpoint::{
+    CheckpointDecoder, CheckpointEncoder, CheckpointItem, CheckpointManifest, UnreadableCheckpoint,
+};
 use etcd_state::command::{Command, EntryBody, Hello, Put, encode};
-use etcd_state::mvcc::{ContentHash, Row};
+use etcd_state::mvcc::{ContentHasher, Row};
 
 #[path = "../../tests/support/checkpoint.rs"]
 mod checkpoint;
@@ -92,7 +94,7 @@ async fn begin(
     data_directory: Arc<dyn DataDirectory>,
     journal: &MemoryJournal,
     description: &JournalDescription,
-) -> Result<(Store, State), End> {
+) -> Result<(Store, MvccState), End> {
     let journal: Arc<dyn ReadJournal> = Arc::new(journal.clone());
     let progress = Progress::default();
     let blocking_mode = BlockingMode::Tasks;
@@ -311,19 +313,19 @@ async fn a_damaged_checkpoint_leads_to_the_older_one() {
 }
 
 /// Changes the rows of a checkpoint, or its manifest.
-type Change = fn(&mut Vec<Row>, &mut Manifest);
+type Change = fn(&mut Vec<Row>, &mut CheckpointManifest);
 
 /// Encodes a checkpoint anew after a change, so that its checksums and counts are right.
 fn rewrite(pieces: &mut Vec<bytes::Bytes>, change: Change) {
-    let mut decoder = Decoder::new().unwrap();
-    let mut encoder = Encoder::new().unwrap();
+    let mut decoder = CheckpointDecoder::new().unwrap();
+    let mut encoder = CheckpointEncoder::new().unwrap();
     let mut rows = Vec::new();
     let mut take = |item| {
         match item {
-            Item::Record(key, record) => encoder.record(key, &record).unwrap(),
-            Item::Row(row) => rows.push(row),
+            CheckpointItem::Record(key, record) => encoder.record(key, &record).unwrap(),
+            CheckpointItem::Row(row) => rows.push(row),
         }
-        Ok::<_, Unreadable>(())
+        Ok::<_, UnreadableCheckpoint>(())
     };
     let mut manifest = pieces
         .iter()
@@ -343,7 +345,7 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
     let omit_past_row: Change = |rows, manifest| {
         manifest.content_hash = manifest
             .content_hash
-            .wrapping_sub(ContentHash::of_row(&rows.remove(0)));
+            .wrapping_sub(ContentHasher::of_row(&rows.remove(0)));
     };
     let cases: [(&str, Change, bool); 4] = [
         ("no change", |_, _| (), true),
@@ -573,7 +575,7 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
 
 #[test]
 fn a_member_refuses_a_state_with_a_marker_or_a_label() {
-    use etcd_state::mvcc::{At, Imported, Restore};
+    use etcd_state::mvcc::{ImportedState, StateRestorer, VersionPlace};
 
     let adapter = ReplicaConfig::on_journal("kubernetes", None);
     let node = crate::config::OwnNode {
@@ -585,15 +587,15 @@ fn a_member_refuses_a_state_with_a_marker_or_a_label() {
         ..adapter.clone()
     };
     let with_key = |key: &str| {
-        let mut restore = Restore::import(Imported {
+        let mut restore = StateRestorer::import(ImportedState {
             revision: 2,
             compact_revision: -1,
             leases: vec![],
             alarms: vec![],
-            auth: State::new(1).auth().clone(),
+            auth: MvccState::new(1).auth().clone(),
         });
         let row = Row {
-            at: At::start_of(2),
+            at: VersionPlace::start_of(2),
             key: key.as_bytes().into(),
             value: bytes::Bytes::new(),
             create: 2,
@@ -606,8 +608,8 @@ fn a_member_refuses_a_state_with_a_marker_or_a_label() {
     assert!(check_kind(&member, &with_key("/registry/pods/p")).is_ok());
     let namesake = ReplicaConfig::on_journal("kubernetes-events", None);
     assert!(check_kind(&namesake, &with_key("/registry/pods/p")).is_err());
-    assert!(check_kind(&adapter, &with_key(Kind::Pods.marker_key())).is_ok());
-    for key in [Kind::Pods.marker_key(), Kind::Pods.label_key()] {
+    assert!(check_kind(&adapter, &with_key(ObjectKind::Pods.marker_key())).is_ok());
+    for key in [ObjectKind::Pods.marker_key(), ObjectKind::Pods.label_key()] {
         let CannotContinue(why) = check_kind(&member, &with_key(key)).unwrap_err();
         assert!(why.contains("restore --merge"), "{why}");
     }

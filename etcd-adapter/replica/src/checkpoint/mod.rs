@@ -33,7 +33,7 @@ use journal_client::{Error, PieceError, TailError};
 
 use crate::proposal;
 use crate::snapshot::Closed;
-use etcd_state::checkpoint::Unreadable;
+use etcd_state::checkpoint::UnreadableCheckpoint;
 
 /// Counters of this adapter's work on checkpoints, for metrics. Metrics about the checkpoints
 /// themselves come from the journal's nodes.
@@ -67,7 +67,7 @@ enum GivenUp {
     #[error("another adapter has a different state")]
     Disagrees,
     #[error("it cannot be read back: {0}")]
-    Unreadable(#[from] Unreadable),
+    Unreadable(#[from] UnreadableCheckpoint),
     #[error("it cannot be read back: {0}")]
     Tail(#[from] TailError),
     #[error("it cannot be read back: its journal delivers no further piece")]

@@ -4,7 +4,7 @@
 use proto::{JournalId, Position};
 
 use etcd_state::command::Command;
-use etcd_state::command::wire::{FieldReader, Malformed, put_uint};
+use etcd_state::command::wire::{FieldReader, MalformedBytes, put_uint};
 
 const MARKER: u8 = 64;
 const CONTENT: u8 = 65;
@@ -58,7 +58,7 @@ impl Note {
                     hash,
                 })
             }),
-            _ => Err(Malformed::Unknown("note")),
+            _ => Err(MalformedBytes::Unknown("note")),
         };
         note.ok()
     }

@@ -27,8 +27,10 @@ use super::{GivenUp, Progress};
 use crate::env::BlockingMode;
 use crate::snapshot::{Closed, Snapshot};
 use crate::store::read_records;
-use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
-use etcd_state::mvcc::{ContentHash, Restore, Unusable};
+use etcd_state::checkpoint::{
+    CheckpointDecoder, CheckpointEncoder, CheckpointItem, CheckpointManifest, UnreadableCheckpoint,
+};
+use etcd_state::mvcc::{ContentHasher, StateRestorer, UnusableState};
 
 /// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a
 /// long time, so this limit is far below that time.
@@ -44,10 +46,10 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Encodes a snapshot as the pieces of a checkpoint.
 pub struct SnapshotPieces {
     snapshot: Snapshot,
-    encoder: Encoder,
+    encoder: CheckpointEncoder,
     /// The manifest, which describes the checkpoint and is written at its end. Its content hash is
     /// the sum of the hashes of the rows that are encoded so far.
-    pub manifest: Manifest,
+    pub manifest: CheckpointManifest,
 }
 
 impl SnapshotPieces {
@@ -55,8 +57,8 @@ impl SnapshotPieces {
     /// that takes.
     pub fn open(snapshot: Snapshot, piece_bytes_max: usize) -> Result<SnapshotPieces, GivenUp> {
         let (origin, records) = read_records(snapshot.records()?).map_err(Closed::from)?;
-        let mut encoder = Encoder::with_pieces_of(piece_bytes_max)?;
-        let mut restore = Restore::new();
+        let mut encoder = CheckpointEncoder::with_pieces_of(piece_bytes_max)?;
+        let mut restore = StateRestorer::new();
         for (key, record) in records {
             encoder.record(key, &record)?;
             restore
@@ -69,15 +71,15 @@ impl SnapshotPieces {
         let found = restore.without_rows().records_hash();
         let expected = snapshot.records_hash;
         if found != expected {
-            return Err(Closed::Store(Unusable::Hash { found, expected }.into()).into());
+            return Err(Closed::Store(UnusableState::Hash { found, expected }.into()).into());
         }
-        let manifest = Manifest {
+        let manifest = CheckpointManifest {
             position: origin.entry,
             checksum: origin.checksum,
             revision: snapshot.revision,
             compact_revision: snapshot.compact_revision,
             state_hash: snapshot.hash,
-            ..Manifest::default()
+            ..CheckpointManifest::default()
         };
         Ok(SnapshotPieces {
             snapshot,
@@ -105,7 +107,7 @@ impl SnapshotPieces {
             self.manifest.content_hash = self
                 .manifest
                 .content_hash
-                .wrapping_add(ContentHash::of_row(row));
+                .wrapping_add(ContentHasher::of_row(row));
             self.encoder.row(row)?;
             pieces.extend(std::iter::from_fn(|| self.encoder.piece()));
         }
@@ -214,7 +216,7 @@ impl Upload {
         let start = self.journal.check_tail().await?.start;
         let mut tail = self.journal.tail(start).await?;
         let mut reading = PieceReader {
-            decoder: Decoder::new()?,
+            decoder: CheckpointDecoder::new()?,
             content_hash: 0,
         };
         loop {
@@ -244,23 +246,26 @@ impl Upload {
 }
 
 struct PieceReader {
-    decoder: Decoder,
+    decoder: CheckpointDecoder,
     content_hash: u128,
 }
 
 impl PieceReader {
     /// Reads some pieces. Returns the manifest if it has reached the end of the checkpoint. Blocks.
-    fn read(&mut self, pieces: &[TailEntry]) -> Result<Option<Manifest>, Unreadable> {
+    fn read(
+        &mut self,
+        pieces: &[TailEntry],
+    ) -> Result<Option<CheckpointManifest>, UnreadableCheckpoint> {
         let PieceReader {
             decoder,
             content_hash,
         } = self;
         for piece in pieces {
             let manifest = decoder.piece(&piece.payload, &mut |item| {
-                if let Item::Row(row) = item {
-                    *content_hash = content_hash.wrapping_add(ContentHash::of_row(&row));
+                if let CheckpointItem::Row(row) = item {
+                    *content_hash = content_hash.wrapping_add(ContentHasher::of_row(&row));
                 }
-                Ok::<_, Unreadable>(())
+                Ok::<_, UnreadableCheckpoint>(())
             })?;
             if manifest.is_some() {
                 return Ok(manifest);
@@ -274,7 +279,7 @@ impl PieceReader {
 mod tests {
     use std::collections::BTreeSet;
 
-    use etcd_state::mvcc::{Imported, MetaKey, State};
+    use etcd_state::mvcc::{ImportedState, MetaKey, MvccState};
     use parking_lot::RwLock;
     use proto::JournalId;
 
@@ -286,19 +291,19 @@ mod tests {
     #[test]
     fn no_checkpoint_is_made_of_a_damaged_record() {
         let with_lease = |ttl: i64| {
-            let auth = State::new(1).auth().clone();
-            let imported = Imported {
+            let auth = MvccState::new(1).auth().clone();
+            let imported = ImportedState {
                 revision: 1,
                 compact_revision: -1,
                 leases: vec![(7, ttl)],
                 alarms: Vec::new(),
                 auth,
             };
-            Restore::import(imported).finish().unwrap()
+            StateRestorer::import(imported).finish().unwrap()
         };
         let store = Store::memory(Arc::new(Memory::new()));
         let view = View::new(Arc::new(RwLock::new(with_lease(60))), store.clone());
-        let open_after_write = |written: &State| {
+        let open_after_write = |written: &MvccState| {
             let records = Batch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
             let origin = Origin {
                 journal: 1,

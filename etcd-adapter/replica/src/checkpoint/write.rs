@@ -25,8 +25,8 @@ use crate::proposal::Proposer;
 use crate::snapshot::{Closed, Snapshots};
 use crate::store::StoreError;
 use crate::view::{ReadError, View};
-use etcd_state::checkpoint::Manifest;
-use etcd_state::mvcc::State;
+use etcd_state::checkpoint::CheckpointManifest;
+use etcd_state::mvcc::MvccState;
 
 /// Time within which the adapters must report their content hashes. It is longer than the silence
 /// after which an adapter is declared gone, so that a dead adapter no longer counts as live when
@@ -48,13 +48,13 @@ const MARGIN_BYTES: u64 = 16 << 20;
 /// logical size, because a row takes fewer bytes in a checkpoint than it adds to that size. Users,
 /// roles and logins are added separately, because the logical size leaves them out. Another 1/64 is
 /// added, because compression can enlarge data, though by less than 1 %.
-pub fn bytes_max(state: &State) -> u64 {
+pub fn bytes_max(state: &MvccState) -> u64 {
     let bytes = plain_bytes(state);
     bytes + bytes / 64 + MARGIN_BYTES
 }
 
 /// The size of a checkpoint of this state before compression, or slightly more.
-fn plain_bytes(state: &State) -> u64 {
+fn plain_bytes(state: &MvccState) -> u64 {
     state.logical_bytes() + state.auth().record_bytes()
 }
 
@@ -191,7 +191,7 @@ impl Writer {
                 break piece;
             }
         };
-        let manifest = Manifest::decode(&last_piece.payload).ok()??;
+        let manifest = CheckpointManifest::decode(&last_piece.payload).ok()??;
         let ratio = newest.bytes as f64 / manifest.bytes.max(1) as f64;
         Some((self.view.with_state(plain_bytes) as f64 * ratio) as u64)
     }
@@ -319,7 +319,7 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
-    use etcd_state::mvcc::{Auth, Imported, MetaKey, Restore, Role, User};
+    use etcd_state::mvcc::{AuthState, ImportedState, MetaKey, Role, StateRestorer, User};
 
     use super::*;
 
@@ -329,20 +329,20 @@ mod tests {
     #[test]
     fn a_checkpoint_may_be_as_long_as_its_users_and_roles() {
         let users: [(String, User); 0] = [];
-        let auth = Auth::new(
+        let auth = AuthState::new(
             false,
             1,
             users,
             [("r".repeat(2 * MARGIN_BYTES as usize), Role::new(Vec::new()))],
         );
-        let imported = Imported {
+        let imported = ImportedState {
             revision: 1,
             compact_revision: -1,
             leases: Vec::new(),
             alarms: Vec::new(),
             auth,
         };
-        let state = Restore::import(imported).finish().unwrap();
+        let state = StateRestorer::import(imported).finish().unwrap();
         let record = state.record(MetaKey::Auth).unwrap();
         assert!(bytes_max(&state) > record.len() as u64);
     }

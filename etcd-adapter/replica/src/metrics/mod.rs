@@ -18,7 +18,7 @@ use crate::metrics::recent::Recent;
 use crate::metrics::slow_requests::Slow;
 use crate::metrics::writers::Writers;
 use etcd_state::command::Command;
-use etcd_state::mvcc::{Answer, Applied, OpAnswer, OpResult};
+use etcd_state::mvcc::{ApplyResult, CommandAnswer, OpAnswer, OpResult};
 use proto::Trouble;
 
 pub use declared::{ADAPTER, ETCD, SUPERVISOR};
@@ -326,7 +326,7 @@ impl Metrics {
     }
 
     /// Counts the commands of an entry, and their effects.
-    pub fn entry(&self, applied: &Applied) {
+    pub fn entry(&self, applied: &ApplyResult) {
         self.entries.add(1);
         self.commands.add(applied.replies.len() as u64);
         self.events.add(applied.changes.len() as u64);
@@ -337,24 +337,26 @@ impl Metrics {
         );
         for reply in &applied.replies {
             match &reply.result {
-                Ok(Answer::Put { .. }) => self.puts.add(1),
-                Ok(Answer::DeleteRange { .. }) => self.deletes.add(1),
-                Ok(Answer::Txn(txn)) => {
+                Ok(CommandAnswer::Put { .. }) => self.puts.add(1),
+                Ok(CommandAnswer::DeleteRange { .. }) => self.deletes.add(1),
+                Ok(CommandAnswer::Txn(txn)) => {
                     self.txns.add(1);
                     self.ops(&txn.ops);
                 }
-                Ok(Answer::LeaseGrant { ttl, .. }) => {
+                Ok(CommandAnswer::LeaseGrant { ttl, .. }) => {
                     self.leases_granted.add(1);
                     self.lease_ttl
                         .observe(Duration::from_secs(u64::try_from(*ttl).unwrap_or(0)));
                 }
-                Ok(Answer::LeaseRevoke) => self.leases_revoked.add(1),
-                Ok(Answer::KeepAlive { ttl, .. }) => self.leases_renewed.add(u64::from(*ttl > 0)),
-                Ok(Answer::Expire { expired }) => {
+                Ok(CommandAnswer::LeaseRevoke) => self.leases_revoked.add(1),
+                Ok(CommandAnswer::KeepAlive { ttl, .. }) => {
+                    self.leases_renewed.add(u64::from(*ttl > 0))
+                }
+                Ok(CommandAnswer::Expire { expired }) => {
                     self.leases_expired.add(u64::from(*expired));
                     self.leases_revoked.add(u64::from(*expired));
                 }
-                Err(etcd_state::mvcc::Refusal::Panicked(what)) => {
+                Err(etcd_state::mvcc::CommandRefusal::Panicked(what)) => {
                     tracing::error!(
                         trouble = %Trouble::BUG,
                         position = %applied.position,

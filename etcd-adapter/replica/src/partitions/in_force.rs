@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use etcd_state::command::{Command, DeleteRange, LEASE_BYTES, Op, Put, Txn};
-use etcd_state::mvcc::{At, Revision, State};
+use etcd_state::mvcc::{MvccState, Revision, VersionPlace};
 use parking_lot::{Mutex, RwLock};
 
 use super::lookup::{Lookup, Span};
@@ -56,15 +56,15 @@ pub enum Source {
     /// The table's key is absent, and the store holds a Kubernetes cluster, or one of its kinds.
     Kubernetes,
     /// The place of the table's key.
-    Key(At),
+    Key(VersionPlace),
 }
 
 impl Source {
-    pub fn at(state: &State, revision: Revision) -> Source {
+    pub fn at(state: &MvccState, revision: Revision) -> Source {
         let live = |key: &str| {
             state
                 .index()
-                .at(key.as_bytes(), At::end_of(revision))
+                .at(key.as_bytes(), VersionPlace::end_of(revision))
                 .filter(|it| !it.is_tombstone())
         };
         match live(TABLE_KEY) {
@@ -131,13 +131,13 @@ pub struct Size {
     pub keys: u64,
     /// An estimate of the bytes that a compaction would free.
     pub history_bytes: u64,
-    /// [`etcd_state::mvcc::Index::written_bytes`] when the measurement began.
+    /// [`etcd_state::mvcc::KeyIndex::written_bytes`] when the measurement began.
     pub written_bytes: u64,
 }
 
 impl Size {
     /// Measures a partition in one step.
-    pub(super) fn of(partition: &Partition, state: &State) -> Size {
+    pub(super) fn of(partition: &Partition, state: &MvccState) -> Size {
         let mut size = Size::begin(partition, state);
         for span in &partition.spans {
             size.add(span, state);
@@ -146,7 +146,7 @@ impl Size {
     }
 
     /// The size before any span is added. Leases have no key, so they count for `system`.
-    pub(super) fn begin(partition: &Partition, state: &State) -> Size {
+    pub(super) fn begin(partition: &Partition, state: &MvccState) -> Size {
         let leases = if &*partition.name == SYSTEM {
             state.leases().len() as u64
         } else {
@@ -160,7 +160,7 @@ impl Size {
     }
 
     /// Returns the work that it took, as a number of ranges.
-    pub(super) fn add(&mut self, span: &Span, state: &State) -> usize {
+    pub(super) fn add(&mut self, span: &Span, state: &MvccState) -> usize {
         let (live, ranges) = span.measure(state.index());
         self.bytes += live.logical_bytes;
         self.keys += live.keys;

@@ -7,7 +7,7 @@
 //! never has one.
 
 use bytes::Bytes;
-use etcd_state::mvcc::{Index, KeyRange, Live};
+use etcd_state::mvcc::{KeyIndex, KeyRange, LiveTotals};
 
 use super::table::GROUPS;
 
@@ -160,8 +160,8 @@ impl Lookup {
 
 impl Span {
     /// The totals of the span's keys, and the work that they took, as a number of ranges.
-    pub fn measure(&self, index: &Index) -> (Live, usize) {
-        let mut sum = Live::default();
+    pub fn measure(&self, index: &KeyIndex) -> (LiveTotals, usize) {
+        let mut sum = LiveTotals::default();
         let mut from = self.from.clone();
         let mut ranges = 1;
         while let Some((at, with_dot)) = self.groups

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use etcd_state::command::{
     AuthCommand, Caller, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn,
 };
-use etcd_state::mvcc::{self, Applied, At, MetaKey, Restore, State, ValueLost, Values};
+use etcd_state::mvcc::{
+    self, ApplyResult, MetaKey, MvccState, StateRestorer, ValueLost, ValueReader, VersionPlace,
+};
 use parking_lot::RwLock;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -170,13 +172,13 @@ fn custom_resources_have_a_built_in_partition() {
 
 /// A state with one adapter, and that adapter's admission.
 struct World {
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<MvccState>>,
     quotas: Quotas,
 }
 
 impl World {
     fn new() -> World {
-        let state = Arc::new(RwLock::new(State::new(1)));
+        let state = Arc::new(RwLock::new(MvccState::new(1)));
         let name = "one".into();
         let replaces = Position::NONE;
         let hello = Hello {
@@ -207,7 +209,7 @@ impl World {
     }
 
     /// Applies a command, past admission.
-    fn run(&self, command: Command, caller: Option<Caller>) -> Applied {
+    fn run(&self, command: Command, caller: Option<Caller>) -> ApplyResult {
         let mut state = self.state.write();
         let position = state.applied();
         let commands = vec![command];
@@ -356,7 +358,7 @@ fn the_leases_of_tenants_are_counted_across_restarts() {
     );
 
     let state = world.state.read();
-    let mut restore = Restore::new();
+    let mut restore = StateRestorer::new();
     for key in state.leases().keys().map(|id| MetaKey::Lease(*id)) {
         restore
             .record(key, state.record(key).unwrap().into())
@@ -400,8 +402,8 @@ fn a_txn_is_essential_only_if_all_its_writes_are() {
 
 struct NoValues;
 
-impl Values for NoValues {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for NoValues {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         assert!(places.is_empty(), "no command reads a value");
         Ok(Vec::new())
     }

@@ -42,7 +42,7 @@ use users::Users;
 
 use crate::partitions::{Write, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
-use etcd_state::mvcc::Reply;
+use etcd_state::mvcc::CommandReply;
 
 /// Bytes of the commands that are sent and not yet applied, above which only status reports are
 /// sent. The shares keep the clients' commands far below it, but this adapter's own have no share.
@@ -85,7 +85,7 @@ pub enum ProposeError {
     FailedOver,
 }
 
-pub type ProposeResult = Result<Reply, ProposeError>;
+pub type ProposeResult = Result<CommandReply, ProposeError>;
 
 /// Takes commands. Cheap to clone.
 #[derive(Clone)]

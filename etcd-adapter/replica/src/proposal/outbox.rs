@@ -23,7 +23,7 @@ use super::{ProposeError, ProposeResult};
 use crate::name::Identity;
 use crate::partitions::Growth;
 use etcd_state::command::{Caller, Command};
-use etcd_state::mvcc::Reply;
+use etcd_state::mvcc::CommandReply;
 
 /// Bytes that an entry costs beside its commands.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -109,7 +109,7 @@ pub enum AppliedEntry {
     Applied {
         producer: Position,
         seq: u64,
-        replies: Vec<Reply>,
+        replies: Vec<CommandReply>,
     },
     /// An entry of this adapter was skipped, although its producer is live.
     Skipped {
@@ -271,7 +271,7 @@ impl Outbox {
     pub fn on_applied(
         &mut self,
         report: AppliedEntry,
-        answered: &mut Vec<(SentEntry, Vec<Reply>)>,
+        answered: &mut Vec<(SentEntry, Vec<CommandReply>)>,
     ) -> Action {
         match report {
             AppliedEntry::Applied {

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::regions::row_bytes;
 use super::sweep::{KnownRows, Sweeps};
-use etcd_state::command::wire::Malformed;
-use etcd_state::mvcc::{At, Key, Revision, Row, RowRef, State, Unusable};
+use etcd_state::command::wire::MalformedBytes;
+use etcd_state::mvcc::{Key, MvccState, Revision, Row, RowRef, UnusableState, VersionPlace};
 
 /// A failure of the store. The process must end. [`StoreError::is_damage`] tells whether the store
 /// should be deleted and filled anew.
@@ -27,13 +27,16 @@ pub enum StoreError {
     #[error("the store's files are damaged: {0}")]
     Damaged(String),
     #[error("the row {0} is missing")]
-    Missing(At),
+    Missing(VersionPlace),
     #[error("the row {at} is malformed: {why}")]
-    Row { at: At, why: Malformed },
+    Row {
+        at: VersionPlace,
+        why: MalformedBytes,
+    },
     #[error("a record is malformed: {0}")]
-    Record(Malformed),
+    Record(MalformedBytes),
     #[error(transparent)]
-    Unusable(#[from] Unusable),
+    Unusable(#[from] UnusableState),
 }
 
 impl StoreError {
@@ -53,8 +56,8 @@ impl StoreError {
 /// waits for that lock.
 const KEYS_AT_ONCE: usize = 256;
 
-impl KnownRows for parking_lot::RwLock<State> {
-    fn each(&self, visitor: &mut dyn FnMut(At, u64)) {
+impl KnownRows for parking_lot::RwLock<MvccState> {
+    fn each(&self, visitor: &mut dyn FnMut(VersionPlace, u64)) {
         let mut versions = Vec::new();
         let mut next = Some(Key::from([]));
         while let Some(from) = next {
@@ -63,7 +66,7 @@ impl KnownRows for parking_lot::RwLock<State> {
             next = self.read().index().content(
                 &from,
                 0,
-                At::end_of(Revision::MAX),
+                VersionPlace::end_of(Revision::MAX),
                 KEYS_AT_ONCE,
                 &mut |key, it| {
                     versions.push((it.at, row_bytes(key.len(), it.size as usize)));
@@ -100,13 +103,13 @@ pub(super) trait Engine: Send + Sync {
     /// row is an error. Before an error, `visitor` may have been called for some of the rows.
     fn visit(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError>;
     fn scan(
         &self,
-        from: At,
-        to: At,
+        from: VersionPlace,
+        to: VersionPlace,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError>;
@@ -139,5 +142,10 @@ pub(super) trait Engine: Send + Sync {
     fn piece_end(&self, from: Revision, end: Revision) -> Revision;
     /// Drops those rows of `[from, to)` that `sweeps` allows to be dropped. Returns `false` if the
     /// compaction failed, for example for lack of space; the rows are still there then.
-    fn compact(&self, from: At, to: At, sweeps: &Sweeps) -> Result<bool, StoreError>;
+    fn compact(
+        &self,
+        from: VersionPlace,
+        to: VersionPlace,
+        sweeps: &Sweeps,
+    ) -> Result<bool, StoreError>;
 }

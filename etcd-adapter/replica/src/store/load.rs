@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use super::engine::{Engine, StoreError};
-use etcd_state::mvcc::{At, Key, Revision, Version};
+use etcd_state::mvcc::{Key, Revision, Version, VersionPlace};
 
 /// Limits on the rows that are read at once.
 const BATCH_ROWS: usize = 1024;
@@ -83,12 +83,12 @@ pub(super) fn each_version(
 
 /// The batches of one piece. The last one is empty, or an error.
 fn batches(engine: &dyn Engine, piece: &Range<Revision>) -> impl Iterator<Item = Batch> {
-    let mut from = Some(At::start_of(piece.start));
-    let end = At::start_of(piece.end);
+    let mut from = Some(VersionPlace::start_of(piece.start));
+    let end = VersionPlace::start_of(piece.end);
     std::iter::from_fn(move || {
         let rows = engine.scan(from.take()?, end, BATCH_ROWS, BATCH_BYTES);
         Some(rows.map(|rows| {
-            from = rows.last().map(|last| At {
+            from = rows.last().map(|last| VersionPlace {
                 main: last.at.main,
                 sub: last.at.sub + 1,
             });
@@ -109,8 +109,9 @@ mod tests {
     /// Revision 3 has more rows than a batch, and the revisions from 4 to 8 have none.
     fn filled() -> (Memory, Vec<Row>) {
         let places = [(1, 1), (2, 5), (3, 2500), (9, 1), (10, 7)].into_iter();
-        let places = places.flat_map(|(main, rows)| (0..rows).map(move |sub| At { main, sub }));
-        let row = |at: At| {
+        let places =
+            places.flat_map(|(main, rows)| (0..rows).map(move |sub| VersionPlace { main, sub }));
+        let row = |at: VersionPlace| {
             let key = at.to_string().as_bytes().into();
             let value = at.to_string().into();
             Row {
@@ -158,7 +159,10 @@ mod tests {
             Err(StoreError::Missing(version.at))
         });
         assert!(
-            matches!(read, Err(StoreError::Missing(At { main: 1, sub: 0 }))),
+            matches!(
+                read,
+                Err(StoreError::Missing(VersionPlace { main: 1, sub: 0 }))
+            ),
             "{read:?}"
         );
     }

@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 
 use super::engine::{Engine, EngineSnapshot, Record, StoreError};
 use super::sweep::Sweeps;
-use etcd_state::mvcc::{At, Revision, Row, RowRef};
+use etcd_state::mvcc::{Revision, Row, RowRef, VersionPlace};
 
 /// A sweep drops obsolete rows one piece at a time. A piece has at most this many rows, because all
 /// reads and writes wait while it is swept. A single revision with more rows is still one piece.
@@ -23,7 +23,7 @@ pub struct Memory {
 
 #[derive(Debug, Default)]
 struct Content {
-    log: BTreeMap<At, Row>,
+    log: BTreeMap<VersionPlace, Row>,
     meta: BTreeMap<Vec<u8>, Bytes>,
     /// How to undo what was written since the last flush, oldest first.
     undo: Vec<Undo>,
@@ -32,7 +32,7 @@ struct Content {
 
 #[derive(Debug, Clone)]
 enum Undo {
-    Row(At),
+    Row(VersionPlace),
     Record(Vec<u8>, Option<Bytes>),
 }
 
@@ -69,7 +69,7 @@ impl Memory {
     }
 
     /// Simulates a fault: removes a row, even if the index still refers to it.
-    pub fn lose(&self, at: At) {
+    pub fn lose(&self, at: VersionPlace) {
         self.content.write().log.remove(&at);
     }
 
@@ -110,7 +110,7 @@ impl Engine for Memory {
 
     fn visit(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         let content = self.content.read();
@@ -139,8 +139,8 @@ impl Engine for Memory {
 
     fn scan(
         &self,
-        from: At,
-        to: At,
+        from: VersionPlace,
+        to: VersionPlace,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
@@ -205,15 +205,20 @@ impl Engine for Memory {
         let content = self.content.read();
         let next = content
             .log
-            .range(At::start_of(from)..At::start_of(end))
+            .range(VersionPlace::start_of(from)..VersionPlace::start_of(end))
             .nth(PIECE_ROWS);
         next.map_or(end, |(at, _)| at.main.max(from + 1))
     }
 
-    fn compact(&self, from: At, to: At, sweeps: &Sweeps) -> Result<bool, StoreError> {
+    fn compact(
+        &self,
+        from: VersionPlace,
+        to: VersionPlace,
+        sweeps: &Sweeps,
+    ) -> Result<bool, StoreError> {
         let mut content = self.content.write();
         let rows = content.log.range(from..to);
-        let dropped: Vec<At> = rows
+        let dropped: Vec<VersionPlace> = rows
             .filter(|(at, row)| sweeps.drops(**at, row.is_tombstone()))
             .map(|(at, _)| *at)
             .collect();
@@ -227,7 +232,7 @@ impl Engine for Memory {
 /// A snapshot of the maps. It is a copy, because the maps change.
 struct MemorySnapshot {
     records: Vec<(Vec<u8>, Bytes)>,
-    rows: btree_map::IntoValues<At, Row>,
+    rows: btree_map::IntoValues<VersionPlace, Row>,
 }
 
 impl EngineSnapshot for MemorySnapshot {

@@ -47,8 +47,10 @@ pub use sweep::KnownRows;
 
 use crate::divergence::history::Dispute;
 use engine::{Engine, Record};
-use etcd_state::command::wire::{FieldReader, Malformed, put_uint};
-use etcd_state::mvcc::{At, MetaKey, Restore, Revision, Row, RowRef, State, ValueLost, Values};
+use etcd_state::command::wire::{FieldReader, MalformedBytes, put_uint};
+use etcd_state::mvcc::{
+    MetaKey, MvccState, Revision, Row, RowRef, StateRestorer, ValueLost, ValueReader, VersionPlace,
+};
 use regions::Regions;
 use sweep::Sweeps;
 
@@ -80,7 +82,7 @@ pub struct Flushed {
 const PART_ROWS: usize = 10_000;
 
 /// Key of the record in `meta` that holds the [`Origin`]. All other records belong to the
-/// replicated [`State`].
+/// replicated [`MvccState`].
 const ORIGIN: &[u8] = b"j";
 
 /// The store of one adapter, on either engine. Clones share it.
@@ -152,7 +154,7 @@ impl Batch {
     }
 
     /// Encodes the batch. `state` must be the state right after the batch's last entry.
-    pub fn seal(self, state: &State, origin: Origin) -> EncodedBatch {
+    pub fn seal(self, state: &MvccState, origin: Origin) -> EncodedBatch {
         debug_assert!(state.is_whole(), "a batch ends between two entries");
         let keys = self.dirty.into_iter().chain([MetaKey::Scalars]);
         let mut records: Vec<_> = keys
@@ -213,13 +215,13 @@ impl Store {
 
     /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None`
     /// if the store is empty.
-    pub fn load(&self) -> Result<Option<(Origin, State)>, StoreError> {
+    pub fn load(&self) -> Result<Option<(Origin, MvccState)>, StoreError> {
         let records = self.engine.records()?;
         if records.is_empty() {
             return Ok(None);
         }
         let (origin, records) = read_records(records)?;
-        let mut restore = Restore::new();
+        let mut restore = StateRestorer::new();
         for (key, value) in records {
             restore.record(key, value)?;
         }
@@ -275,7 +277,7 @@ impl Store {
     }
 
     /// The rows at these places, in this order. All of them must be there.
-    pub fn rows(&self, places: &[At]) -> Result<Vec<Row>, StoreError> {
+    pub fn rows(&self, places: &[VersionPlace]) -> Result<Vec<Row>, StoreError> {
         let mut rows = vec![None; places.len()];
         self.visit(places, &mut |i, row| rows[i] = Some(row.to_row(places[i])))?;
         Ok(rows.into_iter().flatten().collect())
@@ -285,7 +287,7 @@ impl Store {
     /// copying. All of the rows must be there.
     pub fn visit(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         self.engine.visit(places, visitor)
@@ -296,8 +298,8 @@ impl Store {
     /// is missing; below it, the result lacks the rows that were dropped already.
     pub fn scan(
         &self,
-        from: At,
-        to: At,
+        from: VersionPlace,
+        to: VersionPlace,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
@@ -361,7 +363,7 @@ impl Store {
     }
 
     /// Compacts `[from, to)` of `log` now. The engine may do the same by itself at any time.
-    pub fn compact(&self, from: At, to: At) -> Result<(), StoreError> {
+    pub fn compact(&self, from: VersionPlace, to: VersionPlace) -> Result<(), StoreError> {
         self.engine.compact(from, to, &self.sweeps).map(drop)
     }
 
@@ -436,7 +438,7 @@ pub struct Staged<'a> {
 }
 
 impl Staged<'_> {
-    fn staged(&self, at: At) -> Option<&Bytes> {
+    fn staged(&self, at: VersionPlace) -> Option<&Bytes> {
         let i = self
             .batch
             .rows
@@ -446,9 +448,9 @@ impl Staged<'_> {
     }
 }
 
-impl Values for Staged<'_> {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
-        let value = |at: &At| {
+impl ValueReader for Staged<'_> {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+        let value = |at: &VersionPlace| {
             self.staged(*at)
                 .map_or_else(|| one(self.store, *at), |value| Ok(value.clone()))
         };
@@ -457,7 +459,7 @@ impl Values for Staged<'_> {
 
     fn for_each_value(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ValueLost> {
         let mut written = Vec::new();
@@ -471,7 +473,7 @@ impl Values for Staged<'_> {
     }
 }
 
-fn one(store: &Store, at: At) -> Result<Bytes, ValueLost> {
+fn one(store: &Store, at: VersionPlace) -> Result<Bytes, ValueLost> {
     let mut values = store.values(&[at])?;
     values.pop().ok_or_else(|| ValueLost {
         at,
@@ -479,8 +481,8 @@ fn one(store: &Store, at: At) -> Result<Bytes, ValueLost> {
     })
 }
 
-impl Values for Store {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for Store {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         let mut values = vec![Bytes::new(); places.len()];
         self.visit(places, &mut |i, row| {
             values[i] = Bytes::copy_from_slice(row.value)
@@ -491,7 +493,7 @@ impl Values for Store {
 
     fn for_each_value(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ValueLost> {
         self.visit(places, &mut |_, row| visitor(row.value))
@@ -499,7 +501,7 @@ impl Values for Store {
     }
 }
 
-fn lost(places: &[At]) -> impl FnOnce(StoreError) -> ValueLost {
+fn lost(places: &[VersionPlace]) -> impl FnOnce(StoreError) -> ValueLost {
     let at = places.first().copied().unwrap_or_default();
     move |error| ValueLost {
         at,
@@ -523,7 +525,7 @@ pub fn read_records(
         }
     }
     Ok((
-        origin.ok_or(StoreError::Record(Malformed::Short))?,
+        origin.ok_or(StoreError::Record(MalformedBytes::Short))?,
         of_state,
     ))
 }
@@ -550,10 +552,10 @@ fn origin_record(origin: Origin) -> Vec<u8> {
     out
 }
 
-fn read_origin(record: Bytes) -> Result<Origin, Malformed> {
+fn read_origin(record: Bytes) -> Result<Origin, MalformedBytes> {
     let mut reader = FieldReader::new(record);
     if reader.byte()? != 1 {
-        return Err(Malformed::Unknown("format"));
+        return Err(MalformedBytes::Unknown("format"));
     }
     let origin = Origin {
         journal: reader.uint()?,

@@ -217,13 +217,13 @@ impl Regions {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use etcd_state::mvcc::At;
+    use etcd_state::mvcc::VersionPlace;
 
     use super::*;
 
     fn row(main: Revision, value: &Bytes) -> Row {
         Row {
-            at: At::start_of(main),
+            at: VersionPlace::start_of(main),
             key: [].into(),
             value: value.clone(),
             create: 1,

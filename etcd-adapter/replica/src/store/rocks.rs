@@ -35,7 +35,7 @@ use super::merge::neighbours_to_merge;
 use super::pace::Pace;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
 use super::sweep::Sweeps;
-use etcd_state::mvcc::{At, Revision, Row, RowRef};
+use etcd_state::mvcc::{Revision, Row, RowRef, VersionPlace};
 
 /// Settings for operators.
 #[derive(Clone, Copy, Debug)]
@@ -192,7 +192,7 @@ impl Rocks {
     }
 
     /// An iterator over `[from, to)`, at its first row.
-    fn cursor(&self, from: At, to: At) -> DBRawIterator<'_> {
+    fn cursor(&self, from: VersionPlace, to: VersionPlace) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(put_place(to));
         let mut cursor = self.db.raw_iterator_cf_opt(self.log(), options);
@@ -205,14 +205,14 @@ impl Rocks {
     /// place.
     fn walk(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         order: &[usize],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         let (Some(first), Some(last)) = (order.first(), order.last()) else {
             return Ok(());
         };
-        let mut cursor = self.cursor(places[*first], At::end_of(places[*last].main));
+        let mut cursor = self.cursor(places[*first], VersionPlace::end_of(places[*last].main));
         for i in order {
             let place = places[*i];
             let mut skipped = 0;
@@ -235,7 +235,7 @@ impl Rocks {
     /// Visits places with a lookup for each, for places that lie far apart.
     fn look_up(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         order: &[usize],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
@@ -253,7 +253,9 @@ impl Rocks {
 }
 
 /// The row at the cursor, or `None` at its end.
-fn current_row<'a>(cursor: &'a DBRawIterator<'_>) -> Result<Option<(At, &'a [u8])>, StoreError> {
+fn current_row<'a>(
+    cursor: &'a DBRawIterator<'_>,
+) -> Result<Option<(VersionPlace, &'a [u8])>, StoreError> {
     match cursor.item() {
         Some((place, value)) => {
             let at = read_place(place).map_err(|why| StoreError::Row {
@@ -266,7 +268,7 @@ fn current_row<'a>(cursor: &'a DBRawIterator<'_>) -> Result<Option<(At, &'a [u8]
     }
 }
 
-fn read(at: At, value: Option<&[u8]>) -> Result<RowRef<'_>, StoreError> {
+fn read(at: VersionPlace, value: Option<&[u8]>) -> Result<RowRef<'_>, StoreError> {
     read_row(value.ok_or(StoreError::Missing(at))?).map_err(|why| StoreError::Row { at, why })
 }
 
@@ -415,7 +417,7 @@ impl Engine for Rocks {
 
     fn visit(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         if let [at] = places {
@@ -442,8 +444,8 @@ impl Engine for Rocks {
 
     fn scan(
         &self,
-        from: At,
-        to: At,
+        from: VersionPlace,
+        to: VersionPlace,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
@@ -546,7 +548,7 @@ impl Engine for Rocks {
     }
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {
-        let place = |revision| put_place(At::start_of(revision));
+        let place = |revision| put_place(VersionPlace::start_of(revision));
         let is_small = |to: Revision| {
             let sizes = self
                 .db
@@ -567,7 +569,12 @@ impl Engine for Rocks {
         low.min(end)
     }
 
-    fn compact(&self, from: At, to: At, _sweeps: &Sweeps) -> Result<bool, StoreError> {
+    fn compact(
+        &self,
+        from: VersionPlace,
+        to: VersionPlace,
+        _sweeps: &Sweeps,
+    ) -> Result<bool, StoreError> {
         // `compact_range` does not report failures, so compare RocksDB's count of background errors
         // before and after it. An unrelated error in that time also makes the compaction count as
         // failed.
@@ -624,7 +631,7 @@ impl EngineSnapshot for Iterators {
 impl Rocks {
     fn serve_held(&self, opened: &SyncSender<()>, requests: &Receiver<IteratorRequest>) {
         let mut records = self.db.raw_iterator_cf(self.meta());
-        let mut log = self.cursor(At::default(), At::end_of(Revision::MAX));
+        let mut log = self.cursor(VersionPlace::default(), VersionPlace::end_of(Revision::MAX));
         let _ = opened.send(());
         while let Ok(request) = requests.recv() {
             // Sending fails if the requester is gone, which is no error.
@@ -679,7 +686,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let row = |main: Revision, bytes| Row {
-            at: At::start_of(main),
+            at: VersionPlace::start_of(main),
             key: "k".as_bytes().into(),
             value: (0..bytes)
                 .map(|i: usize| (i.wrapping_mul(main as usize + 7) >> 3) as u8)
@@ -716,7 +723,7 @@ mod tests {
         let revisions = (PIECE_BYTES / VALUE_BYTES) as Revision;
         let end = 2 * revisions;
         for main in 1..end {
-            let at = At::start_of(main);
+            let at = VersionPlace::start_of(main);
             let key = "k".as_bytes().into();
             rocks
                 .write(
@@ -743,7 +750,7 @@ mod tests {
     /// Writes one row, and flushes it into a file of its own.
     fn pass_minute(rocks: &Rocks, main: Revision) {
         let row = Row {
-            at: At::start_of(main),
+            at: VersionPlace::start_of(main),
             key: "k".as_bytes().into(),
             value: Bytes::from_static(b"v"),
             create: 1,
@@ -757,7 +764,12 @@ mod tests {
 
     /// The files of `log`, after a check that they hold one row for each of these minutes.
     fn files_after(rocks: &Rocks, minutes: Revision) -> usize {
-        let rows = rocks.scan(At::default(), At::end_of(minutes), usize::MAX, usize::MAX);
+        let rows = rocks.scan(
+            VersionPlace::default(),
+            VersionPlace::end_of(minutes),
+            usize::MAX,
+            usize::MAX,
+        );
         let revisions = rows.unwrap().into_iter().map(|row| row.at.main);
         assert!(revisions.eq(1..=minutes));
         let files = rocks.db.live_files().unwrap().into_iter();
@@ -801,7 +813,7 @@ mod tests {
     fn damage_is_reported_with_its_file() {
         let dir = tempfile::tempdir().unwrap();
         let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
-        let torn = put_place(At { main: 7, sub: 9 });
+        let torn = put_place(VersionPlace { main: 7, sub: 9 });
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         rocks
@@ -809,7 +821,7 @@ mod tests {
             .put_cf_opt(rocks.log(), &torn[..11], b"row", &options)
             .unwrap();
         let damage = rocks
-            .scan(At::default(), At::end_of(100), 10, 1000)
+            .scan(VersionPlace::default(), VersionPlace::end_of(100), 10, 1000)
             .unwrap_err();
         assert!(damage.is_damage());
         assert_eq!(

@@ -6,32 +6,34 @@
 //! value = kind:1, key, [create, version, lease, value to the end]     kind 1: a version, 2: a tombstone
 //! ```
 
-use etcd_state::command::wire::{FieldReader, Malformed, put_bytes, put_int, put_uint};
-use etcd_state::mvcc::{At, Row, RowRef};
+use etcd_state::command::wire::{FieldReader, MalformedBytes, put_bytes, put_int, put_uint};
+use etcd_state::mvcc::{Row, RowRef, VersionPlace};
 
 pub(super) const PLACE_LEN: usize = 12;
 
 const VERSION: u8 = 1;
 const TOMBSTONE: u8 = 2;
 
-pub(super) fn put_place(at: At) -> [u8; PLACE_LEN] {
+pub(super) fn put_place(at: VersionPlace) -> [u8; PLACE_LEN] {
     let mut place = [0; PLACE_LEN];
     place[..8].copy_from_slice(&at.main.to_be_bytes());
     place[8..].copy_from_slice(&at.sub.to_be_bytes());
     place
 }
 
-pub(super) fn read_place(place: &[u8]) -> Result<At, Malformed> {
-    let (main, sub) = place.split_first_chunk::<8>().ok_or(Malformed::Short)?;
-    let sub = sub.try_into().map_err(|_| Malformed::Number)?;
-    Ok(At {
+pub(super) fn read_place(place: &[u8]) -> Result<VersionPlace, MalformedBytes> {
+    let (main, sub) = place
+        .split_first_chunk::<8>()
+        .ok_or(MalformedBytes::Short)?;
+    let sub = sub.try_into().map_err(|_| MalformedBytes::Number)?;
+    Ok(VersionPlace {
         main: i64::from_be_bytes(*main),
         sub: u32::from_be_bytes(sub),
     })
 }
 
 /// For error messages: the valid place that sorts closest to a malformed key of `log`.
-pub(super) fn nearest_place(bytes: &[u8]) -> At {
+pub(super) fn nearest_place(bytes: &[u8]) -> VersionPlace {
     let mut place = [0; PLACE_LEN];
     let length = bytes.len().min(PLACE_LEN);
     place[..length].copy_from_slice(&bytes[..length]);
@@ -54,7 +56,7 @@ pub(super) fn put_row(out: &mut Vec<u8>, row: &Row) {
     out.extend_from_slice(&row.value);
 }
 
-pub(super) fn read_row(bytes: &[u8]) -> Result<RowRef<'_>, Malformed> {
+pub(super) fn read_row(bytes: &[u8]) -> Result<RowRef<'_>, MalformedBytes> {
     let mut reader = FieldReader::new(bytes);
     let kind = reader.byte()?;
     let key = reader.slice()?;
@@ -71,9 +73,9 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<RowRef<'_>, Malformed> {
         }
         VERSION => {
             let create = reader.int()?;
-            let version = i64::try_from(reader.uint()?).map_err(|_| Malformed::Number)?;
+            let version = i64::try_from(reader.uint()?).map_err(|_| MalformedBytes::Number)?;
             if version == 0 {
-                return Err(Malformed::Number);
+                return Err(MalformedBytes::Number);
             }
             let lease = reader.int()?;
             Ok(RowRef {
@@ -84,7 +86,7 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<RowRef<'_>, Malformed> {
                 lease,
             })
         }
-        _ => Err(Malformed::Unknown("row")),
+        _ => Err(MalformedBytes::Unknown("row")),
     }
 }
 
@@ -101,7 +103,7 @@ mod tests {
             main in 0..i64::MAX, sub: u32, key in proptest::collection::vec(any::<u8>(), 0..300),
             value: Vec<u8>, create: i64, version in 0..i64::MAX, lease: i64,
         ) {
-            let at = At { main, sub };
+            let at = VersionPlace { main, sub };
             let mut row = Row { at, key: Key::from(key), value: value.into(), create, version, lease };
             if version == 0 {
                 row = Row { value: Bytes::new(), create: 0, lease: 0, ..row };
@@ -120,14 +122,17 @@ mod tests {
 
     #[test]
     fn a_malformed_key_maps_to_the_nearest_place() {
-        let whole = put_place(At { main: 7, sub: 9 });
-        assert_eq!(read_place(&whole[..10]), Err(Malformed::Number));
-        assert_eq!(nearest_place(&whole[..10]), At { main: 7, sub: 0 });
+        let whole = put_place(VersionPlace { main: 7, sub: 9 });
+        assert_eq!(read_place(&whole[..10]), Err(MalformedBytes::Number));
+        assert_eq!(
+            nearest_place(&whole[..10]),
+            VersionPlace { main: 7, sub: 0 }
+        );
         assert_eq!(
             nearest_place(&[&whole[..], b"more"].concat()),
-            At { main: 7, sub: 9 }
+            VersionPlace { main: 7, sub: 9 }
         );
-        assert_eq!(nearest_place(b""), At::default());
+        assert_eq!(nearest_place(b""), VersionPlace::default());
     }
 
     #[test]
@@ -136,7 +141,7 @@ mod tests {
         let bytes: Vec<_> = places
             .iter()
             .map(|(main, sub)| {
-                put_place(At {
+                put_place(VersionPlace {
                     main: *main,
                     sub: *sub,
                 })

@@ -33,7 +33,7 @@ use journal_client::assert_promise;
 use parking_lot::{Mutex, RwLock};
 
 use super::regions::{Depth, Regions, Selection};
-use etcd_state::mvcc::{At, Revision, Row};
+use etcd_state::mvcc::{Revision, Row, VersionPlace};
 
 /// The store's view of the index, which lists the versions of each key. The store must keep every
 /// row that the index knows.
@@ -41,7 +41,7 @@ pub trait KnownRows: Send + Sync {
     /// Calls `visitor` for each version in the index, in any order, with its place (revision and
     /// sub-revision) and its [`row_bytes`](super::row_bytes). Versions that are added or forgotten
     /// during the call may be left out.
-    fn each(&self, visitor: &mut dyn FnMut(At, u64));
+    fn each(&self, visitor: &mut dyn FnMut(VersionPlace, u64));
 }
 
 #[derive(Default)]
@@ -68,7 +68,7 @@ pub(super) struct Sweeps {
 /// The places that the index knows in `ranges`. Both lists are sorted.
 struct Known {
     ranges: Vec<Range<Revision>>,
-    places: Vec<At>,
+    places: Vec<VersionPlace>,
 }
 
 struct Sweep {
@@ -85,16 +85,16 @@ struct Sweep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     sweep: u64,
-    pub from: At,
-    pub to: At,
+    pub from: VersionPlace,
+    pub to: VersionPlace,
 }
 
 impl Sweep {
     fn piece(&self) -> Piece {
         Piece {
             sweep: self.number,
-            from: At::start_of(self.next),
-            to: At::start_of(self.to),
+            from: VersionPlace::start_of(self.next),
+            to: VersionPlace::start_of(self.to),
         }
     }
 
@@ -151,7 +151,7 @@ impl Sweeps {
     }
 
     /// Whether a row may be dropped.
-    pub fn drops(&self, at: At, tombstone: bool) -> bool {
+    pub fn drops(&self, at: VersionPlace, tombstone: bool) -> bool {
         self.examined.fetch_add(1, Ordering::Relaxed);
         let known = self.known.read();
         let Some(Known { ranges, places }) = &*known else {
@@ -295,7 +295,7 @@ mod tests {
     struct Nothing;
 
     impl KnownRows for Nothing {
-        fn each(&self, _visitor: &mut dyn FnMut(At, u64)) {}
+        fn each(&self, _visitor: &mut dyn FnMut(VersionPlace, u64)) {}
     }
 
     /// Two tasks get the same piece, and one reports it late. If that report advanced the sweep,

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::WatcherKey;
-use etcd_state::mvcc::{At, Revision};
+use etcd_state::mvcc::{Revision, VersionPlace};
 
 /// For each group, the most revisions that its watchers may be behind. A watcher belongs to the
 /// first group that fits.
@@ -25,21 +25,21 @@ pub type Ready = (u64, Option<i64>);
 #[derive(Debug, Default)]
 pub struct Behind {
     /// For each session, its watchers that are behind: the place that each needs next, and its ID.
-    sessions: BTreeMap<u64, BTreeSet<(At, i64)>>,
+    sessions: BTreeMap<u64, BTreeSet<(VersionPlace, i64)>>,
     count: usize,
     /// The group that was served last.
     turn: usize,
 }
 
 impl Behind {
-    pub fn insert(&mut self, key: WatcherKey, from: At) {
+    pub fn insert(&mut self, key: WatcherKey, from: VersionPlace) {
         let places = self.sessions.entry(key.session).or_default();
         let is_new = places.insert((from, key.id));
         debug_assert!(is_new, "a watcher is listed once");
         self.count += usize::from(is_new);
     }
 
-    pub fn remove(&mut self, key: WatcherKey, from: At) {
+    pub fn remove(&mut self, key: WatcherKey, from: VersionPlace) {
         let Some(places) = self.sessions.get_mut(&key.session) else {
             return;
         };
@@ -64,9 +64,9 @@ impl Behind {
     pub fn within(
         &self,
         ready: &[Ready],
-        from: At,
-        to: At,
-    ) -> impl Iterator<Item = (WatcherKey, At)> {
+        from: VersionPlace,
+        to: VersionPlace,
+    ) -> impl Iterator<Item = (WatcherKey, VersionPlace)> {
         let range = (from.min(to), i64::MIN)..(to, i64::MIN);
         ready.iter().flat_map(move |(session, only)| {
             let places = self.sessions.get(session).into_iter().flat_map({
@@ -89,14 +89,19 @@ impl Behind {
     /// Gives the turn to the next group that has a watcher to serve, and returns the lowest place
     /// that this group needs. Only places before `end`, and only watchers of the `ready` sessions,
     /// count.
-    pub fn next(&mut self, ready: &[Ready], newest: Revision, end: At) -> Option<At> {
+    pub fn next(
+        &mut self,
+        ready: &[Ready],
+        newest: Revision,
+        end: VersionPlace,
+    ) -> Option<VersionPlace> {
         let (turn, lowest) = (1..=GROUPS.len()).find_map(|step| {
             let group = (self.turn + step) % GROUPS.len();
-            let from = At::start_of(newest.saturating_sub(GROUPS[group]));
+            let from = VersionPlace::start_of(newest.saturating_sub(GROUPS[group]));
             let to = if group == 0 {
                 end
             } else {
-                At::start_of(newest.saturating_sub(GROUPS[group - 1])).min(end)
+                VersionPlace::start_of(newest.saturating_sub(GROUPS[group - 1])).min(end)
             };
             let lowest = ready
                 .iter()
@@ -120,10 +125,10 @@ mod tests {
         let mut behind = Behind::default();
         let places = [5, 9, newest - 2_000_000, newest - 20, newest - 10];
         for (from, session) in places.into_iter().zip(1..) {
-            behind.insert(WatcherKey { session, id: 0 }, At::start_of(from));
+            behind.insert(WatcherKey { session, id: 0 }, VersionPlace::start_of(from));
         }
         let ready: Vec<Ready> = behind.sessions().map(|session| (session, None)).collect();
-        let end = At::start_of(newest);
+        let end = VersionPlace::start_of(newest);
         let turns: Vec<_> = (0..6)
             .map(|_| behind.next(&ready, newest, end).unwrap().main)
             .collect();
@@ -140,11 +145,11 @@ mod tests {
         );
         assert_eq!(
             behind.next(&ready[3..], newest, end),
-            Some(At::start_of(newest - 20)),
+            Some(VersionPlace::start_of(newest - 20)),
             "the others are not ready"
         );
         assert_eq!(
-            behind.next(&ready[3..], newest, At::start_of(newest - 20)),
+            behind.next(&ready[3..], newest, VersionPlace::start_of(newest - 20)),
             None
         );
     }

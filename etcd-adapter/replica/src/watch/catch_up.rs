@@ -44,7 +44,7 @@ use super::staging::{ITEM_BYTES, PLACE_BYTES, Staging};
 use super::{Event, Hub, HubState, Intervals, SyncState, WatchOptions, WatcherKey};
 use crate::view::ReadError;
 use crate::watch::past::History;
-use etcd_state::mvcc::{At, Revision, Row};
+use etcd_state::mvcc::{Revision, Row, VersionPlace};
 
 /// Maximum number of watchers that are served at once, as members of one [`Group`]. Limited because
 /// the reader holds the hub's lock while it lists them.
@@ -83,7 +83,7 @@ pub struct CatchUpReader {
 /// A watcher that is behind, as it was when the reader listed it.
 struct Member {
     key: WatcherKey,
-    from: At,
+    from: VersionPlace,
     options: Arc<WatchOptions>,
 }
 
@@ -205,8 +205,8 @@ impl CatchUpReader {
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let (members, visits_max) = {
             let state = self.hub.state.lock();
-            let from = At::start_of(state.ring.from());
-            let to = At::end_of(Revision::MAX);
+            let from = VersionPlace::start_of(state.ring.from());
+            let to = VersionPlace::end_of(Revision::MAX);
             // A session is served alone in its turn, because other watchers would use up the cost
             // of the walk.
             let members = match state.next_turn(&mut self.ring_turns, from, to) {
@@ -222,7 +222,7 @@ impl CatchUpReader {
         let mut group = Group::new(members, visits_max);
         let mut guard = self.hub.state.lock();
         let state = &mut *guard;
-        let mut next = At::start_of(state.revision + 1);
+        let mut next = VersionPlace::start_of(state.revision + 1);
         let mut cost = 0;
         let mut last = 0;
         let mut grown = 0;
@@ -230,7 +230,7 @@ impl CatchUpReader {
         for event in state.ring.since(first) {
             let main = event.row.at.main;
             if main > last && cost + group.all_visits >= WALK_COST_MAX {
-                next = At::start_of(main);
+                next = VersionPlace::start_of(main);
                 break;
             }
             last = main;
@@ -244,7 +244,7 @@ impl CatchUpReader {
             cost += 1;
             takers.clear();
         }
-        let complete = At::start_of(state.ring.from());
+        let complete = VersionPlace::start_of(state.ring.from());
         let woken = state.deliver(group, complete, next);
         state.ring.grow(grown);
         // Unlock fairly, so that apply gets the lock next if it waits to publish.
@@ -261,8 +261,8 @@ impl CatchUpReader {
                 .behind
                 .within(
                     &state.ready(),
-                    At::default(),
-                    At::start_of(state.ring.from()),
+                    VersionPlace::default(),
+                    VersionPlace::start_of(state.ring.from()),
                 )
                 .next()
                 .is_none()
@@ -285,8 +285,8 @@ impl CatchUpReader {
             let mut state = self.hub.state.lock();
             let turn = state.next_turn(
                 &mut self.log_turns,
-                At::default(),
-                At::start_of(state.ring.from()),
+                VersionPlace::default(),
+                VersionPlace::start_of(state.ring.from()),
             );
             let Some(from) = turn.map(|(_, from)| from).or_else(|| state.next_place()) else {
                 return Ok(ReadRound::Idle);
@@ -325,7 +325,7 @@ impl CatchUpReader {
             // that lacks one. End the piece before the revision of `left`. If the piece began in
             // that revision, end it just before `left` instead, so that the piece still advances.
             next = if left.at.main > from.main {
-                At::start_of(left.at.main)
+                VersionPlace::start_of(left.at.main)
             } else {
                 left.at
             };
@@ -340,7 +340,7 @@ impl CatchUpReader {
             group.add(&event, &takers);
         }
 
-        let complete = At::start_of(self.hub.view.compact_revision());
+        let complete = VersionPlace::start_of(self.hub.view.compact_revision());
         let woken = self.hub.state.lock().deliver(group, complete, next);
         woken.iter().for_each(|queue| queue.wake());
         Ok(ReadRound::Advanced)
@@ -358,7 +358,11 @@ impl Hub {
             .collect();
         let late: Vec<_> = state
             .behind
-            .within(&all, At::default(), At::start_of(compacted))
+            .within(
+                &all,
+                VersionPlace::default(),
+                VersionPlace::start_of(compacted),
+            )
             .collect();
         for (key, _) in late {
             state.end_compacted(key, compacted);
@@ -379,15 +383,23 @@ impl HubState {
     }
 
     /// The place from which the log is read next.
-    fn next_place(&mut self) -> Option<At> {
+    fn next_place(&mut self) -> Option<VersionPlace> {
         let ready = self.ready();
-        self.behind
-            .next(&ready, self.revision, At::start_of(self.ring.from()))
+        self.behind.next(
+            &ready,
+            self.revision,
+            VersionPlace::start_of(self.ring.from()),
+        )
     }
 
     /// Begins a round among the sessions that need a place in `[from, to)`. If the round belongs to
     /// one session, returns that session and the lowest such place that it needs.
-    fn next_turn(&self, rotation: &mut Rotation, from: At, to: At) -> Option<(Ready, At)> {
+    fn next_turn(
+        &self,
+        rotation: &mut Rotation,
+        from: VersionPlace,
+        to: VersionPlace,
+    ) -> Option<(Ready, VersionPlace)> {
         let lowest = |one: Ready| {
             self.behind
                 .within(&[one], from, to)
@@ -405,7 +417,7 @@ impl HubState {
     }
 
     /// The watchers of the `ready` sessions whose next place is in `[from, to)`.
-    fn members(&self, ready: &[Ready], from: At, to: At) -> Vec<Member> {
+    fn members(&self, ready: &[Ready], from: VersionPlace, to: VersionPlace) -> Vec<Member> {
         let places = self.behind.within(ready, from, to).take(MEMBERS_MAX);
         places
             .map(|(key, from)| Member {
@@ -419,9 +431,14 @@ impl HubState {
     /// Queues the events that were found for each member, and moves the member's place to `next`.
     /// The source of the events (the ring or the log) may lack events before `complete`, so members
     /// whose place is below `complete` are skipped. Returns the queues to be woken.
-    fn deliver(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
+    fn deliver(
+        &mut self,
+        group: Group,
+        complete: VersionPlace,
+        next: VersionPlace,
+    ) -> Vec<Arc<Queue>> {
         assert_promise!(
-            next <= At::start_of(self.revision + 1),
+            next <= VersionPlace::start_of(self.revision + 1),
             "the catch-up reader at {next} has passed the hub's revision {}",
             self.revision
         );
@@ -491,7 +508,7 @@ impl HubState {
                     debug_assert!(staged.last.is_none(), "one watcher receives parts");
                     staged.last = Some(item(part, true));
                 } else {
-                    reached = At::start_of(next.main);
+                    reached = VersionPlace::start_of(next.main);
                 }
             } else if ends {
                 finished.push(key);

@@ -204,10 +204,10 @@ impl Message for Frame {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use etcd_state::mvcc::At;
+    use etcd_state::mvcc::VersionPlace;
 
     fn row(main: i64, value: &'static str, version: i64) -> Row {
-        let at = At { main, sub: 0 };
+        let at = VersionPlace { main, sub: 0 };
         Row {
             at,
             key: b"key"[..].into(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 
 use super::{Hub, SyncState};
 
@@ -15,7 +15,7 @@ impl Hub {
     /// `namespaces` those that watch namespaces. A name without watchers is left out. Watches of
     /// wider ranges do not count, because no API server makes them.
     pub fn kubernetes_watchers(&self) -> BTreeMap<String, Vec<String>> {
-        let kinds = Kind::ALL.map(|kind| (kind.name(), kind.prefix()));
+        let kinds = ObjectKind::ALL.map(|kind| (kind.name(), kind.prefix()));
         let state = self.state.lock();
         let mut found: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         for (key, watcher) in &state.watchers {

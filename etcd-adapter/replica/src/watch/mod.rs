@@ -45,7 +45,7 @@ pub use session::{CreateResult, Session};
 use staging::Staging;
 
 use crate::view::{ReadError, View};
-use etcd_state::mvcc::{At, Key, Revision, Row};
+use etcd_state::mvcc::{Key, Revision, Row, VersionPlace};
 
 /// The ring keeps at most this many bytes of recent events, for watchers that are a little behind.
 /// It also keeps at most a quarter of the memory budget of watches. These events may come to use
@@ -128,7 +128,7 @@ enum SyncState {
     /// The watcher gets every event when the event is published.
     Synced,
     /// The watcher has all events before this place, and gets the rest from the catch-up reader.
-    Behind(At),
+    Behind(VersionPlace),
     /// A compaction ended the watcher. Its ID stays taken until the client cancels the
     /// watcher.
     Ended,
@@ -255,14 +255,14 @@ impl Hub {
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
         let compacted = self.view.compact_revision();
         // Walk backwards, because only the check of the first place needs the lock.
-        let mut first = At::start_of(revision + 1);
+        let mut first = VersionPlace::start_of(revision + 1);
         for row in rows.iter().rev() {
             assert_no_gap(row.at, first, compacted);
             first = row.at;
         }
         let parts = self.parts(rows);
         let mut state = self.state.lock();
-        assert_no_gap(At::end_of(state.revision), first, compacted);
+        assert_no_gap(VersionPlace::end_of(state.revision), first, compacted);
         let mut staging = Staging::new(&state.memory);
         for part in parts {
             let rows = match part {
@@ -362,9 +362,9 @@ impl Hub {
 
 /// Asserts that no change lies between the places `earlier` and `next`. Every revision has a
 /// change, except for the revisions that a restore skips, which are compacted.
-fn assert_no_gap(earlier: At, next: At, compacted: Revision) {
+fn assert_no_gap(earlier: VersionPlace, next: VersionPlace, compacted: Revision) {
     let follows = match next.sub.checked_sub(1) {
-        Some(sub) => earlier == At { sub, ..next },
+        Some(sub) => earlier == VersionPlace { sub, ..next },
         None => {
             let previous = next.main - 1;
             earlier.main <= previous && previous <= earlier.main.max(compacted)
@@ -496,7 +496,7 @@ impl HubState {
             // end it.
             let from = revision.max(watcher.options.from);
             let newest_only = watcher.options.newest_only;
-            self.set_back(key, At::start_of(from));
+            self.set_back(key, VersionPlace::start_of(from));
             if newest_only {
                 self.set_sync_state(key, SyncState::Ended);
                 staging.paused.push(key);
@@ -507,7 +507,7 @@ impl HubState {
     /// Marks a watcher as behind at `from`, because its events from there on were not queued, or
     /// were dropped from the queue. A `newest_only` watcher stays synced, and its session only
     /// learns that events were lost.
-    fn set_back(&mut self, key: WatcherKey, from: At) {
+    fn set_back(&mut self, key: WatcherKey, from: VersionPlace) {
         let Some(watcher) = self
             .watchers
             .get_mut(&key)

@@ -2,7 +2,7 @@
 //! versions that these rows replaced.
 
 use crate::view::{ReadError, View};
-use etcd_state::mvcc::{At, Revision, Row, State, Version};
+use etcd_state::mvcc::{MvccState, Revision, Row, Version, VersionPlace};
 
 /// Maximum number of rows in one piece of history.
 const HISTORY_ROWS: usize = 4096;
@@ -17,7 +17,7 @@ pub struct History {
     /// The place (revision and sub-revision) where the next piece begins. `rows` has everything
     /// from the requested place up to `next`. `next` lies in the middle of a revision only if that
     /// revision is larger than a piece.
-    pub next: At,
+    pub next: VersionPlace,
 }
 
 impl View {
@@ -26,17 +26,17 @@ impl View {
     /// and then the piece holds just a part of that revision.
     pub fn history(
         &self,
-        from: At,
+        from: VersionPlace,
         upto: Revision,
         bytes_max: usize,
     ) -> Result<History, ReadError> {
         let scan = |from, upto, rows_max| {
-            let rows = self
-                .store()
-                .scan(from, At::start_of(upto + 1), rows_max, bytes_max);
+            let rows =
+                self.store()
+                    .scan(from, VersionPlace::start_of(upto + 1), rows_max, bytes_max);
             self.record_failure(rows.map_err(ReadError::from))
         };
-        let after = |row: &Row| At {
+        let after = |row: &Row| VersionPlace {
             sub: row.at.sub + 1,
             ..row.at
         };
@@ -44,7 +44,7 @@ impl View {
         let Some(last) = rows.last() else {
             return Ok(History {
                 rows,
-                next: At::start_of(upto + 1),
+                next: VersionPlace::start_of(upto + 1),
             });
         };
         let revision = last.at.main;
@@ -52,7 +52,7 @@ impl View {
         if scan(next, revision, 1)?.is_empty() {
             return Ok(History {
                 rows,
-                next: At::start_of(revision + 1),
+                next: VersionPlace::start_of(revision + 1),
             });
         }
         // The scan stopped within a revision. Leave that revision to the next piece, unless it is
@@ -62,7 +62,7 @@ impl View {
             rows.truncate(before);
             return Ok(History {
                 rows,
-                next: At::start_of(revision),
+                next: VersionPlace::start_of(revision),
             });
         }
         let mut bytes: usize = rows.iter().map(size_of_row).sum();
@@ -71,7 +71,7 @@ impl View {
             let Some(last) = more.last() else {
                 return Ok(History {
                     rows,
-                    next: At::start_of(revision + 1),
+                    next: VersionPlace::start_of(revision + 1),
                 });
             };
             next = after(last);
@@ -88,7 +88,7 @@ impl View {
         if row.create == row.at.main {
             return Ok(None);
         }
-        let before = At::end_of(row.at.main - 1);
+        let before = VersionPlace::end_of(row.at.main - 1);
         let version = self.with_state(|state| replaced(state, row));
         let read = version.map_or(Ok(Vec::new()), |version| self.store().rows(&[version.at]));
         match self.in_time(before, read.map_err(ReadError::from)) {
@@ -122,7 +122,7 @@ impl View {
                 break;
             }
         }
-        let existing: Vec<At> = places.iter().flatten().copied().collect();
+        let existing: Vec<VersionPlace> = places.iter().flatten().copied().collect();
         match self.store().rows(&existing) {
             Ok(found) => {
                 let mut found = found.into_iter();
@@ -142,8 +142,9 @@ impl View {
 
     /// Approximate size of these rows in memory, with the versions before them.
     pub fn size_with_previous(&self, rows: &[Row]) -> usize {
-        let before =
-            |state: &State, row| replaced(state, row).map_or(0, |version| version.size as usize);
+        let before = |state: &MvccState, row| {
+            replaced(state, row).map_or(0, |version| version.size as usize)
+        };
         self.with_state(|state| {
             rows.iter()
                 .map(|row| size_of_row(row) + before(state, row))
@@ -153,8 +154,10 @@ impl View {
 }
 
 /// The version that the key had before the revision of this row.
-fn replaced(state: &State, row: &Row) -> Option<Version> {
-    let version = state.index().at(&row.key, At::end_of(row.at.main - 1));
+fn replaced(state: &MvccState, row: &Row) -> Option<Version> {
+    let version = state
+        .index()
+        .at(&row.key, VersionPlace::end_of(row.at.main - 1));
     version
         .filter(|version| row.create != row.at.main && !version.is_tombstone())
         .copied()

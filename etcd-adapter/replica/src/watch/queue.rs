@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{Event, WatchOptions};
-use etcd_state::mvcc::{At, Revision};
+use etcd_state::mvcc::{Revision, VersionPlace};
 
 /// Bytes of events that one session may have queued. Beyond that its watchers fall behind.
 pub const QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -228,7 +228,7 @@ impl Queue {
     /// Returns the watchers that lost events, each with the place of its first lost event. Leaves
     /// the queue unchanged while the client has only a part of a revision, because the rest of that
     /// revision must come next.
-    pub fn drop_events(&self) -> BTreeMap<i64, At> {
+    pub fn drop_events(&self) -> BTreeMap<i64, VersionPlace> {
         let mut dropped = BTreeMap::new();
         let mut content = self.content.lock();
         if content.unfinished {

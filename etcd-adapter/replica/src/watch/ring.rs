@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::Event;
-use etcd_state::mvcc::{At, Revision};
+use etcd_state::mvcc::{Revision, VersionPlace};
 
 #[derive(Debug)]
 pub struct Ring {
@@ -63,7 +63,7 @@ impl Ring {
 
     /// The events from this place on. They are complete if the place is in revision [`Ring::from`]
     /// or later.
-    pub fn since(&self, from: At) -> impl Iterator<Item = &Arc<Event>> {
+    pub fn since(&self, from: VersionPlace) -> impl Iterator<Item = &Arc<Event>> {
         let first = self.events.partition_point(|event| event.row.at < from);
         self.events.range(first..)
     }

@@ -7,7 +7,7 @@ use parking_lot::MutexGuard;
 
 use super::queue::{Charged, Item, Queue, Taken};
 use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
-use etcd_state::mvcc::At;
+use etcd_state::mvcc::VersionPlace;
 
 /// A dropped session removes its watchers in groups of this size. It releases the hub's lock after
 /// each group, so that apply can publish events in between.
@@ -98,7 +98,7 @@ impl Session {
             options.from = revision + 1;
             progress_from = revision;
         }
-        let from = At::start_of(options.from);
+        let from = VersionPlace::start_of(options.from);
         let sync_state = if from.main > state.revision {
             SyncState::Synced
         } else {

@@ -13,7 +13,7 @@ use super::*;
 use crate::store::{Batch, Memory, Origin, Staged, Store};
 use crate::view::{Published, View};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
-use etcd_state::mvcc::{State, apply};
+use etcd_state::mvcc::{MvccState, apply};
 
 fn keys(start: &str, end: &str) -> Keys {
     Keys::of_request(
@@ -24,7 +24,7 @@ fn keys(start: &str, end: &str) -> Keys {
 }
 
 /// The watchers that are behind, each with the place that it needs next.
-fn behind(hub: &Hub) -> Vec<(WatcherKey, At)> {
+fn behind(hub: &Hub) -> Vec<(WatcherKey, VersionPlace)> {
     let state = hub.state.lock();
     let all: Vec<_> = state
         .behind
@@ -33,14 +33,18 @@ fn behind(hub: &Hub) -> Vec<(WatcherKey, At)> {
         .collect();
     state
         .behind
-        .within(&all, At::default(), At::end_of(Revision::MAX))
+        .within(
+            &all,
+            VersionPlace::default(),
+            VersionPlace::end_of(Revision::MAX),
+        )
         .collect()
 }
 
 /// A store that commands are applied to, with the hub and the catch-up reader that deliver its
 /// changes to watchers.
 struct World {
-    content: Arc<RwLock<State>>,
+    content: Arc<RwLock<MvccState>>,
     store: Store,
     view: View,
     hub: Hub,
@@ -51,7 +55,7 @@ struct World {
 
 impl World {
     fn new(memory: Arc<Pool>) -> World {
-        let content = Arc::new(RwLock::new(State::new(1)));
+        let content = Arc::new(RwLock::new(MvccState::new(1)));
         let store = Store::memory(Arc::new(Memory::new()));
         store.attach(content.clone());
         let view = View::new(content.clone(), store.clone());
@@ -159,7 +163,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     hub.prompt(&keys("b/", "b0"), 2);
     assert!(session.take().is_empty());
     let row = |main, key: &'static str| Row {
-        at: At::start_of(main),
+        at: VersionPlace::start_of(main),
         key: key.as_bytes().into(),
         value: Bytes::new(),
         create: main,
@@ -210,7 +214,7 @@ fn a_revision_without_its_events_fails_an_assertion() {
 
 #[test]
 fn the_revisions_that_a_restore_skips_are_no_gap() {
-    assert_no_gap(At::end_of(7), At::start_of(1001), 1000);
+    assert_no_gap(VersionPlace::end_of(7), VersionPlace::start_of(1001), 1000);
 }
 
 /// A revision is readable before it is published to watchers. A client that has read it and then
@@ -278,7 +282,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
     );
     session.take();
     let row = |main, bytes| Row {
-        at: At::start_of(main),
+        at: VersionPlace::start_of(main),
         key: "a".as_bytes().into(),
         value: vec![0; bytes].into(),
         create: 2,
@@ -346,7 +350,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
         session.take();
     }
     let row = |main: i64| Row {
-        at: At::start_of(main),
+        at: VersionPlace::start_of(main),
         key: format!("{:02}", main % 30).into_bytes().into(),
         value: vec![0; BYTES].into(),
         create: main,
@@ -387,7 +391,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
     };
     let queued: usize = sessions[2].take().iter().map(events).sum();
     let slow = WatcherKey { session: 3, id: 0 };
-    assert!(behind(&hub).contains(&(slow, At::start_of(2 + 30 * queued as i64))));
+    assert!(behind(&hub).contains(&(slow, VersionPlace::start_of(2 + 30 * queued as i64))));
 }
 
 /// Clients that do not read their events may use up the memory budget. That must not affect a
@@ -401,7 +405,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
         session.take();
     }
     for main in 2..10 {
-        let at = At::start_of(main);
+        let at = VersionPlace::start_of(main);
         let key = "a".as_bytes().into();
         let row = Row {
             at,
@@ -421,7 +425,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     assert!(sleeper.take().is_empty());
     assert_eq!(
         behind(&hub),
-        [(WatcherKey { session: 2, id: 0 }, At::start_of(2))]
+        [(WatcherKey { session: 2, id: 0 }, VersionPlace::start_of(2))]
     );
 }
 
@@ -442,7 +446,7 @@ fn dropped_events_do_not_move_a_new_watcher_of_the_same_id() {
     session.create(2, WatchOptions { from: 2, ..options });
     world.put("other", Bytes::new());
     assert_eq!(world.hub.state.lock().sessions[&1].oldest(), None);
-    assert_eq!(behind(&world.hub), [(key(2), At::start_of(2))]);
+    assert_eq!(behind(&world.hub), [(key(2), VersionPlace::start_of(2))]);
 }
 
 /// The watchers of a very large revision fall behind, and get it from the catch-up reader. If it
@@ -492,7 +496,7 @@ fn a_very_large_revision_is_read_from_the_store() {
             success,
             ..Txn::default()
         }));
-        let newest = At::start_of(world.view.revision());
+        let newest = VersionPlace::start_of(world.view.revision());
         let late: Vec<_> = behind(&world.hub)
             .into_iter()
             .map(|(key, at)| (key.id, at))
@@ -653,7 +657,7 @@ fn act() -> impl Strategy<Value = Act> {
 struct Received {
     keys: Keys,
     from: Revision,
-    got: Vec<At>,
+    got: Vec<VersionPlace>,
     ended: bool,
 }
 
@@ -747,7 +751,7 @@ impl Client {
 }
 
 impl Received {
-    fn wanted(&self, rows: &[Row]) -> Vec<At> {
+    fn wanted(&self, rows: &[Row]) -> Vec<VersionPlace> {
         let wanted = rows
             .iter()
             .filter(|row| row.at.main >= self.from && self.keys.contains(&row.key));
@@ -849,7 +853,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
     const OF_ALL: usize = 20;
     const REVISIONS: i64 = 25_000;
     // Each revision has two changes, and each key a watcher of its own.
-    let at = |change: usize| At {
+    let at = |change: usize| VersionPlace {
         main: change as i64 / 2,
         sub: change as u32 % 2,
     };

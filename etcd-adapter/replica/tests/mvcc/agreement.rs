@@ -2,7 +2,7 @@
 //! and reads at every revision.
 
 use etcd_state::command::{Command, Range, Txn};
-use etcd_state::mvcc::{Outcome, Refusal};
+use etcd_state::mvcc::{CommandRefusal, EntryOutcome};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -11,17 +11,17 @@ use crate::model::{Model, Seen};
 use crate::replica::{Replica, entries};
 
 /// The model's answer to a plain read.
-fn model_range(model: &Model, request: &Range) -> Result<Seen, Refusal> {
+fn model_range(model: &Model, request: &Range) -> Result<Seen, CommandRefusal> {
     let revision = if request.revision <= 0 {
         model.revision
     } else {
         request.revision
     };
     if revision > model.revision {
-        return Err(Refusal::FutureRevision);
+        return Err(CommandRefusal::FutureRevision);
     }
     if revision < model.compact_revision {
-        return Err(Refusal::Compacted);
+        return Err(CommandRefusal::Compacted);
     }
     Ok(Model::range(request, &model.history[&revision]))
 }
@@ -40,7 +40,7 @@ pub fn agree(
     {
         let applied = replica.apply(*position, body);
         replica.write();
-        prop_assert_eq!(applied.outcome, Outcome::Taken);
+        prop_assert_eq!(applied.outcome, EntryOutcome::Taken);
         if i == 0 {
             continue;
         }

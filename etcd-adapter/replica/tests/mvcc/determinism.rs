@@ -4,7 +4,8 @@
 use etcd_replica::store::{Depth, Store};
 use etcd_state::command::{AuthCommand, Command, decode, encode};
 use etcd_state::mvcc::{
-    Applied, At, ContentHash, MetaKey, Refusal, Restore, Revision, Row, State, Unusable,
+    ApplyResult, CommandRefusal, ContentHasher, MetaKey, MvccState, Revision, Row, StateRestorer,
+    UnusableState, VersionPlace,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -54,9 +55,9 @@ fn pace() -> impl Strategy<Value = Pace> {
 /// Applies all entries, and returns the replica and the result of each entry. With a pace, the
 /// replica also flushes, compacts and crashes on the way. Without one, it only writes once, at the
 /// end.
-fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Vec<Applied>) {
+fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Vec<ApplyResult>) {
     let (mut replica, memory) = Replica::memory();
-    let mut results: Vec<Applied> = Vec::new();
+    let mut results: Vec<ApplyResult> = Vec::new();
     let mut steps = 0;
     let mut next = 0;
     while next < journal.len() {
@@ -87,7 +88,10 @@ fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Ve
             let from = (steps * 7) as i64 % revision;
             replica
                 .store
-                .compact(At::start_of(from), At::start_of(from + 3))
+                .compact(
+                    VersionPlace::start_of(from),
+                    VersionPlace::start_of(from + 3),
+                )
                 .unwrap();
         }
         // Crashes get rarer, so that the replica makes progress between them.
@@ -115,7 +119,7 @@ fn journal(commands: Vec<Vec<Command>>) -> Vec<(Position, bytes::Bytes)> {
 type Records = Vec<(MetaKey, Vec<u8>)>;
 
 /// Copies all records and rows of a replica, in the form that `restore` takes.
-fn copy(replica: &Replica, results: &[Applied]) -> (Records, Vec<Row>) {
+fn copy(replica: &Replica, results: &[ApplyResult]) -> (Records, Vec<Row>) {
     let state = replica.state.read();
     let keys: std::collections::BTreeSet<MetaKey> = results
         .iter()
@@ -131,8 +135,8 @@ fn copy(replica: &Replica, results: &[Applied]) -> (Records, Vec<Row>) {
         replica
             .store
             .scan(
-                At::default(),
-                At::end_of(Revision::MAX),
+                VersionPlace::default(),
+                VersionPlace::end_of(Revision::MAX),
                 usize::MAX,
                 usize::MAX,
             )
@@ -140,8 +144,8 @@ fn copy(replica: &Replica, results: &[Applied]) -> (Records, Vec<Row>) {
     )
 }
 
-fn restore(records: &Records, rows: &[Row]) -> Result<State, Unusable> {
-    let mut restore = Restore::new();
+fn restore(records: &Records, rows: &[Row]) -> Result<MvccState, UnusableState> {
+    let mut restore = StateRestorer::new();
     for (key, record) in records {
         restore.record(*key, record.clone().into())?;
     }
@@ -170,20 +174,20 @@ fn a_content_hash_in_steps_covers_the_state_at_its_start() {
     journal[..2]
         .iter()
         .for_each(|(position, body)| drop(replica.apply(*position, body)));
-    let mut hash = ContentHash::new(&replica.state.read());
-    let expected = ContentHash::of(&replica.state.read());
+    let mut hash = ContentHasher::new(&replica.state.read());
+    let expected = ContentHasher::of(&replica.state.read());
     assert_eq!(hash.step(replica.state.read().index(), 3), Ok(false));
     replica.apply(journal[2].0, &journal[2].1);
     while !hash.step(replica.state.read().index(), 3).unwrap() {}
     assert_eq!(hash.finish(), expected);
 
-    let mut late = ContentHash::new(&replica.state.read());
+    let mut late = ContentHasher::new(&replica.state.read());
     assert_eq!(late.step(replica.state.read().index(), 3), Ok(false));
     replica.apply(journal[3].0, &journal[3].1);
     replica.state.write().forget(11, 1);
     assert_eq!(
         late.step(replica.state.read().index(), 3),
-        Err(Refusal::Compacted)
+        Err(CommandRefusal::Compacted)
     );
 }
 
@@ -201,7 +205,7 @@ proptest! {
         let one = reference.state.read();
         let other = paced.state.read();
         prop_assert_eq!(one.hash(), other.hash());
-        prop_assert_eq!(ContentHash::of(&one), ContentHash::of(&other));
+        prop_assert_eq!(ContentHasher::of(&one), ContentHasher::of(&other));
         for revision in one.compact_revision().max(1)..=one.revision() {
             prop_assert_eq!(reference.kv_hash(revision), paced.kv_hash(revision), "at {}", revision);
         }
@@ -273,11 +277,11 @@ proptest! {
         };
         let mut seen: Vec<Row> =
             rows.iter().enumerate().filter(|row| is_seen(*row)).map(|(_, row)| row.clone()).collect();
-        let whole = ContentHash::of(&state);
-        prop_assert_eq!(restore(&records, &seen).map(|state| ContentHash::of(&state)), Ok(whole));
+        let whole = ContentHasher::of(&state);
+        prop_assert_eq!(restore(&records, &seen).map(|state| ContentHasher::of(&state)), Ok(whole));
         if !seen.is_empty() {
             seen.remove(victim % seen.len());
-            prop_assert_ne!(restore(&records, &seen).map(|state| ContentHash::of(&state)), Ok(whole));
+            prop_assert_ne!(restore(&records, &seen).map(|state| ContentHasher::of(&state)), Ok(whole));
         }
     }
 
@@ -370,12 +374,12 @@ fn a_tombstone_outlives_the_value_that_it_hides() {
             .state
             .read()
             .index()
-            .knows(b"gone", At { main: 4, sub: 0 })
+            .knows(b"gone", VersionPlace { main: 4, sub: 0 })
     );
     replica.store.forgot(5);
     replica
         .store
-        .compact(At::start_of(4), At::start_of(5))
+        .compact(VersionPlace::start_of(4), VersionPlace::start_of(5))
         .unwrap();
     memory.crash();
     let reopened = Replica::open(Store::memory(memory.clone()));
@@ -389,7 +393,7 @@ fn a_tombstone_outlives_the_value_that_it_hides() {
     reopened.store.forgot(5);
     reopened
         .store
-        .compact(At::start_of(4), At::start_of(5))
+        .compact(VersionPlace::start_of(4), VersionPlace::start_of(5))
         .unwrap();
     assert_eq!(memory.len(), 1);
 }

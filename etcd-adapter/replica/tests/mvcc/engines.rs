@@ -8,7 +8,7 @@ use etcd_memory::Claim;
 use etcd_replica::store::{Batch, Depth, Memory, RocksOptions, Store, StoreError};
 use etcd_replica::view::{ReadError, View};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};
-use etcd_state::mvcc::{Answer, At, Revision, Row};
+use etcd_state::mvcc::{CommandAnswer, Revision, Row, VersionPlace};
 use futures::executor::block_on;
 use local_cluster::PATIENCE;
 use proptest::collection::vec;
@@ -32,13 +32,13 @@ fn rocks(dir: &Path) -> Store {
 
 fn all_rows(store: &Store) -> Vec<Row> {
     let mut rows = Vec::new();
-    let mut from = At::default();
+    let mut from = VersionPlace::default();
     loop {
         let some = store
-            .scan(from, At::end_of(Revision::MAX), 3, 1 << 20)
+            .scan(from, VersionPlace::end_of(Revision::MAX), 3, 1 << 20)
             .unwrap();
         let Some(last) = some.last() else { return rows };
-        from = At {
+        from = VersionPlace {
             sub: last.at.sub + 1,
             ..last.at
         };
@@ -86,8 +86,8 @@ proptest! {
         plain.write();
         other.write();
         prop_assert_eq!(all_rows(&plain.store), all_rows(&other.store));
-        let places: Vec<At> = all_rows(&plain.store).iter().rev().map(|row| row.at).collect();
-        let sparse: Vec<At> = places.iter().step_by(20).copied().collect();
+        let places: Vec<VersionPlace> = all_rows(&plain.store).iter().rev().map(|row| row.at).collect();
+        let sparse: Vec<VersionPlace> = places.iter().step_by(20).copied().collect();
         for places in [places, sparse] {
             prop_assert_eq!(plain.store.rows(&places).unwrap(), other.store.rows(&places).unwrap());
         }
@@ -128,8 +128,8 @@ fn every_kind_of_lookup_reports_a_missing_row() {
             replica.apply(position, &body);
         }
         replica.write();
-        let at = |main| At { main, sub: 0 };
-        let missing = At { main: 150, sub: 1 };
+        let at = |main| VersionPlace { main, sub: 0 };
+        let missing = VersionPlace { main: 150, sub: 1 };
         for places in [
             vec![missing],
             vec![at(151), missing, at(149)],
@@ -202,7 +202,7 @@ fn previous_values_of_a_delete_come_in_key_order() {
             replies = replica.apply(position, &body).replies;
         }
         replica.write();
-        let Ok(Answer::DeleteRange { prev, .. }) = &replies[0].result else {
+        let Ok(CommandAnswer::DeleteRange { prev, .. }) = &replies[0].result else {
             panic!("{replies:?}")
         };
         let view = View::new(replica.state.clone(), replica.store.clone());
@@ -237,7 +237,7 @@ fn a_lost_row_fails_the_read_and_marks_the_view_broken() {
     let range = || block_on(view.range(&all, &mut Claim::unbounded()));
     assert_eq!(range().unwrap().kvs.len(), 3);
     assert_eq!(view.broken(), None);
-    memory.lose(At { main: 3, sub: 0 });
+    memory.lose(VersionPlace { main: 3, sub: 0 });
     let read = range();
     assert!(
         matches!(read, Err(ReadError::Store(StoreError::Missing(_)))),
@@ -351,7 +351,9 @@ fn rows_are_dropped_without_the_index_lock() {
         let locked = replica.state.write();
         let store = replica.store.clone();
         let (done, ended) = std::sync::mpsc::channel();
-        std::thread::spawn(move || done.send(store.compact(At::default(), At::start_of(200))));
+        std::thread::spawn(move || {
+            done.send(store.compact(VersionPlace::default(), VersionPlace::start_of(200)))
+        });
         ended
             .recv_timeout(PATIENCE)
             .expect("the compaction does not wait for the index lock")

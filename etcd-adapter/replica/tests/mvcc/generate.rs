@@ -204,9 +204,9 @@ pub fn caller() -> impl Strategy<Value = Caller> {
 
 pub fn auth_command() -> impl Strategy<Value = AuthCommand> {
     let access = prop_oneof![
-        Just(Access::Read),
-        Just(Access::Write),
-        Just(Access::ReadWrite)
+        Just(AccessType::Read),
+        Just(AccessType::Write),
+        Just(AccessType::ReadWrite)
     ];
     let permission = (access, key(), end()).prop_map(|(access, key, range_end)| Permission {
         access,

@@ -15,7 +15,10 @@ use etcd_state::command::{
     Command, Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, Range, SortOrder,
     SortTarget, Txn,
 };
-use etcd_state::mvcc::{Answer, Application, At, Found, Refusal, Step, ValueLost, Values, apply};
+use etcd_state::mvcc::{
+    ApplyStep, CommandAnswer, CommandRefusal, EntryInProgress, FoundKey, ValueLost, ValueReader,
+    VersionPlace, apply,
+};
 use futures::FutureExt;
 use futures::executor::block_on;
 use local_cluster::PATIENCE;
@@ -105,7 +108,7 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
         };
         assert!(futures::poll!(std::pin::pin!(view.range(&all, &mut claim))).is_pending());
         assert!(
-            answers.held() >= KEYS * size_of::<Found>(),
+            answers.held() >= KEYS * size_of::<FoundKey>(),
             "{}",
             answers.held()
         );
@@ -286,10 +289,10 @@ fn a_txn_over_too_many_keys_is_refused() {
         .collect::<Vec<_>>();
     replica.write();
     let replies = applied.pop().unwrap().replies;
-    assert_eq!(replies[0].result, Err(Refusal::TooManyKeys));
+    assert_eq!(replies[0].result, Err(CommandRefusal::TooManyKeys));
     assert_eq!(
         replies[1].result,
-        Ok(Answer::DeleteRange {
+        Ok(CommandAnswer::DeleteRange {
             deleted: 1000,
             prev: vec![]
         })
@@ -305,7 +308,7 @@ fn a_txn_over_too_many_keys_is_refused() {
     };
     assert!(matches!(
         read(&more),
-        Err(ReadError::Refused(Refusal::TooManyKeys))
+        Err(ReadError::Refused(CommandRefusal::TooManyKeys))
     ));
 }
 
@@ -343,13 +346,13 @@ fn a_late_answer_is_refused() {
         block_on(view.replaced(&replaced[..1], 3, claim)).unwrap()[0].value,
         "1"
     );
-    let before = At { main: 3, sub: 0 };
+    let before = VersionPlace { main: 3, sub: 0 };
     let range = || Range {
         key: "k".into(),
         ..Default::default()
     };
     assert_eq!(
-        block_on(view.range_in_txn(range(), At::end_of(2), claim))
+        block_on(view.range_in_txn(range(), VersionPlace::end_of(2), claim))
             .unwrap()
             .kvs[0]
             .value,
@@ -370,7 +373,7 @@ fn a_late_answer_is_refused() {
         "a write that replaced no version is still answered"
     );
     assert_eq!(
-        block_on(view.range_in_txn(range(), At::end_of(3), claim))
+        block_on(view.range_in_txn(range(), VersionPlace::end_of(3), claim))
             .unwrap()
             .kvs[0]
             .value,
@@ -397,7 +400,7 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
     }
     replica.write();
     let view = View::new(replica.state.clone(), replica.store.clone());
-    let places = [2, 3, 4].map(At::start_of);
+    let places = [2, 3, 4].map(VersionPlace::start_of);
     let rows = replica.store.rows(&places).unwrap();
     assert_eq!(view.previous(&rows[1]).unwrap().unwrap().value, "1");
     view.will_forget(3);
@@ -474,8 +477,8 @@ fn a_small_value_does_not_keep_its_entry_in_memory() {
 /// Records how many values each call requests.
 struct CountingValues<'a>(Staged<'a>, RefCell<Vec<usize>>);
 
-impl Values for CountingValues<'_> {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for CountingValues<'_> {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         self.1.borrow_mut().push(places.len());
         self.0.values(places)
     }
@@ -530,7 +533,7 @@ fn a_writing_txn_reads_compared_values_in_batches() {
             RefCell::default(),
         );
         let applied = apply(&mut replica.state.write(), *position, body, &counting).unwrap();
-        let Ok(Answer::Txn(answer)) = &applied.replies[0].result else {
+        let Ok(CommandAnswer::Txn(answer)) = &applied.replies[0].result else {
             panic!("{applied:?}")
         };
         assert_eq!(
@@ -542,7 +545,7 @@ fn a_writing_txn_reads_compared_values_in_batches() {
 }
 
 /// To decide a Txn is to compute its outcome without changing the state yet. A large Txn gets a
-/// separate step for this (`Step::Decide`), which needs only a read lock, because the exclusive
+/// separate step for this (`ApplyStep::Decide`), which needs only a read lock, because the exclusive
 /// index lock would block all reads.
 #[test]
 fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
@@ -566,7 +569,7 @@ fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
         success: (0..50).map(nested).collect(),
         ..Default::default()
     };
-    for (txn, expected) in [(few, Step::Finish), (many, Step::Decide)] {
+    for (txn, expected) in [(few, ApplyStep::Finish), (many, ApplyStep::Decide)] {
         let (mut replica, _memory) = Replica::memory();
         let journal = entries([vec![Command::Txn(txn)]]);
         let [(first, hello), (second, body)] = &journal[..] else {
@@ -577,7 +580,7 @@ fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
             store: &replica.store,
             batch: &replica.batch,
         };
-        let mut entry = Application::begin(*second, body);
+        let mut entry = EntryInProgress::begin(*second, body);
         assert_eq!(
             entry.advance(&mut replica.state.write(), &values, 1000),
             Ok(expected)

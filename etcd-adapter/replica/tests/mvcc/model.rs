@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use etcd_state::command::*;
-use etcd_state::mvcc::{KeyRange, Refusal};
+use etcd_state::mvcc::{CommandRefusal, KeyRange};
 use proto::Position;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl Model {
         &self.history[&self.revision]
     }
 
-    pub fn apply(&mut self, position: Position, command: &Command) -> Result<Seen, Refusal> {
+    pub fn apply(&mut self, position: Position, command: &Command) -> Result<Seen, CommandRefusal> {
         let mut work = Work {
             now: self.now().clone(),
             events: Vec::new(),
@@ -89,12 +89,12 @@ impl Model {
         position: Position,
         command: &Command,
         work: &mut Work,
-    ) -> Result<Seen, Refusal> {
+    ) -> Result<Seen, CommandRefusal> {
         match command {
             Command::Put(put) => {
                 self.check_lease(put.lease)?;
                 if (put.ignore_lease || put.ignore_value) && !work.now.contains_key(&put.key[..]) {
-                    return Err(Refusal::KeyNotFound);
+                    return Err(CommandRefusal::KeyNotFound);
                 }
                 self.put(put, work)
             }
@@ -106,17 +106,17 @@ impl Model {
             }
             Command::Compact { revision } => {
                 if *revision <= self.compact_revision {
-                    return Err(Refusal::Compacted);
+                    return Err(CommandRefusal::Compacted);
                 }
                 if *revision > self.revision {
-                    return Err(Refusal::FutureRevision);
+                    return Err(CommandRefusal::FutureRevision);
                 }
                 self.compact_revision = *revision;
                 Ok(Seen::Nothing)
             }
             Command::LeaseGrant { id, ttl } => {
                 if self.leases.contains_key(id) {
-                    return Err(Refusal::LeaseExists);
+                    return Err(CommandRefusal::LeaseExists);
                 }
                 if *id != 0 {
                     self.leases.insert(*id, (*ttl, position));
@@ -124,7 +124,9 @@ impl Model {
                 Ok(Seen::Lease(*id, *ttl))
             }
             Command::LeaseRevoke { id } => {
-                self.leases.remove(id).ok_or(Refusal::LeaseNotFound)?;
+                self.leases
+                    .remove(id)
+                    .ok_or(CommandRefusal::LeaseNotFound)?;
                 self.end_lease(*id, work);
                 Ok(Seen::Nothing)
             }
@@ -163,11 +165,11 @@ impl Model {
         }
     }
 
-    fn check_lease(&self, lease: i64) -> Result<(), Refusal> {
+    fn check_lease(&self, lease: i64) -> Result<(), CommandRefusal> {
         if lease == 0 || self.leases.contains_key(&lease) {
             Ok(())
         } else {
-            Err(Refusal::LeaseNotFound)
+            Err(CommandRefusal::LeaseNotFound)
         }
     }
 
@@ -186,10 +188,10 @@ impl Model {
         kv
     }
 
-    fn put(&self, put: &Put, work: &mut Work) -> Result<Seen, Refusal> {
+    fn put(&self, put: &Put, work: &mut Work) -> Result<Seen, CommandRefusal> {
         let old = work.now.get(&put.key[..]).cloned();
         if old.is_none() && (put.ignore_lease || put.ignore_value) {
-            return Err(Refusal::KeyNotFound);
+            return Err(CommandRefusal::KeyNotFound);
         }
         let modified = self.revision + 1;
         let kv = Kv {
@@ -330,23 +332,23 @@ impl Model {
         (holds, if holds { &txn.success } else { &txn.failure })
     }
 
-    fn check(&self, txn: &Txn, before: &Content) -> Result<(), Refusal> {
+    fn check(&self, txn: &Txn, before: &Content) -> Result<(), CommandRefusal> {
         for op in Model::branch(txn, before).1 {
             match op {
                 Op::Put(put) => {
                     self.check_lease(put.lease)?;
                     if (put.ignore_lease || put.ignore_value) && !before.contains_key(&put.key[..])
                     {
-                        return Err(Refusal::KeyNotFound);
+                        return Err(CommandRefusal::KeyNotFound);
                     }
                 }
                 Op::Range(range) if range.revision > self.revision => {
-                    return Err(Refusal::FutureRevision);
+                    return Err(CommandRefusal::FutureRevision);
                 }
                 Op::Range(range)
                     if range.revision != 0 && range.revision < self.compact_revision =>
                 {
-                    return Err(Refusal::Compacted);
+                    return Err(CommandRefusal::Compacted);
                 }
                 Op::Txn(txn) => self.check(txn, before)?,
                 _ => {}
@@ -355,7 +357,7 @@ impl Model {
         Ok(())
     }
 
-    fn txn(&self, txn: &Txn, before: &Content, work: &mut Work) -> Result<Seen, Refusal> {
+    fn txn(&self, txn: &Txn, before: &Content, work: &mut Work) -> Result<Seen, CommandRefusal> {
         let (holds, ops) = Model::branch(txn, before);
         let mut seen = Vec::new();
         for op in ops {

@@ -17,12 +17,12 @@ fn url(host: u64) -> String {
 /// The `Hello` of an adapter on this host. Node 0 stands for a plain adapter. Founder n is on host
 /// n.
 fn hello(
-    state: &mut State,
+    state: &mut MvccState,
     name: &str,
     node: u64,
     host: u64,
     founders: &[u64],
-) -> Result<u64, Refusal> {
+) -> Result<u64, CommandRefusal> {
     let id = Some(NodeId(node)).filter(|_| node != 0);
     let hello = Hello {
         name: name.into(),
@@ -43,19 +43,21 @@ fn hello(
     let answer = only(run(state, &EntryBody::hello(hello)));
     assert_eq!(
         answer,
-        foreseen.clone().map(|member| Answer::Hello { member })
+        foreseen
+            .clone()
+            .map(|member| CommandAnswer::Hello { member })
     );
     foreseen
 }
 
 /// Proposes a command through a plain adapter.
-fn propose(state: &mut State, command: Command) -> Result<Answer, Refusal> {
+fn propose(state: &mut MvccState, command: Command) -> Result<CommandAnswer, CommandRefusal> {
     let producer = state.applied();
     hello(state, "plain", 0, 99, &[]).unwrap();
     only(run(state, &entry(producer, 1, vec![command])))
 }
 
-fn add(state: &mut State, host: u64) -> Result<Answer, Refusal> {
+fn add(state: &mut MvccState, host: u64) -> Result<CommandAnswer, CommandRefusal> {
     propose(
         state,
         Command::MemberAdd {
@@ -66,7 +68,7 @@ fn add(state: &mut State, host: u64) -> Result<Answer, Refusal> {
     )
 }
 
-fn nodes(state: &State) -> BTreeSet<u64> {
+fn nodes(state: &MvccState) -> BTreeSet<u64> {
     state
         .members()
         .filter_map(|member| Some(member.node?.0))
@@ -75,7 +77,7 @@ fn nodes(state: &State) -> BTreeSet<u64> {
 
 #[test]
 fn the_first_hello_lists_all_founders_and_names_are_labels() {
-    let mut state = State::new(7);
+    let mut state = MvccState::new(7);
     let first = hello(&mut state, "a", 1, 1, &[1, 2, 3]).unwrap();
     assert_eq!(nodes(&state), [1, 2, 3].into());
     let second = hello(&mut state, "a", 2, 2, &[]).unwrap();
@@ -90,19 +92,19 @@ fn the_first_hello_lists_all_founders_and_names_are_labels() {
 
 #[test]
 fn a_node_needs_a_record_that_no_other_node_has() {
-    let mut state = State::new(7);
+    let mut state = MvccState::new(7);
     let first = hello(&mut state, "a", 1, 1, &[1]).unwrap();
     assert_eq!(
         hello(&mut state, "b", 2, 2, &[1]),
-        Err(Refusal::HelloNotAdded)
+        Err(CommandRefusal::HelloNotAdded)
     );
     for node in [0, 2] {
         assert_eq!(
             hello(&mut state, "a", node, 1, &[1]),
-            Err(Refusal::HelloLostData(first))
+            Err(CommandRefusal::HelloLostData(first))
         );
     }
-    let Ok(Answer::Members {
+    let Ok(CommandAnswer::Members {
         added: Some(added), ..
     }) = add(&mut state, 2)
     else {
@@ -114,11 +116,11 @@ fn a_node_needs_a_record_that_no_other_node_has() {
 
 #[test]
 fn a_removal_must_name_the_node_and_bars_it() {
-    let mut state = State::new(7);
+    let mut state = MvccState::new(7);
     let id = hello(&mut state, "a", 1, 1, &[1, 2]).unwrap();
     assert_eq!(
         propose(&mut state, Command::MemberRemove { id, node: None }),
-        Err(Refusal::MemberHasNode)
+        Err(CommandRefusal::MemberHasNode)
     );
     propose(
         &mut state,
@@ -131,7 +133,7 @@ fn a_removal_must_name_the_node_and_bars_it() {
     add(&mut state, 1).unwrap();
     assert_eq!(
         hello(&mut state, "a", 1, 1, &[1, 2]),
-        Err(Refusal::HelloRemoved)
+        Err(CommandRefusal::HelloRemoved)
     );
     assert!(
         hello(&mut state, "a", 3, 1, &[1, 2]).is_ok(),
@@ -144,7 +146,7 @@ fn a_removal_must_name_the_node_and_bars_it() {
 /// address.
 #[test]
 fn after_a_restore_only_the_founders_stay_and_keep_their_ids() {
-    let mut state = State::new(7);
+    let mut state = MvccState::new(7);
     let id = hello(&mut state, "a", 1, 1, &[1, 2, 3]).unwrap();
     run(&mut state, &EntryBody::restored(1, 10));
     let node = HelloNode {
@@ -165,7 +167,7 @@ fn after_a_restore_only_the_founders_stay_and_keep_their_ids() {
     };
     assert_eq!(
         only(run(&mut state, &EntryBody::hello(again))),
-        Ok(Answer::Hello { member: id })
+        Ok(CommandAnswer::Hello { member: id })
     );
     assert_eq!(
         state
@@ -183,7 +185,7 @@ proptest! {
     fn a_node_keeps_its_record_until_a_removal_names_it(
         steps in vec((0..4u8, 0..5u64, 1..5u64, vec(1..5u64, 0..3)), 0..30),
     ) {
-        let mut state = State::new(7);
+        let mut state = MvccState::new(7);
         let mut removed = BTreeSet::new();
         for (kind, node, host, founders) in steps {
             let before = nodes(&state);
@@ -205,7 +207,7 @@ proptest! {
         }
         let members = state.members().map(|member| MetaKey::Member(member.id));
         let producers = state.producers().keys().map(|id| MetaKey::Producer(*id));
-        let mut restore = Restore::new();
+        let mut restore = StateRestorer::new();
         for key in [MetaKey::Scalars, MetaKey::Past, MetaKey::Auth].into_iter().chain(members).chain(producers) {
             restore.record(key, state.record(key).unwrap().into()).unwrap();
         }

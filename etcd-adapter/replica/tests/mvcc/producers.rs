@@ -10,8 +10,8 @@ use proto::Position;
 
 struct NoValues;
 
-impl Values for NoValues {
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for NoValues {
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         Err(ValueLost {
             at: places[0],
             why: "nothing here compares values".to_owned(),
@@ -50,21 +50,21 @@ fn put(key: u8) -> Command {
     })
 }
 
-pub fn run(state: &mut State, body: &EntryBody) -> Applied {
+pub fn run(state: &mut MvccState, body: &EntryBody) -> ApplyResult {
     let position = state.applied();
     apply(state, position, body, &NoValues).unwrap()
 }
 
-pub fn only(applied: Applied) -> Result<Answer, Refusal> {
+pub fn only(applied: ApplyResult) -> Result<CommandAnswer, CommandRefusal> {
     assert_eq!(
         (applied.outcome, applied.replies.len()),
-        (Outcome::Taken, 1)
+        (EntryOutcome::Taken, 1)
     );
     applied.replies.into_iter().next().unwrap().result
 }
 
 /// Number of times that a command took effect.
-fn effects(state: &State, key: u8) -> i64 {
+fn effects(state: &MvccState, key: u8) -> i64 {
     state
         .index()
         .latest(&[b'k', key])
@@ -80,7 +80,7 @@ const HELLOS_MAX: u64 = 3;
 /// One adapter with some commands to propose, its streams to the journal, and the journal.
 #[derive(Clone)]
 struct World {
-    state: State,
+    state: MvccState,
     /// The journal, reduced to the entries that concern this adapter.
     journal: Vec<EntryBody>,
     /// The entries in flight on each stream, in order. Only the last stream is open. The adapter
@@ -93,7 +93,7 @@ struct World {
 /// What the adapter knows. It learns the outcome of its entries only by reading the journal.
 #[derive(Clone, Debug)]
 struct Adapter {
-    read: State,
+    read: MvccState,
     read_to: usize,
     /// The adapter's current producer, once it has seen its `Hello` applied.
     producer: Option<Position>,
@@ -108,7 +108,7 @@ struct Adapter {
 
 impl World {
     fn begin() -> World {
-        let read = State::new(1);
+        let read = MvccState::new(1);
         let adapter = Adapter {
             read: read.clone(),
             read_to: 0,
@@ -236,8 +236,8 @@ impl Adapter {
         hello("one", self.nonce, current.unwrap_or(Position::NONE))
     }
 
-    fn note(&mut self, body: &EntryBody, applied: &Applied) {
-        if applied.outcome != Outcome::Taken {
+    fn note(&mut self, body: &EntryBody, applied: &ApplyResult) {
+        if applied.outcome != EntryOutcome::Taken {
             return;
         }
         match &body.commands[0] {
@@ -318,32 +318,36 @@ fn no_interleaving_applies_a_command_twice_or_out_of_order() {
 
 #[test]
 fn only_the_next_entry_of_a_live_producer_is_taken() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let producer = Position(1);
-    let outcome =
-        |state: &mut State, seq| run(state, &entry(producer, seq, vec![put(seq as u8)])).outcome;
+    let outcome = |state: &mut MvccState, seq| {
+        run(state, &entry(producer, seq, vec![put(seq as u8)])).outcome
+    };
     assert_eq!(
         outcome(&mut state, 2),
-        Outcome::Skipped(Skipped::Early { expected: 1 })
+        EntryOutcome::Skipped(EntrySkipReason::Early { expected: 1 })
     );
-    assert_eq!(outcome(&mut state, 1), Outcome::Taken);
-    assert_eq!(outcome(&mut state, 1), Outcome::Skipped(Skipped::Repeated));
-    assert_eq!(outcome(&mut state, 2), Outcome::Taken);
+    assert_eq!(outcome(&mut state, 1), EntryOutcome::Taken);
+    assert_eq!(
+        outcome(&mut state, 1),
+        EntryOutcome::Skipped(EntrySkipReason::Repeated)
+    );
+    assert_eq!(outcome(&mut state, 2), EntryOutcome::Taken);
     assert_eq!(
         run(&mut state, &entry(Position(9), 1, vec![])).outcome,
-        Outcome::Skipped(Skipped::NotLive)
+        EntryOutcome::Skipped(EntrySkipReason::NotLive)
     );
     assert_eq!(
         run(&mut state, &entry(Position::NONE, 0, vec![put(1)])).outcome,
-        Outcome::Skipped(Skipped::Misplaced)
+        EntryOutcome::Skipped(EntrySkipReason::Misplaced)
     );
     assert_eq!((effects(&state, 1), effects(&state, 2)), (1, 1));
 }
 
 #[test]
 fn a_skipped_entry_changes_only_the_applied_position() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let before = state.hash();
     let skipped = run(&mut state, &entry(Position(1), 5, vec![put(1)]));
@@ -356,25 +360,25 @@ fn a_skipped_entry_changes_only_the_applied_position() {
 
 #[test]
 fn a_hello_is_a_compare_and_set_that_ends_its_predecessor() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     let first = only(run(&mut state, &hello("one", 1, Position::NONE))).unwrap();
     assert_eq!(
         only(run(&mut state, &hello("one", 2, Position::NONE))),
-        Err(Refusal::HelloOutdated)
+        Err(CommandRefusal::HelloOutdated)
     );
     assert_eq!(
         only(run(&mut state, &hello("one", 2, Position(9)))),
-        Err(Refusal::HelloOutdated)
+        Err(CommandRefusal::HelloOutdated)
     );
     let second = only(run(&mut state, &hello("one", 3, Position(1)))).unwrap();
     assert_eq!(first, second, "the member stays the same");
     assert_eq!(
         run(&mut state, &entry(Position(1), 1, vec![put(1)])).outcome,
-        Outcome::Skipped(Skipped::NotLive)
+        EntryOutcome::Skipped(EntrySkipReason::NotLive)
     );
     assert_eq!(
         run(&mut state, &entry(Position(4), 1, vec![put(1)])).outcome,
-        Outcome::Taken
+        EntryOutcome::Taken
     );
 }
 
@@ -382,7 +386,7 @@ fn a_hello_is_a_compare_and_set_that_ends_its_predecessor() {
 /// copy is recognized by its nonce.
 #[test]
 fn a_hello_with_a_used_nonce_is_refused() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
     let gone = Command::Gone {
@@ -391,18 +395,18 @@ fn a_hello_with_a_used_nonce_is_refused() {
     };
     assert_eq!(
         only(run(&mut state, &entry(Position(2), 1, vec![gone]))),
-        Ok(Answer::Gone { gone: true })
+        Ok(CommandAnswer::Gone { gone: true })
     );
     assert_eq!(
         only(run(&mut state, &hello("one", 1, Position::NONE))),
-        Err(Refusal::HelloOutdated)
+        Err(CommandRefusal::HelloOutdated)
     );
     assert!(only(run(&mut state, &hello("one", 3, Position::NONE))).is_ok());
 }
 
 #[test]
 fn gone_has_no_effect_if_the_producer_wrote_a_later_entry() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![]));
@@ -412,11 +416,11 @@ fn gone_has_no_effect_if_the_producer_wrote_a_later_entry() {
     };
     assert_eq!(
         only(run(&mut state, &entry(Position(2), 1, vec![gone(1)]))),
-        Ok(Answer::Gone { gone: false })
+        Ok(CommandAnswer::Gone { gone: false })
     );
     assert_eq!(
         only(run(&mut state, &entry(Position(2), 2, vec![gone(3)]))),
-        Ok(Answer::Gone { gone: true })
+        Ok(CommandAnswer::Gone { gone: true })
     );
     assert_eq!(
         state.producers().keys().copied().collect::<Vec<_>>(),
@@ -429,7 +433,7 @@ fn gone_has_no_effect_if_the_producer_wrote_a_later_entry() {
 /// entries is applied last.
 #[test]
 fn cl_1_a_producer_ends_itself_and_its_member_stays_in_the_list() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![put(1)]));
     let gone = Command::Gone {
@@ -451,7 +455,7 @@ fn cl_1_a_producer_ends_itself_and_its_member_stays_in_the_list() {
 
 #[test]
 fn at_most_a_hundred_past_members_are_remembered() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     for number in 0..250 {
         let producer = run(
             &mut state,
@@ -470,7 +474,7 @@ fn at_most_a_hundred_past_members_are_remembered() {
 
 #[test]
 fn only_a_stopped_adapter_is_forgotten_and_it_may_return() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let two = run(&mut state, &hello("two", 2, Position::NONE)).position;
     let id = state.member_named("two").unwrap().id;
@@ -488,30 +492,30 @@ fn only_a_stopped_adapter_is_forgotten_and_it_may_return() {
     assert!(state.common_level().is_some());
     assert_eq!(
         only(run(&mut state, &hello("two", 3, Position::NONE))),
-        Ok(Answer::Hello { member: id })
+        Ok(CommandAnswer::Hello { member: id })
     );
 }
 
 #[test]
 fn a_hello_beside_other_commands_is_refused() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     let mut both = hello("one", 1, Position::NONE);
     both.commands.push(put(1));
     assert_eq!(
         run(&mut state, &both).outcome,
-        Outcome::Skipped(Skipped::Misplaced)
+        EntryOutcome::Skipped(EntrySkipReason::Misplaced)
     );
     run(&mut state, &hello("one", 1, Position::NONE));
     let inner = hello("two", 2, Position::NONE).commands;
     assert_eq!(
         only(run(&mut state, &entry(Position(2), 1, inner))),
-        Err(Refusal::Misplaced)
+        Err(CommandRefusal::Misplaced)
     );
 }
 
 #[test]
 fn apply_reports_the_producers_that_an_entry_ended() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     let first = run(&mut state, &hello("a", 1, Position::NONE)).position;
     let written = run(&mut state, &entry(first, 1, vec![put(1)]));
     assert!(written.ended.is_empty());
@@ -560,7 +564,7 @@ fn status_report(ready: bool, level: u32) -> StatusReport {
 
 #[test]
 fn an_added_member_outlives_its_process() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let one = |seq, command| entry(Position(1), seq, vec![command]);
     let peer_urls = vec!["http://two:2380".to_owned()];
@@ -569,7 +573,7 @@ fn an_added_member_outlives_its_process() {
         learner: true,
         learners_max: 1,
     };
-    let Ok(Answer::Members {
+    let Ok(CommandAnswer::Members {
         added: Some(added),
         members,
     }) = only(run(&mut state, &one(1, add.clone())))
@@ -582,7 +586,7 @@ fn an_added_member_outlives_its_process() {
     );
     assert_eq!(
         only(run(&mut state, &one(2, add))),
-        Err(Refusal::PeerUrlsExist)
+        Err(CommandRefusal::PeerUrlsExist)
     );
     let third = Command::MemberAdd {
         peer_urls: vec!["http://3".to_owned()],
@@ -591,22 +595,22 @@ fn an_added_member_outlives_its_process() {
     };
     assert_eq!(
         only(run(&mut state, &one(3, third))),
-        Err(Refusal::TooManyLearners)
+        Err(CommandRefusal::TooManyLearners)
     );
 
     let promote = Command::MemberPromote { id: added.id };
     assert_eq!(
         only(run(&mut state, &one(4, promote.clone()))),
-        Err(Refusal::LearnerNotReady)
+        Err(CommandRefusal::LearnerNotReady)
     );
     let two = state.applied();
     assert_eq!(
         only(run(&mut state, &hello("two", 2, Position::NONE))),
-        Ok(Answer::Hello { member: added.id })
+        Ok(CommandAnswer::Hello { member: added.id })
     );
     assert_eq!(
         only(run(&mut state, &one(5, promote.clone()))),
-        Err(Refusal::LearnerNotReady)
+        Err(CommandRefusal::LearnerNotReady)
     );
     let mut ready = entry(two, 1, vec![]);
     ready.status_report = Some(status_report(true, 1));
@@ -614,7 +618,7 @@ fn an_added_member_outlives_its_process() {
     assert!(only(run(&mut state, &one(6, promote.clone()))).is_ok());
     assert_eq!(
         only(run(&mut state, &one(7, promote))),
-        Err(Refusal::NotLearner)
+        Err(CommandRefusal::NotLearner)
     );
 
     let last_entry = state.producer(two).unwrap().last_entry;
@@ -636,15 +640,16 @@ fn an_added_member_outlives_its_process() {
     );
     assert_eq!(
         only(run(&mut state, &hello("two", 3, Position::NONE))),
-        Ok(Answer::Hello { member: added.id })
+        Ok(CommandAnswer::Hello { member: added.id })
     );
 }
 
 #[test]
 fn a_removed_member_is_barred_until_it_is_added_anew() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
-    let Ok(Answer::Hello { member }) = only(run(&mut state, &hello("two", 2, Position::NONE)))
+    let Ok(CommandAnswer::Hello { member }) =
+        only(run(&mut state, &hello("two", 2, Position::NONE)))
     else {
         panic!()
     };
@@ -673,15 +678,15 @@ fn a_removed_member_is_barred_until_it_is_added_anew() {
                 }
             )
         )),
-        Err(Refusal::MemberNotFound)
+        Err(CommandRefusal::MemberNotFound)
     );
     assert_eq!(
         run(&mut state, &entry(Position(2), 1, vec![put(1)])).outcome,
-        Outcome::Skipped(Skipped::NotLive)
+        EntryOutcome::Skipped(EntrySkipReason::NotLive)
     );
     assert_eq!(
         only(run(&mut state, &hello("two", 3, Position::NONE))),
-        Err(Refusal::HelloRemoved)
+        Err(CommandRefusal::HelloRemoved)
     );
     let peer_urls = vec!["http://two:2380".to_owned()];
     run(
@@ -700,13 +705,13 @@ fn a_removed_member_is_barred_until_it_is_added_anew() {
 
 #[test]
 fn each_change_of_the_leading_producer_begins_a_term() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     assert_eq!((state.leader(), state.term()), (0, 0));
-    let member = |state: &mut State, name: &str, nonce| match only(run(
+    let member = |state: &mut MvccState, name: &str, nonce| match only(run(
         state,
         &hello(name, nonce, Position::NONE),
     )) {
-        Ok(Answer::Hello { member }) => member,
+        Ok(CommandAnswer::Hello { member }) => member,
         other => panic!("{other:?}"),
     };
     let one = member(&mut state, "one", 1);
@@ -718,7 +723,7 @@ fn each_change_of_the_leading_producer_begins_a_term() {
     let mv = |target, term| Command::MoveLeader { target, term };
     assert_eq!(
         only(run(&mut state, &entry(Position(1), 1, vec![mv(5, 1)]))),
-        Err(Refusal::BadTransferee)
+        Err(CommandRefusal::BadTransferee)
     );
     assert!(only(run(&mut state, &entry(Position(1), 2, vec![mv(two, 1)]))).is_ok());
     assert_eq!((state.leader(), state.term()), (two, 2));
@@ -726,7 +731,7 @@ fn each_change_of_the_leading_producer_begins_a_term() {
     // that term.
     assert_eq!(
         only(run(&mut state, &entry(Position(1), 3, vec![mv(one, 1)]))),
-        Err(Refusal::NotLeader)
+        Err(CommandRefusal::NotLeader)
     );
     let gone = Command::Gone {
         producer: Position(2),
@@ -748,7 +753,7 @@ fn each_change_of_the_leading_producer_begins_a_term() {
 #[test]
 fn a_note_has_no_effect_on_the_state() {
     let applied = |notes: Vec<Command>| {
-        let mut state = State::new(1);
+        let mut state = MvccState::new(1);
         run(&mut state, &hello("one", 1, Position::NONE));
         run(
             &mut state,
@@ -759,14 +764,14 @@ fn a_note_has_no_effect_on_the_state() {
         tag: 127,
         body: Bytes::from_static(b"of a later version"),
     }]);
-    assert_eq!(with.replies[1].result, Ok(Answer::Noted));
+    assert_eq!(with.replies[1].result, Ok(CommandAnswer::Noted));
     let without = applied(vec![]);
     assert_eq!((with.hash, with.revision), (without.hash, 3));
 }
 
 #[test]
 fn the_level_rises_when_every_member_has_announced_it() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
     let raise = |seq, level| {
@@ -776,11 +781,11 @@ fn the_level_rises_when_every_member_has_announced_it() {
     };
     assert_eq!(
         only(run(&mut state, &raise(1, 2))),
-        Ok(Answer::Level { level: 1 })
+        Ok(CommandAnswer::Level { level: 1 })
     );
     assert_eq!(
         only(run(&mut state, &raise(2, 2))),
-        Ok(Answer::Level { level: 1 }),
+        Ok(CommandAnswer::Level { level: 1 }),
         "`two` is still at level 1"
     );
     assert_eq!(state.common_level(), Some(1));
@@ -790,13 +795,13 @@ fn the_level_rises_when_every_member_has_announced_it() {
     assert_eq!(state.common_level(), Some(2));
     assert_eq!(
         only(run(&mut state, &raise(3, 2))),
-        Ok(Answer::Level { level: 2 })
+        Ok(CommandAnswer::Level { level: 2 })
     );
 }
 
 #[test]
 fn a_member_that_is_down_holds_the_level_until_it_is_removed() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
     let mut gone = entry(
@@ -810,12 +815,12 @@ fn a_member_that_is_down_holds_the_level_until_it_is_removed() {
     gone.status_report = Some(status_report(true, 2));
     assert_eq!(
         only(run(&mut state, &gone)),
-        Ok(Answer::Gone { gone: true })
+        Ok(CommandAnswer::Gone { gone: true })
     );
     let raise = |seq| entry(Position(1), seq, vec![Command::RaiseLevel { level: 2 }]);
     assert_eq!(
         only(run(&mut state, &raise(2))),
-        Ok(Answer::Level { level: 1 })
+        Ok(CommandAnswer::Level { level: 1 })
     );
     let id = state.member_named("two").unwrap().id;
     run(
@@ -828,7 +833,7 @@ fn a_member_that_is_down_holds_the_level_until_it_is_removed() {
     );
     assert_eq!(
         only(run(&mut state, &raise(4))),
-        Ok(Answer::Level { level: 2 })
+        Ok(CommandAnswer::Level { level: 2 })
     );
 }
 
@@ -837,7 +842,7 @@ fn a_member_that_is_down_holds_the_level_until_it_is_removed() {
 #[test]
 fn alarms_refuse_growth_or_every_write() {
     let raised = |kind| {
-        let mut state = State::new(1);
+        let mut state = MvccState::new(1);
         run(&mut state, &hello("one", 1, Position::NONE));
         let activate = Command::Alarm {
             action: AlarmAction::Activate,
@@ -893,16 +898,16 @@ fn alarms_refuse_growth_or_every_write() {
     };
     assert_eq!(
         results(AlarmKind::NoSpace, &growing),
-        vec![Some(Refusal::NoSpace); 4]
+        vec![Some(CommandRefusal::NoSpace); 4]
     );
     assert_eq!(results(AlarmKind::NoSpace, &others), vec![None; 4]);
     assert_eq!(
         results(AlarmKind::Corrupt, &growing),
-        vec![Some(Refusal::Corrupt); 4]
+        vec![Some(CommandRefusal::Corrupt); 4]
     );
     assert_eq!(
         results(AlarmKind::Corrupt, &others),
-        vec![Some(Refusal::Corrupt); 4]
+        vec![Some(CommandRefusal::Corrupt); 4]
     );
     // A keep-alive does not count as a write, so even the `Corrupt` alarm lets it through.
     assert_eq!(
@@ -913,7 +918,7 @@ fn alarms_refuse_growth_or_every_write() {
 
 #[test]
 fn clearing_an_alarm_needs_the_matching_member_id() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let alarm = |action, member| Command::Alarm {
         action,
@@ -927,16 +932,16 @@ fn clearing_an_alarm_needs_the_matching_member_id() {
     let mut answer = |seq, command| only(run(&mut state, &entry(Position(1), seq, vec![command])));
     assert_eq!(
         answer(1, alarm(AlarmAction::Activate, 5)),
-        Ok(Answer::Alarms(vec![raised]))
+        Ok(CommandAnswer::Alarms(vec![raised]))
     );
     assert_eq!(
         answer(2, alarm(AlarmAction::Deactivate, 6)),
-        Ok(Answer::Alarms(vec![]))
+        Ok(CommandAnswer::Alarms(vec![]))
     );
-    assert_eq!(answer(3, put(1)), Err(Refusal::NoSpace));
+    assert_eq!(answer(3, put(1)), Err(CommandRefusal::NoSpace));
     assert_eq!(
         answer(4, alarm(AlarmAction::Deactivate, 5)),
-        Ok(Answer::Alarms(vec![raised]))
+        Ok(CommandAnswer::Alarms(vec![raised]))
     );
     assert!(answer(5, put(1)).is_ok());
 }
@@ -944,15 +949,15 @@ fn clearing_an_alarm_needs_the_matching_member_id() {
 /// A store that panics. It stands for any bug in the code that decides a command's outcome.
 struct Bug;
 
-impl Values for Bug {
-    fn values(&self, _: &[At]) -> Result<Vec<Bytes>, ValueLost> {
+impl ValueReader for Bug {
+    fn values(&self, _: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         panic!("a bug")
     }
 }
 
 #[test]
 fn a_panic_fails_the_command_and_changes_no_state() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![put(1)]));
     // The put with `ignore_value` reads the old value from `Bug`, and so panics. The Txn's delete
@@ -980,7 +985,10 @@ fn a_panic_fails_the_command_and_changes_no_state() {
         .map(|reply| reply.result.clone())
         .collect();
     assert!(results[0].is_ok() && results[2].is_ok());
-    assert_eq!(results[1], Err(Refusal::Panicked("a bug".to_owned())));
+    assert_eq!(
+        results[1],
+        Err(CommandRefusal::Panicked("a bug".to_owned()))
+    );
     assert_eq!(
         (effects(&state, 1), effects(&state, 2), effects(&state, 3)),
         (1, 1, 1)
@@ -990,7 +998,7 @@ fn a_panic_fails_the_command_and_changes_no_state() {
 
 #[test]
 fn a_lost_value_fails_apply_instead_of_the_command() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![put(1)]));
     let keep = Command::Put(Put {
@@ -1006,12 +1014,12 @@ fn a_lost_value_fails_apply_instead_of_the_command() {
         &NoValues,
     )
     .unwrap_err();
-    assert_eq!(lost.at, At { main: 2, sub: 0 });
+    assert_eq!(lost.at, VersionPlace { main: 2, sub: 0 });
 }
 
 #[test]
 fn a_restore_raises_the_revision_and_ends_all_producers() {
-    let mut state = State::new(1);
+    let mut state = MvccState::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let producer = Position(1);
     let added = vec!["http://two:2380".to_owned()];
@@ -1046,7 +1054,7 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
     let at = state.applied();
     let applied = run(&mut state, &restored(1));
     assert_eq!(applied.ended, [producer]);
-    assert_eq!(only(applied), Ok(Answer::Restored { first: true }));
+    assert_eq!(only(applied), Ok(CommandAnswer::Restored { first: true }));
     assert_eq!(
         (state.revision(), state.compact_revision()),
         (before + 1_000_000_000, before + 1_000_000_000)
@@ -1069,12 +1077,15 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
     let hash = state.hash();
     assert_eq!(
         only(run(&mut state, &restored(1))),
-        Ok(Answer::Restored { first: false }),
+        Ok(CommandAnswer::Restored { first: false }),
         "a repeat is ignored"
     );
     assert_eq!(state.hash(), hash);
     let late = run(&mut state, &entry(producer, 2, vec![put(2)]));
-    assert_eq!(late.outcome, Outcome::Skipped(Skipped::NotLive));
+    assert_eq!(
+        late.outcome,
+        EntryOutcome::Skipped(EntrySkipReason::NotLive)
+    );
     let producer = state.applied();
     run(&mut state, &hello("one", 2, Position::NONE));
     let raised = entry(
@@ -1085,7 +1096,10 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
             raise: 1,
         }],
     );
-    assert_eq!(only(run(&mut state, &raised)), Err(Refusal::Misplaced));
+    assert_eq!(
+        only(run(&mut state, &raised)),
+        Err(CommandRefusal::Misplaced)
+    );
 }
 
 /// The holder of a lease from before a restore may still revoke its id, and must not end another
@@ -1094,7 +1108,7 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
 #[test]
 fn lease_ids_differ_between_restores_and_imports() {
     let granted = |cluster, generation, raise| {
-        let mut state = State::new(cluster);
+        let mut state = MvccState::new(cluster);
         run(&mut state, &EntryBody::restored(generation, raise));
         run(&mut state, &hello("one", 1, Position::NONE));
         only(run(

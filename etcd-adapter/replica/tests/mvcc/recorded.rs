@@ -20,7 +20,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use etcd_state::command::*;
-use etcd_state::mvcc::{Alarm, ContentHash};
+use etcd_state::mvcc::{Alarm, ContentHasher};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -41,7 +41,7 @@ fn state_line(replica: &Replica) -> String {
         "= {} {:032x} {:032x}",
         state.revision(),
         state.hash(),
-        ContentHash::of(&state)
+        ContentHasher::of(&state)
     )
 }
 

@@ -18,7 +18,7 @@ use crate::model::{Event, Kv, Seen};
 pub const CLUSTER: u64 = 77;
 
 pub struct Replica {
-    pub state: Arc<RwLock<State>>,
+    pub state: Arc<RwLock<MvccState>>,
     pub store: Store,
     pub batch: Batch,
 }
@@ -71,7 +71,7 @@ impl Replica {
         let state = store
             .load()
             .unwrap()
-            .map_or_else(|| State::new(CLUSTER), |(_, state)| state);
+            .map_or_else(|| MvccState::new(CLUSTER), |(_, state)| state);
         let state = Arc::new(RwLock::new(state));
         store.attach(state.clone());
         Replica {
@@ -81,7 +81,7 @@ impl Replica {
         }
     }
 
-    pub fn apply(&mut self, position: Position, body: &EntryBody) -> Applied {
+    pub fn apply(&mut self, position: Position, body: &EntryBody) -> ApplyResult {
         let values = Staged {
             store: &self.store,
             batch: &self.batch,
@@ -93,7 +93,12 @@ impl Replica {
 
     /// Like `apply`, in steps of `keys` keys. Checks between the steps that the data visible to
     /// readers does not change, and that a lease is visible either with all its keys or not at all.
-    pub fn apply_in_steps(&mut self, position: Position, body: &EntryBody, keys: usize) -> Applied {
+    pub fn apply_in_steps(
+        &mut self,
+        position: Position,
+        body: &EntryBody,
+        keys: usize,
+    ) -> ApplyResult {
         let published = self.state.read().revision();
         self.state.write().set_published(published);
         let before = self.live(published);
@@ -101,15 +106,15 @@ impl Replica {
             store: &self.store,
             batch: &self.batch,
         };
-        let mut entry = Application::begin(position, body);
+        let mut entry = EntryInProgress::begin(position, body);
         loop {
             let step = entry
                 .advance(&mut self.state.write(), &values, keys)
                 .unwrap();
             match step {
-                Step::Finish => break,
-                Step::Decide => entry.decide(&self.state.read(), &values).unwrap(),
-                Step::Advance => assert!(!self.state.read().is_whole()),
+                ApplyStep::Finish => break,
+                ApplyStep::Decide => entry.decide(&self.state.read(), &values).unwrap(),
+                ApplyStep::Advance => assert!(!self.state.read().is_whole()),
             }
             assert_eq!(
                 self.live(published),
@@ -125,10 +130,10 @@ impl Replica {
     }
 
     /// The places of the versions that are live at a revision.
-    pub fn live(&self, revision: Revision) -> Vec<At> {
+    pub fn live(&self, revision: Revision) -> Vec<VersionPlace> {
         let state = self.state.read();
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-        let bound = At::end_of(revision);
+        let bound = VersionPlace::end_of(revision);
         let mut places = Vec::new();
         state
             .index()
@@ -187,23 +192,23 @@ impl Replica {
         let rows = self
             .store
             .scan(
-                At::default(),
-                At::end_of(Revision::MAX),
+                VersionPlace::default(),
+                VersionPlace::end_of(Revision::MAX),
                 usize::MAX,
                 usize::MAX,
             )
             .unwrap();
-        HashKv::new(revision, state.compact_revision()).over(state.index(), &rows)
+        KvHasher::new(revision, state.compact_revision()).over(state.index(), &rows)
     }
 
     /// A plain read.
-    pub fn range(&self, request: &Range) -> Result<Seen, Refusal> {
+    pub fn range(&self, request: &Range) -> Result<Seen, CommandRefusal> {
         let revision = self.state.read().readable(request.revision)?;
-        Ok(self.read(request, At::end_of(revision)))
+        Ok(self.read(request, VersionPlace::end_of(revision)))
     }
 
     /// Answers a read-only Txn from the view, without the journal.
-    pub fn read_txn(&self, txn: &Txn) -> Result<Seen, Refusal> {
+    pub fn read_txn(&self, txn: &Txn) -> Result<Seen, CommandRefusal> {
         let view = View::new(self.state.clone(), self.store.clone());
         let TxnRead {
             revision,
@@ -235,7 +240,7 @@ impl Replica {
         Ok(Seen::Txn(succeeded, seen.collect()))
     }
 
-    fn read(&self, request: &Range, bound: At) -> Seen {
+    fn read(&self, request: &Range, bound: VersionPlace) -> Seen {
         let state = self.state.read();
         let mut scan = RangeScan::new(request.clone(), bound);
         while !scan.step(state.index(), 2) {}
@@ -268,21 +273,21 @@ impl Replica {
         }
     }
 
-    fn kv(&self, at: At) -> Kv {
+    fn kv(&self, at: VersionPlace) -> Kv {
         kv(&self.store.rows(&[at]).unwrap()[0])
     }
 
-    pub fn seen(&self, answer: &Answer) -> Seen {
+    pub fn seen(&self, answer: &CommandAnswer) -> Seen {
         match answer {
-            Answer::Put { prev } => Seen::Put(prev.map(|at| self.kv(at))),
-            Answer::DeleteRange { deleted, prev } => {
+            CommandAnswer::Put { prev } => Seen::Put(prev.map(|at| self.kv(at))),
+            CommandAnswer::DeleteRange { deleted, prev } => {
                 Seen::Delete(*deleted, prev.iter().map(|at| self.kv(*at)).collect())
             }
-            Answer::Txn(txn) => self.seen_txn(txn),
-            Answer::LeaseGrant { id, ttl } | Answer::KeepAlive { id, ttl } => {
+            CommandAnswer::Txn(txn) => self.seen_txn(txn),
+            CommandAnswer::LeaseGrant { id, ttl } | CommandAnswer::KeepAlive { id, ttl } => {
                 Seen::Lease(*id, *ttl)
             }
-            Answer::Expire { expired } => Seen::Flag(*expired),
+            CommandAnswer::Expire { expired } => Seen::Flag(*expired),
             _ => Seen::Nothing,
         }
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use etcd_replica::store::{Depth, RocksOptions, Store};
 use etcd_state::command::{Command, DeleteRange, Put};
-use etcd_state::mvcc::{At, ContentHash, Revision, Row};
+use etcd_state::mvcc::{ContentHasher, Revision, Row, VersionPlace};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proto::Position;
@@ -62,8 +62,8 @@ fn rows(replica: &Replica) -> Vec<Row> {
     replica
         .store
         .scan(
-            At::default(),
-            At::end_of(Revision::MAX),
+            VersionPlace::default(),
+            VersionPlace::end_of(Revision::MAX),
             usize::MAX,
             usize::MAX,
         )
@@ -79,7 +79,7 @@ fn fill(replica: &mut Replica, objects: usize) {
     apply(replica, (0..objects).map(old).map(put));
     replica
         .store
-        .compact(At::default(), At::end_of(Revision::MAX))
+        .compact(VersionPlace::default(), VersionPlace::end_of(Revision::MAX))
         .unwrap();
     assert_eq!(
         sweep(replica, Depth::Normal),
@@ -94,7 +94,7 @@ fn renewals() -> impl Iterator<Item = Command> {
 
 fn hashes(replica: &Replica) -> (u128, u128) {
     let state = replica.state.read();
-    (state.hash(), ContentHash::of(&state))
+    (state.hash(), ContentHasher::of(&state))
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_snapshot_stays_whole_while_sweeps_drop_its_rows() {
         read.extend(snapshot.rows(usize::MAX, usize::MAX).unwrap());
         assert_eq!(
             read.iter()
-                .map(ContentHash::of_row)
+                .map(ContentHasher::of_row)
                 .fold(0, u128::wrapping_add),
             content_hash
         );

@@ -6,8 +6,8 @@ use etcd_replica::apply::Applier;
 use etcd_replica::boot::{cluster_id, journal_key};
 use etcd_replica::env::BlockingMode;
 use etcd_replica::store::{Memory, Store};
-use etcd_state::checkpoint::{Encoder, Manifest};
-use etcd_state::mvcc::{ContentHash, MetaKey, State};
+use etcd_state::checkpoint::{CheckpointEncoder, CheckpointManifest};
+use etcd_state::mvcc::{ContentHasher, MetaKey, MvccState};
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, RegisteredCheckpoint};
 use proto::Position;
 
@@ -23,7 +23,7 @@ impl Checkpoints {
     pub async fn of(journal: &MemoryJournal) -> Checkpoints {
         let description = journal.describe().await.unwrap();
         let store = Store::memory(Memory::new().into());
-        let state = State::new(cluster_id(&description));
+        let state = MvccState::new(cluster_id(&description));
         let applier = Applier::new(
             state,
             store.clone(),
@@ -49,12 +49,12 @@ impl Checkpoints {
         self.applier.catch_up(&self.journal, tail).await.unwrap();
         self.store.flush().unwrap();
         let (origin, state) = self.store.load().unwrap().unwrap();
-        let content_hash = ContentHash::of(&state);
+        let content_hash = ContentHasher::of(&state);
         let revision = state.revision();
         let compact_revision = state.compact_revision();
         let state_hash = state.hash();
 
-        let mut encoder = Encoder::new().unwrap();
+        let mut encoder = CheckpointEncoder::new().unwrap();
         let mut pieces = Vec::new();
         let mut held = self.store.hold().unwrap();
         for (key, record) in held.records().unwrap() {
@@ -80,14 +80,14 @@ impl Checkpoints {
         }
         let position = origin.entry;
         let checksum = origin.checksum;
-        let manifest = Manifest {
+        let manifest = CheckpointManifest {
             position,
             checksum,
             revision,
             compact_revision,
             state_hash,
             content_hash,
-            ..Manifest::default()
+            ..CheckpointManifest::default()
         };
         pieces.extend(encoder.finish(manifest).unwrap());
         change(&mut pieces);

@@ -16,7 +16,7 @@ use super::{Shared, answer_of, calls, status, unexpected};
 use crate::auth::Credentials;
 use crate::nodes::{NotPromoted, NotRemoved};
 use etcd_state::command::Command;
-use etcd_state::mvcc::{Answer, Member as StateMember};
+use etcd_state::mvcc::{CommandAnswer, Member as StateMember};
 
 /// A learner can be promoted only if its last status report is younger than this. A learner sends a
 /// report every second.
@@ -233,7 +233,7 @@ impl ClusterService {
         match answer_of(self.0.propose(client, command, bytes).await?)? {
             (
                 _,
-                Answer::Members {
+                CommandAnswer::Members {
                     added,
                     members: known,
                 },

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use etcd_replica::boot::progress::Step;
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::{Refusal, State};
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::{CommandRefusal, MvccState};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -20,14 +20,14 @@ impl Shared {
     /// Checks a read against the store's markers and label.
     pub(super) fn check_place(
         &self,
-        check: impl FnOnce(&State) -> Result<(), Refusal>,
+        check: impl FnOnce(&MvccState) -> Result<(), CommandRefusal>,
     ) -> Result<(), Status> {
         let view = &self.replica.view;
         if !view.is_split() {
             return Ok(());
         }
         view.with_state(check).map_err(|refusal| match refusal {
-            Refusal::Moved(kind) => self.moved(kind),
+            CommandRefusal::Moved(kind) => self.moved(kind),
             other => status_of_refusal(other),
         })
     }
@@ -57,7 +57,7 @@ impl Shared {
 
     /// The error for a request for a moved kind. It names the port of the kind's adapter beside this
     /// one.
-    pub(super) fn moved(&self, kind: Kind) -> Status {
+    pub(super) fn moved(&self, kind: ObjectKind) -> Status {
         let now = Instant::now();
         let first = self.misdirected_since().unwrap_or(now);
         *self.misdirected.lock() = Some((first, now));
@@ -68,7 +68,7 @@ impl Shared {
         };
         match self.config.client_urls.iter().find_map(port_of) {
             Some(port) => status::moved_to(kind, port),
-            None => status_of_refusal(Refusal::Moved(kind)),
+            None => status_of_refusal(CommandRefusal::Moved(kind)),
         }
     }
 }

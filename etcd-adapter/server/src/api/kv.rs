@@ -24,7 +24,7 @@ use super::{
 };
 use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
-use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
+use etcd_state::mvcc::{CommandAnswer, OpAnswer, OpResult, Revision, TxnAnswer};
 
 /// Number of keys in the first piece of a streamed range. Later pieces grow until they fill a
 /// message.
@@ -179,7 +179,7 @@ impl Shared {
             self.propose(client, Command::Put(convert::put(request)), bytes)
                 .await?,
         )? {
-            (revision, Answer::Put { prev }) => {
+            (revision, CommandAnswer::Put { prev }) => {
                 let header = Some(self.header(revision));
                 let mut attempt = self.attempt_after_apply();
                 loop {
@@ -207,7 +207,7 @@ impl Shared {
         let bytes = request.encoded_len();
         let command = Command::DeleteRange(convert::delete_range(request));
         match answer_of(self.propose(client, command, bytes).await?)? {
-            (revision, Answer::DeleteRange { deleted, prev }) => {
+            (revision, CommandAnswer::DeleteRange { deleted, prev }) => {
                 let header = Some(self.header(revision));
                 let mut attempt = self.attempt_after_apply();
                 loop {
@@ -244,7 +244,7 @@ impl Shared {
         if !is_read_only(&txn) {
             let needed_on_conflict = watch_cache::key_needed_on_conflict(&txn);
             return match answer_of(self.propose(client, Command::Txn(txn), bytes).await?)? {
-                (revision, Answer::Txn(answer)) => {
+                (revision, CommandAnswer::Txn(answer)) => {
                     if !answer.succeeded
                         && self.config.prompt_progress
                         && let Some(key) = needed_on_conflict
@@ -341,7 +341,7 @@ impl Shared {
             self.propose_as(client, Command::Compact { revision })
                 .await?,
         )? {
-            (revision, Answer::Compact) => Ok(CompactionResponse {
+            (revision, CommandAnswer::Compact) => Ok(CompactionResponse {
                 header: Some(self.header(revision)),
             }),
             (_, other) => Err(unexpected(&other)),

@@ -17,7 +17,7 @@ use super::leadership::require_leader;
 use super::{BuiltResponse, Shared, answer_of, drain_of, status, status_of_refusal, unexpected};
 use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Caller, Command};
-use etcd_state::mvcc::{Answer, AuthRefusal, Key, State};
+use etcd_state::mvcc::{AuthRefusal, CommandAnswer, Key, MvccState};
 
 /// etcd's longest TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
@@ -70,7 +70,7 @@ impl Shared {
             self.propose(client, Command::LeaseGrant { id, ttl }, 0)
                 .await?,
         )? {
-            (revision, Answer::LeaseGrant { id, ttl }) => Ok(LeaseGrantResponse {
+            (revision, CommandAnswer::LeaseGrant { id, ttl }) => Ok(LeaseGrantResponse {
                 header: Some(self.header(revision)),
                 id,
                 ttl,
@@ -87,7 +87,7 @@ impl Shared {
     ) -> Result<LeaseRevokeResponse, Status> {
         self.check_known(client).await?;
         match answer_of(self.propose_as(client, Command::LeaseRevoke { id }).await?)? {
-            (revision, Answer::LeaseRevoke) => Ok(LeaseRevokeResponse {
+            (revision, CommandAnswer::LeaseRevoke) => Ok(LeaseRevokeResponse {
                 header: Some(self.header(revision)),
             }),
             (_, other) => Err(unexpected(&other)),
@@ -102,7 +102,7 @@ impl Shared {
         id: i64,
     ) -> Result<LeaseKeepAliveResponse, Status> {
         match answer_of(self.propose_as(client, Command::KeepAlive { id }).await?)? {
-            (revision, Answer::KeepAlive { id, ttl }) => Ok(LeaseKeepAliveResponse {
+            (revision, CommandAnswer::KeepAlive { id, ttl }) => Ok(LeaseKeepAliveResponse {
                 header: Some(self.header(revision)),
                 id,
                 ttl,
@@ -265,7 +265,7 @@ impl Shared {
         let mut caller = Caller::default();
         let mut next = Some(i64::MIN);
         while let Some(from) = next.take() {
-            let check = |state: &State, caller: &Caller| {
+            let check = |state: &MvccState, caller: &Caller| {
                 let mut leases = state.leases().range(from..);
                 let mut some = leases.by_ref().take(LEASES_AT_ONCE);
                 some.try_for_each(|(_, lease)| state.auth().check_lease_read(caller, &lease.keys))?;
@@ -281,7 +281,7 @@ impl Shared {
 
 /// Whether the list of all leases shows this lease to the caller. Only root sees a lease without
 /// keys, because such a lease may belong to any user, and only the secrecy of its id protects it.
-fn is_listed(state: &State, caller: &Caller, id: i64) -> bool {
+fn is_listed(state: &MvccState, caller: &Caller, id: i64) -> bool {
     let auth = state.auth();
     let is_own = |lease: &etcd_state::mvcc::Lease| {
         !lease.keys.is_empty() && auth.check_lease_read(caller, &lease.keys).is_ok()

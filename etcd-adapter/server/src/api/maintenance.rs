@@ -20,7 +20,7 @@ use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
 use crate::nodes::Nodes;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
-use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
+use etcd_state::mvcc::{Alarm, CommandAnswer, KvHash, KvHasher, MvccState, Revision, VersionPlace};
 
 /// Maximum number of rows, and of bytes, that are hashed before the task yields.
 const HASH_ROWS: usize = 1000;
@@ -90,7 +90,7 @@ impl MaintenanceService {
             let revision = if requested == 0 { current } else { requested };
             if revision < 0 {
                 // No row has a negative revision, so return the hash of no rows.
-                return Ok(HashKv::new(revision, compacted).finish());
+                return Ok(KvHasher::new(revision, compacted).finish());
             }
             if revision > current {
                 return Err(status::FUTURE_REVISION.into());
@@ -98,13 +98,13 @@ impl MaintenanceService {
             if revision < compacted {
                 return Err(status::COMPACTED.into());
             }
-            let mut hash = HashKv::new(revision, compacted);
-            let mut from = At::default();
+            let mut hash = KvHasher::new(revision, compacted);
+            let mut from = VersionPlace::default();
             loop {
                 let rows = view
                     .record_failure(
                         view.store()
-                            .scan(from, At::end_of(revision), HASH_ROWS, HASH_BYTES)
+                            .scan(from, VersionPlace::end_of(revision), HASH_ROWS, HASH_BYTES)
                             .map_err(ReadError::from),
                     )
                     .map_err(status_of_read)?;
@@ -112,7 +112,7 @@ impl MaintenanceService {
                     break;
                 };
                 view.with_state(|state| rows.iter().for_each(|row| hash.row(state.index(), row)));
-                from = At {
+                from = VersionPlace {
                     main: last.main,
                     sub: last.sub + 1,
                 };
@@ -238,7 +238,7 @@ impl Maintenance for MaintenanceService {
                         )
                         .await?,
                 )? {
-                    (_, Answer::Alarms(alarms)) => alarms,
+                    (_, CommandAnswer::Alarms(alarms)) => alarms,
                     (_, other) => return Err(unexpected(&other)),
                 }
             }
@@ -408,7 +408,7 @@ impl Maintenance for MaintenanceService {
             self.move_leader_of_members(nodes, target).await?;
             return Ok(Response::new(MoveLeaderResponse { header: None }));
         }
-        let term = self.0.replica.view.with_state(State::term);
+        let term = self.0.replica.view.with_state(MvccState::term);
         if !self.0.replica.leads() {
             return Err(status::NOT_LEADER.into());
         }
@@ -417,7 +417,9 @@ impl Maintenance for MaintenanceService {
                 .propose_as(&client, Command::MoveLeader { target, term })
                 .await?,
         )? {
-            (_, Answer::MoveLeader) => Ok(Response::new(MoveLeaderResponse { header: None })),
+            (_, CommandAnswer::MoveLeader) => {
+                Ok(Response::new(MoveLeaderResponse { header: None }))
+            }
             (_, other) => Err(unexpected(&other)),
         }
     }

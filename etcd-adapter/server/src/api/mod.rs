@@ -49,7 +49,7 @@ use etcd_replica::metrics::{Count, Kind, Metrics};
 use etcd_replica::partitions::Partition;
 use etcd_replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
-use etcd_state::mvcc::{Refusal, Reply, Revision};
+use etcd_state::mvcc::{CommandRefusal, CommandReply, Revision};
 use refusals::Refusals;
 use status::{answer_of, status_of_invalid, status_of_read, status_of_refusal, unexpected};
 
@@ -167,7 +167,7 @@ impl Shared {
         client: &Credentials,
         command: Command,
         bytes: usize,
-    ) -> Result<Reply, Status> {
+    ) -> Result<CommandReply, Status> {
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         if bytes > self.config.limits.request_bytes {
             return Err(status::REQUEST_TOO_LARGE.into());
@@ -194,7 +194,7 @@ impl Shared {
         );
         let user = caller.user.clone();
         let reply = self.submit_in(partition, command, Some(caller)).await?;
-        if let Err(Refusal::Moved(kind)) = &reply.result {
+        if let Err(CommandRefusal::Moved(kind)) = &reply.result {
             return Err(self.moved(*kind));
         }
         if is_write && reply.result.is_ok() {
@@ -212,13 +212,17 @@ impl Shared {
         &self,
         client: &Credentials,
         command: Command,
-    ) -> Result<Reply, Status> {
+    ) -> Result<CommandReply, Status> {
         let caller = self.may_propose(client, &command, false).await?;
         self.submit(command, Some(caller)).await
     }
 
     /// Proposes a command and translates a failure into etcd's error.
-    async fn submit(&self, command: Command, caller: Option<Caller>) -> Result<Reply, Status> {
+    async fn submit(
+        &self,
+        command: Command,
+        caller: Option<Caller>,
+    ) -> Result<CommandReply, Status> {
         let in_force = self.replica.partitions.in_force();
         let partition = in_force
             .as_deref()
@@ -247,7 +251,7 @@ impl Shared {
         partition: Option<&Partition>,
         command: Command,
         caller: Option<Caller>,
-    ) -> Result<Reply, Status> {
+    ) -> Result<CommandReply, Status> {
         let kind = Kind::of(&command);
         let key = slow_requests::key(&command);
         let began = Instant::now();

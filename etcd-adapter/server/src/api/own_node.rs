@@ -1,6 +1,6 @@
 //! What the services and pages show of a member's own node, and what they show without one.
 
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 
 use super::Shared;
 use crate::nodes::{MissingVote, Nodes, ShownLeader};
@@ -28,7 +28,7 @@ impl Shared {
     }
 
     /// The clients of an adapter without a node see the adapters' leader.
-    pub(crate) fn shown_leader(&self, state: &State) -> ShownLeader {
+    pub(crate) fn shown_leader(&self, state: &MvccState) -> ShownLeader {
         match self.nodes_of_member() {
             Some(nodes) => nodes.shown_leader(state),
             None => ShownLeader {

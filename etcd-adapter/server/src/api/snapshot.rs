@@ -27,7 +27,7 @@ use tonic::{Response, Status};
 
 use super::{Shared, status, status_of_read};
 use crate::config::STORAGE_VERSION;
-use etcd_state::mvcc::{MetaKey, Restore};
+use etcd_state::mvcc::{MetaKey, StateRestorer};
 
 /// Bytes of the file in one message, as in etcd.
 const BLOB_BYTES: u64 = 32 << 10;
@@ -217,7 +217,7 @@ struct File {
 
 impl File {
     fn begin(mut snapshot: Snapshot, term: u64, checksum: Checksum) -> Result<File, Closed> {
-        let mut restore = Restore::new();
+        let mut restore = StateRestorer::new();
         let records = snapshot.records()?;
         let origin = origin_among(&records);
         for (key, record) in records {

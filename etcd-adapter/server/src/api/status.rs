@@ -10,8 +10,8 @@ use tonic::{Code, Status};
 use etcd_http2::Untouched;
 use etcd_replica::view::ReadError;
 use etcd_state::command;
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::{Answer, AuthRefusal, Refusal, Reply, Revision};
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::{AuthRefusal, CommandAnswer, CommandRefusal, CommandReply, Revision};
 
 /// An error of etcd's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub fn invalid_table(why: &str) -> Status {
 }
 
 /// The error for a request for a moved kind, if the port of the kind's adapter is known.
-pub fn moved_to(kind: Kind, port: u16) -> Status {
+pub fn moved_to(kind: ObjectKind, port: u16) -> Status {
     Status::failed_precondition(format!(
         "etcdserver: {kind} have moved to port {port}: set --etcd-servers-overrides"
     ))
@@ -188,54 +188,57 @@ pub fn answer_too_large(bytes: usize, most: usize) -> Status {
     ))
 }
 
-pub(super) fn status_of_invalid(invalid: command::Invalid) -> Status {
-    use command::Invalid;
+pub(super) fn status_of_invalid(invalid: command::InvalidRequest) -> Status {
+    use command::InvalidRequest;
     match invalid {
-        Invalid::EmptyKey => KEY_NOT_PROVIDED,
-        Invalid::EmptyOp => KEY_NOT_FOUND,
-        Invalid::ValueProvided => VALUE_PROVIDED,
-        Invalid::LeaseProvided => LEASE_PROVIDED,
-        Invalid::TooManyOps => TOO_MANY_OPS,
-        Invalid::DuplicateKey => DUPLICATE_KEY,
-        Invalid::InvalidSortOption => INVALID_SORT_OPTION,
-        Invalid::BadMemberUrls => BAD_MEMBER_URLS,
+        InvalidRequest::EmptyKey => KEY_NOT_PROVIDED,
+        InvalidRequest::EmptyOp => KEY_NOT_FOUND,
+        InvalidRequest::ValueProvided => VALUE_PROVIDED,
+        InvalidRequest::LeaseProvided => LEASE_PROVIDED,
+        InvalidRequest::TooManyOps => TOO_MANY_OPS,
+        InvalidRequest::DuplicateKey => DUPLICATE_KEY,
+        InvalidRequest::InvalidSortOption => INVALID_SORT_OPTION,
+        InvalidRequest::BadMemberUrls => BAD_MEMBER_URLS,
     }
     .into()
 }
 
-pub(super) fn status_of_refusal(refusal: Refusal) -> Status {
+pub(super) fn status_of_refusal(refusal: CommandRefusal) -> Status {
     match refusal {
-        Refusal::KeyNotFound => KEY_NOT_FOUND,
-        Refusal::LeaseNotFound => LEASE_NOT_FOUND,
-        Refusal::LeaseExists => LEASE_EXISTS,
-        Refusal::Compacted => COMPACTED,
-        Refusal::FutureRevision => FUTURE_REVISION,
-        Refusal::TooManyKeys => TOO_MANY_KEYS,
-        Refusal::NoSpace => NO_SPACE,
-        Refusal::Corrupt => CORRUPT,
-        Refusal::MemberNotFound => MEMBER_NOT_FOUND,
-        Refusal::PeerUrlsExist => PEER_URL_EXISTS,
-        Refusal::NotLearner => MEMBER_NOT_LEARNER,
-        Refusal::LearnerNotReady => LEARNER_NOT_READY,
-        Refusal::TooManyLearners => TOO_MANY_LEARNERS,
-        Refusal::BadTransferee => BAD_LEADER_TRANSFEREE,
-        Refusal::NotLeader => NOT_LEADER,
-        Refusal::DowngradeInProgress => DOWNGRADE_IN_PROGRESS,
-        Refusal::Auth(refusal) => known_of_auth(refusal),
-        Refusal::MemberHasNode => UNHEALTHY,
-        Refusal::HelloOutdated
-        | Refusal::HelloRemoved
-        | Refusal::HelloLostData(_)
-        | Refusal::HelloNotAdded
-        | Refusal::Misplaced => {
+        CommandRefusal::KeyNotFound => KEY_NOT_FOUND,
+        CommandRefusal::LeaseNotFound => LEASE_NOT_FOUND,
+        CommandRefusal::LeaseExists => LEASE_EXISTS,
+        CommandRefusal::Compacted => COMPACTED,
+        CommandRefusal::FutureRevision => FUTURE_REVISION,
+        CommandRefusal::TooManyKeys => TOO_MANY_KEYS,
+        CommandRefusal::NoSpace => NO_SPACE,
+        CommandRefusal::Corrupt => CORRUPT,
+        CommandRefusal::MemberNotFound => MEMBER_NOT_FOUND,
+        CommandRefusal::PeerUrlsExist => PEER_URL_EXISTS,
+        CommandRefusal::NotLearner => MEMBER_NOT_LEARNER,
+        CommandRefusal::LearnerNotReady => LEARNER_NOT_READY,
+        CommandRefusal::TooManyLearners => TOO_MANY_LEARNERS,
+        CommandRefusal::BadTransferee => BAD_LEADER_TRANSFEREE,
+        CommandRefusal::NotLeader => NOT_LEADER,
+        CommandRefusal::DowngradeInProgress => DOWNGRADE_IN_PROGRESS,
+        CommandRefusal::Auth(refusal) => known_of_auth(refusal),
+        CommandRefusal::MemberHasNode => UNHEALTHY,
+        CommandRefusal::HelloOutdated
+        | CommandRefusal::HelloRemoved
+        | CommandRefusal::HelloLostData(_)
+        | CommandRefusal::HelloNotAdded
+        | CommandRefusal::Misplaced => {
             return internal(&refusal.to_string());
         }
         // etcd's client does not repeat a call that fails with this code, and an API server fails
         // its own request with the text.
-        Refusal::Moved(_) | Refusal::AuthOfPart | Refusal::OtherKind(_) | Refusal::KindKey(_) => {
+        CommandRefusal::Moved(_)
+        | CommandRefusal::AuthOfPart
+        | CommandRefusal::OtherKind(_)
+        | CommandRefusal::KindKey(_) => {
             return Status::failed_precondition(format!("etcdserver: {refusal}"));
         }
-        Refusal::Panicked(what) => return internal(&what),
+        CommandRefusal::Panicked(what) => return internal(&what),
     }
     .into()
 }
@@ -275,7 +278,7 @@ fn known_of_auth(refusal: AuthRefusal) -> Known {
 }
 
 /// Splits a reply into revision and answer, or translates its refusal into etcd's error.
-pub(super) fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
+pub(super) fn answer_of(reply: CommandReply) -> Result<(Revision, CommandAnswer), Status> {
     let revision = reply.revision;
     reply
         .result
@@ -285,7 +288,7 @@ pub(super) fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
 
 /// The error for an answer whose kind does not match the command. Apply never returns such an
 /// answer.
-pub(super) fn unexpected(answer: &Answer) -> Status {
+pub(super) fn unexpected(answer: &CommandAnswer) -> Status {
     internal(&format!(
         "the answer does not match the command: {answer:?}"
     ))

@@ -39,7 +39,7 @@ use super::{Shared, drain_of};
 use crate::auth::Credentials;
 use crate::drain::Drain;
 use etcd_state::command::Caller;
-use etcd_state::mvcc::{Revision, State};
+use etcd_state::mvcc::{MvccState, Revision};
 
 /// The gRPC path of the service's only method.
 pub const PATH: &str = "/etcdserverpb.Watch/Watch";
@@ -484,11 +484,11 @@ impl Stream {
         } else {
             &request.key[..]
         };
-        let check = |state: &State, caller: &Caller| {
+        let check = |state: &MvccState, caller: &Caller| {
             state.auth().check_read(caller, key, &request.range_end)
         };
         let caller = self.shared.permitted(&self.client, check).await?;
-        let place = |state: &State| state.check_place(key, &request.range_end);
+        let place = |state: &MvccState| state.check_place(key, &request.range_end);
         self.shared.check_place(place)?;
         Ok(caller)
     }

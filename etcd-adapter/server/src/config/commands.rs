@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 
 use super::{ConfigLoadError, Journal, build_journal, environment, flags, journal_flags, kind};
 
@@ -33,7 +33,7 @@ impl JournalFlags {
     }
 
     /// The value of `--kind`, for a command that may name no nodes.
-    pub fn kind(&self) -> Result<Option<Kind>, ConfigLoadError> {
+    pub fn kind(&self) -> Result<Option<ObjectKind>, ConfigLoadError> {
         let (mut given, _) = flags::collect(&self.matches, &environment());
         // The other flags count only for a command that needs a journal.
         given.problems.clear();

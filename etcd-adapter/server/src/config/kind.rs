@@ -3,7 +3,7 @@
 //! The adapter of a kind gets the settings of the main adapter on its machine. It derives its own
 //! journal, directories and ports from them, so that the operator writes each address only once.
 
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use proto::JournalName;
 
 use super::GivenValues;
@@ -19,27 +19,28 @@ const URLS: [&str; 7] = [
     "initial-cluster",
 ];
 
-pub fn parse(g: &mut GivenValues) -> Option<Kind> {
+pub fn parse(g: &mut GivenValues) -> Option<ObjectKind> {
     g.get("kind", |text| {
-        text.parse::<Kind>().map_err(|error| error.to_string())
+        text.parse::<ObjectKind>()
+            .map_err(|error| error.to_string())
     })
 }
 
 /// The name of a kind's journal, given the name of the main journal.
-pub fn journal_of(main: &JournalName, kind: Kind) -> Result<JournalName, String> {
+pub fn journal_of(main: &JournalName, kind: ObjectKind) -> Result<JournalName, String> {
     let name = format!("{main}-{kind}");
     name.parse::<JournalName>()
         .map_err(|error| format!("`{name}` cannot be the name of a journal: {error}"))
 }
 
 /// The directory or socket of a kind, given that of the main adapter.
-pub fn path_of(main: &str, kind: Kind) -> String {
+pub fn path_of(main: &str, kind: ObjectKind) -> String {
     format!("{}-{kind}", main.trim_end_matches('/'))
 }
 
 /// The address or URL of a kind's adapter, given that of the main adapter. `None` if it has no
 /// port, or if the port would be too high.
-pub fn address_of(main: &str, kind: Kind) -> Option<String> {
+pub fn address_of(main: &str, kind: ObjectKind) -> Option<String> {
     if main.contains("unix://") || main.contains("unixs://") {
         return Some(path_of(main, kind));
     }
@@ -53,7 +54,7 @@ pub fn address_of(main: &str, kind: Kind) -> Option<String> {
 }
 
 /// Replaces the main adapter's addresses by those of the kind.
-pub(super) fn move_ports(g: &mut GivenValues, kind: Kind) {
+pub(super) fn move_ports(g: &mut GivenValues, kind: ObjectKind) {
     let advice = || {
         format!(
             "write a URL to whose port {} can be added",
@@ -110,7 +111,7 @@ mod tests {
             ("http://a", None),
             ("http://a:65400", None),
         ] {
-            assert_eq!(address_of(main, Kind::Leases).as_deref(), expected);
+            assert_eq!(address_of(main, ObjectKind::Leases).as_deref(), expected);
         }
     }
 

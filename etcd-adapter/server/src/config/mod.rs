@@ -28,7 +28,7 @@ use etcd_replica::config::{
     QUOTA_DEFAULT, ReplicaConfig, SILENT_MAX,
 };
 use etcd_replica::process::store_space::{self, FileSystem};
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
@@ -141,7 +141,7 @@ pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
 
 impl Config {
     /// The kind whose journal this adapter serves. `None` for the main adapter.
-    pub fn kind(&self) -> Option<Kind> {
+    pub fn kind(&self) -> Option<ObjectKind> {
         self.source.kind()
     }
 
@@ -441,7 +441,7 @@ fn build_limits(g: &mut GivenValues) -> Limits {
     limits
 }
 
-fn build_source(g: &mut GivenValues, kind: Option<Kind>) -> Source {
+fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> Source {
     let ephemeral = g.get("ephemeral", values::boolean).unwrap_or(false);
     let no_fsync = g.get("unsafe-no-fsync", values::boolean).unwrap_or(false);
     if ephemeral {
@@ -473,7 +473,7 @@ fn build_source(g: &mut GivenValues, kind: Option<Kind>) -> Source {
 }
 
 /// `otherwise` completes the advice that is given if no node is named.
-fn build_journal(g: &mut GivenValues, kind: Option<Kind>, otherwise: &str) -> Journal {
+fn build_journal(g: &mut GivenValues, kind: Option<ObjectKind>, otherwise: &str) -> Journal {
     let endpoints = g.list("journal-endpoints", values::address);
     if endpoints.is_empty() {
         g.problems.push(format!(

@@ -27,7 +27,7 @@ use super::usage::Usage;
 use crate::api::Shared;
 use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Command};
-use etcd_state::mvcc::{Member, State};
+use etcd_state::mvcc::{Member, MvccState};
 
 /// How long before a certificate expires the operator is warned.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
@@ -418,7 +418,7 @@ impl HealthSource for Health {
 }
 
 /// The level in force if it is at least `level`. Otherwise names the members that hold it back.
-fn level_reached(state: &State, level: u32) -> Result<u32, String> {
+fn level_reached(state: &MvccState, level: u32) -> Result<u32, String> {
     if state.level() >= level {
         return Ok(state.level());
     }

@@ -3,7 +3,7 @@
 //! Each journal is judged by itself, and the worst verdict counts. So the healthy adapters of one
 //! journal cannot hide an outage of another.
 
-use etcd_state::kind::Kind;
+use etcd_state::kind::ObjectKind;
 use journal_view::{ClusterView, JournalState, StatusVerdict, WriteAvailability};
 use proto::Trouble;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ pub struct KindSystem {
 }
 
 impl KindSystem {
-    pub fn new(kind: Kind, system: System) -> KindSystem {
+    pub fn new(kind: ObjectKind, system: System) -> KindSystem {
         KindSystem {
             name: kind.to_string(),
             system,
@@ -101,10 +101,10 @@ pub(super) fn account_for_kinds(
     view: &mut ClusterView,
     main: &str,
     report: Option<&Report>,
-) -> (Vec<Kind>, Option<StatusVerdict>) {
+) -> (Vec<ObjectKind>, Option<StatusVerdict>) {
     let mut split_off = Vec::new();
     let mut finding = None;
-    for kind in Kind::ALL {
+    for kind in ObjectKind::ALL {
         let name = format!("{main}-{kind}");
         let is_open = view.journals.iter().any(|it| {
             let is_of_split = it.generation > 0 && it.policy == "checkpointed";
@@ -151,7 +151,7 @@ mod tests {
     }
 
     fn pods(system: System) -> Vec<KindSystem> {
-        vec![KindSystem::new(Kind::Pods, system)]
+        vec![KindSystem::new(ObjectKind::Pods, system)]
     }
 
     #[test]

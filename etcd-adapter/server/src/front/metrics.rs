@@ -19,7 +19,7 @@ use crate::api::{NOT_PROMOTED, Shared};
 use crate::config::VERSION;
 use crate::nodes::Nodes;
 use etcd_state::command::{AlarmKind, LEVEL};
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 
 /// etcd's feature gates and their stages. All are reported as off, because none can be chosen here.
 const FEATURES: [(&str, &str); 9] = [
@@ -166,7 +166,7 @@ fn shows_a_leader(shared: &Shared) -> bool {
 fn server(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
     let m = &*shared.metrics;
     let own_alarm = shared.replica.own_alarm();
-    let alarms_of = |state: &State| state.alarms().chain(own_alarm).collect::<Vec<_>>();
+    let alarms_of = |state: &MvccState| state.alarms().chain(own_alarm).collect::<Vec<_>>();
     let (leader, alarms) = shared
         .replica
         .view
@@ -449,7 +449,7 @@ fn of_adapter(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatu
     let (_, waiting) = shared.replica.proposer.depth();
     page.one(
         adapter_feature_level,
-        shared.replica.view.with_state(State::level),
+        shared.replica.view.with_state(MvccState::level),
     );
     page.one(adapter_commands_waiting, waiting);
     memory(page, &shared.memory);

@@ -12,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use etcd_replica::Replica;
 use etcd_replica::summary::{address_of, moved_names};
 use etcd_state::command::AlarmKind;
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::{Member, State};
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::{Member, MvccState};
 use journal_view::format::age;
 use journal_view::live::PollResult;
 use journal_view::{ClusterView, JournalView, NodeAnswers, NodeView, StatusVerdict};
@@ -107,7 +107,7 @@ pub struct System {
     pub kinds: Vec<KindSystem>,
     /// The kinds that have an open journal, or that the store lacks.
     #[serde(skip)]
-    pub split_off: Vec<Kind>,
+    pub split_off: Vec<ObjectKind>,
     /// How many of the first problems are those of the nodes.
     #[serde(skip)]
     pub(super) node_problems: usize,
@@ -181,7 +181,7 @@ impl Report {
 }
 
 fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
-    let with_report = |state: &State, member: &Member| {
+    let with_report = |state: &MvccState, member: &Member| {
         let report = member
             .producer
             .and_then(|id| state.producer(id)?.status_report);

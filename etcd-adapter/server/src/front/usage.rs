@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_memory::Claim;
 use etcd_state::command::Range;
-use etcd_state::mvcc::{self, KeyUsage, Live, UsageScan};
-use etcd_state::object::Value;
+use etcd_state::mvcc::{self, KeyUsage, LiveTotals, UsageScan};
+use etcd_state::object::ValueContent;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
@@ -92,18 +92,18 @@ pub struct Client {
     pub sampled_writes: u64,
 }
 
-impl From<mvcc::Usage> for Totals {
+impl From<mvcc::KeyTotals> for Totals {
     fn from(
-        mvcc::Usage {
+        mvcc::KeyTotals {
             live:
-                Live {
+                LiveTotals {
                     keys,
                     bytes,
                     versions,
                     logical_bytes,
                 },
             changes,
-        }: mvcc::Usage,
+        }: mvcc::KeyTotals,
     ) -> Totals {
         Totals {
             bytes: logical_bytes,
@@ -159,7 +159,7 @@ impl Usage {
                     totals: found.usage.into(),
                 });
             }
-            let part = |(part, usage): (&Vec<u8>, &mvcc::Usage)| Part {
+            let part = |(part, usage): (&Vec<u8>, &mvcc::KeyTotals)| Part {
                 prefix: printable(part),
                 kind: if report.is_by_kind {
                     kind(&printable(&part[prefix.len()..]))
@@ -215,7 +215,7 @@ async fn manager(shared: &Shared, found: &KeyUsage) -> Option<String> {
         // On another thread, because parsing a megabyte of JSON would delay the other connections
         // of this one.
         let read = move || {
-            Value::read(&version.value)
+            ValueContent::read(&version.value)
                 .newest_manager()
                 .map(|name| printable(name.as_bytes()))
         };

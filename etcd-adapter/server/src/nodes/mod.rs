@@ -39,7 +39,7 @@ use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use etcd_replica::view::View;
 use etcd_state::command::{Command, Hello, HelloNode};
-use etcd_state::mvcc::{Member, Refusal, State};
+use etcd_state::mvcc::{CommandRefusal, Member, MvccState};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use journal_client::{Cluster, Error, Journal, MembershipChange, ReadJournal, RemoteJournal};
@@ -171,7 +171,7 @@ impl Nodes {
                     match view.with_state(|state| state.member_for(&hello_of(config, &node))) {
                         // A restore has dropped the record. Like a plain adapter, this one lists
                         // itself again.
-                        Err(Refusal::HelloNotAdded) if own.is_retiring => {
+                        Err(CommandRefusal::HelloNotAdded) if own.is_retiring => {
                             node.founders.push((own.id, url.clone()))
                         }
                         Err(refusal) => return Err(End::of_hello(refusal)),
@@ -463,7 +463,7 @@ async fn finish_promotions(members: &[Member], roster: &Roster, replica: &Replic
     let half_promoted = members.iter().filter(|it| roster.is_half_promoted(it));
     for &Member { id, .. } in half_promoted {
         sleep(FINISH_AFTER).await;
-        let is_learner = |state: &State| state.member(id).is_some_and(|member| member.learner);
+        let is_learner = |state: &MvccState| state.member(id).is_some_and(|member| member.learner);
         if replica.view.with_state(is_learner) {
             tracing::info!(member = %format_args!("{id:x}"), "promoting a member whose node votes");
             replica.proposer.submit(Command::MemberPromote { id });

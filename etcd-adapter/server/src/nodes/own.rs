@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use etcd_state::mvcc::{Member, State};
+use etcd_state::mvcc::{Member, MvccState};
 use journal_client::{Error, NodeStatus};
 use journal_service::metrics::{Histogram, SYNC_BOUNDS};
 use proto::journal::DiskStatus;
@@ -49,7 +49,7 @@ pub struct ShownLeader {
 impl Nodes {
     /// If the leading node belongs to no member, clients see the adapters' leader, because tools
     /// expect a member.
-    pub fn shown_leader(&self, state: &State) -> ShownLeader {
+    pub fn shown_leader(&self, state: &MvccState) -> ShownLeader {
         let member_of = |node| {
             let member = state.members().find(|member| member.node == Some(node));
             member.map_or(state.leader(), |member| member.id)

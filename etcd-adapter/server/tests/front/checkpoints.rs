@@ -12,9 +12,11 @@ use std::time::Duration;
 use etcd_replica::env::{DataDirectory, InMemory};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
-use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
+use etcd_state::checkpoint::{
+    CheckpointDecoder, CheckpointItem, CheckpointManifest, UnreadableCheckpoint,
+};
 use etcd_state::command::{Command, DeleteRange, Put};
-use etcd_state::mvcc::{At, ContentHash, HashKv, Restore, Row, State};
+use etcd_state::mvcc::{ContentHasher, KvHasher, MvccState, Row, StateRestorer, VersionPlace};
 use futures::StreamExt;
 use journal_client::{
     Checkpoint, Journal, MemoryJournal, PlannedOutcome, ReadJournal, RefusalReason,
@@ -75,23 +77,26 @@ async fn registered(journal: &MemoryJournal) -> Vec<RegisteredCheckpoint> {
 }
 
 /// The state that a checkpoint holds, its rows, and its manifest.
-async fn restore(journal: &MemoryJournal, checkpoint: &Checkpoint) -> (State, Vec<Row>, Manifest) {
+async fn restore(
+    journal: &MemoryJournal,
+    checkpoint: &Checkpoint,
+) -> (MvccState, Vec<Row>, CheckpointManifest) {
     let pieces = journal.checkpoint(checkpoint.id);
     let mut tail = pieces.tail(Position(1)).await.unwrap();
-    let mut decoder = Decoder::new().unwrap();
-    let mut restore = Restore::new();
+    let mut decoder = CheckpointDecoder::new().unwrap();
+    let mut restore = StateRestorer::new();
     let mut rows = Vec::new();
     loop {
         for piece in tail.next().await.unwrap().unwrap().entries {
             let manifest = decoder.piece(&piece.payload, &mut |item| {
                 match item {
-                    Item::Record(key, record) => restore.record(key, record).unwrap(),
-                    Item::Row(row) => {
+                    CheckpointItem::Record(key, record) => restore.record(key, record).unwrap(),
+                    CheckpointItem::Row(row) => {
                         restore.row(&row).unwrap();
                         rows.push(row);
                     }
                 }
-                Ok::<_, Unreadable>(())
+                Ok::<_, UnreadableCheckpoint>(())
             });
             if let Some(manifest) = manifest.unwrap() {
                 assert_eq!(piece.position.next(), checkpoint.registered.unwrap().end);
@@ -202,12 +207,12 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
             (state.hash(), state.applied()),
             (manifest.state_hash, registered.position.next())
         );
-        assert_eq!(ContentHash::of(&state), registered.hash.0);
+        assert_eq!(ContentHasher::of(&state), registered.hash.0);
         if registered.position < compacted {
             continue;
         }
         assert!(state.auth().users().contains_key("alice"));
-        let hash = HashKv::new(manifest.revision, revision).over(state.index(), &rows);
+        let hash = KvHasher::new(manifest.revision, revision).over(state.index(), &rows);
         for (_, channel) in &adapters {
             let request = HashKvRequest {
                 revision: manifest.revision,
@@ -298,7 +303,7 @@ async fn a_disputed_checkpoint_is_not_registered() {
     one.put("k", 2).await;
     let kept = one.kept.clone();
     one.adapter.shutdown().await;
-    kept.memory().lose(At::start_of(2));
+    kept.memory().lose(VersionPlace::start_of(2));
     let mut one = simulated(&journal, "one", kept.clone()).await;
     let two = simulated(&journal, "two", Arc::default()).await;
     two.put("k", 30_000).await;
@@ -348,7 +353,7 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     let next = checkpoints(&journal).await.remove(0);
     assert_ne!(next.id, corrupted);
     assert_eq!(
-        ContentHash::of(&restore(&journal, &next).await.0),
+        ContentHasher::of(&restore(&journal, &next).await.0),
         next.registered.unwrap().hash.0
     );
 }

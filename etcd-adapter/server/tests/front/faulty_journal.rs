@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use etcd_state::checkpoint::Manifest;
+use etcd_state::checkpoint::CheckpointManifest;
 use etcd_state::command::{Command, decode, encode};
 use futures::StreamExt;
 use journal_client::{
@@ -324,7 +324,7 @@ impl Appender for Pieces {
         let mut tickets = Vec::new();
         for mut entry in entries {
             let is_manifest =
-                Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
+                CheckpointManifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
             self.faulty
                 .reach_step(if is_manifest {
                     Step::Manifest

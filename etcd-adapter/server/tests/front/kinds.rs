@@ -9,8 +9,8 @@ use etcd_replica::env::Env;
 use etcd_replica::partitions::{COMPACTOR_KEY, TABLE_KEY};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
-use etcd_state::kind::Kind;
-use etcd_state::mvcc::{Auth, Imported};
+use etcd_state::kind::ObjectKind;
+use etcd_state::mvcc::{AuthState, ImportedState};
 use journal_client::MemoryJournal;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::request_op::Request;
@@ -78,17 +78,17 @@ fn txn(compared: &str, success: Vec<Request>) -> TxnRequest {
 
 /// The main journal and that of the pods, after the split of an empty store.
 async fn split() -> [MemoryJournal; 2] {
-    let imported = Imported {
+    let imported = ImportedState {
         revision: 1,
         compact_revision: 1,
         leases: Vec::new(),
         alarms: Vec::new(),
-        auth: Auth::default(),
+        auth: AuthState::default(),
     };
     let store = Store::memory(Arc::default());
     let empty = Content::of_rows(imported, || Ok(Vec::new()), store, &mut |_, _| ()).await;
-    let (main, mut kinds) = empty.unwrap().split(&[Kind::Pods].into()).unwrap();
-    let pods = kinds.remove(&Kind::Pods).unwrap();
+    let (main, mut kinds) = empty.unwrap().split(&[ObjectKind::Pods].into()).unwrap();
+    let pods = kinds.remove(&ObjectKind::Pods).unwrap();
     let journals = [empty_journal().await, empty_journal().await];
     for (mut content, journal) in [main, pods].into_iter().zip(&journals) {
         content.write(journal, &mut |_, _| ()).await.unwrap();
@@ -148,10 +148,10 @@ async fn a_marker_refuses_every_way_to_read_or_write_its_kind() {
 
 #[tokio::test]
 async fn no_client_can_change_a_marker_or_label() {
-    let keys = [Kind::Pods.marker_key(), Kind::Pods.label_key()];
+    let keys = [ObjectKind::Pods.marker_key(), ObjectKind::Pods.label_key()];
     for (key, journal) in keys.into_iter().zip(split().await) {
         let mut world = serve(journal).await;
-        let other = Kind::Leases.marker_key();
+        let other = ObjectKind::Leases.marker_key();
         assert!(refusal(world.kv.put(put(other)).await).contains(other));
         for range in [get(key), list("/etcd-adapter/"), list("/")] {
             assert!(refusal(world.kv.delete_range(delete(range)).await).contains(key));

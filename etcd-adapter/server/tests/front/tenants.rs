@@ -11,7 +11,7 @@ use etcd_replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions}
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
-use etcd_state::mvcc::{At, Row};
+use etcd_state::mvcc::{Row, VersionPlace};
 use journal_client::MemoryJournal;
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
@@ -518,7 +518,7 @@ async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
         Pool::new(usize::MAX),
     );
     let row = Row {
-        at: At::start_of(2),
+        at: VersionPlace::start_of(2),
         key: b"b"[..].into(),
         value: Bytes::new(),
         create: 2,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use etcd_state::command::LEVEL;
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 use journal_client::{MemoryJournal, ReadJournal};
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
@@ -156,7 +156,7 @@ async fn start_at_level(
     adapter
 }
 
-async fn until(adapter: &Adapter, holds: impl Fn(&State) -> bool) {
+async fn until(adapter: &Adapter, holds: impl Fn(&MvccState) -> bool) {
     eventually("the state is reached", async || {
         adapter.shared.replica.view.with_state(&holds)
     })

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
-use etcd_state::mvcc::State;
+use etcd_state::mvcc::MvccState;
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
@@ -177,7 +177,7 @@ pub async fn until_started(adapter: &Adapter, method: &str, count: usize) {
 pub async fn until_reported(adapter: &Adapter) {
     let view = &adapter.shared.replica.view;
     let present = view.applied();
-    let all_reported = |state: &State| {
+    let all_reported = |state: &MvccState| {
         let mut reports = state
             .producers()
             .values()

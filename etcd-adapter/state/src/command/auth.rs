@@ -102,13 +102,13 @@ impl fmt::Debug for PasswordHash {
 /// a single zero byte means everything from `key` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
-    pub access: Access,
+    pub access: AccessType,
     pub key: Bytes,
     pub range_end: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum AccessType {
     Read,
     Write,
     ReadWrite,

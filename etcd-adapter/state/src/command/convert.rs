@@ -10,7 +10,7 @@ use proto::etcd::range_request::{SortOrder as WireOrder, SortTarget as WireSort}
 use proto::etcd::request_op::Request;
 
 use super::{
-    Access, AlarmKind, Compare, CompareResult, CompareTarget, DeleteRange, Op, Permission, Put,
+    AccessType, AlarmKind, Compare, CompareResult, CompareTarget, DeleteRange, Op, Permission, Put,
     Range, SortOrder, SortTarget, Txn,
 };
 
@@ -147,9 +147,9 @@ pub fn alarm_kind(kind: AlarmKind) -> wire::AlarmType {
 /// Converts a permission. `None` if etcd does not define its type.
 pub fn permission_of(permission: authpb::Permission) -> Option<Permission> {
     let access = match authpb::permission::Type::try_from(permission.perm_type).ok()? {
-        authpb::permission::Type::Read => Access::Read,
-        authpb::permission::Type::Write => Access::Write,
-        authpb::permission::Type::Readwrite => Access::ReadWrite,
+        authpb::permission::Type::Read => AccessType::Read,
+        authpb::permission::Type::Write => AccessType::Write,
+        authpb::permission::Type::Readwrite => AccessType::ReadWrite,
     };
     Some(Permission {
         access,
@@ -160,9 +160,9 @@ pub fn permission_of(permission: authpb::Permission) -> Option<Permission> {
 
 pub fn permission(permission: &Permission) -> authpb::Permission {
     let access = match permission.access {
-        Access::Read => authpb::permission::Type::Read,
-        Access::Write => authpb::permission::Type::Write,
-        Access::ReadWrite => authpb::permission::Type::Readwrite,
+        AccessType::Read => authpb::permission::Type::Read,
+        AccessType::Write => authpb::permission::Type::Write,
+        AccessType::ReadWrite => authpb::permission::Type::Readwrite,
     };
     let Permission { key, range_end, .. } = permission.clone();
     authpb::Permission {

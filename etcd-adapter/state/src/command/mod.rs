@@ -14,10 +14,10 @@ mod types;
 mod validate;
 pub mod wire;
 
-pub use auth::{Access, AuthCommand, Caller, PasswordHash, Permission};
+pub use auth::{AccessType, AuthCommand, Caller, PasswordHash, Permission};
 pub use codec::{DecodeError, TXN_DEPTH_MAX, decode, decoded_len, encode, encoded_len};
 pub(crate) use codec::{
     alarm, alarm_byte, permission, put_permission, put_status_report, status_report,
 };
 pub use types::*;
-pub use validate::{Invalid, LEASE_BYTES, quota_cost, validate, validate_range};
+pub use validate::{InvalidRequest, LEASE_BYTES, quota_cost, validate, validate_range};

@@ -14,7 +14,7 @@ use super::*;
 /// Why a request was refused. The texts are etcd's own, without the prefix `etcdserver: `, and are
 /// part of etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum InvalidRequest {
     #[error("key is not provided")]
     EmptyKey,
     #[error("key not found")]
@@ -34,7 +34,7 @@ pub enum Invalid {
 }
 
 /// Checks a client's command. `txn_ops_max` is the proposer's `--max-txn-ops`.
-pub fn validate(command: &Command, txn_ops_max: usize) -> Result<(), Invalid> {
+pub fn validate(command: &Command, txn_ops_max: usize) -> Result<(), InvalidRequest> {
     match command {
         Command::Put(put) => validate_put(put),
         Command::DeleteRange(delete) => validate_delete(delete),
@@ -56,22 +56,22 @@ pub fn validate(command: &Command, txn_ops_max: usize) -> Result<(), Invalid> {
 /// in memory at once, and each answer to a membership change lists all members with their URLs.
 const URLS_BYTES_MAX: usize = 4 << 10;
 
-fn validate_urls(urls: &[String]) -> Result<(), Invalid> {
+fn validate_urls(urls: &[String]) -> Result<(), InvalidRequest> {
     let bytes: usize = urls.iter().map(|url| size_of::<String>() + url.len()).sum();
     if bytes > URLS_BYTES_MAX {
-        Err(Invalid::BadMemberUrls)
+        Err(InvalidRequest::BadMemberUrls)
     } else {
         Ok(())
     }
 }
 
 /// Checks a read.
-pub fn validate_range(range: &Range) -> Result<(), Invalid> {
+pub fn validate_range(range: &Range) -> Result<(), InvalidRequest> {
     if range.key.is_empty() {
-        return Err(Invalid::EmptyKey);
+        return Err(InvalidRequest::EmptyKey);
     }
     if range.sort_order == SortOrder::Unknown || range.sort_target == SortTarget::Unknown {
-        return Err(Invalid::InvalidSortOption);
+        return Err(InvalidRequest::InvalidSortOption);
     }
     Ok(())
 }
@@ -109,22 +109,22 @@ fn txn_cost(txn: &Txn) -> u64 {
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-fn validate_put(put: &Put) -> Result<(), Invalid> {
+fn validate_put(put: &Put) -> Result<(), InvalidRequest> {
     if put.key.is_empty() {
-        return Err(Invalid::EmptyKey);
+        return Err(InvalidRequest::EmptyKey);
     }
     if put.ignore_value && !put.value.is_empty() {
-        return Err(Invalid::ValueProvided);
+        return Err(InvalidRequest::ValueProvided);
     }
     if put.ignore_lease && put.lease != 0 {
-        return Err(Invalid::LeaseProvided);
+        return Err(InvalidRequest::LeaseProvided);
     }
     Ok(())
 }
 
-fn validate_delete(delete: &DeleteRange) -> Result<(), Invalid> {
+fn validate_delete(delete: &DeleteRange) -> Result<(), InvalidRequest> {
     if delete.key.is_empty() {
-        Err(Invalid::EmptyKey)
+        Err(InvalidRequest::EmptyKey)
     } else {
         Ok(())
     }
@@ -133,17 +133,17 @@ fn validate_delete(delete: &DeleteRange) -> Result<(), Invalid> {
 /// `budget` is the number of operations that this Txn may have: `--max-txn-ops` minus the
 /// operations of the enclosing Txns. Each Txn counts with the longest of its three lists:
 /// `compare`, `success` or `failure`.
-fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
+fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), InvalidRequest> {
     let ops = txn
         .compare
         .len()
         .max(txn.success.len())
         .max(txn.failure.len()) as i64;
     if ops > budget || depth > TXN_DEPTH_MAX {
-        return Err(Invalid::TooManyOps);
+        return Err(InvalidRequest::TooManyOps);
     }
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(Invalid::EmptyKey);
+        return Err(InvalidRequest::EmptyKey);
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
@@ -151,7 +151,7 @@ fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
             Op::Put(put) => validate_put(put)?,
             Op::DeleteRange(delete) => validate_delete(delete)?,
             Op::Txn(txn) => validate_txn(txn, budget - ops, depth + 1)?,
-            Op::Empty => return Err(Invalid::EmptyOp),
+            Op::Empty => return Err(InvalidRequest::EmptyOp),
         }
     }
     Ok(())
@@ -178,7 +178,7 @@ struct Writes {
 }
 
 impl Writes {
-    fn of(ops: &[Op]) -> Result<Writes, Invalid> {
+    fn of(ops: &[Op]) -> Result<Writes, InvalidRequest> {
         let mut all = Writes::default();
         for op in ops {
             if let Op::DeleteRange(DeleteRange { key, range_end, .. }) = op {
@@ -208,16 +208,16 @@ impl Writes {
         Ok(all)
     }
 
-    fn put_all(&mut self, keys: BTreeSet<Bytes>) -> Result<(), Invalid> {
+    fn put_all(&mut self, keys: BTreeSet<Bytes>) -> Result<(), InvalidRequest> {
         if keys.iter().any(|key| self.deletes.has(key)) {
-            return Err(Invalid::DuplicateKey);
+            return Err(InvalidRequest::DuplicateKey);
         }
         let count = self.puts.len() + keys.len();
         self.puts = union(std::mem::take(&mut self.puts), keys);
         if self.puts.len() == count {
             Ok(())
         } else {
-            Err(Invalid::DuplicateKey)
+            Err(InvalidRequest::DuplicateKey)
         }
     }
 }
@@ -315,7 +315,7 @@ mod tests {
         })
     }
 
-    fn check(ops: Vec<Op>) -> Result<(), Invalid> {
+    fn check(ops: Vec<Op>) -> Result<(), InvalidRequest> {
         validate(
             &Command::Txn(Txn {
                 success: ops,
@@ -328,23 +328,26 @@ mod tests {
     #[test]
     fn a_branch_must_not_put_a_key_twice_or_put_and_delete_it() {
         assert_eq!(check(vec![put("a"), put("b")]), Ok(()));
-        assert_eq!(check(vec![put("a"), put("a")]), Err(Invalid::DuplicateKey));
+        assert_eq!(
+            check(vec![put("a"), put("a")]),
+            Err(InvalidRequest::DuplicateKey)
+        );
         assert_eq!(
             check(vec![put("b"), delete("a", "c")]),
-            Err(Invalid::DuplicateKey)
+            Err(InvalidRequest::DuplicateKey)
         );
         assert_eq!(check(vec![put("c"), delete("a", "c")]), Ok(()));
         assert_eq!(check(vec![delete("a", "c"), delete("b", "")]), Ok(()));
         assert_eq!(
             check(vec![put("a"), branches(vec![put("a")], vec![])]),
-            Err(Invalid::DuplicateKey)
+            Err(InvalidRequest::DuplicateKey)
         );
         assert_eq!(
             check(vec![
                 branches(vec![put("a")], vec![]),
                 branches(vec![put("a")], vec![])
             ]),
-            Err(Invalid::DuplicateKey)
+            Err(InvalidRequest::DuplicateKey)
         );
     }
 
@@ -374,7 +377,7 @@ mod tests {
                 branches(vec![delete("a", "")], vec![]),
                 branches(vec![put("a")], vec![])
             ]),
-            Err(Invalid::DuplicateKey)
+            Err(InvalidRequest::DuplicateKey)
         );
         assert_eq!(check(vec![delete("a", "\0"), put("b")]), Ok(()));
     }
@@ -505,21 +508,21 @@ mod tests {
             )
         };
         assert_eq!(txn(2, 4), Ok(()));
-        assert_eq!(txn(3, 4), Err(Invalid::TooManyOps));
+        assert_eq!(txn(3, 4), Err(InvalidRequest::TooManyOps));
     }
 
     #[test]
     fn each_request_is_refused_for_etcds_reason() {
         let a = Bytes::from_static(b"a");
         let put = |put: Put| validate(&Command::Put(put), 1);
-        assert_eq!(put(Put::default()), Err(Invalid::EmptyKey));
+        assert_eq!(put(Put::default()), Err(InvalidRequest::EmptyKey));
         let ignoring = Put {
             key: a.clone(),
             value: a.clone(),
             ignore_value: true,
             ..Put::default()
         };
-        assert_eq!(put(ignoring), Err(Invalid::ValueProvided));
+        assert_eq!(put(ignoring), Err(InvalidRequest::ValueProvided));
         assert_eq!(
             put(Put {
                 key: a.clone(),
@@ -527,20 +530,26 @@ mod tests {
                 ignore_lease: true,
                 ..Put::default()
             }),
-            Err(Invalid::LeaseProvided)
+            Err(InvalidRequest::LeaseProvided)
         );
         assert_eq!(
             validate(&Command::DeleteRange(DeleteRange::default()), 1),
-            Err(Invalid::EmptyKey)
+            Err(InvalidRequest::EmptyKey)
         );
-        assert_eq!(validate_range(&Range::default()), Err(Invalid::EmptyKey));
+        assert_eq!(
+            validate_range(&Range::default()),
+            Err(InvalidRequest::EmptyKey)
+        );
         let sorted = Range {
             key: a,
             sort_order: SortOrder::Unknown,
             ..Range::default()
         };
-        assert_eq!(validate_range(&sorted), Err(Invalid::InvalidSortOption));
-        assert_eq!(check(vec![Op::Empty]), Err(Invalid::EmptyOp));
+        assert_eq!(
+            validate_range(&sorted),
+            Err(InvalidRequest::InvalidSortOption)
+        );
+        assert_eq!(check(vec![Op::Empty]), Err(InvalidRequest::EmptyOp));
     }
 
     #[test]
@@ -549,9 +558,12 @@ mod tests {
         assert_eq!(change(vec!["https://10.0.0.1:2380".to_owned(); 50]), Ok(()));
         assert_eq!(
             change(vec![String::new(); 1000]),
-            Err(Invalid::BadMemberUrls)
+            Err(InvalidRequest::BadMemberUrls)
         );
-        assert_eq!(change(vec!["a".repeat(5000)]), Err(Invalid::BadMemberUrls));
+        assert_eq!(
+            change(vec!["a".repeat(5000)]),
+            Err(InvalidRequest::BadMemberUrls)
+        );
     }
 
     #[test]

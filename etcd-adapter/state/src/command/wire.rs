@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 /// Why bytes could not be decoded. They contain something that this program never writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum MalformedBytes {
     #[error("it ends too early")]
     Short,
     #[error("a number has the wrong length or is out of range")]
@@ -66,92 +66,92 @@ impl<B: Buf> FieldReader<B> {
         self.rest.remaining()
     }
 
-    pub fn byte(&mut self) -> Result<u8, Malformed> {
-        self.rest.try_get_u8().map_err(|_| Malformed::Short)
+    pub fn byte(&mut self) -> Result<u8, MalformedBytes> {
+        self.rest.try_get_u8().map_err(|_| MalformedBytes::Short)
     }
 
-    pub fn bool(&mut self) -> Result<bool, Malformed> {
+    pub fn bool(&mut self) -> Result<bool, MalformedBytes> {
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Malformed::Unknown("flag")),
+            _ => Err(MalformedBytes::Unknown("flag")),
         }
     }
 
-    pub fn uint(&mut self) -> Result<u64, Malformed> {
+    pub fn uint(&mut self) -> Result<u64, MalformedBytes> {
         let mut n = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
             let bits = u64::from(byte & 0x7f);
             if shift == 63 && bits > 1 {
-                return Err(Malformed::Number);
+                return Err(MalformedBytes::Number);
             }
             n |= bits << shift;
             if byte & 0x80 == 0 {
                 // A last byte of 0 after other bytes is only padding. Refuse it, so that each
                 // number has one valid encoding, and decoded data encodes to the same bytes again.
                 return if byte == 0 && shift > 0 {
-                    Err(Malformed::Number)
+                    Err(MalformedBytes::Number)
                 } else {
                     Ok(n)
                 };
             }
         }
-        Err(Malformed::Number)
+        Err(MalformedBytes::Number)
     }
 
-    pub fn int(&mut self) -> Result<i64, Malformed> {
+    pub fn int(&mut self) -> Result<i64, MalformedBytes> {
         let n = self.uint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
-    pub fn u32(&mut self) -> Result<u32, Malformed> {
-        u32::try_from(self.uint()?).map_err(|_| Malformed::Number)
+    pub fn u32(&mut self) -> Result<u32, MalformedBytes> {
+        u32::try_from(self.uint()?).map_err(|_| MalformedBytes::Number)
     }
 
-    pub fn u128(&mut self) -> Result<u128, Malformed> {
-        self.rest.try_get_u128().map_err(|_| Malformed::Short)
+    pub fn u128(&mut self) -> Result<u128, MalformedBytes> {
+        self.rest.try_get_u128().map_err(|_| MalformedBytes::Short)
     }
 
-    fn length(&mut self) -> Result<usize, Malformed> {
+    fn length(&mut self) -> Result<usize, MalformedBytes> {
         let length = self.uint()?;
         usize::try_from(length)
             .ok()
             .filter(|length| *length <= self.left())
-            .ok_or(Malformed::Short)
+            .ok_or(MalformedBytes::Short)
     }
 
     /// Reads the number of items in a list. Fails if the number exceeds the bytes that are left, so
     /// use it only for lists whose items take at least one byte each.
-    pub fn count(&mut self) -> Result<usize, Malformed> {
+    pub fn count(&mut self) -> Result<usize, MalformedBytes> {
         self.length()
     }
 
-    pub fn end(self) -> Result<(), Malformed> {
+    pub fn end(self) -> Result<(), MalformedBytes> {
         match self.left() {
             0 => Ok(()),
-            left => Err(Malformed::Rest(left)),
+            left => Err(MalformedBytes::Rest(left)),
         }
     }
 }
 
 impl FieldReader {
-    pub fn bytes(&mut self) -> Result<Bytes, Malformed> {
+    pub fn bytes(&mut self) -> Result<Bytes, MalformedBytes> {
         let length = self.length()?;
         Ok(self.rest.split_to(length))
     }
 
-    pub fn text(&mut self) -> Result<String, Malformed> {
-        String::from_utf8(self.bytes()?.to_vec()).map_err(|_| Malformed::Text)
+    pub fn text(&mut self) -> Result<String, MalformedBytes> {
+        String::from_utf8(self.bytes()?.to_vec()).map_err(|_| MalformedBytes::Text)
     }
 
-    pub fn texts(&mut self) -> Result<Vec<String>, Malformed> {
+    pub fn texts(&mut self) -> Result<Vec<String>, MalformedBytes> {
         (0..self.count()?).map(|_| self.text()).collect()
     }
 }
 
 impl<'a> FieldReader<&'a [u8]> {
-    pub fn slice(&mut self) -> Result<&'a [u8], Malformed> {
+    pub fn slice(&mut self) -> Result<&'a [u8], MalformedBytes> {
         let length = self.length()?;
         let (slice, rest) = self.rest.split_at(length);
         self.rest = rest;
@@ -186,11 +186,11 @@ mod tests {
     fn an_overlong_varint_is_malformed() {
         assert_eq!(
             FieldReader::new(Bytes::from_static(&[0x80, 0x00])).uint(),
-            Err(Malformed::Number)
+            Err(MalformedBytes::Number)
         );
         assert_eq!(
             FieldReader::new(Bytes::from_static(&[0xff; 11])).uint(),
-            Err(Malformed::Number)
+            Err(MalformedBytes::Number)
         );
     }
 
@@ -200,11 +200,11 @@ mod tests {
         put_uint(&mut out, u64::MAX);
         assert_eq!(
             FieldReader::new(Bytes::from(out.clone())).bytes(),
-            Err(Malformed::Short)
+            Err(MalformedBytes::Short)
         );
         assert_eq!(
             FieldReader::new(Bytes::from(out)).texts(),
-            Err(Malformed::Short)
+            Err(MalformedBytes::Short)
         );
     }
 }

@@ -6,13 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use super::types::{Alarm, Answer, Refusal};
+use super::types::{Alarm, CommandAnswer, CommandRefusal};
 use crate::command::{AlarmAction, AlarmKind, Command, quota_cost};
 
-pub(super) type Alarms = BTreeSet<Alarm>;
+pub(super) type RaisedAlarms = BTreeSet<Alarm>;
 
 /// Refuses the command if a raised alarm blocks it.
-pub(super) fn check(alarms: &Alarms, command: &Command, is_essential: bool) -> Result<(), Refusal> {
+pub(super) fn check(
+    alarms: &RaisedAlarms,
+    command: &Command,
+    is_essential: bool,
+) -> Result<(), CommandRefusal> {
     if alarms.is_empty() {
         return Ok(());
     }
@@ -28,18 +32,18 @@ pub(super) fn check(alarms: &Alarms, command: &Command, is_essential: bool) -> R
             | Command::Expire { .. }
     );
     if writes && raised(AlarmKind::Corrupt) {
-        return Err(Refusal::Corrupt);
+        return Err(CommandRefusal::Corrupt);
     }
     // A command can grow the store if and only if it has a quota cost.
     if !is_essential && quota_cost(command) > 0 && raised(AlarmKind::NoSpace) {
-        return Err(Refusal::NoSpace);
+        return Err(CommandRefusal::NoSpace);
     }
     Ok(())
 }
 
 /// The answer to an alarm request: the alarm that it raises or clears. The list is empty if the
 /// request clears an alarm that is not raised.
-pub(super) fn answer(alarms: &Alarms, action: AlarmAction, alarm: Alarm) -> Answer {
+pub(super) fn answer(alarms: &RaisedAlarms, action: AlarmAction, alarm: Alarm) -> CommandAnswer {
     let concerned = action == AlarmAction::Activate || alarms.contains(&alarm);
-    Answer::Alarms(if concerned { vec![alarm] } else { vec![] })
+    CommandAnswer::Alarms(if concerned { vec![alarm] } else { vec![] })
 }

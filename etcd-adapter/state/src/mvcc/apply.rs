@@ -7,12 +7,12 @@
 //! on which adapter applies the entry, on which other entries it applies together with this one, or
 //! on the time.
 //!
-//! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock
+//! A large entry may take long, so it is applied in steps ([`EntryInProgress`]), between which the lock
 //! of the state can be released. A decision that may visit many keys needs only a read lock, and a
 //! large set of changes is made in batches. The result does not depend on the steps. Between two
 //! steps, reads at an earlier revision see nothing of the entry. But a lease has only one list of
 //! keys, which the steps change in place. So a reader may return that list only while
-//! [`State::is_whole`] is true, which means that no command is partly applied.
+//! [`MvccState::is_whole`] is true, which means that no command is partly applied.
 //!
 //! The effects of entries have only debug assertions, because an entry that failed an assertion in
 //! a release would end every adapter, and again at each replay. `decide` has none, because a panic
@@ -26,17 +26,18 @@ use proto::Position;
 use super::hash;
 use super::members::RegistryChange;
 use super::meta::MetaKey;
-use super::state::State;
-use super::txn::{Draft, Stop};
+use super::state::MvccState;
+use super::txn::{DecisionStop, DraftChanges};
 use super::types::{
-    Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLost, Values, Version,
+    Alarm, CommandAnswer, CommandRefusal, CommandReply, Lease, Revision, Row, ValueLost,
+    ValueReader, Version,
 };
 use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
 /// A lease revocation is quick to decide if the lease has at most this many keys. A Txn is quick if
 /// it has no ranges and at most this many operations. A quick command is decided under the write
-/// lock, without a separate [`Step::Decide`].
+/// lock, without a separate [`ApplyStep::Decide`].
 const FEW_KEYS: usize = 100;
 
 /// A restore must keep the revision below this value, so that enough revisions remain for later
@@ -45,17 +46,17 @@ const REVISION_END: Revision = 1 << 62;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct ApplyResult {
     pub position: Position,
     pub producer: Position,
     pub seq: u64,
-    pub outcome: Outcome,
+    pub outcome: EntryOutcome,
     /// One reply for each command, unless the entry was skipped.
-    pub replies: Vec<Reply>,
+    pub replies: Vec<CommandReply>,
     /// The changed keys, in revision order. They are the rows for the store and the events for
     /// watchers.
     pub changes: Vec<Row>,
-    /// The records that changed and must be written: [`State::record`] encodes them.
+    /// The records that changed and must be written: [`MvccState::record`] encodes them.
     pub dirty: BTreeSet<MetaKey>,
     /// The producers that this entry ended.
     pub ended: Vec<Position>,
@@ -67,15 +68,15 @@ pub struct Applied {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum EntryOutcome {
     Taken,
     /// The entry has no effect, on any adapter.
-    Skipped(Skipped),
+    Skipped(EntrySkipReason),
 }
 
 /// Why an entry has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Skipped {
+pub enum EntrySkipReason {
     #[error("its producer is not live")]
     NotLive,
     #[error("it was applied before")]
@@ -92,26 +93,26 @@ pub enum Skipped {
 /// An error means that the store failed during a decision. The entry may then be partly applied, so
 /// the process must exit.
 pub fn apply(
-    state: &mut State,
+    state: &mut MvccState,
     position: Position,
     body: &EntryBody,
-    values: &dyn Values,
-) -> Result<Applied, ValueLost> {
-    let mut entry = Application::begin(position, body);
+    values: &dyn ValueReader,
+) -> Result<ApplyResult, ValueLost> {
+    let mut entry = EntryInProgress::begin(position, body);
     loop {
         match entry.advance(state, values, usize::MAX)? {
-            Step::Decide => entry.decide(state, values)?,
-            Step::Advance => {}
-            Step::Finish => return Ok(entry.finish()),
+            ApplyStep::Decide => entry.decide(state, values)?,
+            ApplyStep::Advance => {}
+            ApplyStep::Finish => return Ok(entry.finish()),
         }
     }
 }
 
 /// An entry that is being applied in steps. The next entry must not begin before this one is
 /// finished.
-pub struct Application<'a> {
+pub struct EntryInProgress<'a> {
     body: &'a EntryBody,
-    applied: Applied,
+    applied: ApplyResult,
     begun: bool,
     /// Index of the current command.
     next: usize,
@@ -122,35 +123,35 @@ pub struct Application<'a> {
     /// How many of `changes` are applied so far.
     made: usize,
     /// The leases that this entry ended. They are kept here so that they are freed in
-    /// [`Application::finish`], which runs without the lock of the state. Freeing may take long,
+    /// [`EntryInProgress::finish`], which runs without the lock of the state. Freeing may take long,
     /// because a lease may have very many keys.
     ended: Vec<Lease>,
 }
 
 enum Stage {
     Undecided,
-    Decided(Result<(Answer, Effect), Refusal>),
-    Changing(Answer),
+    Decided(Result<(CommandAnswer, Effect), CommandRefusal>),
+    Changing(CommandAnswer),
 }
 
-/// The method of [`Application`] that the caller must call next.
+/// The method of [`EntryInProgress`] that the caller must call next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// [`Application::decide`], for which a read lock is enough.
+pub enum ApplyStep {
+    /// [`EntryInProgress::decide`], for which a read lock is enough.
     Decide,
-    /// [`Application::advance`] again. The caller may release the lock of the state first.
+    /// [`EntryInProgress::advance`] again. The caller may release the lock of the state first.
     Advance,
-    /// [`Application::finish`].
+    /// [`EntryInProgress::finish`].
     Finish,
 }
 
-impl<'a> Application<'a> {
-    pub fn begin(position: Position, body: &'a EntryBody) -> Application<'a> {
-        let applied = Applied {
+impl<'a> EntryInProgress<'a> {
+    pub fn begin(position: Position, body: &'a EntryBody) -> EntryInProgress<'a> {
+        let applied = ApplyResult {
             position,
             producer: body.producer,
             seq: body.seq,
-            outcome: Outcome::Taken,
+            outcome: EntryOutcome::Taken,
             replies: Vec::with_capacity(body.commands.len()),
             changes: Vec::new(),
             dirty: BTreeSet::new(),
@@ -159,7 +160,7 @@ impl<'a> Application<'a> {
             revision: 0,
             hash: 0,
         };
-        Application {
+        EntryInProgress {
             body,
             applied,
             begun: false,
@@ -175,10 +176,10 @@ impl<'a> Application<'a> {
     /// are changed.
     pub fn advance(
         &mut self,
-        state: &mut State,
-        values: &dyn Values,
+        state: &mut MvccState,
+        values: &dyn ValueReader,
         keys_max: usize,
-    ) -> Result<Step, ValueLost> {
+    ) -> Result<ApplyStep, ValueLost> {
         let position = self.applied.position;
         if !std::mem::replace(&mut self.begun, true) {
             assert!(
@@ -188,15 +189,15 @@ impl<'a> Application<'a> {
             );
             debug_assert!(state.whole, "the previous entry is finished");
             if let Err(why) = admit(state, self.body) {
-                self.applied.outcome = Outcome::Skipped(why);
+                self.applied.outcome = EntryOutcome::Skipped(why);
             }
         }
-        if self.applied.outcome == Outcome::Taken {
+        if self.applied.outcome == EntryOutcome::Taken {
             let mut left = keys_max;
             while let Some(command) = self.body.commands.get(self.next) {
                 let result = match std::mem::replace(&mut self.stage, Stage::Undecided) {
                     Stage::Undecided if may_visit_many_keys(state, command) => {
-                        return Ok(Step::Decide);
+                        return Ok(ApplyStep::Decide);
                     }
                     Stage::Undecided => {
                         self.decide(state, values)?;
@@ -212,12 +213,12 @@ impl<'a> Application<'a> {
                         left -= self.change(state, left);
                         if !state.whole {
                             self.stage = Stage::Changing(answer);
-                            return Ok(Step::Advance);
+                            return Ok(ApplyStep::Advance);
                         }
                         Ok(answer)
                     }
                 };
-                self.applied.replies.push(Reply {
+                self.applied.replies.push(CommandReply {
                     revision: state.revision,
                     result,
                 });
@@ -230,11 +231,11 @@ impl<'a> Application<'a> {
         state.advance(position.next());
         self.applied.revision = state.revision;
         self.applied.hash = state.hash();
-        Ok(Step::Finish)
+        Ok(ApplyStep::Finish)
     }
 
     /// Decides the current command.
-    pub fn decide(&mut self, state: &State, values: &dyn Values) -> Result<(), ValueLost> {
+    pub fn decide(&mut self, state: &MvccState, values: &dyn ValueReader) -> Result<(), ValueLost> {
         debug_assert!(state.whole, "the previous command is finished");
         let place = Place {
             position: self.applied.position,
@@ -249,25 +250,25 @@ impl<'a> Application<'a> {
         }));
         self.stage = Stage::Decided(match decided {
             Ok(Ok(decided)) => Ok(decided),
-            Ok(Err(Stop::Refused(refusal))) => Err(refusal),
-            Ok(Err(Stop::Lost(lost))) => return Err(lost),
-            Err(panic) => Err(Refusal::Panicked(panic_text(&*panic))),
+            Ok(Err(DecisionStop::Refused(refusal))) => Err(refusal),
+            Ok(Err(DecisionStop::Lost(lost))) => return Err(lost),
+            Err(panic) => Err(CommandRefusal::Panicked(panic_text(&*panic))),
         });
         Ok(())
     }
 
-    pub fn finish(self) -> Applied {
+    pub fn finish(self) -> ApplyResult {
         debug_assert!(self.changes.is_empty(), "all staged changes are made");
         debug_assert!(
-            self.applied.outcome == Outcome::Taken || self.applied.dirty.is_empty(),
+            self.applied.outcome == EntryOutcome::Taken || self.applied.dirty.is_empty(),
             "a skipped entry has no effect"
         );
         self.applied
     }
 
     /// Applies an effect, except for its key changes. This function only stages the key changes,
-    /// and [`Application::change`] applies them.
-    fn commit(&mut self, state: &mut State, effect: Effect) {
+    /// and [`EntryInProgress::change`] applies them.
+    fn commit(&mut self, state: &mut MvccState, effect: Effect) {
         let position = self.applied.position;
         let applied = &mut self.applied;
         match effect {
@@ -334,7 +335,7 @@ impl<'a> Application<'a> {
 
     /// Applies up to `keys_max` of the staged changes, which all belong to one revision. Returns
     /// how many it applied.
-    fn change(&mut self, state: &mut State, keys_max: usize) -> usize {
+    fn change(&mut self, state: &mut MvccState, keys_max: usize) -> usize {
         let upto = self.changes.len().min(self.made.saturating_add(keys_max));
         if self.made == 0 && upto > 0 {
             state.revision += 1;
@@ -386,7 +387,7 @@ impl<'a> Application<'a> {
 }
 
 /// Whether deciding the command may take long. If so, it is decided under a read lock.
-fn may_visit_many_keys(state: &State, command: &Command) -> bool {
+fn may_visit_many_keys(state: &MvccState, command: &Command) -> bool {
     let has_many = |id: &i64| {
         state
             .leases
@@ -404,7 +405,7 @@ fn may_visit_many_keys(state: &State, command: &Command) -> bool {
 
 /// Admits an entry only if it is the next entry of a live producer, or a lone `Hello` or `Restored`
 /// without a producer.
-fn admit(state: &State, body: &EntryBody) -> Result<(), Skipped> {
+fn admit(state: &MvccState, body: &EntryBody) -> Result<(), EntrySkipReason> {
     if body.producer == Position::NONE {
         let begins = body.seq == 0
             && matches!(
@@ -414,14 +415,16 @@ fn admit(state: &State, body: &EntryBody) -> Result<(), Skipped> {
         return if begins {
             Ok(())
         } else {
-            Err(Skipped::Misplaced)
+            Err(EntrySkipReason::Misplaced)
         };
     }
-    let producer = state.producer(body.producer).ok_or(Skipped::NotLive)?;
+    let producer = state
+        .producer(body.producer)
+        .ok_or(EntrySkipReason::NotLive)?;
     let expected = producer.last_seq + 1;
     match body.seq {
-        seq if seq < expected => Err(Skipped::Repeated),
-        seq if seq > expected => Err(Skipped::Early { expected }),
+        seq if seq < expected => Err(EntrySkipReason::Repeated),
+        seq if seq > expected => Err(EntrySkipReason::Early { expected }),
         _ => Ok(()),
     }
 }
@@ -459,53 +462,59 @@ enum Effect {
         generation: u64,
         revision: Revision,
     },
-    Auth(auth::Change),
+    Auth(auth::AuthChange),
 }
 
-type Decision = Result<(Answer, Effect), Stop>;
+type Decision = Result<(CommandAnswer, Effect), DecisionStop>;
 
 fn decide(
-    state: &State,
+    state: &MvccState,
     place: Place,
     caller: Option<&Caller>,
     command: &Command,
-    values: &dyn Values,
+    values: &dyn ValueReader,
     earlier: &[Row],
 ) -> Decision {
     state.check_command(caller, command)?;
-    let mut draft = Draft::new(state, values, earlier);
+    let mut draft = DraftChanges::new(state, values, earlier);
     let registry = &state.registry;
     let (answer, change) = match command {
         Command::Put(put) => {
             let prev = draft.put(put)?;
-            return Ok((Answer::Put { prev }, Effect::Write(draft.into_changes())));
+            return Ok((
+                CommandAnswer::Put { prev },
+                Effect::Write(draft.into_changes()),
+            ));
         }
         Command::DeleteRange(delete) => {
             let (deleted, prev) = draft.delete_range(delete);
             return Ok((
-                Answer::DeleteRange { deleted, prev },
+                CommandAnswer::DeleteRange { deleted, prev },
                 Effect::Write(draft.into_changes()),
             ));
         }
         Command::Txn(txn) => {
             state.check_budget(caller, txn)?;
             let answer = draft.txn(txn)?;
-            return Ok((Answer::Txn(answer), Effect::Write(draft.into_changes())));
+            return Ok((
+                CommandAnswer::Txn(answer),
+                Effect::Write(draft.into_changes()),
+            ));
         }
         Command::Compact { revision } => {
             compaction::check(state, *revision)?;
-            return Ok((Answer::Compact, Effect::Compact(*revision)));
+            return Ok((CommandAnswer::Compact, Effect::Compact(*revision)));
         }
         Command::LeaseGrant { id, ttl } => {
             let id = lease::choose_id(state, *id, place.position, place.index)?;
             return Ok((
-                Answer::LeaseGrant { id, ttl: *ttl },
+                CommandAnswer::LeaseGrant { id, ttl: *ttl },
                 Effect::Grant { id, ttl: *ttl },
             ));
         }
         Command::LeaseRevoke { id } => {
-            let lease = state.leases.get(id).ok_or(Refusal::LeaseNotFound)?;
-            return Ok((Answer::LeaseRevoke, revoke(*id, lease, draft)));
+            let lease = state.leases.get(id).ok_or(CommandRefusal::LeaseNotFound)?;
+            return Ok((CommandAnswer::LeaseRevoke, revoke(*id, lease, draft)));
         }
         Command::KeepAlive { id } => {
             let effect = if state.leases.contains_key(id) {
@@ -525,7 +534,7 @@ fn decide(
                 .filter(|lease| lease.renewed_at == *renewed_at);
             let effect = due.map_or(Effect::Nothing, |lease| revoke(*id, lease, draft));
             return Ok((
-                Answer::Expire {
+                CommandAnswer::Expire {
                     expired: due.is_some(),
                 },
                 effect,
@@ -553,24 +562,24 @@ fn decide(
             } else {
                 state.level
             };
-            return Ok((Answer::Level { level }, Effect::Level(level)));
+            return Ok((CommandAnswer::Level { level }, Effect::Level(level)));
         }
         Command::Downgrade { target } => {
             if target.is_some() && state.downgrade.is_some() {
-                return Err(Refusal::DowngradeInProgress.into());
+                return Err(CommandRefusal::DowngradeInProgress.into());
             }
-            return Ok((Answer::Downgrade, Effect::Downgrade(target.clone())));
+            return Ok((CommandAnswer::Downgrade, Effect::Downgrade(target.clone())));
         }
         Command::Auth(command) => {
-            let change = state.auth.decide(command).map_err(Refusal::from)?;
-            return Ok((Answer::Auth, Effect::Auth(change)));
+            let change = state.auth.decide(command).map_err(CommandRefusal::from)?;
+            return Ok((CommandAnswer::Auth, Effect::Auth(change)));
         }
-        Command::Note { .. } => return Ok((Answer::Noted, Effect::Nothing)),
+        Command::Note { .. } => return Ok((CommandAnswer::Noted, Effect::Nothing)),
         Command::Restored { .. } if place.producer != Position::NONE => {
-            return Err(Refusal::Misplaced.into());
+            return Err(CommandRefusal::Misplaced.into());
         }
         Command::Restored { generation, .. } if *generation <= state.generation => {
-            return Ok((Answer::Restored { first: false }, Effect::Nothing));
+            return Ok((CommandAnswer::Restored { first: false }, Effect::Nothing));
         }
         Command::Restored { generation, raise } => {
             let raised = Revision::try_from(*raise)
@@ -578,9 +587,9 @@ fn decide(
                 .and_then(|raise| state.revision.checked_add(raise));
             let revision = raised
                 .filter(|revision| *revision < REVISION_END)
-                .ok_or(Refusal::FutureRevision)?;
+                .ok_or(CommandRefusal::FutureRevision)?;
             return Ok((
-                Answer::Restored { first: true },
+                CommandAnswer::Restored { first: true },
                 Effect::Restore {
                     generation: *generation,
                     revision,
@@ -590,7 +599,7 @@ fn decide(
         Command::Hello(hello) if place.producer == Position::NONE => {
             registry.hello(hello, place.position, state.cluster)?
         }
-        Command::Hello(_) => return Err(Refusal::Misplaced.into()),
+        Command::Hello(_) => return Err(CommandRefusal::Misplaced.into()),
         Command::Gone {
             producer,
             last_entry,
@@ -617,7 +626,7 @@ fn decide(
 
 /// Revokes a lease: deletes its keys in key order, in one revision. The revision rises only if the
 /// lease has keys.
-fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
+fn revoke(id: i64, lease: &Lease, mut draft: DraftChanges<'_>) -> Effect {
     let keys: Vec<_> = lease.keys.iter().cloned().collect();
     draft.delete_keys(keys);
     Effect::Revoke {
@@ -627,7 +636,7 @@ fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
 }
 
 /// Resets the state after a restore of the journal.
-fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut Applied) {
+fn restore(state: &mut MvccState, generation: u64, revision: Revision, applied: &mut ApplyResult) {
     debug_assert!(generation > state.generation, "a restore takes effect once");
     state.generation = generation;
     if revision > state.revision {
@@ -648,7 +657,7 @@ fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut
 
 /// Changes producers and members, and updates their part of the state hash: subtracts the hashes of
 /// the affected records as they were before the change, and adds their hashes after it.
-fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
+fn register(state: &mut MvccState, change: RegistryChange, applied: &mut ApplyResult) {
     let members: Vec<u64> = change.members.iter().map(|(id, _)| *id).collect();
     let producers: Vec<Position> = change.producers.iter().map(|(id, _)| *id).collect();
     applied.ended.extend(
@@ -658,7 +667,7 @@ fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
             .filter(|(_, producer)| producer.is_none())
             .map(|(id, _)| *id),
     );
-    let sum = |state: &State| {
+    let sum = |state: &MvccState| {
         let registry = &state.registry;
         let members = members
             .iter()
@@ -689,7 +698,12 @@ fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
 }
 
 /// Records the entry as the producer's last one, unless a command of the entry ended the producer.
-fn update_producer(state: &mut State, position: Position, body: &EntryBody, applied: &mut Applied) {
+fn update_producer(
+    state: &mut MvccState,
+    position: Position,
+    body: &EntryBody,
+    applied: &mut ApplyResult,
+) {
     let Some(producer) = state.registry.producers.get_mut(&body.producer) else {
         return;
     };

@@ -16,8 +16,8 @@
 //! them, so a second command cannot visit them again.
 
 use super::key_range::KeyRange;
-use super::state::State;
-use super::types::Refusal;
+use super::state::MvccState;
+use super::types::CommandRefusal;
 use crate::command::{
     Caller, Compare, CompareTarget, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn,
 };
@@ -32,14 +32,14 @@ const USER_KEYS_MAX: u64 = KEYS_MAX / 100;
 const VALUE_KEYS: u64 = 32;
 const VALUE_PIECE_BYTES: u64 = 16;
 
-impl State {
+impl MvccState {
     /// Refuses a Txn that would visit too many keys. The state machine calls this when it applies a
     /// Txn. An adapter also calls it before it proposes a Txn, and before it answers a read-only
     /// Txn without the journal.
     ///
     /// `caller` is `None` for a read-only Txn, which gets the full budget because it does not delay
     /// apply.
-    pub fn check_budget(&self, caller: Option<&Caller>, txn: &Txn) -> Result<(), Refusal> {
+    pub fn check_budget(&self, caller: Option<&Caller>, txn: &Txn) -> Result<(), CommandRefusal> {
         let is_root = caller.is_none_or(|caller| self.auth().check_root(caller).is_ok());
         Budget {
             state: self,
@@ -51,7 +51,7 @@ impl State {
 }
 
 struct Budget<'a> {
-    state: &'a State,
+    state: &'a MvccState,
     left: u64,
     /// Number of puts counted so far. They add to the cost of a range delete, because the delete
     /// also visits the keys that the same Txn has put.
@@ -60,7 +60,7 @@ struct Budget<'a> {
 
 impl Budget<'_> {
     /// Both branches count, whichever of them runs.
-    fn txn(&mut self, txn: &Txn) -> Result<(), Refusal> {
+    fn txn(&mut self, txn: &Txn) -> Result<(), CommandRefusal> {
         txn.compare
             .iter()
             .try_for_each(|compare| self.compare(compare))?;
@@ -76,7 +76,7 @@ impl Budget<'_> {
             })
     }
 
-    fn compare(&mut self, compare: &Compare) -> Result<(), Refusal> {
+    fn compare(&mut self, compare: &Compare) -> Result<(), CommandRefusal> {
         let is_of_values = matches!(compare.target, CompareTarget::Value(_));
         if compare.range_end.is_empty() && !is_of_values {
             return self.spend(1);
@@ -93,7 +93,7 @@ impl Budget<'_> {
         self.spend(1 + live.keys + values)
     }
 
-    fn put(&mut self, put: &Put) -> Result<(), Refusal> {
+    fn put(&mut self, put: &Put) -> Result<(), CommandRefusal> {
         self.puts += 1;
         let current = if put.ignore_value {
             self.state.index().live_version(&put.key)
@@ -107,7 +107,7 @@ impl Budget<'_> {
         )
     }
 
-    fn delete(&mut self, delete: &DeleteRange) -> Result<(), Refusal> {
+    fn delete(&mut self, delete: &DeleteRange) -> Result<(), CommandRefusal> {
         if delete.range_end.is_empty() {
             return self.spend(1);
         }
@@ -117,7 +117,7 @@ impl Budget<'_> {
 
     /// Range reads count against the budget too. The state machine does not execute them, but the
     /// adapter that answers the client does.
-    fn range(&mut self, range: &Range) -> Result<(), Refusal> {
+    fn range(&mut self, range: &Range) -> Result<(), CommandRefusal> {
         if range.range_end.is_empty() || range.count_only {
             return self.spend(1);
         }
@@ -141,8 +141,11 @@ impl Budget<'_> {
         )
     }
 
-    fn spend(&mut self, keys: u64) -> Result<(), Refusal> {
-        self.left = self.left.checked_sub(keys).ok_or(Refusal::TooManyKeys)?;
+    fn spend(&mut self, keys: u64) -> Result<(), CommandRefusal> {
+        self.left = self
+            .left
+            .checked_sub(keys)
+            .ok_or(CommandRefusal::TooManyKeys)?;
         Ok(())
     }
 }
@@ -153,15 +156,15 @@ mod tests {
 
     use super::*;
     use crate::command::CompareResult;
-    use crate::mvcc::{At, Version};
+    use crate::mvcc::{Version, VersionPlace};
 
     const KEYS: u64 = 1000;
     const SIZE: u32 = 1600;
 
-    fn state() -> State {
-        let mut state = State::new(1);
+    fn state() -> MvccState {
+        let mut state = MvccState::new(1);
         for n in 0..KEYS as i64 {
-            let at = At {
+            let at = VersionPlace {
                 main: 2 + n,
                 sub: 0,
             };
@@ -204,7 +207,7 @@ mod tests {
             assert_eq!(state.check_budget(None, &txn(most)), Ok(()));
             assert_eq!(
                 state.check_budget(None, &txn(most + 1)),
-                Err(Refusal::TooManyKeys)
+                Err(CommandRefusal::TooManyKeys)
             );
         };
         let ops = |op: Op| {

@@ -2,19 +2,19 @@
 //!
 //! A compaction only sets one number. The versions that it makes unreadable are removed from the
 //! index (*forgotten*) later, in small steps and at each adapter's own pace
-//! ([`super::State::forget`]). So decisions, answers and hashes must be the same however much an
+//! ([`super::MvccState::forget`]). So decisions, answers and hashes must be the same however much an
 //! adapter has forgotten.
 
-use super::state::State;
-use super::types::{Refusal, Revision};
+use super::state::MvccState;
+use super::types::{CommandRefusal, Revision};
 
 /// Checks that the state can be compacted to a revision.
-pub(super) fn check(state: &State, revision: Revision) -> Result<(), Refusal> {
+pub(super) fn check(state: &MvccState, revision: Revision) -> Result<(), CommandRefusal> {
     if revision <= state.compact_revision {
-        return Err(Refusal::Compacted);
+        return Err(CommandRefusal::Compacted);
     }
     if revision > state.revision {
-        return Err(Refusal::FutureRevision);
+        return Err(CommandRefusal::FutureRevision);
     }
     Ok(())
 }

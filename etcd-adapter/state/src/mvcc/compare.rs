@@ -4,9 +4,9 @@
 use std::cmp::Ordering;
 
 use super::hash;
-use super::index::Index;
+use super::index::KeyIndex;
 use super::key_range::KeyRange;
-use super::types::{At, Key, Version};
+use super::types::{Key, Version, VersionPlace};
 use crate::command::{Compare, CompareResult, CompareTarget};
 
 /// A comparison in progress. It walks the index in steps. The values that a step needs are
@@ -14,32 +14,32 @@ use crate::command::{Compare, CompareResult, CompareTarget};
 /// reads values. The index holds the size and digest of each value. If these already show that the
 /// value differs, a comparison for equality or inequality does not request the value.
 #[derive(Debug)]
-pub struct Comparison<'a> {
+pub struct ComparisonScan<'a> {
     compare: &'a Compare,
     range: KeyRange,
-    bound: At,
+    bound: VersionPlace,
     /// Digest of the value to compare with, or 0 if the target is a number.
     digest: u64,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
     /// The places of the values that must still be read from the store.
-    places: Vec<At>,
+    places: Vec<VersionPlace>,
     /// Number of keys visited so far.
     keys: u64,
     /// Whether the comparison has held for all keys so far.
     all: bool,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> ComparisonScan<'a> {
     /// Begins to compare the versions visible at `bound`.
-    pub fn new(compare: &'a Compare, bound: At) -> Comparison<'a> {
+    pub fn new(compare: &'a Compare, bound: VersionPlace) -> ComparisonScan<'a> {
         let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
         let digest = if let CompareTarget::Value(value) = &compare.target {
             hash::of_value(value)
         } else {
             0
         };
-        Comparison {
+        ComparisonScan {
             compare,
             range,
             bound,
@@ -52,8 +52,8 @@ impl<'a> Comparison<'a> {
     }
 
     /// Visits up to `steps` keys. Returns true if no further step is needed.
-    pub fn step(&mut self, index: &Index, steps: usize) -> bool {
-        let Comparison {
+    pub fn step(&mut self, index: &KeyIndex, steps: usize) -> bool {
+        let ComparisonScan {
             compare,
             range,
             bound,
@@ -93,9 +93,9 @@ impl<'a> Comparison<'a> {
         next.is_none()
     }
 
-    /// The places of the values to pass to [`Comparison::compare_value`] before the next step.
+    /// The places of the values to pass to [`ComparisonScan::compare_value`] before the next step.
     /// Empty if the comparison has failed.
-    pub fn wanted(&mut self) -> Vec<At> {
+    pub fn wanted(&mut self) -> Vec<VersionPlace> {
         if self.all {
             std::mem::take(&mut self.places)
         } else {
@@ -103,7 +103,7 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Compares one of the values requested by [`Comparison::wanted`] with the target.
+    /// Compares one of the values requested by [`ComparisonScan::wanted`] with the target.
     pub fn compare_value(&mut self, value: &[u8]) {
         if let CompareTarget::Value(target) = &self.compare.target {
             self.all &= verdict(self.compare.result, value.cmp(target));
@@ -130,7 +130,7 @@ impl<'a> Comparison<'a> {
 /// always false.
 fn holds_for_missing_key(compare: &Compare) -> bool {
     const MISSING: Version = Version {
-        at: At { main: 0, sub: 0 },
+        at: VersionPlace { main: 0, sub: 0 },
         create: 0,
         version: 0,
         lease: 0,

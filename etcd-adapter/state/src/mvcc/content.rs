@@ -6,43 +6,43 @@
 //! cannot show that: it covers the history only by a running sum over all changes ever made, and a
 //! copy cannot recompute that sum, because it lacks the compacted changes. The content hash is
 //! instead computed on demand, by a walk of the index, so a state that was rebuilt from rows
-//! ([`super::Restore`]) gives the same result as the original. The result does not depend on how
+//! ([`super::StateRestorer`]) gives the same result as the original. The result does not depend on how
 //! far an adapter's garbage collection has progressed.
 
 use super::hash;
-use super::index::Index;
-use super::state::State;
-use super::types::{At, Key, Refusal, Revision, Row, Version};
+use super::index::KeyIndex;
+use super::state::MvccState;
+use super::types::{CommandRefusal, Key, Revision, Row, Version, VersionPlace};
 
 /// A content hash in progress. It walks the index in steps, and apply may continue between them.
 #[derive(Debug)]
-pub struct ContentHash {
+pub struct ContentHasher {
     floor: Revision,
-    bound: At,
+    bound: VersionPlace,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
     sum: u128,
 }
 
-impl ContentHash {
+impl ContentHasher {
     /// Begins a hash of the present content of the state.
-    pub fn new(state: &State) -> ContentHash {
-        ContentHash {
+    pub fn new(state: &MvccState) -> ContentHasher {
+        ContentHasher {
             floor: state.compact_revision(),
-            bound: At::end_of(state.revision()),
+            bound: VersionPlace::end_of(state.revision()),
             next: None,
             sum: 0,
         }
     }
 
     /// Visits up to `steps` keys. Returns true if all keys are visited. Fails if the state was
-    /// compacted after [`ContentHash::new`], and the index has begun to forget versions that belong
+    /// compacted after [`ContentHasher::new`], and the index has begun to forget versions that belong
     /// to the hash.
-    pub fn step(&mut self, index: &Index, steps: usize) -> Result<bool, Refusal> {
+    pub fn step(&mut self, index: &KeyIndex, steps: usize) -> Result<bool, CommandRefusal> {
         if index.floor() > self.floor.max(0) {
-            return Err(Refusal::Compacted);
+            return Err(CommandRefusal::Compacted);
         }
-        let ContentHash {
+        let ContentHasher {
             floor,
             bound,
             next,
@@ -73,8 +73,8 @@ impl ContentHash {
     }
 
     /// Computes the whole hash in one step.
-    pub fn of(state: &State) -> u128 {
-        let mut hash = ContentHash::new(state);
+    pub fn of(state: &MvccState) -> u128 {
+        let mut hash = ContentHasher::new(state);
         hash.step(state.index(), usize::MAX)
             .expect("the index forgets nothing above the compact revision");
         hash.finish()

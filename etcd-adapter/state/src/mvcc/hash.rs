@@ -16,7 +16,7 @@
 //! - A field with its default value (the number 0 or an empty list) is left out. So a later release
 //!   can add a field without changing old hashes, because the field has its default value at all
 //!   old positions.
-//! - Any other change of the encoding needs a new feature level ([`super::State::level`]), and the
+//! - Any other change of the encoding needs a new feature level ([`super::MvccState::level`]), and the
 //!   entry that raises the level must recompute the hashes of the scalars (such as the revision)
 //!   and of the registry (members and producers). The encoding of key versions and leases never
 //!   changes, because there may be millions of them, and rehashing them would take too long for one
@@ -25,15 +25,15 @@
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::hash_record::{Kind, Record};
-use super::members::{Member, Producer, Registry};
-use super::state::State;
+use super::hash_record::{HashRecord, HashRecordKind};
+use super::members::{Member, MemberRegistry, Producer};
+use super::state::MvccState;
 use super::types::{Alarm, Lease, Version};
 use crate::command::AlarmKind;
 
 /// The sums that are updated with each change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sums {
+pub(super) struct HashSums {
     /// The sum of the hashes of the current versions of all live keys.
     pub live: u128,
     /// The sum of the hashes of all versions and tombstones ever written, including compacted ones.
@@ -43,7 +43,7 @@ pub(super) struct Sums {
     pub registry: u128,
 }
 
-/// The hash of one version of a key. Both `Sums::events` and `Sums::live` use it. It must stay the
+/// The hash of one version of a key. Both `HashSums::events` and `HashSums::live` use it. It must stay the
 /// same at all feature levels, because checkpoints are verified with it, and recomputing it for all
 /// versions would take seconds.
 pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
@@ -57,7 +57,7 @@ pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
         version.size.into(),
         version.digest,
     ];
-    record[0] = Kind::Version as u8;
+    record[0] = HashRecordKind::Version as u8;
     for (i, field) in fields.iter().enumerate() {
         record[1 + 8 * i..9 + 8 * i].copy_from_slice(&field.to_le_bytes());
     }
@@ -72,7 +72,7 @@ pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
 }
 
 pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
-    Record::new(Kind::Lease, id as u64)
+    HashRecord::new(HashRecordKind::Lease, id as u64)
         .int(1, lease.ttl)
         .uint(2, lease.renewed_at.0)
         .hash()
@@ -81,7 +81,7 @@ pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
 /// The hash of a producer. Of the stored copy of the producer's last status report, it includes
 /// only the `ready` flag, because no command reads the other fields of that copy.
 pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
-    Record::new(Kind::Producer, id.0)
+    HashRecord::new(HashRecordKind::Producer, id.0)
         .uint(1, producer.member)
         .uint(2, producer.nonce)
         .uint(3, producer.last_seq)
@@ -98,7 +98,7 @@ pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
 }
 
 pub(super) fn of_member(id: u64, member: &Member) -> u128 {
-    Record::new(Kind::Member, id)
+    HashRecord::new(HashRecordKind::Member, id)
         .texts(1, [&member.name])
         .texts(2, &member.peer_urls)
         .texts(3, &member.client_urls)
@@ -111,8 +111,8 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
 
 /// The hash of the leader and its term, the names of removed members, and the nonces of past
 /// `Hello`s.
-pub(super) fn of_past(registry: &Registry) -> u128 {
-    let record = Record::new(Kind::Past, 0)
+pub(super) fn of_past(registry: &MemberRegistry) -> u128 {
+    let record = HashRecord::new(HashRecordKind::Past, 0)
         .uint(1, registry.leader.0)
         .uint(5, registry.term);
     let record = record.texts(2, &registry.barred);
@@ -128,8 +128,8 @@ pub(super) fn of_past(registry: &Registry) -> u128 {
 /// The hash of the state's single values, such as the revision. Leaves out the applied position,
 /// because two adapters with the same state may differ in it: some positions hold no entry, and
 /// each adapter moves past those at its own pace.
-pub(super) fn of_scalars(state: &State) -> u128 {
-    let record = Record::new(Kind::Scalars, 0)
+pub(super) fn of_scalars(state: &MvccState) -> u128 {
+    let record = HashRecord::new(HashRecordKind::Scalars, 0)
         .int(1, state.revision)
         .int(2, state.compact_revision)
         .uint(3, state.level.into())
@@ -139,7 +139,7 @@ pub(super) fn of_scalars(state: &State) -> u128 {
         AlarmKind::Corrupt => 2,
     };
     let raised =
-        |record: Record, alarm: &Alarm| record.uint(5, kind(alarm.kind)).uint(6, alarm.member);
+        |record: HashRecord, alarm: &Alarm| record.uint(5, kind(alarm.kind)).uint(6, alarm.member);
     let record = state.alarms.iter().fold(record, raised);
     record
         .uint(7, state.auth.is_enabled().into())
@@ -149,7 +149,7 @@ pub(super) fn of_scalars(state: &State) -> u128 {
 }
 
 /// The sum over producers and members.
-pub(super) fn of_registry(registry: &Registry) -> u128 {
+pub(super) fn of_registry(registry: &MemberRegistry) -> u128 {
     let producers = registry
         .producers
         .iter()
@@ -171,14 +171,14 @@ pub(super) fn of_value(value: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Access, PasswordHash, Permission, StatusReport};
+    use crate::command::{AccessType, PasswordHash, Permission, StatusReport};
     use crate::mvcc::auth::hash::{of_role, of_token, of_user};
-    use crate::mvcc::{At, Role, Token, User};
+    use crate::mvcc::{AuthToken, Role, User, VersionPlace};
 
     /// Journals hold sums of these hashes, so they must not change by mistake.
     #[test]
     fn the_hash_of_each_kind_of_record_is_stable() {
-        let at = At { main: 7, sub: 1 };
+        let at = VersionPlace { main: 7, sub: 1 };
         let version = Version {
             at,
             create: 3,
@@ -204,7 +204,7 @@ mod tests {
             node: None,
             producer: Some(Position(4)),
         };
-        let mut state = State::new(1);
+        let mut state = MvccState::new(1);
         state.registry.leader = Position(4);
         state.registry.term = 8;
         state.registry.barred.insert("two".into());
@@ -214,7 +214,7 @@ mod tests {
             roles: ["reader".into()].into(),
         };
         let permission = Permission {
-            access: Access::Write,
+            access: AccessType::Write,
             key: "a".into(),
             range_end: "b".into(),
         };
@@ -230,7 +230,7 @@ mod tests {
             of_role(&"reader".into(), &role),
             of_token(
                 5 << 64 | 6,
-                &Token {
+                &AuthToken {
                     user: "alice".into(),
                     until: 7,
                 },
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_new_field_with_its_default_changes_no_hash() {
-        let record = || Record::new(Kind::Lease, 1).uint(1, 5);
+        let record = || HashRecord::new(HashRecordKind::Lease, 1).uint(1, 5);
         assert_eq!(record().uint(2, 0).texts(3, &[]).hash(), record().hash());
         assert_ne!(record().uint(2, 1).hash(), record().hash());
     }

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_128;
 /// would leave the state hash unchanged.
 #[derive(Clone, Copy)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum HashRecordKind {
     Version = 1,
     Lease = 2,
     Producer = 3,
@@ -22,17 +22,17 @@ pub(super) enum Kind {
 
 /// The hashed encoding of a record: each field is written with its field number. Fields that have
 /// their default value (the number 0 or an empty list) are left out.
-pub(super) struct Record(Vec<u8>);
+pub(super) struct HashRecord(Vec<u8>);
 
-impl Record {
-    pub(super) fn new(kind: Kind, key: u64) -> Record {
+impl HashRecord {
+    pub(super) fn new(kind: HashRecordKind, key: u64) -> HashRecord {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(kind as u8);
         bytes.extend_from_slice(&key.to_le_bytes());
-        Record(bytes)
+        HashRecord(bytes)
     }
 
-    pub(super) fn uint(mut self, field: u8, n: u64) -> Record {
+    pub(super) fn uint(mut self, field: u8, n: u64) -> HashRecord {
         if n != 0 {
             self.0.push(field);
             self.0.extend_from_slice(&n.to_le_bytes());
@@ -40,7 +40,7 @@ impl Record {
         self
     }
 
-    pub(super) fn int(self, field: u8, n: i64) -> Record {
+    pub(super) fn int(self, field: u8, n: i64) -> HashRecord {
         self.uint(field, n as u64)
     }
 
@@ -48,14 +48,14 @@ impl Record {
         mut self,
         field: u8,
         texts: impl IntoIterator<Item = &'a String>,
-    ) -> Record {
+    ) -> HashRecord {
         for text in texts {
             self = self.bytes(field, text.as_bytes());
         }
         self
     }
 
-    pub(super) fn bytes(mut self, field: u8, bytes: &[u8]) -> Record {
+    pub(super) fn bytes(mut self, field: u8, bytes: &[u8]) -> HashRecord {
         self.0.push(field);
         self.0
             .extend_from_slice(&(bytes.len() as u64).to_le_bytes());

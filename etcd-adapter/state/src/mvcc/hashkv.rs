@@ -11,8 +11,8 @@
 //! compact revision, as a restarted etcd member does.
 
 use super::etcd_row;
-use super::index::Index;
-use super::types::{At, Revision, Row};
+use super::index::KeyIndex;
+use super::types::{Revision, Row, VersionPlace};
 
 /// The answer of `HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,21 +24,21 @@ pub struct KvHash {
 
 /// A hash in progress. Rows must be added in revision order.
 #[derive(Debug)]
-pub struct HashKv {
+pub struct KvHasher {
     revision: Revision,
     compact_revision: Revision,
     crc: u32,
     /// A row at or below the compact revision is hashed only if it is visible at this bound. The
     /// bound is computed when the first such row is added.
-    bound: Option<At>,
+    bound: Option<VersionPlace>,
     buffer: Vec<u8>,
 }
 
-impl HashKv {
+impl KvHasher {
     /// Begins a hash. `revision` must be readable, and `compact_revision` must be the state's.
-    pub fn new(revision: Revision, compact_revision: Revision) -> HashKv {
+    pub fn new(revision: Revision, compact_revision: Revision) -> KvHasher {
         // The hash begins with the name of the bucket in which etcd stores versions.
-        HashKv {
+        KvHasher {
             revision,
             compact_revision,
             crc: crc32c::crc32c(b"key"),
@@ -48,7 +48,7 @@ impl HashKv {
     }
 
     /// Adds the next row.
-    pub fn row(&mut self, index: &Index, row: &Row) {
+    pub fn row(&mut self, index: &KeyIndex, row: &Row) {
         if row.at.main > self.revision || !self.is_kept(index, row) {
             return;
         }
@@ -59,7 +59,7 @@ impl HashKv {
     }
 
     /// Hashes all the given rows.
-    pub fn over<'a>(mut self, index: &Index, rows: impl IntoIterator<Item = &'a Row>) -> KvHash {
+    pub fn over<'a>(mut self, index: &KeyIndex, rows: impl IntoIterator<Item = &'a Row>) -> KvHash {
         for row in rows {
             self.row(index, row);
         }
@@ -79,13 +79,13 @@ impl HashKv {
     /// one exception, copied from etcd: if no key at all is live at `revision`, the hash includes
     /// the older rows that the compaction has left, which are the values current at the compact
     /// revision.
-    fn is_kept(&mut self, index: &Index, row: &Row) -> bool {
+    fn is_kept(&mut self, index: &KeyIndex, row: &Row) -> bool {
         if row.at.main > self.compact_revision {
             return true;
         }
         let bound = *self.bound.get_or_insert_with(|| {
-            let anything = index.any_live_at(At::end_of(self.revision));
-            At::end_of(if anything {
+            let anything = index.any_live_at(VersionPlace::end_of(self.revision));
+            VersionPlace::end_of(if anything {
                 self.revision
             } else {
                 self.compact_revision

@@ -13,18 +13,18 @@
 use std::cmp::Ordering;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Heads {
+pub(super) struct KeyHeads {
     skip: usize,
     heads: Vec<u64>,
 }
 
-impl Heads {
+impl KeyHeads {
     /// The heads of the given keys, which must be sorted.
-    pub fn of<'a>(keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Heads {
+    pub fn of<'a>(keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> KeyHeads {
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
         let skip = common(first, last);
-        Heads {
+        KeyHeads {
             skip,
             heads: keys.map(|key| head(key, skip)).collect(),
         }
@@ -122,8 +122,8 @@ mod tests {
         #[test]
         fn a_search_matches_a_plain_binary_search(keys in btree_set(key(), 0..40), other in key(), at: usize) {
             let mut keys: Vec<Vec<u8>> = keys.into_iter().collect();
-            let mut heads = Heads::of(keys.iter().map(|key| &key[..]));
-            let check = |heads: &Heads, keys: &[Vec<u8>]| {
+            let mut heads = KeyHeads::of(keys.iter().map(|key| &key[..]));
+            let check = |heads: &KeyHeads, keys: &[Vec<u8>]| {
                 for key in keys.iter().chain([&other]) {
                     assert_eq!(heads.search(key, |i| &keys[i]), keys.binary_search(key));
                 }

@@ -2,7 +2,7 @@
 //!
 //! Commands are decided from the index alone. A read at any revision walks the index and takes, for
 //! each key, the newest version at or below that revision. The index holds no values, so the read
-//! then fetches each value from the store by the version's place ([`At`]: main and sub revision).
+//! then fetches each value from the store by the version's place ([`VersionPlace`]: main and sub revision).
 //! New versions always come after all existing ones, so a read of an old revision sees the same
 //! content throughout, even if it runs in steps.
 //!
@@ -18,10 +18,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::key_range::{KeyRange, To};
+use super::key_range::{KeyRange, RangeEnd};
 use super::kinds::KindKeys;
-use super::tree::{Count, Live, Tree};
-use super::types::{At, Key, Revision, Version};
+use super::tree::{Countable, CountingTree, LiveTotals};
+use super::types::{Key, Revision, Version, VersionPlace};
 
 /// A key's versions, oldest first: `older`, then `latest`.
 #[derive(Clone, Debug)]
@@ -32,22 +32,22 @@ struct Versions {
     logical_bytes: u64,
 }
 
-impl Count for Versions {
-    fn live(&self) -> Live {
+impl Countable for Versions {
+    fn live(&self) -> LiveTotals {
         let versions = 1 + self.older.len() as u64;
         let logical_bytes = self.logical_bytes;
         if self.is_live() {
-            Live {
+            LiveTotals {
                 keys: 1,
                 bytes: self.latest.size.into(),
                 versions,
                 logical_bytes,
             }
         } else {
-            Live {
+            LiveTotals {
                 versions,
                 logical_bytes,
-                ..Live::default()
+                ..LiveTotals::default()
             }
         }
     }
@@ -64,7 +64,7 @@ impl Versions {
     }
 
     /// The newest version at or below `bound`.
-    fn at(&self, bound: At) -> Option<&Version> {
+    fn at(&self, bound: VersionPlace) -> Option<&Version> {
         if self.latest.at <= bound {
             return Some(&self.latest);
         }
@@ -83,17 +83,17 @@ impl Versions {
     }
 
     /// The place of the oldest version that a read or a watch at or above `floor` can see.
-    fn visible_from(&self, floor: Revision) -> At {
-        match self.at(At::end_of(floor)) {
+    fn visible_from(&self, floor: Revision) -> VersionPlace {
+        match self.at(VersionPlace::end_of(floor)) {
             // A tombstone below the floor is invisible, so start just after it. A tombstone at the
             // floor stays visible (next arm), because a watch that begins at the floor must report
             // it.
-            Some(seen) if seen.is_tombstone() && seen.at.main < floor => At {
+            Some(seen) if seen.is_tombstone() && seen.at.main < floor => VersionPlace {
                 sub: seen.at.sub + 1,
                 ..seen.at
             },
             Some(seen) => seen.at,
-            None => At::default(),
+            None => VersionPlace::default(),
         }
     }
 }
@@ -101,7 +101,7 @@ impl Versions {
 /// A *delta* is a change in the number of live keys: a key was created or deleted.
 #[derive(Clone, Debug)]
 struct Delta {
-    at: At,
+    at: VersionPlace,
     key: Key,
     created: bool,
 }
@@ -157,16 +157,16 @@ impl Group {
         self.deltas.len() >= GROUP_MAX || self.key_bytes >= GROUP_BYTES_MAX
     }
 
-    fn first(&self) -> At {
+    fn first(&self) -> VersionPlace {
         self.deltas.first().expect("a group begins with a delta").at
     }
 
-    fn last(&self) -> At {
+    fn last(&self) -> VersionPlace {
         self.deltas.last().expect("a group begins with a delta").at
     }
 
     /// Counts this group's deltas that are in `range` and after `bound`: creations minus deletions.
-    fn growth_in(&self, range: &KeyRange, bound: At) -> i64 {
+    fn growth_in(&self, range: &KeyRange, bound: VersionPlace) -> i64 {
         if range.misses(&self.least, &self.greatest) {
             return 0;
         }
@@ -192,7 +192,7 @@ const DELTAS_MAX: usize = 1 << 16;
 /// Limit on the key bytes of remembered deltas. It is needed because a delta keeps its key in
 /// memory even after the index has dropped the key.
 const DELTAS_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait
+/// Maximum number of groups that [`KeyIndex::set_published`] drops in one call, because readers wait
 /// meanwhile. Dropping this many takes about a millisecond.
 const GROUPS_AT_ONCE: usize = 32;
 
@@ -200,11 +200,11 @@ const GROUPS_AT_ONCE: usize = 32;
 pub const VERSION_BYTES: u64 = 64;
 
 #[derive(Clone, Debug, Default)]
-pub struct Index {
-    tree: Tree<Versions>,
+pub struct KeyIndex {
+    tree: CountingTree<Versions>,
     /// The place of the newest version. A read at this bound or later sees exactly the keys that
     /// are live now.
-    newest: At,
+    newest: VersionPlace,
     written_bytes: u64,
     deltas: VecDeque<Group>,
     /// Number of deltas in all groups.
@@ -212,7 +212,7 @@ pub struct Index {
     /// Bytes of the keys of all those deltas.
     deltas_bytes: usize,
     /// Every delta after this place is in `deltas`.
-    deltas_after: At,
+    deltas_after: VersionPlace,
     /// The newest revision that readers may see. Deltas after it are kept even beyond
     /// [`DELTAS_MAX`] and [`DELTAS_BYTES_MAX`], because the number of keys at this revision is
     /// computed by undoing them from the present count. `None` if there are no readers.
@@ -229,7 +229,7 @@ pub struct Index {
     kind_keys: KindKeys,
 }
 
-impl Index {
+impl KeyIndex {
     /// How many keys are live now.
     pub fn live(&self) -> u64 {
         self.tree.live().keys
@@ -267,12 +267,12 @@ impl Index {
     }
 
     /// A key's newest version at or below `bound`, which may be a tombstone.
-    pub fn at(&self, key: &[u8], bound: At) -> Option<&Version> {
+    pub fn at(&self, key: &[u8], bound: VersionPlace) -> Option<&Version> {
         self.tree.get(key)?.1.at(bound)
     }
 
     /// Whether the index holds the version of `key` at this place.
-    pub fn knows(&self, key: &[u8], at: At) -> bool {
+    pub fn knows(&self, key: &[u8], at: VersionPlace) -> bool {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
@@ -283,7 +283,7 @@ impl Index {
         &self,
         from: &[u8],
         floor: Revision,
-        bound: At,
+        bound: VersionPlace,
         keys_max: usize,
         visitor: &mut dyn FnMut(&Key, &Version),
     ) -> Option<Key> {
@@ -321,7 +321,7 @@ impl Index {
         &self,
         from: &[u8],
         sampled: Range<Revision>,
-        visitor: &mut dyn FnMut(&Key, &Version, Live, u64) -> bool,
+        visitor: &mut dyn FnMut(&Key, &Version, LiveTotals, u64) -> bool,
     ) {
         self.tree.walk(from, &mut |key, versions| {
             let changes = versions.count_from(sampled.start) - versions.count_from(sampled.end);
@@ -330,17 +330,17 @@ impl Index {
     }
 
     /// The totals for a range. Costs two lookups, however long the range is.
-    pub fn live_in(&self, range: &KeyRange) -> Live {
+    pub fn live_in(&self, range: &KeyRange) -> LiveTotals {
         let end = match &range.to {
-            To::Itself => {
+            RangeEnd::Itself => {
                 return self
                     .tree
                     .get(&range.from)
-                    .map_or(Live::default(), |(_, versions)| versions.live());
+                    .map_or(LiveTotals::default(), |(_, versions)| versions.live());
             }
-            To::Before(end) if *end <= range.from => return Live::default(),
-            To::Before(end) => self.tree.below(end),
-            To::Unbounded => self.tree.live(),
+            RangeEnd::Before(end) if *end <= range.from => return LiveTotals::default(),
+            RangeEnd::Before(end) => self.tree.below(end),
+            RangeEnd::Unbounded => self.tree.live(),
         };
         end - self.tree.below(&range.from)
     }
@@ -348,7 +348,7 @@ impl Index {
     /// Number of keys that were live in a range at `bound`: the present count, minus the creations
     /// and plus the deletions since `bound`. `None` if those deltas are no longer all remembered;
     /// the caller must then count with a walk.
-    pub fn count_at(&self, range: &KeyRange, bound: At) -> Option<u64> {
+    pub fn count_at(&self, range: &KeyRange, bound: VersionPlace) -> Option<u64> {
         if bound < self.deltas_after {
             return None;
         }
@@ -369,7 +369,7 @@ impl Index {
     pub fn walk(
         &self,
         range: &KeyRange,
-        bound: At,
+        bound: VersionPlace,
         from: Option<&Key>,
         steps: usize,
         visitor: &mut dyn FnMut(&Key, &Version) -> bool,
@@ -400,10 +400,10 @@ impl Index {
     }
 
     /// Whether any key was live at `bound`.
-    pub(super) fn any_live_at(&self, bound: At) -> bool {
+    pub(super) fn any_live_at(&self, bound: VersionPlace) -> bool {
         let everything = KeyRange {
             from: Bytes::new(),
-            to: To::Unbounded,
+            to: RangeEnd::Unbounded,
         };
         let mut any = false;
         self.walk(&everything, bound, None, usize::MAX, &mut |_, _| {
@@ -524,7 +524,7 @@ impl Index {
         self.deltas.clear();
         self.deltas_len = 0;
         self.deltas_bytes = 0;
-        self.deltas_after = At::end_of(revision);
+        self.deltas_after = VersionPlace::end_of(revision);
     }
 
     /// Forgets the versions that only a read below `floor` could see. Visits at most `steps` keys.
@@ -554,7 +554,7 @@ impl Index {
     }
 
     /// The place of the newest version.
-    pub(super) fn newest(&self) -> At {
+    pub(super) fn newest(&self) -> VersionPlace {
         self.newest
     }
 

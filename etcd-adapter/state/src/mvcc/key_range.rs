@@ -6,11 +6,11 @@ use bytes::Bytes;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     pub(super) from: Bytes,
-    pub(super) to: To,
+    pub(super) to: RangeEnd,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum To {
+pub(super) enum RangeEnd {
     /// Only the key `from`.
     Itself,
     /// Up to this key, exclusive.
@@ -24,9 +24,9 @@ impl KeyRange {
     /// or below `key`.
     pub fn new(key: Bytes, range_end: Bytes) -> KeyRange {
         let to = match &range_end[..] {
-            b"" => To::Itself,
-            b"\0" => To::Unbounded,
-            _ => To::Before(range_end),
+            b"" => RangeEnd::Itself,
+            b"\0" => RangeEnd::Unbounded,
+            _ => RangeEnd::Before(range_end),
         };
         KeyRange { from: key, to }
     }
@@ -37,7 +37,7 @@ impl KeyRange {
 
     /// Whether the range is a single key.
     pub fn is_single(&self) -> bool {
-        self.to == To::Itself
+        self.to == RangeEnd::Itself
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -47,9 +47,9 @@ impl KeyRange {
     /// Whether the range lies entirely outside the interval from `least` to `greatest`, inclusive.
     pub(super) fn misses(&self, least: &[u8], greatest: &[u8]) -> bool {
         let begins_later = match &self.to {
-            To::Itself => least > &self.from[..],
-            To::Before(end) => least >= &end[..],
-            To::Unbounded => false,
+            RangeEnd::Itself => least > &self.from[..],
+            RangeEnd::Before(end) => least >= &end[..],
+            RangeEnd::Unbounded => false,
         };
         begins_later || greatest < &self.from[..]
     }
@@ -58,9 +58,9 @@ impl KeyRange {
     /// above `from`.
     pub(super) fn reaches(&self, key: &[u8]) -> bool {
         match &self.to {
-            To::Itself => key == &self.from[..],
-            To::Before(end) => key < &end[..],
-            To::Unbounded => true,
+            RangeEnd::Itself => key == &self.from[..],
+            RangeEnd::Before(end) => key < &end[..],
+            RangeEnd::Unbounded => true,
         }
     }
 }

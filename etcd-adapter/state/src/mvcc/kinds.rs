@@ -1,5 +1,5 @@
 //! Refuses requests that were sent to the wrong store, because an API server's override for a
-//! [`Kind`] is missing or swapped.
+//! [`ObjectKind`] is missing or swapped.
 //!
 //! Such a read must never return an empty list, on which kubelets would stop every pod. Such a
 //! write must never be accepted, because the other API servers would not see it.
@@ -15,10 +15,10 @@
 
 use std::collections::BTreeSet;
 
-use super::state::State;
-use super::types::{Refusal, Version};
+use super::state::MvccState;
+use super::types::{CommandRefusal, Version};
 use crate::command::{AuthCommand, Command, DeleteRange, Op, Put, Txn};
-use crate::kind::{Kind, range_contains};
+use crate::kind::{ObjectKind, range_contains};
 
 /// All markers and labels begin with this.
 const OWN_PREFIX: &[u8] = b"/etcd-adapter/";
@@ -29,8 +29,8 @@ const HEALTH_KEY: &[u8] = b"/registry/health";
 /// for them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KindKeys {
-    markers: BTreeSet<Kind>,
-    labels: BTreeSet<Kind>,
+    markers: BTreeSet<ObjectKind>,
+    labels: BTreeSet<ObjectKind>,
 }
 
 impl KindKeys {
@@ -39,7 +39,7 @@ impl KindKeys {
         if !key.starts_with(OWN_PREFIX) {
             return;
         }
-        for kind in Kind::ALL {
+        for kind in ObjectKind::ALL {
             if key == kind.marker_key().as_bytes() {
                 self.markers.remove(&kind);
                 if !version.is_tombstone() {
@@ -60,14 +60,14 @@ impl KindKeys {
     }
 }
 
-impl State {
+impl MvccState {
     /// The kinds that this store lacks, because a split has moved them.
-    pub fn moved(&self) -> &BTreeSet<Kind> {
+    pub fn moved(&self) -> &BTreeSet<ObjectKind> {
         &self.index.kind_keys().markers
     }
 
     /// The kind whose store this is. `None` for a main store.
-    pub fn label(&self) -> Option<Kind> {
+    pub fn label(&self) -> Option<ObjectKind> {
         self.index.kind_keys().labels.first().copied()
     }
 
@@ -77,22 +77,22 @@ impl State {
     }
 
     /// Checks that a read or a watch of these keys belongs in this store.
-    pub fn check_place(&self, key: &[u8], range_end: &[u8]) -> Result<(), Refusal> {
+    pub fn check_place(&self, key: &[u8], range_end: &[u8]) -> Result<(), CommandRefusal> {
         if let Some(kind) = self.label()
             && is_of_other_resource(kind, key, range_end)
         {
-            return Err(Refusal::OtherKind(kind));
+            return Err(CommandRefusal::OtherKind(kind));
         }
         for &kind in self.moved() {
             if key.starts_with(kind.prefix().as_bytes()) {
-                return Err(Refusal::Moved(kind));
+                return Err(CommandRefusal::Moved(kind));
             }
         }
         Ok(())
     }
 
-    /// Like [`State::check_place`], for all comparisons and operations in both branches of a Txn.
-    pub fn check_txn_place(&self, txn: &Txn) -> Result<(), Refusal> {
+    /// Like [`MvccState::check_place`], for all comparisons and operations in both branches of a Txn.
+    pub fn check_txn_place(&self, txn: &Txn) -> Result<(), CommandRefusal> {
         for compare in &txn.compare {
             self.check_place(&compare.key, &compare.range_end)?;
         }
@@ -108,29 +108,31 @@ impl State {
         Ok(())
     }
 
-    /// Like [`State::check_place`], for a whole command.
-    pub fn check_command_place(&self, command: &Command) -> Result<(), Refusal> {
+    /// Like [`MvccState::check_place`], for a whole command.
+    pub fn check_command_place(&self, command: &Command) -> Result<(), CommandRefusal> {
         match command {
             Command::Put(put) => self.check_put_place(put),
             Command::DeleteRange(delete) => self.check_delete_place(delete),
             Command::Txn(txn) => self.check_txn_place(txn),
-            Command::Auth(AuthCommand::Enable) if self.is_split() => Err(Refusal::AuthOfPart),
+            Command::Auth(AuthCommand::Enable) if self.is_split() => {
+                Err(CommandRefusal::AuthOfPart)
+            }
             _ => Ok(()),
         }
     }
 
-    fn check_put_place(&self, put: &Put) -> Result<(), Refusal> {
+    fn check_put_place(&self, put: &Put) -> Result<(), CommandRefusal> {
         if let Some(key) = marker_or_label(&put.key) {
-            return Err(Refusal::KindKey(key));
+            return Err(CommandRefusal::KindKey(key));
         }
         self.check_place(&put.key, b"")
     }
 
-    fn check_delete_place(&self, delete: &DeleteRange) -> Result<(), Refusal> {
+    fn check_delete_place(&self, delete: &DeleteRange) -> Result<(), CommandRefusal> {
         let DeleteRange { key, range_end, .. } = delete;
         for live in self.index.kind_keys().live() {
             if range_contains(key, range_end, live.as_bytes()) {
-                return Err(Refusal::KindKey(live));
+                return Err(CommandRefusal::KindKey(live));
             }
         }
         self.check_place(key, range_end)
@@ -141,7 +143,7 @@ fn marker_or_label(key: &[u8]) -> Option<&'static str> {
     if !key.starts_with(OWN_PREFIX) {
         return None;
     }
-    let all = Kind::ALL.into_iter();
+    let all = ObjectKind::ALL.into_iter();
     all.flat_map(|kind| [kind.marker_key(), kind.label_key()])
         .find(|own| own.as_bytes() == key)
 }
@@ -152,7 +154,7 @@ fn marker_or_label(key: &[u8]) -> Option<&'static str> {
 /// server with another `--etcd-prefix` must not get an empty list either. Beside the kind's own
 /// keys, an API server sends three: `compact_rev_key`, [`HEALTH_KEY`], and the prefix without its
 /// last slash, which it reads to learn the revision. It never sends a range without an end.
-fn is_of_other_resource(kind: Kind, key: &[u8], range_end: &[u8]) -> bool {
+fn is_of_other_resource(kind: ObjectKind, key: &[u8], range_end: &[u8]) -> bool {
     let is_allowed = kind.overlaps(key, range_end)
         || !key.starts_with(b"/")
         || key == HEALTH_KEY

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use proto::Position;
 
 use super::ids;
-use super::state::State;
-use super::types::{Answer, Refusal};
+use super::state::MvccState;
+use super::types::{CommandAnswer, CommandRefusal};
 
 /// How many leases each user without the role `root` has, so that admission can give each a fair
 /// share.
@@ -70,14 +70,14 @@ impl TenantLeases {
 /// generation and the revision, which a restore raises. The generation differs even if a clock that
 /// was set back makes two restores raise the revision alike.
 pub(super) fn choose_id(
-    state: &State,
+    state: &MvccState,
     id: i64,
     position: Position,
     index: usize,
-) -> Result<i64, Refusal> {
+) -> Result<i64, CommandRefusal> {
     if id != 0 {
         return if state.leases.contains_key(&id) {
-            Err(Refusal::LeaseExists)
+            Err(CommandRefusal::LeaseExists)
         } else {
             Ok(id)
         };
@@ -100,8 +100,8 @@ pub(super) fn choose_id(
 }
 
 /// The answer to a keep-alive: the lease's granted TTL, or 0 if there is no such lease.
-pub(super) fn keep_alive(state: &State, id: i64) -> Answer {
-    Answer::KeepAlive {
+pub(super) fn keep_alive(state: &MvccState, id: i64) -> CommandAnswer {
+    CommandAnswer::KeepAlive {
         id,
         ttl: state.leases.get(&id).map_or(0, |lease| lease.ttl),
     }

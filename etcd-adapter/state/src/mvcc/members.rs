@@ -39,7 +39,7 @@ use proto::{NodeId, Position};
 
 use super::ids;
 pub use super::types::Member;
-use super::types::{Answer, Refusal};
+use super::types::{CommandAnswer, CommandRefusal};
 use crate::command::{Hello, HelloNode, StatusReport};
 
 /// One adapter's session as a writer, from one `Hello` to the next.
@@ -75,7 +75,7 @@ const FOUNDERS_MAX: usize = 64;
 /// Producers, members, and the leader. Also holds the facts needed to refuse a `Hello` of a removed
 /// member, or a repeated `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Registry {
+pub(super) struct MemberRegistry {
     pub members: BTreeMap<u64, Member>,
     pub producers: BTreeMap<Position, Producer>,
     /// Removed members, each by its name or its node ([`bar_of`]).
@@ -102,9 +102,9 @@ pub(super) struct RegistryChange {
 }
 
 type MemberChanges = Vec<(u64, Option<Member>)>;
-type Decision = Result<(Answer, RegistryChange), Refusal>;
+type Decision = Result<(CommandAnswer, RegistryChange), CommandRefusal>;
 
-impl Registry {
+impl MemberRegistry {
     pub fn commit(&mut self, change: RegistryChange) {
         for (id, member) in change.members {
             match member {
@@ -183,7 +183,11 @@ impl Registry {
     }
 
     /// The record that a `Hello` takes, and the changes that it makes to the records of founders.
-    pub fn claim(&self, hello: &Hello, cluster: u64) -> Result<(Member, MemberChanges), Refusal> {
+    pub fn claim(
+        &self,
+        hello: &Hello,
+        cluster: u64,
+    ) -> Result<(Member, MemberChanges), CommandRefusal> {
         let Some(node) = &hello.node else {
             return Ok((self.claim_by_name(hello, cluster)?, Vec::new()));
         };
@@ -191,7 +195,7 @@ impl Registry {
             return Ok((member.clone(), Vec::new()));
         }
         if self.barred.contains(&bar_of(node.id)) {
-            return Err(Refusal::HelloRemoved);
+            return Err(CommandRefusal::HelloRemoved);
         }
         let founded = self.with_founders(node, cluster);
         let member = match founded
@@ -199,12 +203,14 @@ impl Registry {
             .or_else(|| founded.at(&hello.peer_urls))
         {
             Some(member) if member.node == Some(node.id) => member.clone(),
-            Some(member) if member.node.is_some() => return Err(Refusal::HelloLostData(member.id)),
+            Some(member) if member.node.is_some() => {
+                return Err(CommandRefusal::HelloLostData(member.id));
+            }
             Some(member) if member.is_vacant() => Member {
                 node: Some(node.id),
                 ..member.clone()
             },
-            _ => return Err(Refusal::HelloNotAdded),
+            _ => return Err(CommandRefusal::HelloNotAdded),
         };
         let ids: BTreeSet<u64> = self
             .members
@@ -221,7 +227,7 @@ impl Registry {
         Ok((member, changes))
     }
 
-    fn claim_by_name(&self, hello: &Hello, cluster: u64) -> Result<Member, Refusal> {
+    fn claim_by_name(&self, hello: &Hello, cluster: u64) -> Result<Member, CommandRefusal> {
         if let Some(member) = self.find(&hello.name, None) {
             return Ok(member.clone());
         }
@@ -229,7 +235,7 @@ impl Registry {
             .at(&hello.peer_urls)
             .filter(|member| member.node.is_some())
         {
-            return Err(Refusal::HelloLostData(member.id));
+            return Err(CommandRefusal::HelloLostData(member.id));
         }
         let urls = sorted(&hello.peer_urls);
         match self
@@ -238,7 +244,7 @@ impl Registry {
             .find(|m| m.name.is_empty() && !urls.is_empty() && sorted(&m.peer_urls) == urls)
         {
             Some(unstarted) => Ok(unstarted.clone()),
-            None if self.barred.contains(&hello.name) => Err(Refusal::HelloRemoved),
+            None if self.barred.contains(&hello.name) => Err(CommandRefusal::HelloRemoved),
             None => Ok(Member {
                 id: self.free_id(&[ids::text(&hello.name), cluster]),
                 ..Member::default()
@@ -247,10 +253,10 @@ impl Registry {
     }
 
     /// A registry with only the members, after each founder has got its record.
-    fn with_founders(&self, node: &HelloNode, cluster: u64) -> Registry {
-        let mut founded = Registry {
+    fn with_founders(&self, node: &HelloNode, cluster: u64) -> MemberRegistry {
+        let mut founded = MemberRegistry {
             members: self.members.clone(),
-            ..Registry::default()
+            ..MemberRegistry::default()
         };
         for (id, url) in node.founders.iter().take(FOUNDERS_MAX) {
             if founded.find("", Some(*id)).is_some() || self.barred.contains(&bar_of(*id)) {
@@ -306,10 +312,10 @@ impl Registry {
             .and_then(|member| member.producer)
             .unwrap_or(Position::NONE);
         if hello.name.is_empty() {
-            return Err(Refusal::Misplaced);
+            return Err(CommandRefusal::Misplaced);
         }
         if current != hello.replaces || self.nonces.values().any(|nonce| *nonce == hello.nonce) {
-            return Err(Refusal::HelloOutdated);
+            return Err(CommandRefusal::HelloOutdated);
         }
         let (mut member, mut members) = self.claim(hello, cluster)?;
         // As in etcd, only `MemberUpdate` changes the peer URLs of a member with a node once it has
@@ -351,7 +357,7 @@ impl Registry {
                 .members
                 .extend(stopped().map(|other| (other.id, None)));
         }
-        Ok((Answer::Hello { member: id }, change))
+        Ok((CommandAnswer::Hello { member: id }, change))
     }
 
     /// Decides a `Gone` command, by which `sender` declares that `producer` has stopped. A producer
@@ -362,7 +368,7 @@ impl Registry {
         producer: Position,
         last_entry: Position,
         sender: Position,
-    ) -> (Answer, RegistryChange) {
+    ) -> (CommandAnswer, RegistryChange) {
         let mut change = RegistryChange::default();
         let record = self
             .producers
@@ -372,7 +378,7 @@ impl Registry {
             self.end_producer(record.member, producer, &mut change);
         }
         (
-            Answer::Gone {
+            CommandAnswer::Gone {
                 gone: record.is_some(),
             },
             change,
@@ -391,13 +397,13 @@ impl Registry {
     }
 
     /// Decides a `MemberForget` command.
-    pub fn forget(&self, id: u64) -> (Answer, RegistryChange) {
+    pub fn forget(&self, id: u64) -> (CommandAnswer, RegistryChange) {
         let gone = self.departed().any(|member| member.id == id);
         let change = RegistryChange {
             members: gone.then_some((id, None)).into_iter().collect(),
             ..RegistryChange::default()
         };
-        (Answer::Gone { gone }, change)
+        (CommandAnswer::Gone { gone }, change)
     }
 
     /// Returns the change that ends all producers and keeps only the members that an operator
@@ -434,7 +440,7 @@ impl Registry {
         index: usize,
     ) -> Decision {
         if self.has_url_of(urls, None) {
-            return Err(Refusal::PeerUrlsExist);
+            return Err(CommandRefusal::PeerUrlsExist);
         }
         let learners = self
             .members
@@ -442,7 +448,7 @@ impl Registry {
             .filter(|member| member.learner)
             .count();
         if learner && learners >= learners_max as usize {
-            return Err(Refusal::TooManyLearners);
+            return Err(CommandRefusal::TooManyLearners);
         }
         let member = Member {
             id: self.free_id(&[position.0, index as u64]),
@@ -456,9 +462,12 @@ impl Registry {
 
     /// A learner can be promoted once its last status report shows that it is ready.
     pub fn promote(&self, id: u64) -> Decision {
-        let member = self.members.get(&id).ok_or(Refusal::MemberNotFound)?;
+        let member = self
+            .members
+            .get(&id)
+            .ok_or(CommandRefusal::MemberNotFound)?;
         if !member.learner {
-            return Err(Refusal::NotLearner);
+            return Err(CommandRefusal::NotLearner);
         }
         let producer = member
             .producer
@@ -467,7 +476,7 @@ impl Registry {
             p.status_report
                 .is_some_and(|status_report| status_report.ready)
         }) {
-            return Err(Refusal::LearnerNotReady);
+            return Err(CommandRefusal::LearnerNotReady);
         }
         Ok(self.with_list(
             None,
@@ -482,9 +491,12 @@ impl Registry {
     }
 
     pub fn remove(&self, id: u64, node: Option<NodeId>) -> Decision {
-        let member = self.members.get(&id).ok_or(Refusal::MemberNotFound)?;
+        let member = self
+            .members
+            .get(&id)
+            .ok_or(CommandRefusal::MemberNotFound)?;
         if member.node.is_some() && member.node != node {
-            return Err(Refusal::MemberHasNode);
+            return Err(CommandRefusal::MemberHasNode);
         }
         let (answer, mut change) = self.with_list(None, vec![(id, None)]);
         change.producers = member
@@ -500,9 +512,12 @@ impl Registry {
     }
 
     pub fn update(&self, id: u64, urls: &[String]) -> Decision {
-        let member = self.members.get(&id).ok_or(Refusal::MemberNotFound)?;
+        let member = self
+            .members
+            .get(&id)
+            .ok_or(CommandRefusal::MemberNotFound)?;
         if self.has_url_of(urls, Some(id)) {
-            return Err(Refusal::PeerUrlsExist);
+            return Err(CommandRefusal::PeerUrlsExist);
         }
         Ok(self.with_list(
             None,
@@ -518,14 +533,14 @@ impl Registry {
 
     pub fn move_leader(&self, target: u64, term: u64) -> Decision {
         if term != self.term {
-            return Err(Refusal::NotLeader);
+            return Err(CommandRefusal::NotLeader);
         }
         let producer = self.members.get(&target).and_then(|member| member.producer);
         let leader = producer
             .filter(|producer| self.may_lead(*producer))
-            .ok_or(Refusal::BadTransferee)?;
+            .ok_or(CommandRefusal::BadTransferee)?;
         Ok((
-            Answer::MoveLeader,
+            CommandAnswer::MoveLeader,
             RegistryChange {
                 leader: Some(leader),
                 ..RegistryChange::default()
@@ -572,7 +587,7 @@ impl Registry {
         &self,
         added: Option<Member>,
         members: Vec<(u64, Option<Member>)>,
-    ) -> (Answer, RegistryChange) {
+    ) -> (CommandAnswer, RegistryChange) {
         let mut list = self.members.clone();
         for (id, member) in &members {
             match member {
@@ -580,7 +595,7 @@ impl Registry {
                 None => list.remove(id),
             };
         }
-        let answer = Answer::Members {
+        let answer = CommandAnswer::Members {
             added,
             members: list.into_values().collect(),
         };
@@ -652,7 +667,7 @@ mod tests {
                 .map(|n| n.to_string())
                 .collect::<Vec<_>>()
         };
-        let mut registry = Registry::default();
+        let mut registry = MemberRegistry::default();
         let began = Instant::now();
         for (position, first) in [(1, 0), (2, URLS)] {
             let (_, change) = registry
@@ -664,7 +679,7 @@ mod tests {
             assert!(registry.update(*id, &urls(2 * URLS)).is_ok());
             assert_eq!(
                 registry.update(*id, &urls(URLS / 2)).map(drop),
-                Err(Refusal::PeerUrlsExist)
+                Err(CommandRefusal::PeerUrlsExist)
             );
         }
         // Only a check that compares all pairs takes this long.

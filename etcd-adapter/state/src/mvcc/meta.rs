@@ -3,7 +3,7 @@
 //! change between releases.
 //!
 //! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records
-//! are encoded only when a batch of entries is written to the store ([`super::State::record`]). So
+//! are encoded only when a batch of entries is written to the store ([`super::MvccState::record`]). So
 //! each record is encoded once per batch, however often it changed. The key index and the leases'
 //! key lists have no record, because they are rebuilt from `log`, the store's table of all
 //! versions.
@@ -11,20 +11,20 @@
 use bytes::Bytes;
 use proto::{NodeId, Position};
 
-use super::auth::Auth;
+use super::auth::AuthState;
 use super::hash;
 use super::lease::TenantLeases;
-use super::members::{Member, Producer, Registry};
+use super::members::{Member, MemberRegistry, Producer};
 pub use super::meta_key::MetaKey;
-use super::state::State;
+use super::state::MvccState;
 use super::types::{Alarm, Key, Lease, Revision, Row, Version};
-use crate::command::wire::{FieldReader, Malformed, put_bytes, put_int, put_texts, put_uint};
+use crate::command::wire::{FieldReader, MalformedBytes, put_bytes, put_int, put_texts, put_uint};
 use crate::command::{alarm, alarm_byte, put_status_report, status_report};
 
 /// The version of the records' format.
 const FORMAT: u8 = 1;
 
-impl State {
+impl MvccState {
     /// Encodes the record `key` from the present state. Returns `None` if the state has no such
     /// lease, producer, member or login.
     pub fn record(&self, key: MetaKey) -> Option<Vec<u8>> {
@@ -45,7 +45,7 @@ impl State {
     pub fn move_to(&mut self, cluster: u64, position: Position) {
         self.cluster = cluster;
         self.applied = position.next();
-        self.registry = Registry::default();
+        self.registry = MemberRegistry::default();
         self.leases
             .values_mut()
             .for_each(|lease| lease.renewed_at = position);
@@ -54,7 +54,7 @@ impl State {
     }
 
     /// Lists the members of the etcd cluster that this state was imported from, so that they keep
-    /// their ids. Call it after [`State::move_to`]. The first `Hello` gives each of them the node
+    /// their ids. Call it after [`MvccState::move_to`]. The first `Hello` gives each of them the node
     /// at its peer URL.
     pub fn keep_members(&mut self, members: impl IntoIterator<Item = Member>) {
         let kept = |member: Member| {
@@ -87,12 +87,12 @@ impl State {
     }
 }
 
-fn scalars(state: &State) -> Vec<u8> {
+fn scalars(state: &MvccState) -> Vec<u8> {
     let mut out = vec![FORMAT];
     put_uint(&mut out, state.cluster);
     put_uint(&mut out, state.applied.0);
     out.extend_from_slice(&state.sums.events.to_be_bytes());
-    // The state hash lets `Restore` detect a copy whose rows and records do not belong together.
+    // The state hash lets `StateRestorer` detect a copy whose rows and records do not belong together.
     out.extend_from_slice(&state.hash().to_be_bytes());
     put_int(&mut out, state.revision);
     put_int(&mut out, state.compact_revision);
@@ -112,8 +112,8 @@ fn scalars(state: &State) -> Vec<u8> {
 
 /// Reads two fields of the [`MetaKey::Scalars`] record: the next position to apply, and the compact
 /// revision.
-pub fn read_scalars(record: Bytes) -> Result<(Position, Revision), Unusable> {
-    let mut restore = Restore::new();
+pub fn read_scalars(record: Bytes) -> Result<(Position, Revision), UnusableState> {
+    let mut restore = StateRestorer::new();
     restore.record(MetaKey::Scalars, record)?;
     Ok((restore.state.applied, restore.state.compact_revision))
 }
@@ -154,7 +154,7 @@ fn member_record(member: &Member) -> Vec<u8> {
     out
 }
 
-fn past_record(registry: &Registry) -> Vec<u8> {
+fn past_record(registry: &MemberRegistry) -> Vec<u8> {
     let mut out = Vec::new();
     put_uint(&mut out, registry.leader.0);
     put_uint(&mut out, registry.term);
@@ -172,15 +172,15 @@ fn past_record(registry: &Registry) -> Vec<u8> {
 
 /// Why a state could not be rebuilt. After such an error the store is useless, and is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum UnusableState {
     #[error("a record is malformed: {0}")]
-    Record(#[from] Malformed),
+    Record(#[from] MalformedBytes),
     #[error("the record with the applied position and the revision is missing")]
     NoScalars,
     #[error("the stored data has the hash {found:032x}, but {expected:032x} was expected")]
     Hash { found: u128, expected: u128 },
     #[error("the row {0} is out of order, or above the state's revision")]
-    Row(super::types::At),
+    Row(super::types::VersionPlace),
 }
 
 impl Version {
@@ -203,14 +203,14 @@ impl Version {
 
 /// The parts of a state other than its rows, as read from an etcd database file.
 #[derive(Clone, Debug)]
-pub struct Imported {
+pub struct ImportedState {
     pub revision: Revision,
     /// -1 if there was no compaction.
     pub compact_revision: Revision,
     /// The id and the TTL, in seconds, of each lease.
     pub leases: Vec<(i64, i64)>,
     pub alarms: Vec<Alarm>,
-    pub auth: Auth,
+    pub auth: AuthState,
 }
 
 /// The state hash that the rebuilt state must have.
@@ -225,24 +225,24 @@ enum ExpectedHash {
 
 /// Rebuilds a state: the caller adds all records first, and then all rows in revision order.
 #[derive(Debug)]
-pub struct Restore {
-    state: State,
+pub struct StateRestorer {
+    state: MvccState,
     expected: ExpectedHash,
 }
 
-impl Restore {
+impl StateRestorer {
     #[allow(clippy::new_without_default)]
-    pub fn new() -> Restore {
-        Restore {
-            state: State::new(0),
+    pub fn new() -> StateRestorer {
+        StateRestorer {
+            state: MvccState::new(0),
             expected: ExpectedHash::Unknown,
         }
     }
 
     /// Begins a state from `imported` instead of from stored records. The state has no members. The
     /// caller adds its rows next.
-    pub fn import(imported: Imported) -> Restore {
-        let mut state = State::new(0);
+    pub fn import(imported: ImportedState) -> StateRestorer {
+        let mut state = MvccState::new(0);
         state.revision = imported.revision;
         state.compact_revision = imported.compact_revision;
         let lease = |ttl| Lease {
@@ -258,20 +258,20 @@ impl Restore {
             .collect();
         state.alarms = imported.alarms.into_iter().collect();
         state.auth = imported.auth;
-        Restore {
+        StateRestorer {
             state,
             expected: ExpectedHash::Any,
         }
     }
 
     /// The state without its keys, built from the records alone.
-    pub fn without_rows(mut self) -> State {
+    pub fn without_rows(mut self) -> MvccState {
         self.state.sum_records();
         self.state
     }
 
     /// Adds one record.
-    pub fn record(&mut self, key: MetaKey, bytes: Bytes) -> Result<(), Unusable> {
+    pub fn record(&mut self, key: MetaKey, bytes: Bytes) -> Result<(), UnusableState> {
         let reader = FieldReader::new(bytes);
         match key {
             MetaKey::Scalars => self.scalars(reader)?,
@@ -300,14 +300,14 @@ impl Restore {
     /// Adds the next row. The caller may omit rows that were overwritten or deleted before the last
     /// compaction. But if it adds an old version of a deleted key, it must add the key's tombstone
     /// too, or else the key would be live again.
-    pub fn row(&mut self, row: &Row) -> Result<(), Unusable> {
+    pub fn row(&mut self, row: &Row) -> Result<(), UnusableState> {
         self.version(&row.key, Version::of(row))
     }
 
-    /// Like [`Restore::row`], for a row whose value is hashed already.
-    pub fn version(&mut self, key: &Key, version: Version) -> Result<(), Unusable> {
+    /// Like [`StateRestorer::row`], for a row whose value is hashed already.
+    pub fn version(&mut self, key: &Key, version: Version) -> Result<(), UnusableState> {
         if version.at.main > self.state.revision {
-            return Err(Unusable::Row(version.at));
+            return Err(UnusableState::Row(version.at));
         }
         // A row after all others needs no lookup, which would be a third of the index's work for
         // it.
@@ -317,14 +317,14 @@ impl Restore {
                 .latest(key)
                 .is_some_and(|latest| latest.at >= version.at)
         {
-            return Err(Unusable::Row(version.at));
+            return Err(UnusableState::Row(version.at));
         }
         self.state.index.insert(key, version);
         Ok(())
     }
 
     /// Rebuilds the parts of the state that have no record, and checks the state hash.
-    pub fn finish(mut self) -> Result<State, Unusable> {
+    pub fn finish(mut self) -> Result<MvccState, UnusableState> {
         let state = &mut self.state;
         state.index.forget(state.compact_revision, usize::MAX);
         let mut live = 0u128;
@@ -339,17 +339,17 @@ impl Restore {
         state.sum_records();
         state.index.finish_restore(state.revision);
         match (self.expected, state.hash()) {
-            (ExpectedHash::Unknown, _) => Err(Unusable::NoScalars),
+            (ExpectedHash::Unknown, _) => Err(UnusableState::NoScalars),
             (ExpectedHash::Hash(expected), found) if found != expected => {
-                Err(Unusable::Hash { found, expected })
+                Err(UnusableState::Hash { found, expected })
             }
             _ => Ok(self.state),
         }
     }
 
-    fn scalars(&mut self, mut reader: FieldReader) -> Result<(), Unusable> {
+    fn scalars(&mut self, mut reader: FieldReader) -> Result<(), UnusableState> {
         if reader.byte()? != FORMAT {
-            return Err(Malformed::Unknown("format").into());
+            return Err(MalformedBytes::Unknown("format").into());
         }
         let state = &mut self.state;
         state.cluster = reader.uint()?;
@@ -375,7 +375,7 @@ impl Restore {
     }
 }
 
-fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, Malformed> {
+fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, MalformedBytes> {
     let ttl = reader.int()?;
     let renewed_at = Position(reader.uint()?);
     let tenant = if reader.left() > 0 {
@@ -392,7 +392,7 @@ fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, M
     })
 }
 
-fn producer(mut reader: FieldReader) -> Result<Producer, Malformed> {
+fn producer(mut reader: FieldReader) -> Result<Producer, MalformedBytes> {
     let producer = Producer {
         member: reader.uint()?,
         nonce: reader.uint()?,
@@ -409,7 +409,7 @@ fn producer(mut reader: FieldReader) -> Result<Producer, Malformed> {
     Ok(producer)
 }
 
-fn member(id: u64, mut reader: FieldReader) -> Result<Member, Malformed> {
+fn member(id: u64, mut reader: FieldReader) -> Result<Member, MalformedBytes> {
     let member = Member {
         id,
         name: reader.text()?,
@@ -424,7 +424,7 @@ fn member(id: u64, mut reader: FieldReader) -> Result<Member, Malformed> {
     Ok(member)
 }
 
-fn past(mut reader: FieldReader, registry: &mut Registry) -> Result<(), Malformed> {
+fn past(mut reader: FieldReader, registry: &mut MemberRegistry) -> Result<(), MalformedBytes> {
     registry.leader = Position(reader.uint()?);
     registry.term = reader.uint()?;
     registry.barred = reader.texts()?.into_iter().collect();

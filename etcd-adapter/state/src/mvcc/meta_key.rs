@@ -3,7 +3,7 @@
 
 use proto::Position;
 
-use crate::command::wire::Malformed;
+use crate::command::wire::MalformedBytes;
 
 /// The name of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,12 +45,12 @@ impl MetaKey {
         }
     }
 
-    pub fn from_bytes(bytes: &[u8]) -> Result<MetaKey, Malformed> {
-        let (tag, rest) = bytes.split_first().ok_or(Malformed::Short)?;
+    pub fn from_bytes(bytes: &[u8]) -> Result<MetaKey, MalformedBytes> {
+        let (tag, rest) = bytes.split_first().ok_or(MalformedBytes::Short)?;
         let number = || {
             rest.try_into()
                 .map(u64::from_be_bytes)
-                .map_err(|_| Malformed::Number)
+                .map_err(|_| MalformedBytes::Number)
         };
         match *tag {
             SCALARS if rest.is_empty() => Ok(MetaKey::Scalars),
@@ -59,11 +59,11 @@ impl MetaKey {
             TOKEN => rest
                 .try_into()
                 .map(|rest| MetaKey::Token(u128::from_be_bytes(rest)))
-                .map_err(|_| Malformed::Number),
+                .map_err(|_| MalformedBytes::Number),
             LEASE => Ok(MetaKey::Lease(number()? as i64)),
             PRODUCER => Ok(MetaKey::Producer(Position(number()?))),
             MEMBER => Ok(MetaKey::Member(number()?)),
-            _ => Err(Malformed::Unknown("record")),
+            _ => Err(MalformedBytes::Unknown("record")),
         }
     }
 }

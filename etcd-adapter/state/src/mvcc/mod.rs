@@ -1,10 +1,10 @@
 //! The MVCC state machine: etcd's semantics as a pure function of the journal.
 //!
-//! [`apply()`] takes one entry at its position and changes the [`State`]. The same entries give the
+//! [`apply()`] takes one entry at its position and changes the [`MvccState`]. The same entries give the
 //! same state, the same revisions and the same state hash on every adapter, however many entries it
 //! applies at once and however often its process was restarted. Nothing here is async, reads a
 //! clock, draws randomness, or depends on the order of a hash map. The only I/O is reading values
-//! that a command's decision needs ([`Values`]), and these reads must return the same bytes on
+//! that a command's decision needs ([`ValueReader`]), and these reads must return the same bytes on
 //! every adapter.
 //!
 //! The state machine first decides all effects of a command, and only then changes the state. So a
@@ -13,9 +13,9 @@
 //! in the same way.
 //!
 //! Reads are not answered here. A command's reply holds no values. It refers to versions of keys by
-//! their place ([`At`]): their revision, and their number among the changes of that revision. The
+//! their place ([`VersionPlace`]): their revision, and their number among the changes of that revision. The
 //! adapter that answers the client fetches these versions from its store. It must do so before
-//! garbage collection removes them ([`State::forget`]).
+//! garbage collection removes them ([`MvccState::forget`]).
 
 mod alarms;
 mod apply;
@@ -45,21 +45,21 @@ mod txn;
 mod types;
 mod usage;
 
-pub use apply::{Application, Applied, Outcome, Skipped, Step, apply};
-pub use auth::{Auth, AuthRefusal, Role, Token, User};
-pub use compare::Comparison;
-pub use content::ContentHash;
-pub use hashkv::{HashKv, KvHash};
-pub use index::{Index, VERSION_BYTES};
+pub use apply::{ApplyResult, ApplyStep, EntryInProgress, EntryOutcome, EntrySkipReason, apply};
+pub use auth::{AuthRefusal, AuthState, AuthToken, Role, User};
+pub use compare::ComparisonScan;
+pub use content::ContentHasher;
+pub use hashkv::{KvHash, KvHasher};
+pub use index::{KeyIndex, VERSION_BYTES};
 pub use key_range::KeyRange;
 pub use lease::TenantLeases;
 pub use members::{Member, Producer};
-pub use meta::{Imported, MetaKey, Restore, Unusable, read_scalars};
-pub use range::{Found, RangeScan, Selection};
-pub use state::State;
-pub use tree::Live;
+pub use meta::{ImportedState, MetaKey, StateRestorer, UnusableState, read_scalars};
+pub use range::{FoundKey, RangeResult, RangeScan};
+pub use state::MvccState;
+pub use tree::LiveTotals;
 pub use types::{
-    Alarm, Answer, At, Key, Lease, OpAnswer, OpResult, Refusal, Reply, Revision, Row, RowRef,
-    TxnAnswer, ValueLost, Values, Version,
+    Alarm, CommandAnswer, CommandRefusal, CommandReply, Key, Lease, OpAnswer, OpResult, Revision,
+    Row, RowRef, TxnAnswer, ValueLost, ValueReader, Version, VersionPlace,
 };
-pub use usage::{KeyUsage, Usage, UsageReport, UsageScan};
+pub use usage::{KeyTotals, KeyUsage, UsageReport, UsageScan};

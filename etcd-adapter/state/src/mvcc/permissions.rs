@@ -1,15 +1,19 @@
 //! Which permissions each command needs. The checks run in etcd's order, because the order decides
 //! which error a client sees.
 
-use super::{AuthRefusal, Refusal, State, alarms};
+use super::{AuthRefusal, CommandRefusal, MvccState, alarms};
 use crate::command::{Caller, Command, DeleteRange, Op, Put, Txn};
 
-impl State {
+impl MvccState {
     /// Runs the checks that do not depend on the command's result: raised alarms, the permissions
     /// of its caller, and whether its keys belong in this store. The state machine calls this for
     /// each command. The proposing adapter also calls it beforehand, to keep unauthorized clients
     /// from filling the journal.
-    pub fn check_command(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Refusal> {
+    pub fn check_command(
+        &self,
+        caller: Option<&Caller>,
+        command: &Command,
+    ) -> Result<(), CommandRefusal> {
         alarms::check(
             &self.alarms,
             command,

@@ -3,7 +3,7 @@
 //! A scan walks the index in steps, so that the caller can release the index lock between them.
 //! This is safe because later writes do not change the versions that are visible at the scan's
 //! revision. But a compaction may remove these versions meanwhile. So the caller checks twice that
-//! the revision is readable ([`super::State::readable`]): before the first step, and after it has
+//! the revision is readable ([`super::MvccState::readable`]): before the first step, and after it has
 //! fetched the last value.
 //!
 //! As in etcd, the limit is applied after sorting if the request has a sort order or a filter, and
@@ -11,14 +11,14 @@
 
 use bytes::Bytes;
 
-use super::index::Index;
+use super::index::KeyIndex;
 use super::key_range::KeyRange;
-use super::types::{At, Key, ValueLost, Values, Version};
+use super::types::{Key, ValueLost, ValueReader, Version, VersionPlace};
 use crate::command::{Range, SortOrder, SortTarget};
 
 /// One key of a result. Its value is in the store, at `version.at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct FoundKey {
     pub key: Key,
     /// etcd answers `keys_only` from its index, which does not hold the lease. So for `keys_only`,
     /// `version.lease` is 0 here too.
@@ -27,8 +27,8 @@ pub struct Found {
 
 /// The result of a range read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selection {
-    pub found: Vec<Found>,
+pub struct RangeResult {
+    pub found: Vec<FoundKey>,
     pub more: bool,
     /// The number of live keys in the range, whatever the limit and the filters.
     pub count: i64,
@@ -39,19 +39,19 @@ pub struct Selection {
 pub struct RangeScan {
     request: Range,
     range: KeyRange,
-    bound: At,
+    bound: VersionPlace,
     count: Option<u64>,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
     started: bool,
     walked: u64,
-    found: Vec<Found>,
+    found: Vec<FoundKey>,
 }
 
 impl RangeScan {
     /// Begins a read of the versions visible at `bound`. The scan ignores `request.revision`, so
-    /// the caller must pass the revision to read as `bound` (see [`At::end_of`]).
-    pub fn new(request: Range, bound: At) -> RangeScan {
+    /// the caller must pass the revision to read as `bound` (see [`VersionPlace::end_of`]).
+    pub fn new(request: Range, bound: VersionPlace) -> RangeScan {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         RangeScan {
             request,
@@ -73,7 +73,7 @@ impl RangeScan {
     }
 
     /// Visits up to `steps` keys. Returns whether the read is complete.
-    pub fn step(&mut self, index: &Index, steps: usize) -> bool {
+    pub fn step(&mut self, index: &KeyIndex, steps: usize) -> bool {
         if !self.started {
             self.started = true;
             self.count = self
@@ -105,7 +105,7 @@ impl RangeScan {
             *walked += 1;
             if !request.count_only && found.len() < keys_needed && passes_filters(request, version)
             {
-                found.push(Found {
+                found.push(FoundKey {
                     key: key.clone(),
                     version: *version,
                 });
@@ -127,7 +127,7 @@ impl RangeScan {
 
     /// Bytes of memory that the list of found keys takes.
     pub fn found_bytes(&self) -> usize {
-        self.found.capacity() * size_of::<Found>()
+        self.found.capacity() * size_of::<FoundKey>()
     }
 
     /// Bytes of values that [`RangeScan::finish`] will read.
@@ -146,7 +146,12 @@ impl RangeScan {
     /// is the number of values that the caller has already fetched. Returns at most `rows_max`
     /// places, and stops as soon as their values add up to `bytes_max` bytes. Empty if no more
     /// values are needed.
-    pub fn values_to_sort(&self, read: usize, rows_max: usize, bytes_max: usize) -> Vec<At> {
+    pub fn values_to_sort(
+        &self,
+        read: usize,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Vec<VersionPlace> {
         if self.request.sort_target != SortTarget::Value {
             return Vec::new();
         }
@@ -165,7 +170,7 @@ impl RangeScan {
     }
 
     /// Sorts the keys and applies the limit. Reads `values` only for a sort by value.
-    pub fn finish(self, values: &dyn Values) -> Result<Selection, ValueLost> {
+    pub fn finish(self, values: &dyn ValueReader) -> Result<RangeResult, ValueLost> {
         let RangeScan {
             request,
             count,
@@ -175,9 +180,9 @@ impl RangeScan {
         } = self;
         let count = count.unwrap_or(walked) as i64;
         if request.count_only {
-            return Ok(Selection {
+            return Ok(RangeResult {
                 count,
-                ..Selection::default()
+                ..RangeResult::default()
             });
         }
         let descends = request.sort_order == SortOrder::Descend;
@@ -199,11 +204,15 @@ impl RangeScan {
                 found.version.lease = 0;
             }
         }
-        Ok(Selection { found, more, count })
+        Ok(RangeResult { found, more, count })
     }
 
     /// Runs all steps at once.
-    pub fn run(mut self, index: &Index, values: &dyn Values) -> Result<Selection, ValueLost> {
+    pub fn run(
+        mut self,
+        index: &KeyIndex,
+        values: &dyn ValueReader,
+    ) -> Result<RangeResult, ValueLost> {
         while !self.step(index, usize::MAX) {}
         self.finish(values)
     }
@@ -254,13 +263,13 @@ fn sort_by<T, K: Ord>(found: &mut [T], descends: bool, by: impl Fn(&T) -> K) {
 }
 
 fn sort_by_value(
-    found: &mut Vec<Found>,
+    found: &mut Vec<FoundKey>,
     descends: bool,
-    values: &dyn Values,
+    values: &dyn ValueReader,
 ) -> Result<(), ValueLost> {
-    let places: Vec<At> = found.iter().map(|found| found.version.at).collect();
+    let places: Vec<VersionPlace> = found.iter().map(|found| found.version.at).collect();
     let values = values.values(&places)?;
-    let mut pairs: Vec<(Bytes, Found)> = values.into_iter().zip(found.drain(..)).collect();
+    let mut pairs: Vec<(Bytes, FoundKey)> = values.into_iter().zip(found.drain(..)).collect();
     // Use the slice's own method, because this module's `sort_by` needs an owned sort key, and so
     // would clone the values for each comparison.
     if descends {

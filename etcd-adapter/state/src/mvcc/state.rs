@@ -1,65 +1,65 @@
 //! The replicated state from which commands are decided, and its read accessors.
 //!
 //! `compact_revision ≤ revision`, and every version of the index is at or below `revision`. Only
-//! [`apply`](super::apply()) changes the replicated state. [`State::forget`] is garbage collection:
+//! [`apply`](super::apply()) changes the replicated state. [`MvccState::forget`] is garbage collection:
 //! it frees memory and affects no answer.
 
 use std::collections::BTreeMap;
 
 use proto::{NodeId, Position};
 
-use super::alarms::Alarms;
-use super::auth::Auth;
-use super::hash::{self, Sums};
-use super::index::Index;
+use super::alarms::RaisedAlarms;
+use super::auth::AuthState;
+use super::hash::{self, HashSums};
+use super::index::KeyIndex;
 use super::lease::TenantLeases;
-use super::members::{Member, Producer, Registry};
-use super::types::{Alarm, Lease, Refusal, Revision};
+use super::members::{Member, MemberRegistry, Producer};
+use super::types::{Alarm, CommandRefusal, Lease, Revision};
 use crate::command::LEASE_BYTES;
 
 /// The replicated state, without the values.
 #[derive(Clone, Debug)]
-pub struct State {
+pub struct MvccState {
     pub(super) cluster: u64,
     pub(super) applied: Position,
     pub(super) revision: Revision,
     pub(super) compact_revision: Revision,
     pub(super) level: u32,
-    pub(super) index: Index,
+    pub(super) index: KeyIndex,
     pub(super) leases: BTreeMap<i64, Lease>,
     pub(super) tenant_leases: TenantLeases,
-    pub(super) registry: Registry,
-    pub(super) alarms: Alarms,
+    pub(super) registry: MemberRegistry,
+    pub(super) alarms: RaisedAlarms,
     pub(super) downgrade: Option<String>,
     /// How many restores of the journal the state has seen.
     pub(super) generation: u64,
-    pub(super) auth: Auth,
-    pub(super) sums: Sums,
+    pub(super) auth: AuthState,
+    pub(super) sums: HashSums,
     /// False while a command's changes are only partly applied.
     pub(super) whole: bool,
 }
 
-impl State {
+impl MvccState {
     /// The state before the first entry. `cluster` is the cluster id, which comes from the
     /// journal's identity. Member ids are derived from the cluster id.
-    pub fn new(cluster: u64) -> State {
-        State {
+    pub fn new(cluster: u64) -> MvccState {
+        MvccState {
             cluster,
             applied: Position::NONE.next(),
             revision: 1,
             compact_revision: -1,
             level: 1,
-            index: Index::default(),
+            index: KeyIndex::default(),
             leases: BTreeMap::new(),
             tenant_leases: TenantLeases::default(),
-            registry: Registry::default(),
-            alarms: Alarms::default(),
+            registry: MemberRegistry::default(),
+            alarms: RaisedAlarms::default(),
             downgrade: None,
             generation: 0,
-            auth: Auth::default(),
-            sums: Sums {
-                registry: hash::of_past(&Registry::default()),
-                ..Sums::default()
+            auth: AuthState::default(),
+            sums: HashSums {
+                registry: hash::of_past(&MemberRegistry::default()),
+                ..HashSums::default()
             },
             whole: true,
         }
@@ -137,24 +137,24 @@ impl State {
             .flatten()
     }
 
-    pub fn index(&self) -> &Index {
+    pub fn index(&self) -> &KeyIndex {
         &self.index
     }
 
     /// Returns the revision to read for a request that asks for `requested`, or why that revision
     /// cannot be read. A request for 0 or less reads the current revision. Call it again after the
     /// read, because the state may have been compacted meanwhile.
-    pub fn readable(&self, requested: Revision) -> Result<Revision, Refusal> {
+    pub fn readable(&self, requested: Revision) -> Result<Revision, CommandRefusal> {
         let revision = if requested <= 0 {
             self.revision
         } else {
             requested
         };
         if revision > self.revision {
-            return Err(Refusal::FutureRevision);
+            return Err(CommandRefusal::FutureRevision);
         }
         if revision < self.compact_revision {
-            return Err(Refusal::Compacted);
+            return Err(CommandRefusal::Compacted);
         }
         Ok(revision)
     }
@@ -195,7 +195,7 @@ impl State {
     pub fn member_for(
         &self,
         hello: &crate::command::Hello,
-    ) -> Result<Member, super::types::Refusal> {
+    ) -> Result<Member, super::types::CommandRefusal> {
         self.registry
             .claim(hello, self.cluster)
             .map(|(member, _)| member)
@@ -245,7 +245,7 @@ impl State {
     }
 
     /// Users, roles and logins.
-    pub fn auth(&self) -> &Auth {
+    pub fn auth(&self) -> &AuthState {
         &self.auth
     }
 
@@ -255,7 +255,7 @@ impl State {
         self.index.logical_bytes() + LEASE_BYTES * self.leases.len() as u64
     }
 
-    /// Whether the index still holds compacted versions. [`State::logical_bytes`] will shrink when
+    /// Whether the index still holds compacted versions. [`MvccState::logical_bytes`] will shrink when
     /// the index forgets them.
     pub fn will_shrink(&self) -> bool {
         self.compact_revision > 0 && !self.index.has_forgotten(self.compact_revision)
@@ -280,7 +280,7 @@ impl State {
         self.hash().wrapping_sub(self.sums.live)
     }
 
-    /// The sum of [`ContentHash::of_row`](super::ContentHash::of_row) over all rows that entries
+    /// The sum of [`ContentHasher::of_row`](super::ContentHasher::of_row) over all rows that entries
     /// have written, including compacted ones. Imported rows do not count.
     pub fn events_hash(&self) -> u128 {
         self.sums.events

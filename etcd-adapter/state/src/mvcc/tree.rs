@@ -12,24 +12,24 @@
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
-use super::heads::Heads;
+use super::heads::KeyHeads;
 use super::types::Key;
 
 /// Totals over a set of keys: the number of live keys, the bytes of their values, and the number
 /// and the logical size of the versions of all keys, including deleted keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Live {
+pub struct LiveTotals {
     pub keys: u64,
     pub bytes: u64,
     pub versions: u64,
     pub logical_bytes: u64,
 }
 
-impl Add for Live {
-    type Output = Live;
+impl Add for LiveTotals {
+    type Output = LiveTotals;
 
-    fn add(self, other: Live) -> Live {
-        Live {
+    fn add(self, other: LiveTotals) -> LiveTotals {
+        LiveTotals {
             keys: self.keys + other.keys,
             bytes: self.bytes + other.bytes,
             versions: self.versions + other.versions,
@@ -38,11 +38,11 @@ impl Add for Live {
     }
 }
 
-impl Sub for Live {
-    type Output = Live;
+impl Sub for LiveTotals {
+    type Output = LiveTotals;
 
-    fn sub(self, other: Live) -> Live {
-        Live {
+    fn sub(self, other: LiveTotals) -> LiveTotals {
+        LiveTotals {
             keys: self.keys - other.keys,
             bytes: self.bytes - other.bytes,
             versions: self.versions - other.versions,
@@ -51,16 +51,16 @@ impl Sub for Live {
     }
 }
 
-impl Sum for Live {
-    fn sum<I: Iterator<Item = Live>>(all: I) -> Live {
-        all.fold(Live::default(), Live::add)
+impl Sum for LiveTotals {
+    fn sum<I: Iterator<Item = LiveTotals>>(all: I) -> LiveTotals {
+        all.fold(LiveTotals::default(), LiveTotals::add)
     }
 }
 
 /// A value that contributes to the tree's totals.
-pub(super) trait Count {
+pub(super) trait Countable {
     /// This value's contribution to the totals. Only a live value adds to `keys` and `bytes`.
-    fn live(&self) -> Live;
+    fn live(&self) -> LiveTotals;
 }
 
 /// Maximum number of entries in a leaf, or of children in an inner node.
@@ -71,42 +71,42 @@ const NODE_MAX: usize = 64;
 const MERGED_MAX: usize = NODE_MAX * 3 / 4;
 
 #[derive(Clone, Debug)]
-pub(super) struct Tree<V> {
+pub(super) struct CountingTree<V> {
     root: Node<V>,
-    live: Live,
+    live: LiveTotals,
 }
 
 #[derive(Clone, Debug)]
 enum Node<V> {
-    Leaf(Heads, Vec<(Key, V)>),
-    Inner(Heads, Vec<Child<V>>),
+    Leaf(KeyHeads, Vec<(Key, V)>),
+    Inner(KeyHeads, Vec<Child<V>>),
 }
 
 #[derive(Clone, Debug)]
 struct Child<V> {
     first: Key,
-    live: Live,
+    live: LiveTotals,
     node: Node<V>,
 }
 
-impl<V> Default for Tree<V> {
+impl<V> Default for CountingTree<V> {
     fn default() -> Self {
-        Tree {
+        CountingTree {
             root: Node::default(),
-            live: Live::default(),
+            live: LiveTotals::default(),
         }
     }
 }
 
 impl<V> Default for Node<V> {
     fn default() -> Self {
-        Node::Leaf(Heads::default(), Vec::new())
+        Node::Leaf(KeyHeads::default(), Vec::new())
     }
 }
 
-impl<V: Count> Tree<V> {
+impl<V: Countable> CountingTree<V> {
     /// The totals over all keys.
-    pub fn live(&self) -> Live {
+    pub fn live(&self) -> LiveTotals {
         self.live
     }
 
@@ -126,9 +126,9 @@ impl<V: Count> Tree<V> {
     }
 
     /// The totals over all keys below `key`.
-    pub fn below(&self, key: &[u8]) -> Live {
+    pub fn below(&self, key: &[u8]) -> LiveTotals {
         let mut node = &self.root;
-        let mut before = Live::default();
+        let mut before = LiveTotals::default();
         loop {
             match node {
                 Node::Inner(heads, children) => {
@@ -149,7 +149,7 @@ impl<V: Count> Tree<V> {
         walk(&self.root, Some(from), false, visitor);
     }
 
-    /// Like [`Tree::walk`], for live values only. It skips subtrees without live values, so deleted
+    /// Like [`CountingTree::walk`], for live values only. It skips subtrees without live values, so deleted
     /// keys cost almost nothing.
     pub fn walk_live<'a>(&'a self, from: &[u8], visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
         walk(&self.root, Some(from), true, visitor);
@@ -193,7 +193,7 @@ impl<V: Count> Tree<V> {
     }
 }
 
-impl<V: Count> Node<V> {
+impl<V: Countable> Node<V> {
     fn len(&self) -> usize {
         match self {
             Node::Leaf(_, entries) => entries.len(),
@@ -201,7 +201,7 @@ impl<V: Count> Node<V> {
         }
     }
 
-    fn count_live(&self) -> Live {
+    fn count_live(&self) -> LiveTotals {
         match self {
             Node::Leaf(_, entries) => entries.iter().map(|(_, value)| value.live()).sum(),
             Node::Inner(_, children) => children.iter().map(|child| child.live).sum(),
@@ -210,22 +210,25 @@ impl<V: Count> Node<V> {
 }
 
 fn leaf<V>(entries: Vec<(Key, V)>) -> Node<V> {
-    Node::Leaf(Heads::of(entries.iter().map(|(key, _)| &key[..])), entries)
+    Node::Leaf(
+        KeyHeads::of(entries.iter().map(|(key, _)| &key[..])),
+        entries,
+    )
 }
 
 fn inner<V>(children: Vec<Child<V>>) -> Node<V> {
     Node::Inner(
-        Heads::of(children.iter().map(|child| &child.first[..])),
+        KeyHeads::of(children.iter().map(|child| &child.first[..])),
         children,
     )
 }
 
-fn find<V>(heads: &Heads, entries: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
+fn find<V>(heads: &KeyHeads, entries: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
     heads.search(key, |i| &entries[i].0)
 }
 
 /// The child to which `key` belongs. Keys before the first child belong to the first child.
-fn child_of<V>(heads: &Heads, children: &[Child<V>], key: &[u8]) -> usize {
+fn child_of<V>(heads: &KeyHeads, children: &[Child<V>], key: &[u8]) -> usize {
     heads
         .search(key, |i| &children[i].first)
         .unwrap_or_else(|i| i.saturating_sub(1))
@@ -238,13 +241,13 @@ fn first_key<V>(node: &Node<V>) -> &Key {
     }
 }
 
-fn walk<'a, V: Count>(
+fn walk<'a, V: Countable>(
     node: &'a Node<V>,
     from: Option<&[u8]>,
     only_live: bool,
     visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool,
 ) -> bool {
-    let is_wanted = |live: Live| !only_live || live.keys > 0;
+    let is_wanted = |live: LiveTotals| !only_live || live.keys > 0;
     match node {
         Node::Leaf(heads, entries) => {
             let start = from.map_or(0, |from| find(heads, entries, from).unwrap_or_else(|i| i));
@@ -264,11 +267,11 @@ fn walk<'a, V: Count>(
 }
 
 /// Changes a value. Returns the value's contribution to the totals before and after the change.
-fn update<V: Count>(
+fn update<V: Countable>(
     node: &mut Node<V>,
     key: &[u8],
     change: impl FnOnce(&mut V),
-) -> Option<(Live, Live)> {
+) -> Option<(LiveTotals, LiveTotals)> {
     match node {
         Node::Leaf(heads, entries) => {
             let i = find(heads, entries, key).ok()?;
@@ -288,7 +291,7 @@ fn update<V: Count>(
 }
 
 /// Inserts a key. Returns the new right neighbour if the node had to be split.
-fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> {
+fn insert<V: Countable>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> {
     match node {
         Node::Leaf(heads, entries) => {
             let found = find(heads, entries, &key);
@@ -300,7 +303,7 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
                 return None;
             }
             let right = leaf(split(entries, i));
-            *heads = Heads::of(entries.iter().map(|(key, _)| &key[..]));
+            *heads = KeyHeads::of(entries.iter().map(|(key, _)| &key[..]));
             Some(Child {
                 first: first_key(&right).clone(),
                 live: right.count_live(),
@@ -324,7 +327,7 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
                 children.insert(i + 1, split_off);
                 if children.len() > NODE_MAX {
                     let right = inner(split(children, i + 1));
-                    *heads = Heads::of(children.iter().map(|child| &child.first[..]));
+                    *heads = KeyHeads::of(children.iter().map(|child| &child.first[..]));
                     return Some(Child {
                         first: first_key(&right).clone(),
                         live: right.count_live(),
@@ -334,7 +337,7 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
                 heads.inserted(i + 1, children.len(), |i| &children[i].first);
             }
             if before_all {
-                *heads = Heads::of(children.iter().map(|child| &child.first[..]));
+                *heads = KeyHeads::of(children.iter().map(|child| &child.first[..]));
             }
             None
         }
@@ -355,7 +358,7 @@ fn split<T>(items: &mut Vec<T>, i: usize) -> Vec<T> {
     right
 }
 
-fn remove<V: Count>(node: &mut Node<V>, key: &[u8]) -> Option<V> {
+fn remove<V: Countable>(node: &mut Node<V>, key: &[u8]) -> Option<V> {
     match node {
         Node::Leaf(heads, entries) => {
             let i = find(heads, entries, key).ok()?;
@@ -369,7 +372,7 @@ fn remove<V: Count>(node: &mut Node<V>, key: &[u8]) -> Option<V> {
             child.live = child.live - value.live();
             let len = child.node.len();
             if len == 0 {
-                debug_assert_eq!(child.live, Live::default());
+                debug_assert_eq!(child.live, LiveTotals::default());
                 heads.removed(i);
                 children.remove(i);
             } else if i + 1 < children.len() && len + children[i + 1].node.len() <= MERGED_MAX {
@@ -408,9 +411,9 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    impl Count for bool {
-        fn live(&self) -> Live {
-            Live {
+    impl Countable for bool {
+        fn live(&self) -> LiveTotals {
+            LiveTotals {
                 keys: u64::from(*self),
                 bytes: 3 * u64::from(*self),
                 versions: 1,
@@ -467,7 +470,7 @@ mod tests {
     fn the_tree_matches_a_btreemap_as_it_grows_and_shrinks() {
         for (seed, keys) in [(1, 40), (2, 400), (3, 6000)] {
             let mut next = numbers(seed);
-            let mut tree = Tree::default();
+            let mut tree = CountingTree::default();
             let mut model = BTreeMap::new();
             for step in 0..60_000u64 {
                 // The tree grows, shrinks, and grows again.
@@ -484,7 +487,7 @@ mod tests {
                 }
                 if step % 1999 == 0 {
                     check(&tree.root, true);
-                    assert_eq!(tree.live(), model.values().map(Count::live).sum());
+                    assert_eq!(tree.live(), model.values().map(Countable::live).sum());
                     let probe = name(next(keys));
                     let below = model
                         .range(..Key::from(&probe[..]))
@@ -527,13 +530,13 @@ mod tests {
             for key in model.into_keys() {
                 assert!(tree.remove(&key).is_some());
             }
-            assert_eq!((tree.live(), tree.root.len()), (Live::default(), 0));
+            assert_eq!((tree.live(), tree.root.len()), (LiveTotals::default(), 0));
         }
     }
 
     #[test]
     fn keys_that_come_in_order_fill_their_leaves() {
-        let mut tree = Tree::default();
+        let mut tree = CountingTree::default();
         for n in 0..10_000 {
             tree.insert(format!("{n:05}").into_bytes().into(), true);
         }

@@ -1,6 +1,6 @@
 //! Works out the effects of puts, deletes and Txns. This reads the index but leaves it unchanged.
 //!
-//! A [`Draft`] collects the changes of one command. Only later operations of the same Txn see these
+//! A [`DraftChanges`] collects the changes of one command. Only later operations of the same Txn see these
 //! changes. As in etcd, everything that can refuse a Txn is checked against the state *before* the
 //! Txn: whether the leases of puts exist, whether the keys of puts with `ignore_value` exist, and
 //! whether the revisions of ranges are readable. The comparisons of nested Txns see that earlier
@@ -14,11 +14,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::compare::Comparison;
+use super::compare::ComparisonScan;
 use super::key_range::KeyRange;
-use super::state::State;
+use super::state::MvccState;
 use super::types::{
-    At, Key, OpAnswer, OpResult, Refusal, Revision, Row, TxnAnswer, ValueLost, Values, Version,
+    CommandRefusal, Key, OpAnswer, OpResult, Revision, Row, TxnAnswer, ValueLost, ValueReader,
+    Version, VersionPlace,
 };
 use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
@@ -32,27 +33,27 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.
 #[derive(Debug)]
-pub(super) enum Stop {
-    Refused(Refusal),
+pub(super) enum DecisionStop {
+    Refused(CommandRefusal),
     Lost(ValueLost),
 }
 
-impl From<Refusal> for Stop {
-    fn from(refusal: Refusal) -> Stop {
-        Stop::Refused(refusal)
+impl From<CommandRefusal> for DecisionStop {
+    fn from(refusal: CommandRefusal) -> DecisionStop {
+        DecisionStop::Refused(refusal)
     }
 }
 
-impl From<ValueLost> for Stop {
-    fn from(lost: ValueLost) -> Stop {
-        Stop::Lost(lost)
+impl From<ValueLost> for DecisionStop {
+    fn from(lost: ValueLost) -> DecisionStop {
+        DecisionStop::Lost(lost)
     }
 }
 
 /// The changes of one command, as far as they are decided.
-pub(super) struct Draft<'a> {
-    state: &'a State,
-    values: &'a dyn Values,
+pub(super) struct DraftChanges<'a> {
+    state: &'a MvccState,
+    values: &'a dyn ValueReader,
     /// The changes that earlier commands of the same entry made.
     earlier: &'a [Row],
     changes: Vec<Row>,
@@ -64,9 +65,13 @@ pub(super) struct Draft<'a> {
     tracked: usize,
 }
 
-impl<'a> Draft<'a> {
-    pub fn new(state: &'a State, values: &'a dyn Values, earlier: &'a [Row]) -> Draft<'a> {
-        Draft {
+impl<'a> DraftChanges<'a> {
+    pub fn new(
+        state: &'a MvccState,
+        values: &'a dyn ValueReader,
+        earlier: &'a [Row],
+    ) -> DraftChanges<'a> {
+        DraftChanges {
             state,
             values,
             earlier,
@@ -90,12 +95,12 @@ impl<'a> Draft<'a> {
     }
 
     /// A Put outside of a Txn.
-    pub fn put(&mut self, put: &Put) -> Result<Option<At>, Stop> {
+    pub fn put(&mut self, put: &Put) -> Result<Option<VersionPlace>, DecisionStop> {
         self.check_lease(put.lease)?;
         self.do_put(put)
     }
 
-    pub fn delete_range(&mut self, delete: &DeleteRange) -> (i64, Vec<At>) {
+    pub fn delete_range(&mut self, delete: &DeleteRange) -> (i64, Vec<VersionPlace>) {
         self.track();
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
         let keys = self.live_keys(&range);
@@ -133,7 +138,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    pub fn txn(&mut self, txn: &Txn) -> Result<TxnAnswer, Stop> {
+    pub fn txn(&mut self, txn: &Txn) -> Result<TxnAnswer, DecisionStop> {
         let path = self.compare(txn)?;
         self.check(txn, &path)?;
         self.execute(txn, &path)
@@ -150,8 +155,8 @@ impl<'a> Draft<'a> {
         self.state.revision + 1
     }
 
-    fn next_at(&self) -> At {
-        At {
+    fn next_at(&self) -> VersionPlace {
+        VersionPlace {
             main: self.main(),
             sub: self.changes.len() as u32,
         }
@@ -172,7 +177,7 @@ impl<'a> Draft<'a> {
 
     /// The live keys of a range after the drafted changes, in order, with the places of their
     /// versions.
-    fn live_keys(&self, range: &KeyRange) -> Vec<(Key, At)> {
+    fn live_keys(&self, range: &KeyRange) -> Vec<(Key, VersionPlace)> {
         if range.is_single() {
             return self
                 .current(range.from())
@@ -183,7 +188,7 @@ impl<'a> Draft<'a> {
         let mut keys = Vec::with_capacity(self.state.index.live_in(range).keys as usize);
         self.state.index.walk(
             range,
-            At::end_of(self.main()),
+            VersionPlace::end_of(self.main()),
             None,
             usize::MAX,
             &mut |key, version| {
@@ -211,11 +216,11 @@ impl<'a> Draft<'a> {
         keys
     }
 
-    fn do_put(&mut self, put: &Put) -> Result<Option<At>, Stop> {
+    fn do_put(&mut self, put: &Put) -> Result<Option<VersionPlace>, DecisionStop> {
         self.track();
         let current = self.current(&put.key);
         if (put.ignore_value || put.ignore_lease) && current.is_none() {
-            return Err(Refusal::KeyNotFound.into());
+            return Err(CommandRefusal::KeyNotFound.into());
         }
         let (key, old) = match current {
             Some((key, version)) => (key, Some(version)),
@@ -251,7 +256,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn value_at(&self, at: At) -> Result<Bytes, ValueLost> {
+    fn value_at(&self, at: VersionPlace) -> Result<Bytes, ValueLost> {
         if let Some(value) = self.value_written_by_entry(at) {
             return Ok(value.clone());
         }
@@ -264,7 +269,7 @@ impl<'a> Draft<'a> {
 
     /// The value at `at`, if the current entry wrote that version. Such a value is not in the store
     /// yet.
-    fn value_written_by_entry(&self, at: At) -> Option<&Bytes> {
+    fn value_written_by_entry(&self, at: VersionPlace) -> Option<&Bytes> {
         [&self.changes[..], self.earlier]
             .into_iter()
             .find_map(|changes| {
@@ -273,16 +278,16 @@ impl<'a> Draft<'a> {
             })
     }
 
-    fn check_lease(&self, lease: i64) -> Result<(), Refusal> {
+    fn check_lease(&self, lease: i64) -> Result<(), CommandRefusal> {
         if lease != 0 && !self.state.leases.contains_key(&lease) {
-            Err(Refusal::LeaseNotFound)
+            Err(CommandRefusal::LeaseNotFound)
         } else {
             Ok(())
         }
     }
 
     /// Decides which branches will run, nested Txns included, before any operation runs.
-    fn compare(&self, txn: &Txn) -> Result<Path, Stop> {
+    fn compare(&self, txn: &Txn) -> Result<Path, DecisionStop> {
         let mut holds = true;
         for compare in &txn.compare {
             if !self.holds(compare)? {
@@ -301,7 +306,8 @@ impl<'a> Draft<'a> {
 
     /// Whether the comparison holds for every key in its range.
     fn holds(&self, compare: &Compare) -> Result<bool, ValueLost> {
-        let mut comparison = Comparison::new(compare, At::end_of(self.state.revision));
+        let mut comparison =
+            ComparisonScan::new(compare, VersionPlace::end_of(self.state.revision));
         loop {
             let last = comparison.step(&self.state.index, COMPARED_AT_ONCE);
             let mut stored = Vec::new();
@@ -323,7 +329,7 @@ impl<'a> Draft<'a> {
 
     /// Checks everything that can refuse the Txn, in the order of its operations. The first failure
     /// is the reason returned.
-    fn check(&self, txn: &Txn, path: &Path) -> Result<(), Refusal> {
+    fn check(&self, txn: &Txn, path: &Path) -> Result<(), CommandRefusal> {
         let mut nested = path.nested.iter();
         for op in branch(txn, path.holds) {
             match op {
@@ -331,15 +337,15 @@ impl<'a> Draft<'a> {
                     self.check_lease(put.lease)?;
                     let exists = || self.state.index.live_version(&put.key).is_some();
                     if (put.ignore_value || put.ignore_lease) && !exists() {
-                        return Err(Refusal::KeyNotFound);
+                        return Err(CommandRefusal::KeyNotFound);
                     }
                 }
                 Op::Range(Range { revision: 0, .. }) => {}
                 Op::Range(range) if range.revision > self.state.revision => {
-                    return Err(Refusal::FutureRevision);
+                    return Err(CommandRefusal::FutureRevision);
                 }
                 Op::Range(range) if range.revision < self.state.compact_revision => {
-                    return Err(Refusal::Compacted);
+                    return Err(CommandRefusal::Compacted);
                 }
                 Op::Txn(txn) => self.check(txn, next(&mut nested))?,
                 _ => {}
@@ -348,7 +354,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    fn execute(&mut self, txn: &Txn, path: &Path) -> Result<TxnAnswer, Stop> {
+    fn execute(&mut self, txn: &Txn, path: &Path) -> Result<TxnAnswer, DecisionStop> {
         let mut nested = path.nested.iter();
         let mut ops = Vec::with_capacity(branch(txn, path.holds).len());
         for op in branch(txn, path.holds) {
@@ -380,11 +386,11 @@ impl<'a> Draft<'a> {
 
     /// The last place that a range read inside the Txn can see. The read sees the changes drafted
     /// so far, unless it asks for a specific revision.
-    fn bound(&self, revision: Revision) -> At {
+    fn bound(&self, revision: Revision) -> VersionPlace {
         match (revision, self.changes.last()) {
-            (1.., _) => At::end_of(revision),
+            (1.., _) => VersionPlace::end_of(revision),
             (_, Some(row)) => row.at,
-            (_, None) => At::end_of(self.state.revision),
+            (_, None) => VersionPlace::end_of(self.state.revision),
         }
     }
 }

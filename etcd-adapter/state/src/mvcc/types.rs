@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proto::{NodeId, Position};
 
 use crate::command::{AlarmKind, Range};
-use crate::kind::Kind;
+use crate::kind::ObjectKind;
 
 /// etcd's counter: 1 on an empty store, one more for each command that changes a key.
 pub type Revision = i64;
@@ -19,30 +19,30 @@ pub type Key = Arc<[u8]>;
 
 /// The place of one version: its revision, and its number among the changes of that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct At {
+pub struct VersionPlace {
     pub main: Revision,
     pub sub: u32,
 }
 
-impl At {
+impl VersionPlace {
     /// The place after all changes of a revision: the bound of a read at that revision.
-    pub fn end_of(revision: Revision) -> At {
-        At {
+    pub fn end_of(revision: Revision) -> VersionPlace {
+        VersionPlace {
             main: revision,
             sub: u32::MAX,
         }
     }
 
     /// The first place of a revision: where a watch from that revision begins.
-    pub fn start_of(revision: Revision) -> At {
-        At {
+    pub fn start_of(revision: Revision) -> VersionPlace {
+        VersionPlace {
             main: revision,
             sub: 0,
         }
     }
 }
 
-impl fmt::Display for At {
+impl fmt::Display for VersionPlace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.main, self.sub)
     }
@@ -51,7 +51,7 @@ impl fmt::Display for At {
 /// One version of a key, without its value. `version` is 0 in a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    pub at: At,
+    pub at: VersionPlace,
     pub create: Revision,
     pub version: i64,
     pub lease: i64,
@@ -70,7 +70,7 @@ impl Version {
 /// One version of a key with its value, as the store keeps it and watchers receive it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Row {
-    pub at: At,
+    pub at: VersionPlace,
     pub key: Key,
     /// In a tombstone, the value is empty and the fields below are 0.
     pub value: Bytes,
@@ -101,7 +101,7 @@ impl RowRef<'_> {
         self.version == 0
     }
 
-    pub fn to_row(self, at: At) -> Row {
+    pub fn to_row(self, at: VersionPlace) -> Row {
         let RowRef {
             key,
             value,
@@ -141,15 +141,15 @@ impl fmt::Debug for Row {
 /// Reads values by their place. The state machine needs values in two cases: to compare them in a
 /// Txn, and for a put that keeps the old value. An implementation must hold every version that the
 /// index knows, including versions that are not written to the store yet.
-pub trait Values {
+pub trait ValueReader {
     /// The values at these places, in this order.
-    fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
+    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost>;
 
     /// Calls `visitor` with the value at each of these places, in any order. The values are not
     /// kept afterwards.
     fn for_each_value(
         &self,
-        places: &[At],
+        places: &[VersionPlace],
         visitor: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ValueLost> {
         self.values(places)?.iter().for_each(|value| visitor(value));
@@ -163,28 +163,28 @@ pub trait Values {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value at {at} cannot be read: {why}")]
 pub struct ValueLost {
-    pub at: At,
+    pub at: VersionPlace,
     pub why: String,
 }
 
 /// The result of a command, for its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply {
+pub struct CommandReply {
     /// The revision after the command, for the response header.
     pub revision: Revision,
-    pub result: Result<Answer, Refusal>,
+    pub result: Result<CommandAnswer, CommandRefusal>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum CommandAnswer {
     Put {
         /// The previous version, if `prev_kv` was set and the key existed.
-        prev: Option<At>,
+        prev: Option<VersionPlace>,
     },
     DeleteRange {
         deleted: i64,
         /// In key order; empty unless `prev_kv` was set.
-        prev: Vec<At>,
+        prev: Vec<VersionPlace>,
     },
     Txn(TxnAnswer),
     Compact,
@@ -256,14 +256,14 @@ pub enum OpResult {
     /// versions that are visible at `bound`.
     Range {
         request: Range,
-        bound: At,
+        bound: VersionPlace,
     },
     Put {
-        prev: Option<At>,
+        prev: Option<VersionPlace>,
     },
     DeleteRange {
         deleted: i64,
-        prev: Vec<At>,
+        prev: Vec<VersionPlace>,
     },
     Txn(TxnAnswer),
     Empty,
@@ -272,7 +272,7 @@ pub enum OpResult {
 /// Why a command had no effect. Where etcd has the same error, the text is etcd's own, without the
 /// prefix `etcdserver: `, and is part of etcd's API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum CommandRefusal {
     #[error("key not found")]
     KeyNotFound,
     #[error("requested lease not found")]
@@ -327,7 +327,7 @@ pub enum Refusal {
     TooManyKeys,
     /// The request is for keys of a kind whose marker is in this store.
     #[error("{0} have moved to a journal of their own: set --etcd-servers-overrides")]
-    Moved(Kind),
+    Moved(ObjectKind),
     /// The command would enable authentication in a store with a marker or a label.
     #[error(
         "authentication would not cover the other stores of this split cluster: first merge them \
@@ -341,7 +341,7 @@ pub enum Refusal {
          --etcd-servers-overrides",
         .0.prefix()
     )]
-    OtherKind(Kind),
+    OtherKind(ObjectKind),
     /// The command would change this marker or label.
     #[error(
         "the key {0} says which kinds this store holds, so it is left to `{tool} split` and \

@@ -10,9 +10,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::{AddAssign, Range};
 
-use super::index::Index;
+use super::index::KeyIndex;
 use super::key_range::KeyRange;
-use super::tree::Live;
+use super::tree::LiveTotals;
 use super::types::{Key, Revision, Version};
 
 /// Maximum number of parts that are listed separately. The smaller ones count among the rest.
@@ -27,15 +27,15 @@ const KUBERNETES_KEY: &[u8] = b"namespaces/kube-system";
 
 /// The totals of some keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    pub live: Live,
+pub struct KeyTotals {
+    pub live: LiveTotals,
     /// Puts and deletions in the sampled revisions.
     pub changes: u64,
 }
 
-impl AddAssign for Usage {
-    fn add_assign(&mut self, other: Usage) {
-        *self = Usage {
+impl AddAssign for KeyTotals {
+    fn add_assign(&mut self, other: KeyTotals) {
+        *self = KeyTotals {
             live: self.live + other.live,
             changes: self.changes + other.changes,
         };
@@ -47,7 +47,7 @@ impl AddAssign for Usage {
 pub struct KeyUsage {
     pub key: Key,
     pub latest: Version,
-    pub usage: Usage,
+    pub usage: KeyTotals,
 }
 
 /// What a [`UsageScan`] has found.
@@ -55,9 +55,9 @@ pub struct KeyUsage {
 pub struct UsageReport {
     /// Whether the prefix holds a Kubernetes cluster. Each part is then one kind of object.
     pub is_by_kind: bool,
-    pub parts: BTreeMap<Vec<u8>, Usage>,
+    pub parts: BTreeMap<Vec<u8>, KeyTotals>,
     /// The keys below the prefix that are in none of `parts`.
-    pub rest: Usage,
+    pub rest: KeyTotals,
     /// The keys with the most versions, the most written first, and then the other keys with the
     /// most bytes.
     pub keys: Vec<KeyUsage>,
@@ -76,7 +76,7 @@ pub struct UsageScan {
 
 impl UsageScan {
     /// `sampled` are the revisions whose changes are counted.
-    pub fn new(index: &Index, prefix: &str, sampled: Range<Revision>) -> UsageScan {
+    pub fn new(index: &KeyIndex, prefix: &str, sampled: Range<Revision>) -> UsageScan {
         let is_by_kind = prefix == "/registry/"
             || index
                 .latest(&[prefix.as_bytes(), KUBERNETES_KEY].concat())
@@ -105,7 +105,7 @@ impl UsageScan {
 
     /// Visits at most `keys_max` further keys. Returns whether the walk has ended; it must not be
     /// stepped again then.
-    pub fn step(&mut self, index: &Index, keys_max: usize) -> bool {
+    pub fn step(&mut self, index: &KeyIndex, keys_max: usize) -> bool {
         let mut left = keys_max;
         let mut next = None;
         index.usage(
@@ -120,7 +120,7 @@ impl UsageScan {
                     return false;
                 }
                 left -= 1;
-                self.add(key, latest, Usage { live, changes });
+                self.add(key, latest, KeyTotals { live, changes });
                 true
             },
         );
@@ -139,7 +139,7 @@ impl UsageScan {
         self.report
     }
 
-    fn add(&mut self, key: &Key, latest: &Version, usage: Usage) {
+    fn add(&mut self, key: &Key, latest: &Version, usage: KeyTotals) {
         // A compaction may leave each key with one version. The number of puts since a key's
         // creation outlives it.
         rank(&mut self.report.keys, key, latest, usage, |latest, live| {
@@ -192,8 +192,8 @@ fn rank(
     ranking: &mut Vec<KeyUsage>,
     key: &Key,
     latest: &Version,
-    usage: Usage,
-    of: fn(&Version, &Live) -> (u64, i64),
+    usage: KeyTotals,
+    of: fn(&Version, &LiveTotals) -> (u64, i64),
 ) {
     let score = of(latest, &usage.live);
     let lower = ranking
@@ -218,11 +218,11 @@ fn rank(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::At;
+    use crate::mvcc::VersionPlace;
 
     /// Writes a key at the next revision. `None` deletes it.
-    fn write(index: &mut Index, key: &str, size: Option<u32>) {
-        let at = At::start_of(index.newest().main + 1);
+    fn write(index: &mut KeyIndex, key: &str, size: Option<u32>) {
+        let at = VersionPlace::start_of(index.newest().main + 1);
         let version = size.map_or(0, |_| {
             index
                 .latest(key.as_bytes())
@@ -242,7 +242,7 @@ mod tests {
 
     /// Also checks what holds for every report: it counts each byte once, whatever the size of the
     /// steps.
-    fn report(index: &Index, prefix: &str, sampled: Range<Revision>) -> UsageReport {
+    fn report(index: &KeyIndex, prefix: &str, sampled: Range<Revision>) -> UsageReport {
         let [report, in_one_step] = [3, usize::MAX].map(|keys| {
             let mut scan = UsageScan::new(index, prefix, sampled.clone());
             while !scan.step(index, keys) {
@@ -261,7 +261,7 @@ mod tests {
         report
     }
 
-    fn parts(index: &Index, prefix: &str) -> Vec<String> {
+    fn parts(index: &KeyIndex, prefix: &str) -> Vec<String> {
         report(index, prefix, 0..0)
             .parts
             .into_keys()
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn parts_are_kinds_only_in_a_kubernetes_cluster() {
-        let mut index = Index::default();
+        let mut index = KeyIndex::default();
         for key in [
             "a.io/gadgets/x",
             "a.io/widgets/shop/x",
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn the_largest_of_many_parts_is_listed_even_if_deleted() {
-        let mut index = Index::default();
+        let mut index = KeyIndex::default();
         (0..3 * PARTS_MAX).for_each(|number| write(&mut index, &format!("/{number}/x"), Some(1)));
         write(&mut index, "/last/x", Some(1000));
         write(&mut index, "/last/x", None);
@@ -319,12 +319,12 @@ mod tests {
 
     #[test]
     fn the_most_written_key_is_first_even_after_a_compaction() {
-        let mut index = Index::default();
+        let mut index = KeyIndex::default();
         (0..40).for_each(|_| write(&mut index, "/a/hot", Some(10)));
         (0..200).for_each(|number| write(&mut index, &format!("/a/{}", number % 100), Some(10)));
         write(&mut index, "/a/large", Some(1 << 20));
         let UsageReport { keys, parts, .. } = report(&index, "/", 36..44);
-        let live = Live {
+        let live = LiveTotals {
             keys: 1,
             bytes: 10,
             versions: 40,
@@ -332,7 +332,7 @@ mod tests {
         };
         assert_eq!(
             (&*keys[0].key, keys[0].usage),
-            (&b"/a/hot"[..], Usage { live, changes: 5 })
+            (&b"/a/hot"[..], KeyTotals { live, changes: 5 })
         );
         assert_eq!(
             (&*keys[KEYS_MAX].key, parts[&b"/a/"[..]].changes),

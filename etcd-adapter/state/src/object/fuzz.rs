@@ -6,14 +6,14 @@ use std::io::Read;
 use flate2::Compression;
 use flate2::bufread::DeflateEncoder;
 
-use super::Value;
+use super::ValueContent;
 
 /// Reads arbitrary bytes as a value, and returns the outcome.
 pub fn read(bytes: &[u8]) -> &'static str {
-    match Value::read(bytes) {
-        Value::Object(_) => "an object",
-        Value::Encrypted(_) => "encrypted",
-        Value::Opaque => "opaque",
+    match ValueContent::read(bytes) {
+        ValueContent::Object(_) => "an object",
+        ValueContent::Encrypted(_) => "encrypted",
+        ValueContent::Opaque => "opaque",
     }
 }
 

@@ -2,9 +2,11 @@
 
 use serde_json::Value as Json;
 
-use super::{CLAIM, DEFINITION, JOB, Object, Owner, SERVICE, by_time, finishes_job};
+use super::{
+    CLAIM, DEFINITION, JOB, KubernetesObject, OwnerReference, SERVICE, by_time, finishes_job,
+};
 
-pub(super) fn read(bytes: &[u8]) -> Option<Object> {
+pub(super) fn read(bytes: &[u8]) -> Option<KubernetesObject> {
     if !bytes.starts_with(b"{") {
         return None;
     }
@@ -12,7 +14,7 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
     let json: Json = serde_json::from_slice(bytes).ok()?;
     let meta = &json["metadata"];
     let spec = &json["spec"];
-    let owner = |it: &Json| Owner {
+    let owner = |it: &Json| OwnerReference {
         kind: text(&it["kind"]),
         name: text(&it["name"]),
         uid: text(&it["uid"]),
@@ -20,7 +22,7 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
     };
     // These times are all in UTC and of one length, so their texts sort as the times do.
     let managers = list(&meta["managedFields"]).map(|it| (text(&it["time"]), text(&it["manager"])));
-    let mut object = Object {
+    let mut object = KubernetesObject {
         api_version: text(&json["apiVersion"]),
         kind: text(&json["kind"]),
         name: text(&meta["name"]),
@@ -30,7 +32,7 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
         finalizers: list(&meta["finalizers"]).map(text).collect(),
         owners: list(&meta["ownerReferences"]).map(owner).collect(),
         managers: by_time(managers.collect()),
-        ..Object::default()
+        ..KubernetesObject::default()
     };
     match object.group_and_kind() {
         SERVICE => {

@@ -3,7 +3,7 @@
 //!
 //! Only tools for operators and admission use this module. The effect of an entry never depends on
 //! what a value holds. Any client can write any bytes, so a value that cannot be read is
-//! [`Value::Opaque`], and never an error. Time and memory are linear in the length of the value
+//! [`ValueContent::Opaque`], and never an error. Time and memory are linear in the length of the value
 //! after decompression, which is bounded. The texts come from the value, so escape them before they
 //! reach a terminal.
 
@@ -24,8 +24,8 @@ const DEFINITION: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinit
 
 /// What a stored value holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Value {
-    Object(Box<Object>),
+pub enum ValueContent {
+    Object(Box<KubernetesObject>),
     /// The API server has encrypted the value with this provider and key, such as `aescbc:v1:key1`.
     Encrypted(String),
     Opaque,
@@ -33,7 +33,7 @@ pub enum Value {
 
 /// An object of Kubernetes. A field that the value lacks is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Object {
+pub struct KubernetesObject {
     pub api_version: String,
     pub kind: String,
     pub namespace: String,
@@ -42,7 +42,7 @@ pub struct Object {
     /// Whether the object has a deletion time, which means that it only waits for its finalizers.
     pub is_deleting: bool,
     pub finalizers: Vec<String>,
-    pub owners: Vec<Owner>,
+    pub owners: Vec<OwnerReference>,
     /// The field managers, in the order of their last changes. Kubernetes records these times in
     /// whole seconds.
     pub managers: Vec<String>,
@@ -59,17 +59,17 @@ pub struct Object {
 
 /// An owner reference.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Owner {
+pub struct OwnerReference {
     pub kind: String,
     pub name: String,
     pub uid: String,
     pub is_controller: bool,
 }
 
-impl Value {
-    pub fn read(bytes: &[u8]) -> Value {
+impl ValueContent {
+    pub fn read(bytes: &[u8]) -> ValueContent {
         if let Some(rest) = bytes.strip_prefix(b"k8s:enc:") {
-            return key_name(rest).map_or(Value::Opaque, Value::Encrypted);
+            return key_name(rest).map_or(ValueContent::Opaque, ValueContent::Encrypted);
         }
         let decompressed = compressed::decompress(bytes, compressed::OBJECT_BYTES_MAX);
         let bytes = decompressed.as_deref().unwrap_or(bytes);
@@ -80,7 +80,7 @@ impl Value {
         let Some(mut object) =
             object.filter(|it| !it.api_version.is_empty() && !it.kind.is_empty())
         else {
-            return Value::Opaque;
+            return ValueContent::Opaque;
         };
         // A headless Service has the address `None`.
         object
@@ -88,13 +88,13 @@ impl Value {
             .retain(|address| !address.is_empty() && address != "None");
         object.addresses.dedup();
         object.node_ports.retain(|port| *port != 0);
-        Value::Object(Box::new(object))
+        ValueContent::Object(Box::new(object))
     }
 
-    pub fn object(&self) -> Option<&Object> {
+    pub fn object(&self) -> Option<&KubernetesObject> {
         match self {
-            Value::Object(object) => Some(object),
-            Value::Encrypted(_) | Value::Opaque => None,
+            ValueContent::Object(object) => Some(object),
+            ValueContent::Encrypted(_) | ValueContent::Opaque => None,
         }
     }
 
@@ -104,7 +104,7 @@ impl Value {
     }
 }
 
-impl Object {
+impl KubernetesObject {
     /// The API group, which is empty for the core group, and the kind.
     fn group_and_kind(&self) -> (&str, &str) {
         (
@@ -146,16 +146,16 @@ fn by_time<Time: Ord>(mut managers: Vec<(Time, String)>) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn objects() -> Vec<Object> {
+    fn objects() -> Vec<KubernetesObject> {
         fuzz::corpus()
             .iter()
-            .filter_map(|bytes| Value::read(bytes).object().cloned())
+            .filter_map(|bytes| ValueContent::read(bytes).object().cloned())
             .collect()
     }
 
     #[test]
     fn protobuf_and_json_give_the_same_fields() {
-        let service = Object {
+        let service = KubernetesObject {
             api_version: "v1".into(),
             kind: "Service".into(),
             namespace: "shop".into(),
@@ -163,7 +163,7 @@ mod tests {
             uid: "u1".into(),
             is_deleting: true,
             finalizers: vec!["example.com/cleanup".into()],
-            owners: vec![Owner {
+            owners: vec![OwnerReference {
                 kind: "Shop".into(),
                 name: "s".into(),
                 uid: "u2".into(),
@@ -172,12 +172,12 @@ mod tests {
             managers: vec!["helm".into(), "kubectl".into()],
             addresses: vec!["10.0.0.7".into(), "fd00::7".into()],
             node_ports: vec![80, 81],
-            ..Object::default()
+            ..KubernetesObject::default()
         };
         let objects = objects();
         assert_eq!(objects[..2], [service.clone(), service]);
         assert_eq!(
-            Value::read(&fuzz::corpus()[0]).newest_manager(),
+            ValueContent::read(&fuzz::corpus()[0]).newest_manager(),
             Some("kubectl")
         );
         assert!(
@@ -198,18 +198,21 @@ mod tests {
     fn a_compressed_object_shows_the_same_fields() {
         for plain in &fuzz::corpus()[..2] {
             let deflated = fuzz::compress(plain);
-            assert_eq!(Value::read(&deflated), Value::read(plain));
-            assert_eq!(Value::read(&deflated[..deflated.len() / 2]), Value::Opaque);
-            let with_header = |header: &[u8]| Value::read(&[header, plain].concat());
-            assert_eq!(with_header(b"\0k8s\0CRC."), Value::read(plain));
-            assert_eq!(with_header(b"\0k8s\x02CRC."), Value::Opaque);
+            assert_eq!(ValueContent::read(&deflated), ValueContent::read(plain));
+            assert_eq!(
+                ValueContent::read(&deflated[..deflated.len() / 2]),
+                ValueContent::Opaque
+            );
+            let with_header = |header: &[u8]| ValueContent::read(&[header, plain].concat());
+            assert_eq!(with_header(b"\0k8s\0CRC."), ValueContent::read(plain));
+            assert_eq!(with_header(b"\0k8s\x02CRC."), ValueContent::Opaque);
         }
     }
 
     /// A kube-apiserver with `--storage-compression-config` has stored this value.
     #[test]
     fn a_value_that_kubernetes_compressed_shows_its_owner() {
-        let value = Value::read(include_bytes!("compressed-by-1.38.bin"));
+        let value = ValueContent::read(include_bytes!("compressed-by-1.38.bin"));
         let object = value.object().unwrap();
         assert_eq!(object.kind, "ConfigMap");
         assert_eq!(object.owners[0].name, "shop");
@@ -219,18 +222,27 @@ mod tests {
     fn a_value_that_inflates_beyond_the_limit_is_opaque() {
         let mut json = br#"{"apiVersion":"v1","kind":"Pod"}"#.to_vec();
         json.resize(compressed::OBJECT_BYTES_MAX, b' ');
-        assert_ne!(Value::read(&fuzz::compress(&json)), Value::Opaque);
+        assert_ne!(
+            ValueContent::read(&fuzz::compress(&json)),
+            ValueContent::Opaque
+        );
         json.push(b' ');
-        assert_eq!(Value::read(&fuzz::compress(&json)), Value::Opaque);
+        assert_eq!(
+            ValueContent::read(&fuzz::compress(&json)),
+            ValueContent::Opaque
+        );
     }
 
     #[test]
     fn an_encrypted_value_shows_only_the_name_of_its_key() {
         assert_eq!(
-            Value::read(b"k8s:enc:aescbc:v1:key1:\xff:\0"),
-            Value::Encrypted("aescbc:v1:key1".into())
+            ValueContent::read(b"k8s:enc:aescbc:v1:key1:\xff:\0"),
+            ValueContent::Encrypted("aescbc:v1:key1".into())
         );
-        assert_eq!(Value::read(b"k8s:enc:aescbc:v1"), Value::Opaque);
+        assert_eq!(
+            ValueContent::read(b"k8s:enc:aescbc:v1"),
+            ValueContent::Opaque
+        );
     }
 
     #[test]
@@ -245,10 +257,13 @@ mod tests {
             huge_length,
             deep.as_bytes(),
         ] {
-            assert_eq!(Value::read(bytes), Value::Opaque);
+            assert_eq!(ValueContent::read(bytes), ValueContent::Opaque);
         }
         for whole in &fuzz::corpus()[..2] {
-            assert!((0..whole.len()).all(|end| Value::read(&whole[..end]) == Value::Opaque));
+            assert!(
+                (0..whole.len())
+                    .all(|end| ValueContent::read(&whole[..end]) == ValueContent::Opaque)
+            );
         }
     }
 }

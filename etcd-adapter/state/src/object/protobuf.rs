@@ -1,7 +1,9 @@
 //! Kubernetes' protobuf encoding. The field numbers are those of its `generated.proto` files, and
 //! never change.
 
-use super::{CLAIM, DEFINITION, JOB, Object, Owner, SERVICE, by_time, finishes_job};
+use super::{
+    CLAIM, DEFINITION, JOB, KubernetesObject, OwnerReference, SERVICE, by_time, finishes_job,
+};
 
 #[derive(Clone, Copy)]
 enum Field<'a> {
@@ -14,13 +16,13 @@ enum Field<'a> {
 struct Message<'a>(&'a [u8]);
 
 /// Reads a `runtime.Unknown`, the envelope that holds an object and its type.
-pub(super) fn read(envelope: &[u8]) -> Option<Object> {
+pub(super) fn read(envelope: &[u8]) -> Option<KubernetesObject> {
     let envelope = Message::new(envelope)?;
     let type_meta = envelope.message(1)?;
     let body = Message::new(envelope.bytes(2).last()?)?;
     let meta = body.message(1)?;
     let owner = |it: Message<'_>| {
-        Some(Owner {
+        Some(OwnerReference {
             kind: it.text(1)?,
             name: it.text(3)?,
             uid: it.text(4)?,
@@ -28,7 +30,7 @@ pub(super) fn read(envelope: &[u8]) -> Option<Object> {
         })
     };
     let manager = |it: Message<'_>| Some((it.message(4)?.number(1), it.text(1)?));
-    let mut object = Object {
+    let mut object = KubernetesObject {
         api_version: type_meta.text(1)?,
         kind: type_meta.text(2)?,
         name: meta.text(1)?,
@@ -38,7 +40,7 @@ pub(super) fn read(envelope: &[u8]) -> Option<Object> {
         finalizers: meta.bytes(14).map(text).collect::<Option<_>>()?,
         owners: meta.each(13, owner)?,
         managers: by_time(meta.each(17, manager)?),
-        ..Object::default()
+        ..KubernetesObject::default()
     };
     match object.group_and_kind() {
         SERVICE => {

@@ -3,7 +3,7 @@
 use super::*;
 
 /// The events of these items, each with its watcher.
-fn events_of(items: &[Item]) -> impl Iterator<Item = (i64, At)> {
+fn events_of(items: &[Item]) -> impl Iterator<Item = (i64, VersionPlace)> {
     let of_item = |item: &Item| match item {
         Item::Events {
             watcher, events, ..
@@ -100,7 +100,7 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     while world.reader.turn().unwrap() != ReadRound::Idle {}
     world.put("b", Bytes::new());
     world.put("a/1", Bytes::new());
-    assert!(events_of(&session.take()).eq((0..400).map(|id| (id, At::start_of(later)))));
+    assert!(events_of(&session.take()).eq((0..400).map(|id| (id, VersionPlace::start_of(later)))));
 }
 
 /// Each small delete makes an event with a large previous version, for a stream of its own that

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use super::{Shared, answer_of, status, status_of_refusal};
 use crate::auth::Credentials;
 use etcd_state::command::{
-    Access, AuthCommand, Caller, Command, PasswordHash, Permission, convert,
+    AccessType, AuthCommand, Caller, Command, PasswordHash, Permission, convert,
 };
 use etcd_state::mvcc::{self, AuthRefusal};
 use passwords::TooLong;
@@ -103,7 +103,7 @@ impl AuthService {
     async fn read<T>(
         &self,
         client: &Credentials,
-        read: impl FnOnce(&mvcc::Auth, &Caller) -> Result<T, AuthRefusal>,
+        read: impl FnOnce(&mvcc::AuthState, &Caller) -> Result<T, AuthRefusal>,
     ) -> Result<T, Status> {
         self.0.confirm().await?;
         let caller = self.0.caller(client).await?;
@@ -179,7 +179,7 @@ service! {
             &self,
             request: Request<AuthStatusRequest>,
         ) -> Result<Response<AuthStatusResponse>, Status> {
-            let status = |auth: &mvcc::Auth, _: &Caller| Ok((auth.is_enabled(), auth.revision()));
+            let status = |auth: &mvcc::AuthState, _: &Caller| Ok((auth.is_enabled(), auth.revision()));
             let (enabled, auth_revision) = self.read(&Credentials::of(&request), status).await?;
             Ok(Response::new(AuthStatusResponse { header: self.header(), enabled, auth_revision }))
         }
@@ -237,7 +237,7 @@ service! {
         async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
             let client = Credentials::of(&request);
             let name = request.into_inner().name;
-            let roles = |auth: &mvcc::Auth, caller: &Caller| {
+            let roles = |auth: &mvcc::AuthState, caller: &Caller| {
                 auth.check_user(caller, &name)?;
                 let user = auth.users().get(&name).ok_or(AuthRefusal::UserNotFound)?;
                 Ok(user.roles.iter().cloned().collect())
@@ -250,7 +250,7 @@ service! {
             &self,
             request: Request<AuthUserListRequest>,
         ) -> Result<Response<AuthUserListResponse>, Status> {
-            let users = |auth: &mvcc::Auth, caller: &Caller| {
+            let users = |auth: &mvcc::AuthState, caller: &Caller| {
                 auth.check_root(caller)?;
                 Ok(auth.users().keys().cloned().collect())
             };
@@ -261,7 +261,7 @@ service! {
         async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
             let client = Credentials::of(&request);
             let name = request.into_inner().role;
-            let permissions = |auth: &mvcc::Auth, caller: &Caller| {
+            let permissions = |auth: &mvcc::AuthState, caller: &Caller| {
                 auth.check_role(caller, &name)?;
                 let role = auth.roles().get(&name).ok_or(AuthRefusal::RoleNotFound)?;
                 Ok(role.permissions().iter().map(convert::permission).collect())
@@ -269,7 +269,7 @@ service! {
             let mut perm: Vec<_> = self.read(&client, permissions).await?;
             if name == ROOT {
                 let (key, range_end) = EVERYTHING;
-                let access = Access::ReadWrite;
+                let access = AccessType::ReadWrite;
                 let key = key.into();
                 let range_end = range_end.into();
                 perm = vec![convert::permission(&Permission { access, key, range_end })];
@@ -281,7 +281,7 @@ service! {
             &self,
             request: Request<AuthRoleListRequest>,
         ) -> Result<Response<AuthRoleListResponse>, Status> {
-            let roles = |auth: &mvcc::Auth, caller: &Caller| {
+            let roles = |auth: &mvcc::AuthState, caller: &Caller| {
                 auth.check_root(caller)?;
                 Ok(auth.roles().keys().cloned().collect())
             };

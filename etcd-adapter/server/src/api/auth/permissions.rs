@@ -11,7 +11,7 @@
 
 use etcd_memory::Rank;
 use etcd_state::command::{Caller, Command};
-use etcd_state::mvcc::{Refusal, State};
+use etcd_state::mvcc::{CommandRefusal, MvccState};
 use futures::FutureExt;
 use tonic::Status;
 
@@ -71,10 +71,10 @@ impl Shared {
 
     /// Identifies the client, and checks a permission against the replicated state. If the call
     /// reads data afterwards, pass the returned caller to [`Shared::check_unchanged`].
-    pub async fn permitted<E: Into<Refusal>>(
+    pub async fn permitted<E: Into<CommandRefusal>>(
         &self,
         client: &Credentials,
-        check: impl FnOnce(&State, &Caller) -> Result<(), E>,
+        check: impl FnOnce(&MvccState, &Caller) -> Result<(), E>,
     ) -> Result<Caller, Status> {
         let caller = self.caller(client).await?;
         if self.replica.view.has_auth() {
@@ -90,10 +90,10 @@ impl Shared {
     /// this adapter has applied all acknowledged entries, and checks once more. The second check is
     /// needed because the entry that grants the permission may be committed but not yet applied
     /// here.
-    pub(in crate::api) async fn permitted_after_catch_up<E: Into<Refusal>>(
+    pub(in crate::api) async fn permitted_after_catch_up<E: Into<CommandRefusal>>(
         &self,
         client: &Credentials,
-        check: impl Fn(&State, &Caller) -> Result<(), E>,
+        check: impl Fn(&MvccState, &Caller) -> Result<(), E>,
     ) -> Result<Caller, Status> {
         match self.permitted(client, &check).await {
             Ok(caller) => Ok(caller),
@@ -145,7 +145,7 @@ impl Shared {
         command: &Command,
         is_essential: bool,
     ) -> Result<Caller, Status> {
-        let check = |state: &State, caller: &Caller| {
+        let check = |state: &MvccState, caller: &Caller| {
             state.check_command(
                 Some(&Caller {
                     is_essential,
@@ -153,7 +153,10 @@ impl Shared {
                 }),
                 command,
             )?;
-            state.auth().check_exists(caller).map_err(Refusal::from)
+            state
+                .auth()
+                .check_exists(caller)
+                .map_err(CommandRefusal::from)
         };
         Ok(Caller {
             is_essential,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use etcd_replica::env::{Random, WallClock};
 use etcd_state::command::{AuthCommand, Caller, Command};
-use etcd_state::mvcc::{Auth, AuthRefusal, Refusal};
+use etcd_state::mvcc::{AuthRefusal, AuthState, CommandRefusal};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
@@ -101,7 +101,7 @@ impl Tokens {
             until,
         };
         let reply = shared.submit(Command::Auth(login), None).await?;
-        if reply.result == Err(Refusal::Auth(AuthRefusal::OldRevision)) {
+        if reply.result == Err(CommandRefusal::Auth(AuthRefusal::OldRevision)) {
             return Ok(None);
         }
         answer_of(reply)?;
@@ -192,14 +192,14 @@ impl Tokens {
 /// The auth revision alone must not decide this. A token from an earlier revision gives no access
 /// to keys, but root's token must stay valid for managing users, because each such call raises the
 /// revision. A token that does not name its password is valid only at its own revision.
-fn is_revoked(auth: &Auth, Claims { caller, password }: &Claims) -> bool {
+fn is_revoked(auth: &AuthState, Claims { caller, password }: &Claims) -> bool {
     caller.revision < auth.revision()
         && (password.is_none() || *password != password_digest(auth, &caller.user))
 }
 
 /// Identifies a user's present password. The digest is of no use for guessing the password, because
 /// it hides the salt.
-fn password_digest(auth: &Auth, user: &str) -> Option<String> {
+fn password_digest(auth: &AuthState, user: &str) -> Option<String> {
     let hash = auth.users().get(user)?.password.as_ref()?;
     Some(format!("{:032x}", digest_of(&hash.0)))
 }

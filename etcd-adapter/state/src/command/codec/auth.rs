@@ -1,7 +1,7 @@
 //! The encoding of callers, and of the commands about users, roles and logins.
 
-use super::super::wire::{FieldReader, Malformed, put_bytes, put_uint};
-use super::super::{Access, AuthCommand, Caller, PasswordHash, Permission};
+use super::super::wire::{FieldReader, MalformedBytes, put_bytes, put_uint};
+use super::super::{AccessType, AuthCommand, Caller, PasswordHash, Permission};
 
 /// The tags of these commands.
 pub(super) const TAGS: std::ops::RangeInclusive<u8> = 20..=32;
@@ -25,7 +25,7 @@ pub(super) fn put_caller(out: &mut Vec<u8>, caller: &Caller) {
     put_uint(out, caller.revision);
 }
 
-pub(super) fn caller(reader: &mut FieldReader) -> Result<Caller, Malformed> {
+pub(super) fn caller(reader: &mut FieldReader) -> Result<Caller, MalformedBytes> {
     Ok(Caller::new(reader.text()?, reader.uint()?))
 }
 
@@ -88,7 +88,7 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &AuthCommand) {
     }
 }
 
-pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<AuthCommand, Malformed> {
+pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<AuthCommand, MalformedBytes> {
     Ok(match tag {
         ENABLE => AuthCommand::Enable,
         DISABLE => AuthCommand::Disable,
@@ -142,27 +142,27 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<AuthCommand, 
             token: reader.u128()?,
             until: reader.uint()?,
         },
-        _ => return Err(Malformed::Unknown("command")),
+        _ => return Err(MalformedBytes::Unknown("command")),
     })
 }
 
 pub(crate) fn put_permission(out: &mut Vec<u8>, permission: &Permission) {
     out.push(match permission.access {
-        Access::Read => 0,
-        Access::Write => 1,
-        Access::ReadWrite => 2,
+        AccessType::Read => 0,
+        AccessType::Write => 1,
+        AccessType::ReadWrite => 2,
     });
     put_bytes(out, &permission.key);
     put_bytes(out, &permission.range_end);
 }
 
-pub(crate) fn permission(reader: &mut FieldReader) -> Result<Permission, Malformed> {
+pub(crate) fn permission(reader: &mut FieldReader) -> Result<Permission, MalformedBytes> {
     Ok(Permission {
         access: match reader.byte()? {
-            0 => Access::Read,
-            1 => Access::Write,
-            2 => Access::ReadWrite,
-            _ => return Err(Malformed::Unknown("permission")),
+            0 => AccessType::Read,
+            1 => AccessType::Write,
+            2 => AccessType::ReadWrite,
+            _ => return Err(MalformedBytes::Unknown("permission")),
         },
         key: reader.bytes()?,
         range_end: reader.bytes()?,

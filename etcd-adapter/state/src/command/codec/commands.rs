@@ -2,7 +2,7 @@
 
 use proto::{NodeId, Position};
 
-use super::super::wire::{FieldReader, Malformed, put_bytes, put_int, put_texts, put_uint};
+use super::super::wire::{FieldReader, MalformedBytes, put_bytes, put_int, put_texts, put_uint};
 use super::super::*;
 use super::{TXN_DEPTH_MAX, auth};
 
@@ -147,7 +147,7 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
     }
 }
 
-pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, Malformed> {
+pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, MalformedBytes> {
     Ok(match tag {
         tag::PUT => Command::Put(put(reader)?),
         tag::DELETE_RANGE => Command::DeleteRange(delete(reader)?),
@@ -223,7 +223,7 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, Malf
             tag,
             body: reader.bytes()?,
         },
-        _ => return Err(Malformed::Unknown("command")),
+        _ => return Err(MalformedBytes::Unknown("command")),
     })
 }
 
@@ -249,7 +249,7 @@ fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
     }
 }
 
-fn hello(reader: &mut FieldReader, has_node: bool) -> Result<Hello, Malformed> {
+fn hello(reader: &mut FieldReader, has_node: bool) -> Result<Hello, MalformedBytes> {
     Ok(Hello {
         name: reader.text()?,
         peer_urls: reader.texts()?,
@@ -265,20 +265,20 @@ fn hello(reader: &mut FieldReader, has_node: bool) -> Result<Hello, Malformed> {
     })
 }
 
-fn hello_node(reader: &mut FieldReader) -> Result<HelloNode, Malformed> {
+fn hello_node(reader: &mut FieldReader) -> Result<HelloNode, MalformedBytes> {
     let id = node_id(reader)?;
     let founders = (0..reader.count()?).map(|_| Ok((node_id(reader)?, reader.text()?)));
     Ok(HelloNode {
         id,
-        founders: founders.collect::<Result<_, Malformed>>()?,
+        founders: founders.collect::<Result<_, MalformedBytes>>()?,
     })
 }
 
 /// No node has the id 0, which stands for "no node" in a member's record.
-fn node_id(reader: &mut FieldReader) -> Result<NodeId, Malformed> {
+fn node_id(reader: &mut FieldReader) -> Result<NodeId, MalformedBytes> {
     Some(NodeId(reader.uint()?))
         .filter(|id| id.0 != 0)
-        .ok_or(Malformed::Unknown("node"))
+        .ok_or(MalformedBytes::Unknown("node"))
 }
 
 pub(crate) fn alarm_byte(kind: AlarmKind) -> u8 {
@@ -288,11 +288,11 @@ pub(crate) fn alarm_byte(kind: AlarmKind) -> u8 {
     }
 }
 
-pub(crate) fn alarm(byte: u8) -> Result<AlarmKind, Malformed> {
+pub(crate) fn alarm(byte: u8) -> Result<AlarmKind, MalformedBytes> {
     match byte {
         1 => Ok(AlarmKind::NoSpace),
         2 => Ok(AlarmKind::Corrupt),
-        _ => Err(Malformed::Unknown("alarm")),
+        _ => Err(MalformedBytes::Unknown("alarm")),
     }
 }
 
@@ -313,10 +313,10 @@ fn put_put(out: &mut Vec<u8>, put: &Put) {
     put_bytes(out, &put.value);
 }
 
-fn put(reader: &mut FieldReader) -> Result<Put, Malformed> {
+fn put(reader: &mut FieldReader) -> Result<Put, MalformedBytes> {
     let flags = reader.byte()?;
     if flags & !(PUT_PREV_KV | PUT_IGNORE_VALUE | PUT_IGNORE_LEASE) != 0 {
-        return Err(Malformed::Unknown("flag"));
+        return Err(MalformedBytes::Unknown("flag"));
     }
     Ok(Put {
         prev_kv: flags & PUT_PREV_KV != 0,
@@ -335,7 +335,7 @@ fn put_delete(out: &mut Vec<u8>, delete: &DeleteRange) {
     put_bytes(out, &delete.range_end);
 }
 
-fn delete(reader: &mut FieldReader) -> Result<DeleteRange, Malformed> {
+fn delete(reader: &mut FieldReader) -> Result<DeleteRange, MalformedBytes> {
     Ok(DeleteRange {
         prev_kv: reader.bool()?,
         key: reader.bytes()?,
@@ -363,9 +363,9 @@ fn put_txn(out: &mut Vec<u8>, txn: &Txn) {
     }
 }
 
-fn txn(reader: &mut FieldReader, depth: usize) -> Result<Txn, Malformed> {
+fn txn(reader: &mut FieldReader, depth: usize) -> Result<Txn, MalformedBytes> {
     if depth > TXN_DEPTH_MAX {
-        return Err(Malformed::Deep);
+        return Err(MalformedBytes::Deep);
     }
     let compare = (0..reader.count()?)
         .map(|_| compare(reader))
@@ -383,14 +383,14 @@ fn txn(reader: &mut FieldReader, depth: usize) -> Result<Txn, Malformed> {
     })
 }
 
-fn op(reader: &mut FieldReader, depth: usize) -> Result<Op, Malformed> {
+fn op(reader: &mut FieldReader, depth: usize) -> Result<Op, MalformedBytes> {
     Ok(match reader.byte()? {
         tag::OP_RANGE => Op::Range(range(reader)?),
         tag::PUT => Op::Put(put(reader)?),
         tag::DELETE_RANGE => Op::DeleteRange(delete(reader)?),
         tag::TXN => Op::Txn(txn(reader, depth + 1)?),
         tag::OP_EMPTY => Op::Empty,
-        _ => return Err(Malformed::Unknown("operation")),
+        _ => return Err(MalformedBytes::Unknown("operation")),
     })
 }
 
@@ -421,7 +421,7 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare) {
     }
 }
 
-fn compare(reader: &mut FieldReader) -> Result<Compare, Malformed> {
+fn compare(reader: &mut FieldReader) -> Result<Compare, MalformedBytes> {
     Ok(Compare {
         result: match reader.byte()? {
             0 => CompareResult::Equal,
@@ -429,7 +429,7 @@ fn compare(reader: &mut FieldReader) -> Result<Compare, Malformed> {
             2 => CompareResult::Less,
             3 => CompareResult::NotEqual,
             4 => CompareResult::Unknown,
-            _ => return Err(Malformed::Unknown("comparison")),
+            _ => return Err(MalformedBytes::Unknown("comparison")),
         },
         key: reader.bytes()?,
         range_end: reader.bytes()?,
@@ -440,7 +440,7 @@ fn compare(reader: &mut FieldReader) -> Result<Compare, Malformed> {
             3 => CompareTarget::Value(reader.bytes()?),
             4 => CompareTarget::Lease(reader.int()?),
             5 => CompareTarget::Unknown,
-            _ => return Err(Malformed::Unknown("comparison target")),
+            _ => return Err(MalformedBytes::Unknown("comparison target")),
         },
     })
 }
@@ -486,10 +486,10 @@ fn put_range(out: &mut Vec<u8>, range: &Range) {
     }
 }
 
-fn range(reader: &mut FieldReader) -> Result<Range, Malformed> {
+fn range(reader: &mut FieldReader) -> Result<Range, MalformedBytes> {
     let flags = reader.byte()?;
     if flags & !(RANGE_KEYS_ONLY | RANGE_COUNT_ONLY) != 0 {
-        return Err(Malformed::Unknown("flag"));
+        return Err(MalformedBytes::Unknown("flag"));
     }
     Ok(Range {
         keys_only: flags & RANGE_KEYS_ONLY != 0,
@@ -499,7 +499,7 @@ fn range(reader: &mut FieldReader) -> Result<Range, Malformed> {
             1 => SortOrder::Ascend,
             2 => SortOrder::Descend,
             3 => SortOrder::Unknown,
-            _ => return Err(Malformed::Unknown("sort option")),
+            _ => return Err(MalformedBytes::Unknown("sort option")),
         },
         sort_target: match reader.byte()? {
             0 => SortTarget::Key,
@@ -508,7 +508,7 @@ fn range(reader: &mut FieldReader) -> Result<Range, Malformed> {
             3 => SortTarget::Mod,
             4 => SortTarget::Value,
             5 => SortTarget::Unknown,
-            _ => return Err(Malformed::Unknown("sort option")),
+            _ => return Err(MalformedBytes::Unknown("sort option")),
         },
         key: reader.bytes()?,
         range_end: reader.bytes()?,

@@ -30,7 +30,7 @@ mod tests;
 use bytes::Bytes;
 use proto::Position;
 
-use super::wire::{FieldReader, Malformed, put_int, put_uint};
+use super::wire::{FieldReader, MalformedBytes, put_int, put_uint};
 use super::{Caller, Command, EntryBody, LEVEL, Op, StatusReport};
 pub(crate) use auth::{permission, put_permission};
 pub(crate) use commands::{alarm, alarm_byte};
@@ -70,7 +70,7 @@ pub enum DecodeError {
     Damaged,
     /// No adapter can have written these bytes. Every adapter skips the entry.
     #[error("the entry is malformed: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] MalformedBytes),
 }
 
 /// Encodes an entry. The entry's content must already be validated.
@@ -114,7 +114,7 @@ pub fn encoded_len(command: &Command) -> usize {
 pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
     let mut reader = FieldReader::new(format::unpack(payload)?);
     if reader.byte()? != FORMAT {
-        return Err(Malformed::Unknown("format").into());
+        return Err(MalformedBytes::Unknown("format").into());
     }
     let level = reader.u32()?;
     if level > LEVEL {
@@ -125,11 +125,11 @@ pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
     let status_report = match reader.byte()? {
         0 => None,
         FLAG_REPORT => Some(status_report(&mut reader)?),
-        _ => return Err(Malformed::Unknown("flag").into()),
+        _ => return Err(MalformedBytes::Unknown("flag").into()),
     };
     let count = reader.count()?;
     if count > COMMANDS_MAX {
-        return Err(Malformed::Number.into());
+        return Err(MalformedBytes::Number.into());
     }
     let mut commands = Vec::with_capacity(count.min(reader.left() / 4 + 1));
     let mut callers: Vec<Option<Caller>> = Vec::new();
@@ -188,7 +188,7 @@ pub(crate) fn put_status_report(out: &mut Vec<u8>, status_report: &StatusReport)
     out.push(u8::from(status_report.ready) | (u8::from(status_report.listens) << 1));
 }
 
-pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, Malformed> {
+pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, MalformedBytes> {
     let applied = Position(reader.uint()?);
     let hash = reader.u128()?;
     let revision = reader.int()?;
@@ -196,7 +196,7 @@ pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, Ma
     let flushed = Position(reader.uint()?);
     let level = reader.u32()?;
     let flags @ 0..4 = reader.byte()? else {
-        return Err(Malformed::Unknown("flag"));
+        return Err(MalformedBytes::Unknown("flag"));
     };
     Ok(StatusReport {
         applied,

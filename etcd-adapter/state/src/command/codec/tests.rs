@@ -202,9 +202,9 @@ fn a_hello_node() -> impl Strategy<Value = HelloNode> {
 fn an_auth_command() -> impl Strategy<Value = AuthCommand> {
     let name = || "[a-z]{0,4}";
     let access = prop_oneof![
-        Just(Access::Read),
-        Just(Access::Write),
-        Just(Access::ReadWrite)
+        Just(AccessType::Read),
+        Just(AccessType::Write),
+        Just(AccessType::ReadWrite)
     ];
     let permission = (access, bytes(), bytes()).prop_map(|(access, key, range_end)| Permission {
         access,
@@ -409,7 +409,7 @@ fn an_unknown_format_is_distinguished_from_the_bytes_of_a_stranger() {
         Err(DecodeError::UnknownFormat { format: 3 })
     );
     for stray in [&b"hello"[..], b"\x03anything"] {
-        let malformed = Malformed::Unknown("format").into();
+        let malformed = MalformedBytes::Unknown("format").into();
         assert_eq!(decode(Bytes::from_static(stray)), Err(malformed));
     }
 }
@@ -437,6 +437,6 @@ fn txns_nested_too_deep_are_malformed() {
     assert!(nested(TXN_DEPTH_MAX).is_ok());
     assert_eq!(
         nested(TXN_DEPTH_MAX + 1),
-        Err(DecodeError::Malformed(Malformed::Deep))
+        Err(DecodeError::Malformed(MalformedBytes::Deep))
     );
 }

@@ -5,61 +5,61 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Auth, AuthRefusal, ROOT, Role, Token, User};
+use super::{AuthRefusal, AuthState, AuthToken, ROOT, Role, User};
 use crate::command::{AuthCommand, Permission};
 use crate::mvcc::MetaKey;
 
 /// The changes of one command. In the lists, `Some` adds or replaces an item, and `None` removes
 /// it.
 #[derive(Debug, Default)]
-pub struct Change {
+pub struct AuthChange {
     enabled: Option<bool>,
     users: Vec<(String, Option<User>)>,
     roles: Vec<(String, Option<Role>)>,
-    tokens: Vec<(u128, Option<Token>)>,
+    tokens: Vec<(u128, Option<AuthToken>)>,
 }
 
-impl Change {
-    fn of_user(name: &str, user: Option<User>) -> Change {
-        Change {
+impl AuthChange {
+    fn of_user(name: &str, user: Option<User>) -> AuthChange {
+        AuthChange {
             users: vec![(name.to_owned(), user)],
-            ..Change::default()
+            ..AuthChange::default()
         }
     }
 
-    fn of_role(name: &str, role: Option<Role>) -> Change {
-        Change {
+    fn of_role(name: &str, role: Option<Role>) -> AuthChange {
+        AuthChange {
             roles: vec![(name.to_owned(), role)],
-            ..Change::default()
+            ..AuthChange::default()
         }
     }
 }
 
-impl Auth {
-    pub(in crate::mvcc) fn decide(&self, command: &AuthCommand) -> Result<Change, AuthRefusal> {
+impl AuthState {
+    pub(in crate::mvcc) fn decide(&self, command: &AuthCommand) -> Result<AuthChange, AuthRefusal> {
         Ok(match command {
-            AuthCommand::Enable if self.enabled => Change::default(),
+            AuthCommand::Enable if self.enabled => AuthChange::default(),
             AuthCommand::Enable => {
                 let root = self.users.get(ROOT).ok_or(AuthRefusal::RootUserMissing)?;
                 if !root.is_root() {
                     return Err(AuthRefusal::RootRoleMissing);
                 }
-                Change {
+                AuthChange {
                     enabled: Some(true),
-                    ..Change::default()
+                    ..AuthChange::default()
                 }
             }
-            AuthCommand::Disable if !self.enabled => Change::default(),
+            AuthCommand::Disable if !self.enabled => AuthChange::default(),
             AuthCommand::Disable => {
                 let tokens = self
                     .tokens
                     .iter()
                     .map(|(digest, _)| (*digest, None))
                     .collect();
-                Change {
+                AuthChange {
                     enabled: Some(false),
                     tokens,
-                    ..Change::default()
+                    ..AuthChange::default()
                 }
             }
             AuthCommand::UserAdd { name, .. } if name.is_empty() => {
@@ -68,7 +68,7 @@ impl Auth {
             AuthCommand::UserAdd { name, .. } if self.users.contains_key(name) => {
                 return Err(AuthRefusal::UserExists);
             }
-            AuthCommand::UserAdd { name, password } => Change::of_user(
+            AuthCommand::UserAdd { name, password } => AuthChange::of_user(
                 name,
                 Some(User {
                     password: password.clone(),
@@ -80,17 +80,17 @@ impl Auth {
             }
             AuthCommand::UserDelete { name } => {
                 self.user(name)?;
-                Change {
+                AuthChange {
                     tokens: self.logins_of(name),
-                    ..Change::of_user(name, None)
+                    ..AuthChange::of_user(name, None)
                 }
             }
             AuthCommand::UserChangePassword { name, password } => {
                 let user = self.user(name)?;
                 let password = user.password.as_ref().map(|_| password.clone());
-                Change {
+                AuthChange {
                     tokens: self.logins_of(name),
-                    ..Change::of_user(
+                    ..AuthChange::of_user(
                         name,
                         Some(User {
                             password,
@@ -105,9 +105,9 @@ impl Auth {
                     self.role(role)?;
                 }
                 if user.roles.insert(role.clone()) {
-                    Change::of_user(name, Some(user))
+                    AuthChange::of_user(name, Some(user))
                 } else {
-                    Change::default()
+                    AuthChange::default()
                 }
             }
             AuthCommand::UserRevokeRole { user, role }
@@ -120,13 +120,13 @@ impl Auth {
                 if !user.roles.remove(role) {
                     return Err(AuthRefusal::RoleNotGranted);
                 }
-                Change::of_user(name, Some(user))
+                AuthChange::of_user(name, Some(user))
             }
             AuthCommand::RoleAdd { name } if name.is_empty() => return Err(AuthRefusal::RoleEmpty),
             AuthCommand::RoleAdd { name } if self.roles.contains_key(name) => {
                 return Err(AuthRefusal::RoleExists);
             }
-            AuthCommand::RoleAdd { name } => Change::of_role(name, Some(Role::new(Vec::new()))),
+            AuthCommand::RoleAdd { name } => AuthChange::of_role(name, Some(Role::new(Vec::new()))),
             AuthCommand::RoleDelete { name } if self.enabled && name == ROOT => {
                 return Err(AuthRefusal::Management);
             }
@@ -151,9 +151,9 @@ impl Auth {
                 let users = concerned
                     .map(|(name, user)| (name.clone(), Some(without(user))))
                     .collect();
-                Change {
+                AuthChange {
                     users,
-                    ..Change::of_role(name, None)
+                    ..AuthChange::of_role(name, None)
                 }
             }
             AuthCommand::RoleGrant { permission, .. } if !is_valid_range(permission) => {
@@ -165,7 +165,7 @@ impl Auth {
             } => {
                 let permissions =
                     with_permission(self.role(name)?.permissions().to_vec(), permission);
-                Change::of_role(name, Some(Role::new(permissions)))
+                AuthChange::of_role(name, Some(Role::new(permissions)))
             }
             AuthCommand::RoleRevoke {
                 role: name,
@@ -179,7 +179,7 @@ impl Auth {
                 if permissions.len() == role.permissions().len() {
                     return Err(AuthRefusal::PermissionNotGranted);
                 }
-                Change::of_role(name, Some(Role::new(permissions)))
+                AuthChange::of_role(name, Some(Role::new(permissions)))
             }
             AuthCommand::Login { .. } if !self.enabled => return Err(AuthRefusal::NotEnabled),
             // The adapter verified the password at `revision`. Users or roles have changed since
@@ -202,38 +202,38 @@ impl Auth {
                     .collect();
                 tokens.push((
                     *token,
-                    Some(Token {
+                    Some(AuthToken {
                         user: user.clone(),
                         until: *until,
                     }),
                 ));
-                Change {
+                AuthChange {
                     tokens,
-                    ..Change::default()
+                    ..AuthChange::default()
                 }
             }
             AuthCommand::Renew { token, until } => match self.token(*token) {
                 Some(known) if known.until < *until => {
                     let token = (
                         *token,
-                        Some(Token {
+                        Some(AuthToken {
                             user: known.user.clone(),
                             until: *until,
                         }),
                     );
-                    Change {
+                    AuthChange {
                         tokens: vec![token],
-                        ..Change::default()
+                        ..AuthChange::default()
                     }
                 }
-                _ => Change::default(),
+                _ => AuthChange::default(),
             },
         })
     }
 
     /// Applies a change. Adds the keys of the changed records to `dirty`.
-    pub(in crate::mvcc) fn commit(&mut self, change: Change, dirty: &mut BTreeSet<MetaKey>) {
-        let Change {
+    pub(in crate::mvcc) fn commit(&mut self, change: AuthChange, dirty: &mut BTreeSet<MetaKey>) {
+        let AuthChange {
             enabled,
             users,
             roles,
@@ -268,7 +268,7 @@ impl Auth {
     }
 
     /// The changes that remove all logins of a user.
-    fn logins_of(&self, user: &str) -> Vec<(u128, Option<Token>)> {
+    fn logins_of(&self, user: &str) -> Vec<(u128, Option<AuthToken>)> {
         self.tokens
             .iter()
             .filter(|(_, token)| token.user == user)

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use super::keys::{KeySet, cover, have_all};
-use super::{Auth, AuthRefusal, Role};
+use super::{AuthRefusal, AuthState, Role};
 use crate::command::Caller;
 use crate::mvcc::Key;
 
-impl Auth {
+impl AuthState {
     /// Checks that the client is authenticated. A caller's auth revision is 0 if the client
     /// presented neither a token nor a certificate.
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {

@@ -1,7 +1,7 @@
 //! Users, roles and permissions (role-based access control), by etcd's rules.
 //!
 //! While authentication is disabled, everything is permitted. While it is enabled, each command of
-//! a client is checked when it is applied ([`super::State::check_command`]). So a change of
+//! a client is checked when it is applied ([`super::MvccState::check_command`]). So a change of
 //! permissions takes effect at its position in the journal, on all adapters alike, even for
 //! commands that were proposed before it. A command that an adapter proposes by itself, such as a
 //! lease expiry, has no caller and needs no permission. Reads do not go through the journal, so the
@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use super::types::AuthRefusal;
 use crate::command::{PasswordHash, Permission};
-pub(super) use change::Change;
+pub(super) use change::AuthChange;
 use keys::KeySet;
-pub use tokens::Token;
-use tokens::Tokens;
+pub use tokens::AuthToken;
+use tokens::TokenTable;
 
 /// The name of both the root user and the root role. The user must exist before authentication is
 /// enabled. The role permits everything.
@@ -58,8 +58,8 @@ pub struct Role {
 
 impl Role {
     pub fn new(permissions: Vec<Permission>) -> Role {
-        use crate::command::Access;
-        let of = |other: Access| {
+        use crate::command::AccessType;
+        let of = |other: AccessType| {
             KeySet::of(
                 permissions
                     .iter()
@@ -67,8 +67,8 @@ impl Role {
             )
         };
         Role {
-            readable: of(Access::Write),
-            writable: of(Access::Read),
+            readable: of(AccessType::Write),
+            writable: of(AccessType::Read),
             permissions,
         }
     }
@@ -80,41 +80,41 @@ impl Role {
 
 /// Users, roles and logins.
 #[derive(Clone, Debug)]
-pub struct Auth {
+pub struct AuthState {
     enabled: bool,
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    tokens: Tokens,
+    tokens: TokenTable,
     /// The sum of the hashes of all users, roles and tokens.
     sum: u128,
 }
 
-impl Default for Auth {
-    fn default() -> Auth {
-        Auth {
+impl Default for AuthState {
+    fn default() -> AuthState {
+        AuthState {
             enabled: false,
             revision: 1,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            tokens: Tokens::default(),
+            tokens: TokenTable::default(),
             sum: 0,
         }
     }
 }
 
-impl Auth {
+impl AuthState {
     /// Imports the users and roles of another cluster, with that cluster's auth revision.
     pub fn new(
         enabled: bool,
         revision: u64,
         users: impl IntoIterator<Item = (String, User)>,
         roles: impl IntoIterator<Item = (String, Role)>,
-    ) -> Auth {
-        let mut auth = Auth {
+    ) -> AuthState {
+        let mut auth = AuthState {
             enabled,
             revision,
-            ..Auth::default()
+            ..AuthState::default()
         };
         users
             .into_iter()
@@ -151,7 +151,7 @@ impl Auth {
     }
 
     /// The login to which a token with this digest belongs.
-    pub fn token(&self, digest: u128) -> Option<&Token> {
+    pub fn token(&self, digest: u128) -> Option<&AuthToken> {
         self.tokens.get(digest)
     }
 
@@ -167,7 +167,7 @@ impl Auth {
         set(&mut self.roles, name, role, &mut self.sum, hash::of_role);
     }
 
-    fn set_token(&mut self, digest: u128, token: Option<Token>) {
+    fn set_token(&mut self, digest: u128, token: Option<AuthToken>) {
         let added = token
             .as_ref()
             .map_or(0, |token| hash::of_token(digest, token));

@@ -1,11 +1,11 @@
 //! The records of users, roles and logins in the store. Users and roles are one record, because
 //! they are few and rarely change. Each login has a record of its own.
 
-use super::{Auth, Role, Token, User};
-use crate::command::wire::{FieldReader, Malformed, put_bytes, put_uint};
+use super::{AuthState, AuthToken, Role, User};
+use crate::command::wire::{FieldReader, MalformedBytes, put_bytes, put_uint};
 use crate::command::{PasswordHash, permission, put_permission};
 
-impl Auth {
+impl AuthState {
     pub(in crate::mvcc) fn record(&self) -> Vec<u8> {
         let mut out = vec![self.enabled.into()];
         put_uint(&mut out, self.revision);
@@ -51,7 +51,10 @@ impl Auth {
         Some(out)
     }
 
-    pub(in crate::mvcc) fn restore(&mut self, mut reader: FieldReader) -> Result<(), Malformed> {
+    pub(in crate::mvcc) fn restore(
+        &mut self,
+        mut reader: FieldReader,
+    ) -> Result<(), MalformedBytes> {
         self.enabled = reader.bool()?;
         self.revision = reader.uint()?;
         for _ in 0..reader.count()? {
@@ -78,8 +81,8 @@ impl Auth {
         &mut self,
         digest: u128,
         mut reader: FieldReader,
-    ) -> Result<(), Malformed> {
-        let token = Token {
+    ) -> Result<(), MalformedBytes> {
+        let token = AuthToken {
             user: reader.text()?,
             until: reader.uint()?,
         };

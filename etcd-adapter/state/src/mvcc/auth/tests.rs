@@ -8,9 +8,9 @@ use proptest::prelude::*;
 use proto::Position;
 
 use super::keys::{KeySet, cover, have_all};
-use super::{Auth, AuthRefusal};
+use super::{AuthRefusal, AuthState};
 use crate::command::*;
-use crate::mvcc::{Key, Lease, Refusal, Restore, State};
+use crate::mvcc::{CommandRefusal, Key, Lease, MvccState, StateRestorer};
 
 type Keys = (&'static str, &'static str);
 
@@ -18,7 +18,7 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-fn permission(access: Access, (key, range_end): Keys) -> Permission {
+fn permission(access: AccessType, (key, range_end): Keys) -> Permission {
     Permission {
         access,
         key: bytes(key),
@@ -26,7 +26,7 @@ fn permission(access: Access, (key, range_end): Keys) -> Permission {
     }
 }
 
-fn change(auth: &mut Auth, command: AuthCommand) -> Result<(), AuthRefusal> {
+fn change(auth: &mut AuthState, command: AuthCommand) -> Result<(), AuthRefusal> {
     let change = auth.decide(&command)?;
     auth.commit(change, &mut BTreeSet::new());
     Ok(())
@@ -39,7 +39,7 @@ fn add_user(name: &str) -> AuthCommand {
     }
 }
 
-fn grant(role: &str, access: Access, keys: Keys) -> AuthCommand {
+fn grant(role: &str, access: AccessType, keys: Keys) -> AuthCommand {
     AuthCommand::RoleGrant {
         role: role.into(),
         permission: permission(access, keys),
@@ -55,8 +55,8 @@ fn grant_role(user: &str, role: &str) -> AuthCommand {
 
 /// Authentication is enabled, and `alice` has these permissions in one role. Lease 1 has the key
 /// `secret`.
-fn state(permissions: &[(Access, Keys)]) -> State {
-    let mut state = State::new(1);
+fn state(permissions: &[(AccessType, Keys)]) -> MvccState {
+    let mut state = MvccState::new(1);
     let granted = permissions
         .iter()
         .map(|(access, keys)| grant("role", *access, *keys));
@@ -98,15 +98,15 @@ fn state(permissions: &[(Access, Keys)]) -> State {
     state
 }
 
-fn as_user(state: &State, user: &str) -> Caller {
+fn as_user(state: &MvccState, user: &str) -> Caller {
     Caller::new(user, state.auth.revision())
 }
 
 /// The result of the permission check for a command from `alice`.
-fn check_as_alice(state: &State, command: Command) -> Result<(), AuthRefusal> {
+fn check_as_alice(state: &MvccState, command: Command) -> Result<(), AuthRefusal> {
     match state.check_command(Some(&as_user(state, "alice")), &command) {
         Ok(()) => Ok(()),
-        Err(Refusal::Auth(refusal)) => Err(refusal),
+        Err(CommandRefusal::Auth(refusal)) => Err(refusal),
         Err(other) => panic!("{other}"),
     }
 }
@@ -145,7 +145,7 @@ fn nested(op: Op) -> Command {
     })
 }
 
-use Access::{Read, ReadWrite, Write};
+use AccessType::{Read, ReadWrite, Write};
 use AuthRefusal::PermissionDenied;
 
 /// CVE-2026-33343, and pull requests 21681 and 21685 of etcd: etcd permitted these operations
@@ -376,7 +376,7 @@ fn au_1_2_3_4_5_6_users_and_roles_change_by_etcds_rules() {
         name: text(name),
         password: PasswordHash(text("new")),
     };
-    let mut auth = Auth::default();
+    let mut auth = AuthState::default();
     let steps = [
         (Disable, Ok(()), 1),
         (Enable, Err(AuthRefusal::RootUserMissing), 1),
@@ -526,7 +526,7 @@ fn au_9_expiry_password_change_and_auth_disable_end_logins() {
         },
     )
     .unwrap();
-    let known = |auth: &Auth| {
+    let known = |auth: &AuthState| {
         (1..=9)
             .filter(|token| auth.token(*token).is_some())
             .collect::<Vec<u128>>()
@@ -573,7 +573,7 @@ fn users_roles_and_logins_outlive_the_process() {
     let mut dirty = BTreeSet::from([crate::mvcc::MetaKey::Scalars, crate::mvcc::MetaKey::Auth]);
     let change = state.auth.decide(&login).unwrap();
     state.auth.commit(change, &mut dirty);
-    let mut restore = Restore::new();
+    let mut restore = StateRestorer::new();
     for key in dirty {
         assert_eq!(crate::mvcc::MetaKey::from_bytes(&key.to_bytes()), Ok(key));
         restore

@@ -6,7 +6,7 @@
 //! clock that is far ahead is also a risk: a login whose expiry time comes from that clock would
 //! stay valid on the other adapters until their clocks catch up. Such a login is called *from the
 //! future*. Adapters refuse its token, and the next new login removes it from the state. See
-//! [`Token::is_from_the_future`].
+//! [`AuthToken::is_from_the_future`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,13 +23,13 @@ const REMOVED_MAX: usize = 100;
 const AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
+pub struct AuthToken {
     pub user: String,
     /// Valid until this time, in milliseconds since 1970.
     pub until: u64,
 }
 
-impl Token {
+impl AuthToken {
     /// Whether this login expires much later than a fresh login, which expires at `newest_until`.
     pub fn is_from_the_future(&self, newest_until: u64) -> bool {
         self.until > newest_until.saturating_add(AHEAD_MS_MAX)
@@ -38,19 +38,19 @@ impl Token {
 
 /// The logins by the digests of their tokens.
 #[derive(Clone, Debug, Default)]
-pub struct Tokens {
-    tokens: BTreeMap<u128, Token>,
+pub struct TokenTable {
+    tokens: BTreeMap<u128, AuthToken>,
     /// The same logins, ordered by expiry time.
     ends: BTreeSet<(u64, u128)>,
 }
 
-impl Tokens {
-    pub fn get(&self, digest: u128) -> Option<&Token> {
+impl TokenTable {
+    pub fn get(&self, digest: u128) -> Option<&AuthToken> {
         self.tokens.get(&digest)
     }
 
     /// Replaces or removes a login. Returns the previous login.
-    pub fn set(&mut self, digest: u128, token: Option<Token>) -> Option<Token> {
+    pub fn set(&mut self, digest: u128, token: Option<AuthToken>) -> Option<AuthToken> {
         let old = self.tokens.remove(&digest);
         if let Some(old) = &old {
             self.ends.remove(&(old.until, digest));
@@ -75,7 +75,7 @@ impl Tokens {
         past.chain(future).map(|(_, digest)| *digest).collect()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&u128, &Token)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&u128, &AuthToken)> {
         self.tokens.iter()
     }
 }

@@ -4,10 +4,10 @@ fn key(key: &str) -> Key {
     key.as_bytes().into()
 }
 
-fn put(index: &mut Index, name: &str, main: Revision) {
+fn put(index: &mut KeyIndex, name: &str, main: Revision) {
     let before = index.latest(name.as_bytes()).filter(|v| !v.is_tombstone());
     let (create, version) = before.map_or((main, 1), |v| (v.create, v.version + 1));
-    let at = At { main, sub: 0 };
+    let at = VersionPlace { main, sub: 0 };
     index.insert(
         &key(name),
         Version {
@@ -21,8 +21,8 @@ fn put(index: &mut Index, name: &str, main: Revision) {
     );
 }
 
-fn delete(index: &mut Index, name: &str, main: Revision) {
-    let at = At { main, sub: 0 };
+fn delete(index: &mut KeyIndex, name: &str, main: Revision) {
+    let at = VersionPlace { main, sub: 0 };
     index.insert(
         &key(name),
         Version {
@@ -40,13 +40,13 @@ fn all() -> KeyRange {
     KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
 }
 
-fn keys_at(index: &Index, revision: Revision) -> Vec<String> {
+fn keys_at(index: &KeyIndex, revision: Revision) -> Vec<String> {
     let mut keys = Vec::new();
     let mut from = None;
     loop {
         from = index.walk(
             &all(),
-            At::end_of(revision),
+            VersionPlace::end_of(revision),
             from.as_ref(),
             2,
             &mut |key, version| {
@@ -64,7 +64,7 @@ fn keys_at(index: &Index, revision: Revision) -> Vec<String> {
 #[test]
 fn a_compaction_keeps_the_versions_visible_at_its_revision() {
     let history = || {
-        let mut index = Index::default();
+        let mut index = KeyIndex::default();
         put(&mut index, "foo", 2);
         put(&mut index, "foo", 3);
         delete(&mut index, "foo", 4);
@@ -80,7 +80,7 @@ fn a_compaction_keeps_the_versions_visible_at_its_revision() {
             .filter(|main| {
                 index.knows(
                     b"foo",
-                    At {
+                    VersionPlace {
                         main: *main,
                         sub: 0,
                     },
@@ -103,13 +103,13 @@ fn a_compaction_keeps_the_versions_visible_at_its_revision() {
 
 #[test]
 fn a_tombstone_is_kept_until_the_floor_passes_it() {
-    let mut index = Index::default();
+    let mut index = KeyIndex::default();
     put(&mut index, "a", 2);
     delete(&mut index, "a", 3);
     put(&mut index, "b", 4);
     index.forget(3, usize::MAX);
-    assert!(index.knows(b"a", At { main: 3, sub: 0 }));
-    assert!(!index.knows(b"a", At { main: 2, sub: 0 }));
+    assert!(index.knows(b"a", VersionPlace { main: 3, sub: 0 }));
+    assert!(!index.knows(b"a", VersionPlace { main: 2, sub: 0 }));
     assert_eq!(
         index.forget(3, usize::MAX),
         0,
@@ -126,7 +126,7 @@ fn a_tombstone_is_kept_until_the_floor_passes_it() {
 /// Otherwise each put of a frequently updated key would cost a step, and memory to queue that step.
 #[test]
 fn forgetting_costs_one_step_per_changed_key() {
-    let mut index = Index::default();
+    let mut index = KeyIndex::default();
     for main in 2..1000 {
         put(&mut index, &format!("k{}", main % 10), main);
     }
@@ -147,7 +147,7 @@ fn forgetting_costs_one_step_per_changed_key() {
 #[test]
 fn forgetting_gives_the_same_result_for_any_step_size() {
     let build = || {
-        let mut index = Index::default();
+        let mut index = KeyIndex::default();
         for main in 2..200 {
             let name = format!("k{}", main * 7 % 13);
             if main % 5 == 0 {
@@ -178,7 +178,7 @@ fn forgetting_gives_the_same_result_for_any_step_size() {
 
 #[test]
 fn counts_match_walks_at_current_and_recent_revisions() {
-    let mut index = Index::default();
+    let mut index = KeyIndex::default();
     for main in 2..300 {
         let name = format!("k{:02}", main * 11 % 37);
         if main % 3 == 0 {
@@ -202,7 +202,7 @@ fn counts_match_walks_at_current_and_recent_revisions() {
             let mut walked = 0;
             index.walk(
                 &range,
-                At::end_of(revision),
+                VersionPlace::end_of(revision),
                 None,
                 usize::MAX,
                 &mut |_, _| {
@@ -211,7 +211,7 @@ fn counts_match_walks_at_current_and_recent_revisions() {
                 },
             );
             assert_eq!(
-                index.count_at(&range, At::end_of(revision)),
+                index.count_at(&range, VersionPlace::end_of(revision)),
                 Some(walked),
                 "{from}..{end} at {revision}"
             );
@@ -219,11 +219,14 @@ fn counts_match_walks_at_current_and_recent_revisions() {
     }
     index.finish_restore(299);
     assert_eq!(
-        index.count_at(&all(), At::end_of(298)),
+        index.count_at(&all(), VersionPlace::end_of(298)),
         None,
         "a restore keeps no deltas"
     );
-    assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
+    assert_eq!(
+        index.count_at(&all(), VersionPlace::end_of(299)),
+        Some(index.live())
+    );
 }
 
 /// While a very large deletion is applied or written to the store, readers still read at the
@@ -232,7 +235,7 @@ fn counts_match_walks_at_current_and_recent_revisions() {
 #[test]
 fn counts_before_an_unpublished_change_need_no_walk() {
     const KEYS: i64 = 3 * DELTAS_MAX as i64;
-    let mut index = Index::default();
+    let mut index = KeyIndex::default();
     let name = |n: i64| format!("k{n:07}");
     (0..KEYS).for_each(|n| put(&mut index, &name(n), 2 + n));
     let published = 1 + KEYS;
@@ -248,9 +251,9 @@ fn counts_before_an_unpublished_change_need_no_walk() {
     ];
     let before = ranges
         .each_ref()
-        .map(|range| index.count_at(range, At::end_of(published)));
+        .map(|range| index.count_at(range, VersionPlace::end_of(published)));
     for n in 0..KEYS {
-        let at = At {
+        let at = VersionPlace {
             main: published + 1,
             sub: n as u32,
         };
@@ -269,7 +272,7 @@ fn counts_before_an_unpublished_change_need_no_walk() {
             assert_eq!(
                 ranges
                     .each_ref()
-                    .map(|range| index.count_at(range, At::end_of(published))),
+                    .map(|range| index.count_at(range, VersionPlace::end_of(published))),
                 before,
                 "{n}"
             );
@@ -279,20 +282,29 @@ fn counts_before_an_unpublished_change_need_no_walk() {
         before,
         [KEYS, KEYS, 99_000, 1, 0].map(|count| Some(count as u64))
     );
-    assert_eq!(index.count_at(&all(), At::end_of(published + 1)), Some(0));
+    assert_eq!(
+        index.count_at(&all(), VersionPlace::end_of(published + 1)),
+        Some(0)
+    );
     // Once the revision is published, the deltas are dropped, although no key is created or deleted
     // any more.
     (0..2 * KEYS as usize / GROUP_MAX / GROUPS_AT_ONCE)
         .for_each(|_| index.set_published(published + 1));
     assert!(
-        index.deltas_len <= DELTAS_MAX && index.count_at(&all(), At::end_of(published)).is_none()
+        index.deltas_len <= DELTAS_MAX
+            && index
+                .count_at(&all(), VersionPlace::end_of(published))
+                .is_none()
     );
-    assert_eq!(index.count_at(&all(), At::end_of(published + 1)), Some(0));
+    assert_eq!(
+        index.count_at(&all(), VersionPlace::end_of(published + 1)),
+        Some(0)
+    );
 }
 
 #[test]
 fn counts_before_the_oldest_kept_delta_need_a_walk() {
-    let mut index = Index::default();
+    let mut index = KeyIndex::default();
     let long = "k".repeat(DELTAS_BYTES_MAX / 8);
     for main in 2..20 {
         if main % 2 == 0 {
@@ -301,7 +313,7 @@ fn counts_before_the_oldest_kept_delta_need_a_walk() {
             delete(&mut index, &long, main)
         }
     }
-    let counts = [11, 10, 9].map(|revision| index.count_at(&all(), At::end_of(revision)));
+    let counts = [11, 10, 9].map(|revision| index.count_at(&all(), VersionPlace::end_of(revision)));
     assert_eq!(counts, [Some(0), None, None]);
 }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use etcd_recovery::recover::Work;
 use etcd_recovery::restore::{self, Print};
 use etcd_recovery::split::merge::Merge;
-use etcd_recovery::split::{Journals, Kind, Split};
+use etcd_recovery::split::{Journals, ObjectKind, Split};
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::env::WallClock;
 use futures::future::select_all;
@@ -158,7 +158,7 @@ impl Scene {
             adapter("a2", MAIN_ADAPTERS[1]),
         ];
         let pods = adapter("p1", PODS_ADAPTER);
-        pods.machine.set_kind(Kind::Pods);
+        pods.machine.set_kind(ObjectKind::Pods);
         for adapter in main.iter().chain([&pods]) {
             adapter.machine.set_enabled(true);
         }
@@ -298,11 +298,11 @@ impl Scene {
             now_ms: &|| self.world.trace.wall_clock_ms(),
             print,
         };
-        let plan = split.plan(&BTreeSet::from([Kind::Pods])).await?;
+        let plan = split.plan(&BTreeSet::from([ObjectKind::Pods])).await?;
         split.carry_out(&plan).await
     }
 
-    fn merger<'a>(&self, without: &'a [Kind], print: Print<'a>) -> Merge<'a> {
+    fn merger<'a>(&self, without: &'a [ObjectKind], print: Print<'a>) -> Merge<'a> {
         Merge {
             without,
             work: &work,
@@ -314,7 +314,7 @@ impl Scene {
     async fn merge(
         &self,
         journals: &Journals,
-        without: &[Kind],
+        without: &[ObjectKind],
         print: Print<'_>,
     ) -> anyhow::Result<()> {
         let merged = self.merger(without, print).close_and_read(journals).await?;
@@ -376,7 +376,7 @@ impl Scene {
 
     async fn put(&self, adapter: &Endpoint) -> anyhow::Result<Bytes> {
         let number = self.sent.replace(self.sent.get() + 1);
-        let key = Bytes::from(format!("{}default/{number}", Kind::Pods.prefix()));
+        let key = Bytes::from(format!("{}default/{number}", ObjectKind::Pods.prefix()));
         let request = PutRequest {
             key: key.clone(),
             ..Default::default()
@@ -391,8 +391,8 @@ impl Scene {
 
     async fn list(&self, adapter: &Endpoint) -> anyhow::Result<()> {
         let request = RangeRequest {
-            key: Kind::Pods.prefix().into(),
-            range_end: Kind::Pods.prefix_end().into(),
+            key: ObjectKind::Pods.prefix().into(),
+            range_end: ObjectKind::Pods.prefix_end().into(),
             keys_only: true,
             ..Default::default()
         };

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::restore::{Past, Print};
 use etcd_recovery::split::merge::Beside;
-use etcd_recovery::split::{Held, Journals, Kind};
+use etcd_recovery::split::{Held, Journals, ObjectKind};
 use etcd_recovery::transfer::Content;
 use journal_client::{JournalDescription, JournalStage};
 use rand::Rng;
@@ -150,7 +150,7 @@ impl Operator<'_> {
             Step::Split => scene.split(journals, print).await,
             Step::HalfSplit => scene.run(RIVAL, Command::Split, Some((PUBLISHED, 0))).await,
             Step::Merge => scene.merge(journals, &[], print).await,
-            Step::MergeWithoutPods => scene.merge(journals, &[Kind::Pods], print).await,
+            Step::MergeWithoutPods => scene.merge(journals, &[ObjectKind::Pods], print).await,
             Step::MergeCopies { with_pods } => {
                 let main = copy(Part::Main)?;
                 let pods = Held {
@@ -267,7 +267,7 @@ impl Operator<'_> {
 
     /// Returns the pods of a state, which must include all that are owed.
     fn check(&self, content: &Content) -> anyhow::Result<BTreeSet<Bytes>> {
-        let rows = content.live_rows(|key| Kind::of_key(key).is_some())?;
+        let rows = content.live_rows(|key| ObjectKind::of_key(key).is_some())?;
         let pods: BTreeSet<Bytes> = rows.iter().map(|row| row.key.to_vec().into()).collect();
         let missing = self.owed.iter().find(|(key, _)| !pods.contains(*key));
         ensure!(missing.is_none(), "it succeeds without {missing:?}");
@@ -290,7 +290,7 @@ impl Operator<'_> {
     async fn journal(&self, part: Part) -> anyhow::Result<Option<JournalDescription>> {
         match part {
             Part::Main => self.journals.of_main().await,
-            Part::Pods => self.journals.of_kind(Kind::Pods).await,
+            Part::Pods => self.journals.of_kind(ObjectKind::Pods).await,
         }
     }
 
