@@ -10,7 +10,7 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use etcd_file::{LogEnd, Reader, Tail};
+use etcd_file::{DatabaseReader, LogEnd, UnappliedWalTail};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_replica::partitions::{Origin, TABLE_KEY};
@@ -133,11 +133,14 @@ pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyho
     } else {
         source.to_owned()
     };
-    let mut reader =
-        Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
-    let log: Option<Tail<BufReader<File>>> = if is_member {
+    let mut reader = DatabaseReader::open(&database)
+        .with_context(|| format!("cannot read {}", database.display()))?;
+    let log: Option<UnappliedWalTail<BufReader<File>>> = if is_member {
         let dir = wal_dir.unwrap_or_else(|| member.join("wal"));
-        Some(Tail::open(&dir, &reader).with_context(|| format!("cannot read {}", dir.display()))?)
+        Some(
+            UnappliedWalTail::open(&dir, &reader)
+                .with_context(|| format!("cannot read {}", dir.display()))?,
+        )
     } else {
         None
     };

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
-use etcd_file::{Checksum, Writer};
+use etcd_file::{DatabaseWriter, RunningChecksum};
 use etcd_state::mvcc::{MvccState, Row, Version, VersionPlace, etcd_row};
 use local_cluster::{Deployment, Running, Server};
 
@@ -58,12 +58,12 @@ fn write(path: &Path, bytes: u64) -> anyhow::Result<Seed> {
     let versions = versions(bytes);
     let mut file = File::create(path)?;
     let mut buffer = Vec::new();
-    let mut writer = Writer::new(
+    let mut writer = DatabaseWriter::new(
         &MvccState::new(0),
         1,
         None,
         versions.iter().map(length),
-        Checksum::crc32c(),
+        RunningChecksum::crc32c(),
         &mut buffer,
     );
     for version in &versions {
@@ -137,7 +137,7 @@ mod tests {
         assert!((2_000_000..2_200_000).contains(&seed.bytes), "{seed:?}");
         assert_eq!(path.metadata().unwrap().len(), seed.bytes);
 
-        let mut reader = etcd_file::Reader::open(&path).unwrap();
+        let mut reader = etcd_file::DatabaseReader::open(&path).unwrap();
         let mut objects = 0;
         while let rows @ [_, ..] = &reader.rows().unwrap()[..] {
             objects += rows.len();

@@ -23,7 +23,7 @@ pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 pub const TERM: &[u8] = b"term";
-/// The key of `meta` that holds a [`Stamp`](crate::Stamp).
+/// The key of `meta` that holds a [`SnapshotStamp`](crate::SnapshotStamp).
 pub const STAMP: &[u8] = b"journalStamp";
 /// Keys of `auth`.
 pub const AUTH_ENABLED: &[u8] = b"authEnabled";
@@ -31,7 +31,7 @@ pub const AUTH_REVISION: &[u8] = b"authRevision";
 
 /// `leasepb.Lease`
 #[derive(Clone, Copy, PartialEq, Message)]
-pub struct Lease {
+pub struct StoredLease {
     #[prost(int64, tag = "1")]
     pub id: i64,
     #[prost(int64, tag = "2")]
@@ -42,7 +42,7 @@ pub struct Lease {
 
 /// `authpb.User`
 #[derive(Clone, PartialEq, Message)]
-pub struct User {
+pub struct StoredUser {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, tag = "2")]
@@ -55,7 +55,7 @@ pub struct User {
 
 /// `authpb.Role`
 #[derive(Clone, PartialEq, Message)]
-pub struct Role {
+pub struct StoredRole {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(message, repeated, tag = "2")]

@@ -5,7 +5,7 @@ use std::io::Cursor;
 use bytes::Bytes;
 use etcd_state::mvcc::VersionPlace;
 
-use crate::{Live, Reader, Tail, Unreadable, wal};
+use crate::{DatabaseReader, EtcdFileError, LiveDatabase, UnappliedWalTail, wal};
 
 /// Reads arbitrary bytes as a write-ahead log, as a single request from such a log, and as a
 /// database. The request decoder is called directly, because random bytes in a log fail the
@@ -15,27 +15,27 @@ pub fn read(bytes: &[u8]) -> &'static str {
     let _ = wal::command(Bytes::copy_from_slice(bytes));
     match database(bytes) {
         Ok(()) => "read",
-        Err(Unreadable::Page { .. }) => "a damaged page",
-        Err(Unreadable::Malformed(_)) => "malformed content",
+        Err(EtcdFileError::Page { .. }) => "a damaged page",
+        Err(EtcdFileError::Malformed(_)) => "malformed content",
         Err(_) => "refused",
     }
 }
 
-fn database(bytes: &[u8]) -> Result<(), Unreadable> {
-    let mut reader = Reader::new(Cursor::new(bytes))?;
+fn database(bytes: &[u8]) -> Result<(), EtcdFileError> {
+    let mut reader = DatabaseReader::new(Cursor::new(bytes))?;
     let _ = live(Bytes::copy_from_slice(bytes));
     while !reader.rows()?.is_empty() {}
     Ok(())
 }
 
-fn live(bytes: Bytes) -> Result<(), Unreadable> {
-    let file = Live::opened_by(move || Ok(Cursor::new(bytes.clone())));
+fn live(bytes: Bytes) -> Result<(), EtcdFileError> {
+    let file = LiveDatabase::opened_by(move || Ok(Cursor::new(bytes.clone())));
     file.head()?;
     file.rows(VersionPlace::start_of(3))?;
     file.leases().map(drop)
 }
 
-fn log(bytes: &[u8]) -> Result<(), Unreadable> {
-    let mut tail = Tail::new(vec![("log".into(), bytes.len() as u64, bytes)], 0);
+fn log(bytes: &[u8]) -> Result<(), EtcdFileError> {
+    let mut tail = UnappliedWalTail::new(vec![("log".into(), bytes.len() as u64, bytes)], 0);
     tail.try_for_each(|command| command.map(drop))
 }

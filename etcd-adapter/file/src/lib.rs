@@ -2,9 +2,9 @@
 //! the member's log. This crate owns the formats of these files. It may not know the journal, or an
 //! adapter's store.
 //!
-//! [`Writer`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a
-//! real etcd can start from it. [`Reader`] reads a database, and [`Live`] reads that of a running
-//! etcd. [`Tail`] reads a stopped member's write-ahead log, and returns the entries that the
+//! [`DatabaseWriter`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a
+//! real etcd can start from it. [`DatabaseReader`] reads a database, and [`LiveDatabase`] reads that of a running
+//! etcd. [`UnappliedWalTail`] reads a stopped member's write-ahead log, and returns the entries that the
 //! member's database still lacks. All readers yield the types of `etcd-state`, so that the result
 //! can be imported into a journal.
 //!
@@ -28,16 +28,16 @@ use std::io;
 use bytes::Bytes;
 use prost::Message;
 
-pub use checksum::{CRC_METADATA, Checksum};
-pub use live::{Head, Live, Piece, Records};
-pub use reader::{Compaction, Reader};
-pub use stamp::Stamp;
-pub use wal::{LogEnd, Tail};
-pub use writer::{Differs, Writer};
+pub use checksum::{CRC_METADATA, RunningChecksum};
+pub use live::{DatabaseRecords, HistoryEnd, LiveDatabase, RowChunk};
+pub use reader::{DatabaseReader, LastCompaction};
+pub use stamp::SnapshotStamp;
+pub use wal::{LogEnd, UnappliedWalTail};
+pub use writer::{DatabaseWriter, LayoutMismatch};
 
 /// Why a file of etcd cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum Unreadable {
+pub enum EtcdFileError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("a running etcd uses it: stop that etcd, or save a snapshot of it")]

@@ -2,9 +2,9 @@
 //!
 //! Each read opens the path again, because a defragmentation or a leader's snapshot replaces the
 //! file. It never locks the file, because etcd must lock it again after a defragmentation. Each
-//! result comes from one transaction ([`Window`]). If etcd commits during a read, the read returns
+//! result comes from one transaction ([`LiveTransaction`]). If etcd commits during a read, the read returns
 //! the leaves that it had finished before, or begins again. Two results may come from different
-//! transactions, so the caller must look at the [`Compaction`] of each: without a compaction, etcd
+//! transactions, so the caller must look at the [`LastCompaction`] of each: without a compaction, etcd
 //! only adds rows at the end.
 
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use std::path::PathBuf;
 
 use etcd_state::mvcc::{Alarm, AuthState, Member, Revision, Row, VersionPlace, etcd_row};
 
-use crate::bolt::{Database, Item, Window};
+use crate::bolt::{BoltDatabase, BucketItem, LiveTransaction};
 use crate::buckets::{KEY, LEASE};
 use crate::reader::{self, OUT_OF_ORDER};
-use crate::{Compaction, Unreadable};
+use crate::{EtcdFileError, LastCompaction};
 
 /// How many windows one read opens before it fails. A window needs a few pages, which its
 /// predecessor has brought into the cache, so it is much shorter than the sync of a commit.
@@ -26,14 +26,14 @@ const WINDOWS_MAX: u32 = 1000;
 const PIECE_BYTES: usize = 1 << 20;
 
 /// The database of an etcd that may be running.
-pub struct Live<F = File> {
+pub struct LiveDatabase<F = File> {
     open: Box<dyn Fn() -> io::Result<F> + Send + Sync>,
 }
 
 /// Consecutive rows of one transaction.
 #[derive(Debug)]
-pub struct Piece {
-    pub compaction: Compaction,
+pub struct RowChunk {
+    pub compaction: LastCompaction,
     /// Empty only in the last piece.
     pub rows: Vec<Row>,
     /// The transaction has no further row. Only then is the last revision certainly complete.
@@ -42,15 +42,15 @@ pub struct Piece {
 
 /// Where the history ends.
 #[derive(Debug)]
-pub struct Head {
+pub struct HistoryEnd {
     pub revision: Revision,
-    pub compaction: Compaction,
+    pub compaction: LastCompaction,
     pub last_row: Option<Row>,
 }
 
 /// All that a database holds beside rows and leases.
 #[derive(Debug)]
-pub struct Records {
+pub struct DatabaseRecords {
     pub auth: AuthState,
     pub alarms: Vec<Alarm>,
     pub members: Vec<Member>,
@@ -58,26 +58,28 @@ pub struct Records {
 
 /// Consecutive items of one bucket and one transaction.
 struct Items {
-    compaction: Compaction,
-    items: Vec<Item>,
+    compaction: LastCompaction,
+    items: Vec<BucketItem>,
     is_last: bool,
 }
 
-impl Live<File> {
-    pub fn at(path: PathBuf) -> Live<File> {
-        Live::opened_by(move || File::open(&path))
+impl LiveDatabase<File> {
+    pub fn at(path: PathBuf) -> LiveDatabase<File> {
+        LiveDatabase::opened_by(move || File::open(&path))
     }
 }
 
-impl<F: Read + Seek> Live<F> {
-    pub(crate) fn opened_by(open: impl Fn() -> io::Result<F> + Send + Sync + 'static) -> Live<F> {
-        Live {
+impl<F: Read + Seek> LiveDatabase<F> {
+    pub(crate) fn opened_by(
+        open: impl Fn() -> io::Result<F> + Send + Sync + 'static,
+    ) -> LiveDatabase<F> {
+        LiveDatabase {
             open: Box::new(open),
         }
     }
 
     /// The first rows at or after a place.
-    pub fn rows(&self, from: VersionPlace) -> Result<Piece, Unreadable> {
+    pub fn rows(&self, from: VersionPlace) -> Result<RowChunk, EtcdFileError> {
         let mut key = Vec::new();
         etcd_row::put_key(&mut key, from, false);
         let found = self.items(KEY, &key)?;
@@ -89,23 +91,23 @@ impl<F: Read + Seek> Live<F> {
             }
             rows.push(row);
         }
-        Ok(Piece {
+        Ok(RowChunk {
             compaction: found.compaction,
             rows,
             is_last: found.is_last,
         })
     }
 
-    pub fn head(&self) -> Result<Head, Unreadable> {
+    pub fn head(&self) -> Result<HistoryEnd, EtcdFileError> {
         self.read_whole(|database| {
             let compaction = reader::compaction(database)?;
-            let rows = database.bucket(KEY)?.ok_or(Unreadable::NoDatabase)?;
+            let rows = database.bucket(KEY)?.ok_or(EtcdFileError::NoDatabase)?;
             let last_row = rows
                 .last(database)?
                 .map(|item| reader::row_of(item, compaction.revision))
                 .transpose()?;
             let revision = last_row.as_ref().map_or(1, |row| row.at.main);
-            Ok(Head {
+            Ok(HistoryEnd {
                 revision: revision.max(compaction.revision),
                 compaction,
                 last_row,
@@ -114,10 +116,10 @@ impl<F: Read + Seek> Live<F> {
     }
 
     /// Also fails if a newer etcd has written the database.
-    pub fn records(&self) -> Result<Records, Unreadable> {
+    pub fn records(&self) -> Result<DatabaseRecords, EtcdFileError> {
         self.read_whole(|database| {
             reader::check_storage_version(database)?;
-            Ok(Records {
+            Ok(DatabaseRecords {
                 auth: reader::auth(database)?,
                 alarms: reader::alarms(database)?,
                 members: reader::members(database)?,
@@ -126,7 +128,7 @@ impl<F: Read + Seek> Live<F> {
     }
 
     /// The TTL of a lease, or `None` if there is no such lease.
-    pub fn lease(&self, id: i64) -> Result<Option<i64>, Unreadable> {
+    pub fn lease(&self, id: i64) -> Result<Option<i64>, EtcdFileError> {
         let key = id.to_be_bytes();
         self.read_whole(|database| {
             let Some(mut leases) = database.bucket(LEASE)? else {
@@ -140,7 +142,7 @@ impl<F: Read + Seek> Live<F> {
 
     /// The TTLs of the leases, by their ids. A lease that is granted or revoked during the call may
     /// be left out.
-    pub fn leases(&self) -> Result<BTreeMap<i64, i64>, Unreadable> {
+    pub fn leases(&self) -> Result<BTreeMap<i64, i64>, EtcdFileError> {
         let mut leases = BTreeMap::new();
         let mut from: Vec<u8> = Vec::new();
         loop {
@@ -148,7 +150,7 @@ impl<F: Read + Seek> Live<F> {
             for item in items {
                 // Without this check, a damaged tree could make the loop endless.
                 if item.key[..] < from[..] {
-                    return Err(Unreadable::Malformed("lease"));
+                    return Err(EtcdFileError::Malformed("lease"));
                 }
                 from = item.key.to_vec();
                 from.push(0);
@@ -162,7 +164,7 @@ impl<F: Read + Seek> Live<F> {
     }
 
     /// The first items of a bucket whose keys are at or above `from`.
-    fn items(&self, bucket: &[u8], from: &[u8]) -> Result<Items, Unreadable> {
+    fn items(&self, bucket: &[u8], from: &[u8]) -> Result<Items, EtcdFileError> {
         self.read(|window| {
             let mut found = Items {
                 compaction: reader::compaction(&mut window.database)?,
@@ -194,8 +196,8 @@ impl<F: Read + Seek> Live<F> {
     /// Repeats `read` until no commit has interrupted it.
     fn read_whole<T>(
         &self,
-        read: impl Fn(&mut Database<F>) -> Result<T, Unreadable>,
-    ) -> Result<T, Unreadable> {
+        read: impl Fn(&mut BoltDatabase<F>) -> Result<T, EtcdFileError>,
+    ) -> Result<T, EtcdFileError> {
         self.read(|window| {
             let found = read(&mut window.database)?;
             Ok(window.is_open()?.then_some(found))
@@ -206,10 +208,10 @@ impl<F: Read + Seek> Live<F> {
     /// open, because an overwritten page looks like a damaged one.
     fn read<T>(
         &self,
-        read: impl Fn(&mut Window<F>) -> Result<Option<T>, Unreadable>,
-    ) -> Result<T, Unreadable> {
+        read: impl Fn(&mut LiveTransaction<F>) -> Result<Option<T>, EtcdFileError>,
+    ) -> Result<T, EtcdFileError> {
         for _ in 0..WINDOWS_MAX {
-            let Some(mut window) = Window::open((self.open)()?)? else {
+            let Some(mut window) = LiveTransaction::open((self.open)()?)? else {
                 continue;
             };
             match read(&mut window) {
@@ -222,7 +224,7 @@ impl<F: Read + Seek> Live<F> {
                 }
             }
         }
-        Err(Unreadable::Busy)
+        Err(EtcdFileError::Busy)
     }
 }
 
@@ -237,7 +239,7 @@ mod tests {
 
     use super::*;
     use crate::bolt::PAGE_BYTES;
-    use crate::{Checksum, Writer};
+    use crate::{DatabaseWriter, RunningChecksum};
 
     /// Rows of the revisions from 2 on, three to a revision.
     fn rows(count: u32, value: &[u8]) -> Vec<Row> {
@@ -271,14 +273,21 @@ mod tests {
             .iter()
             .map(|row| etcd_row::length(&row.key, &Version::of(row)));
         let mut file = Vec::new();
-        let mut writer = Writer::new(&state, 2, None, lengths, Checksum::crc32c(), &mut file);
+        let mut writer = DatabaseWriter::new(
+            &state,
+            2,
+            None,
+            lengths,
+            RunningChecksum::crc32c(),
+            &mut file,
+        );
         writer.rows(rows, &mut file);
         writer.finish(&mut file).unwrap();
         file.into()
     }
 
-    fn live(file: Bytes) -> Live<io::Cursor<Bytes>> {
-        Live::opened_by(move || Ok(io::Cursor::new(file.clone())))
+    fn live(file: Bytes) -> LiveDatabase<io::Cursor<Bytes>> {
+        LiveDatabase::opened_by(move || Ok(io::Cursor::new(file.clone())))
     }
 
     /// A file whose content is replaced in place after a number of reads.
@@ -359,8 +368,8 @@ mod tests {
                 reads_left: Arc::new(AtomicUsize::new(reads)),
                 position: 0,
             };
-            let file = Live::opened_by(move || Ok(file.clone()));
-            let Piece { rows, is_last, .. } = file.rows(VersionPlace::default()).unwrap();
+            let file = LiveDatabase::opened_by(move || Ok(file.clone()));
+            let RowChunk { rows, is_last, .. } = file.rows(VersionPlace::default()).unwrap();
             if is_last {
                 assert!(rows == old || rows == new, "{reads}: {rows:?}");
             } else {
@@ -376,6 +385,6 @@ mod tests {
     fn a_torn_meta_opens_no_window() {
         let mut file = database(&rows(3, b"v"), Vec::new()).to_vec();
         file[PAGE_BYTES + 40] ^= 1;
-        assert!(matches!(live(file.into()).head(), Err(Unreadable::Busy)));
+        assert!(matches!(live(file.into()).head(), Err(EtcdFileError::Busy)));
     }
 }

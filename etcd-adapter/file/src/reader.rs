@@ -23,9 +23,9 @@ use etcd_state::mvcc::{
 use proto::etcd::{AlarmMember, AlarmType};
 use proto::mvccpb::KeyValue;
 
-use crate::bolt::{Cursor, Database, Item};
+use crate::bolt::{BoltDatabase, BucketCursor, BucketItem};
 use crate::buckets::*;
-use crate::{Checksum, Stamp, Unreadable, decode_lossless};
+use crate::{EtcdFileError, RunningChecksum, SnapshotStamp, decode_lossless};
 
 /// The newest minor release of etcd 3 whose files are known.
 const MINOR_MAX: u64 = 7;
@@ -35,12 +35,12 @@ const PIECE_BYTES: usize = 4 << 20;
 /// Size of the buffer for hashing the file, in bytes.
 const HASHED_BYTES: usize = 1 << 20;
 
-pub(crate) const OUT_OF_ORDER: Unreadable =
-    Unreadable::Malformed("history (a revision is out of order)");
+pub(crate) const OUT_OF_ORDER: EtcdFileError =
+    EtcdFileError::Malformed("history (a revision is out of order)");
 
 /// The last compaction of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compaction {
+pub struct LastCompaction {
     /// -1 if there was none. etcd commits this revision before it deletes any row.
     pub revision: Revision,
     /// etcd is still deleting rows.
@@ -48,35 +48,35 @@ pub struct Compaction {
 }
 
 /// A database that is being read.
-pub struct Reader<F> {
+pub struct DatabaseReader<F> {
     /// All of the state except its rows.
     pub imported: ImportedState,
     /// The source of the file, if an adapter wrote it and no etcd has changed a key since.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<SnapshotStamp>,
     /// The Raft index of the last log entry that etcd applied to this database.
     pub index: u64,
-    database: Database<F>,
-    rows: Cursor,
+    database: BoltDatabase<F>,
+    rows: BucketCursor,
     last: VersionPlace,
 }
 
-impl Reader<File> {
+impl DatabaseReader<File> {
     /// Opens a file and locks it, so that etcd cannot change the file while it is read.
-    pub fn open(path: &Path) -> Result<Reader<File>, Unreadable> {
+    pub fn open(path: &Path) -> Result<DatabaseReader<File>, EtcdFileError> {
         let file = File::open(path)?;
         match file.try_lock_shared() {
-            Ok(()) => Reader::new(file),
-            Err(TryLockError::WouldBlock) => Err(Unreadable::InUse),
+            Ok(()) => DatabaseReader::new(file),
+            Err(TryLockError::WouldBlock) => Err(EtcdFileError::InUse),
             Err(TryLockError::Error(error)) => Err(error.into()),
         }
     }
 }
 
-impl<F: Read + Seek> Reader<F> {
+impl<F: Read + Seek> DatabaseReader<F> {
     /// Reads everything but the rows.
-    pub fn new(mut file: F) -> Result<Reader<F>, Unreadable> {
+    pub fn new(mut file: F) -> Result<DatabaseReader<F>, EtcdFileError> {
         check_sum(&mut file)?;
-        let mut database = Database::open(file)?;
+        let mut database = BoltDatabase::open(file)?;
         check_storage_version(&mut database)?;
         let compact_revision = compaction(&mut database)?.revision;
         let leases = all(&mut database, LEASE, lease)?;
@@ -86,7 +86,7 @@ impl<F: Read + Seek> Reader<F> {
             Some(value) => u64::from_be_bytes(
                 *value
                     .first_chunk()
-                    .ok_or(Unreadable::Malformed("consistent index"))?,
+                    .ok_or(EtcdFileError::Malformed("consistent index"))?,
             ),
             None => 0,
         };
@@ -95,10 +95,10 @@ impl<F: Read + Seek> Reader<F> {
             None => None,
         };
         let last = last
-            .map(|item| place(&item.key).ok_or(Unreadable::Malformed("revision")))
+            .map(|item| place(&item.key).ok_or(EtcdFileError::Malformed("revision")))
             .transpose()?;
         let revision = last.map_or(1, |(at, _)| at.main).max(compact_revision);
-        let rows = database.bucket(KEY)?.ok_or(Unreadable::NoDatabase)?;
+        let rows = database.bucket(KEY)?.ok_or(EtcdFileError::NoDatabase)?;
         let imported = ImportedState {
             revision,
             compact_revision,
@@ -106,9 +106,10 @@ impl<F: Read + Seek> Reader<F> {
             alarms,
             auth,
         };
-        let stamp = get(&mut database, META, STAMP)?.and_then(|value| Stamp::decode(&value));
+        let stamp =
+            get(&mut database, META, STAMP)?.and_then(|value| SnapshotStamp::decode(&value));
         let stamp = stamp.filter(|stamp| stamp.revision == revision);
-        Ok(Reader {
+        Ok(DatabaseReader {
             imported,
             stamp,
             index,
@@ -118,14 +119,14 @@ impl<F: Read + Seek> Reader<F> {
         })
     }
 
-    /// The members of etcd's cluster, as of [`Reader::index`].
-    pub fn members(&mut self) -> Result<Vec<Member>, Unreadable> {
+    /// The members of etcd's cluster, as of [`DatabaseReader::index`].
+    pub fn members(&mut self) -> Result<Vec<Member>, EtcdFileError> {
         members(&mut self.database)
     }
 
     /// The next rows, in revision order. They may include rows that the last compaction made
     /// unreadable, but that etcd has not deleted yet. Empty at the end of the database.
-    pub fn rows(&mut self) -> Result<Vec<Row>, Unreadable> {
+    pub fn rows(&mut self) -> Result<Vec<Row>, EtcdFileError> {
         let mut rows = Vec::new();
         let mut bytes = 0;
         while rows.len() < PIECE_ROWS
@@ -145,8 +146,8 @@ impl<F: Read + Seek> Reader<F> {
 }
 
 /// Decodes an item of the bucket `key`.
-pub(crate) fn row_of(item: Item, compact_revision: Revision) -> Result<Row, Unreadable> {
-    let (at, is_tombstone) = place(&item.key).ok_or(Unreadable::Malformed("revision"))?;
+pub(crate) fn row_of(item: BucketItem, compact_revision: Revision) -> Result<Row, EtcdFileError> {
+    let (at, is_tombstone) = place(&item.key).ok_or(EtcdFileError::Malformed("revision"))?;
     if item.value.is_empty() && !is_tombstone && at.main <= compact_revision {
         // `etcdutl snapshot restore --bump-revision` wrote this empty row to raise the revision.
         return Ok(Row {
@@ -158,22 +159,22 @@ pub(crate) fn row_of(item: Item, compact_revision: Revision) -> Result<Row, Unre
             lease: 0,
         });
     }
-    row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version of a key"))
+    row(at, is_tombstone, item.value).ok_or(EtcdFileError::Malformed("version of a key"))
 }
 
 pub(crate) fn compaction<F: Read + Seek>(
-    database: &mut Database<F>,
-) -> Result<Compaction, Unreadable> {
-    let mut revision_of = |key: &[u8]| -> Result<Revision, Unreadable> {
+    database: &mut BoltDatabase<F>,
+) -> Result<LastCompaction, EtcdFileError> {
+    let mut revision_of = |key: &[u8]| -> Result<Revision, EtcdFileError> {
         let Some(value) = get(database, META, key)? else {
             return Ok(-1);
         };
-        let (at, _) = place(&value).ok_or(Unreadable::Malformed("compaction"))?;
+        let (at, _) = place(&value).ok_or(EtcdFileError::Malformed("compaction"))?;
         Ok(at.main)
     };
     let scheduled = revision_of(SCHEDULED_COMPACTION)?;
     let finished = revision_of(FINISHED_COMPACTION)?;
-    Ok(Compaction {
+    Ok(LastCompaction {
         revision: scheduled.max(finished),
         // etcd does not resume a compaction to revision 0, which has nothing to delete.
         is_running: scheduled > finished.max(0),
@@ -181,31 +182,33 @@ pub(crate) fn compaction<F: Read + Seek>(
 }
 
 pub(crate) fn members<F: Read + Seek>(
-    database: &mut Database<F>,
-) -> Result<Vec<Member>, Unreadable> {
+    database: &mut BoltDatabase<F>,
+) -> Result<Vec<Member>, EtcdFileError> {
     all(database, MEMBERS, |item| {
-        member(&item.value).ok_or(Unreadable::Malformed("member"))
+        member(&item.value).ok_or(EtcdFileError::Malformed("member"))
     })
 }
 
-pub(crate) fn alarms<F: Read + Seek>(database: &mut Database<F>) -> Result<Vec<Alarm>, Unreadable> {
+pub(crate) fn alarms<F: Read + Seek>(
+    database: &mut BoltDatabase<F>,
+) -> Result<Vec<Alarm>, EtcdFileError> {
     all(database, ALARM, |item| {
-        alarm(item.key).ok_or(Unreadable::Malformed("alarm"))
+        alarm(item.key).ok_or(EtcdFileError::Malformed("alarm"))
     })
 }
 
 pub(crate) fn check_storage_version<F: Read + Seek>(
-    database: &mut Database<F>,
-) -> Result<(), Unreadable> {
+    database: &mut BoltDatabase<F>,
+) -> Result<(), EtcdFileError> {
     get(database, META, STORAGE_VERSION)?.map_or(Ok(()), |version| check_version(&version))
 }
 
 /// The value of a key. `None` if there is none.
 fn get<F: Read + Seek>(
-    database: &mut Database<F>,
+    database: &mut BoltDatabase<F>,
     bucket: &[u8],
     key: &[u8],
-) -> Result<Option<Bytes>, Unreadable> {
+) -> Result<Option<Bytes>, EtcdFileError> {
     let Some(mut cursor) = database.bucket(bucket)? else {
         return Ok(None);
     };
@@ -219,10 +222,10 @@ fn get<F: Read + Seek>(
 
 /// All items of a bucket, each decoded by `read`.
 fn all<F: Read + Seek, T>(
-    database: &mut Database<F>,
+    database: &mut BoltDatabase<F>,
     bucket: &[u8],
-    read: fn(Item) -> Result<T, Unreadable>,
-) -> Result<Vec<T>, Unreadable> {
+    read: fn(BucketItem) -> Result<T, EtcdFileError>,
+) -> Result<Vec<T>, EtcdFileError> {
     let Some(mut cursor) = database.bucket(bucket)? else {
         return Ok(Vec::new());
     };
@@ -231,29 +234,31 @@ fn all<F: Read + Seek, T>(
         .collect()
 }
 
-pub(crate) fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<AuthState, Unreadable> {
+pub(crate) fn auth<F: Read + Seek>(
+    database: &mut BoltDatabase<F>,
+) -> Result<AuthState, EtcdFileError> {
     let is_enabled = get(database, AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled[..] == [1]);
     let revision = match get(database, AUTH, AUTH_REVISION)? {
         Some(value) => u64::from_be_bytes(
             *value
                 .first_chunk()
-                .ok_or(Unreadable::Malformed("auth revision"))?,
+                .ok_or(EtcdFileError::Malformed("auth revision"))?,
         ),
         None => 0,
     };
     let users = all(database, AUTH_USERS, |item| {
-        user(item).ok_or(Unreadable::Malformed("user"))
+        user(item).ok_or(EtcdFileError::Malformed("user"))
     })?;
     let roles = all(database, AUTH_ROLES, |item| {
-        role(item).ok_or(Unreadable::Malformed("role"))
+        role(item).ok_or(EtcdFileError::Malformed("role"))
     })?;
     Ok(AuthState::new(is_enabled, revision.max(1), users, roles))
 }
 
 /// Checks the checksum at the end of the file, if it has one.
-fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
+fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), EtcdFileError> {
     let length = file.seek(SeekFrom::End(0))?;
-    let Some((mut hash, hash_bytes)) = Checksum::in_file_of(length) else {
+    let Some((mut hash, hash_bytes)) = RunningChecksum::in_file_of(length) else {
         return Ok(());
     };
     file.seek(SeekFrom::Start(0))?;
@@ -270,19 +275,19 @@ fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     if hash.matches(expected) {
         Ok(())
     } else {
-        Err(Unreadable::Checksum)
+        Err(EtcdFileError::Checksum)
     }
 }
 
-fn check_version(version: &[u8]) -> Result<(), Unreadable> {
-    let malformed = Unreadable::Malformed("version of etcd");
+fn check_version(version: &[u8]) -> Result<(), EtcdFileError> {
+    let malformed = EtcdFileError::Malformed("version of etcd");
     let Ok(text) = std::str::from_utf8(version) else {
         return Err(malformed);
     };
     let mut parts = text.split('.').map(|part| part.parse::<u64>());
     match (parts.next(), parts.next()) {
         (Some(Ok(3)), Some(Ok(minor))) if minor <= MINOR_MAX => Ok(()),
-        (Some(Ok(_)), Some(Ok(_))) => Err(Unreadable::Newer(text.to_owned())),
+        (Some(Ok(_)), Some(Ok(_))) => Err(EtcdFileError::Newer(text.to_owned())),
         _ => Err(malformed),
     }
 }
@@ -325,15 +330,15 @@ fn row(at: VersionPlace, is_tombstone: bool, value: Bytes) -> Option<Row> {
 }
 
 /// The id and the TTL of a lease.
-pub(crate) fn lease(item: Item) -> Result<(i64, i64), Unreadable> {
-    match decode_lossless::<Lease>(item.value) {
-        Some(Lease { id, ttl, .. }) if item.key[..] == id.to_be_bytes() => Ok((id, ttl)),
-        _ => Err(Unreadable::Malformed("lease")),
+pub(crate) fn lease(item: BucketItem) -> Result<(i64, i64), EtcdFileError> {
+    match decode_lossless::<StoredLease>(item.value) {
+        Some(StoredLease { id, ttl, .. }) if item.key[..] == id.to_be_bytes() => Ok((id, ttl)),
+        _ => Err(EtcdFileError::Malformed("lease")),
     }
 }
 
-fn user(item: Item) -> Option<(String, mvcc::User)> {
-    let User {
+fn user(item: BucketItem) -> Option<(String, mvcc::User)> {
+    let StoredUser {
         name,
         password,
         roles,
@@ -347,8 +352,8 @@ fn user(item: Item) -> Option<(String, mvcc::User)> {
     (item.key == name.as_bytes()).then_some((name, user))
 }
 
-fn role(item: Item) -> Option<(String, mvcc::Role)> {
-    let Role { name, permissions } = decode_lossless(item.value)?;
+fn role(item: BucketItem) -> Option<(String, mvcc::Role)> {
+    let StoredRole { name, permissions } = decode_lossless(item.value)?;
     let permissions = permissions
         .into_iter()
         .map(convert::permission_of)
@@ -398,18 +403,21 @@ mod tests {
     use etcd_state::mvcc::{MvccState, StateRestorer};
 
     use super::*;
-    use crate::Writer;
-    use crate::bolt::{self, Items};
+    use crate::DatabaseWriter;
+    use crate::bolt::{self, BucketItems};
 
-    fn read(file: &[u8]) -> Result<ImportedState, Unreadable> {
-        Reader::new(Cursor::new(file)).map(|reader| reader.imported)
+    fn read(file: &[u8]) -> Result<ImportedState, EtcdFileError> {
+        DatabaseReader::new(Cursor::new(file)).map(|reader| reader.imported)
     }
 
     #[test]
     fn a_snapshot_that_was_changed_or_cut_is_refused() {
-        for (checksum, checksum_bytes) in [(Checksum::sha256(), 32), (Checksum::crc32c(), 4)] {
+        for (checksum, checksum_bytes) in [
+            (RunningChecksum::sha256(), 32),
+            (RunningChecksum::crc32c(), 4),
+        ] {
             let mut file = Vec::new();
-            let writer = Writer::new(
+            let writer = DatabaseWriter::new(
                 &MvccState::new(1),
                 2,
                 None,
@@ -421,10 +429,10 @@ mod tests {
             assert_eq!(read(&file).unwrap().revision, 1);
             assert!(matches!(
                 read(&file[..file.len() - 4096 - checksum_bytes]),
-                Err(Unreadable::Short { .. })
+                Err(EtcdFileError::Short { .. })
             ));
             file[5000] ^= 1;
-            assert!(matches!(read(&file), Err(Unreadable::Checksum)));
+            assert!(matches!(read(&file), Err(EtcdFileError::Checksum)));
         }
     }
 
@@ -432,17 +440,17 @@ mod tests {
     #[test]
     fn a_written_database_names_no_version_that_an_older_etcd_refuses() {
         let mut file = Vec::new();
-        Writer::new(
+        DatabaseWriter::new(
             &MvccState::new(1),
             2,
             None,
             std::iter::empty(),
-            Checksum::sha256(),
+            RunningChecksum::sha256(),
             &mut file,
         )
         .finish(&mut file)
         .unwrap();
-        let mut database = Database::open(Cursor::new(file)).unwrap();
+        let mut database = BoltDatabase::open(Cursor::new(file)).unwrap();
         assert_eq!(
             get(&mut database, META, STORAGE_VERSION).unwrap().unwrap(),
             "3.6.0"
@@ -456,7 +464,7 @@ mod tests {
     #[test]
     fn a_stamp_counts_only_at_its_own_revision() {
         for (revision, is_valid) in [(1, true), (7, false)] {
-            let stamp = Stamp {
+            let stamp = SnapshotStamp {
                 key: 2,
                 lineage: 3,
                 generation: 4,
@@ -464,18 +472,18 @@ mod tests {
                 revision,
             };
             let mut file = Vec::new();
-            Writer::new(
+            DatabaseWriter::new(
                 &MvccState::new(1),
                 2,
                 Some(stamp),
                 std::iter::empty(),
-                Checksum::sha256(),
+                RunningChecksum::sha256(),
                 &mut file,
             )
             .finish(&mut file)
             .unwrap();
             assert_eq!(
-                Reader::new(Cursor::new(file)).unwrap().stamp,
+                DatabaseReader::new(Cursor::new(file)).unwrap().stamp,
                 is_valid.then_some(stamp)
             );
         }
@@ -496,18 +504,21 @@ mod tests {
         let mut state = MvccState::new(1);
         let mut file = Vec::new();
         state.keep_members([member.clone()]);
-        Writer::new(
+        DatabaseWriter::new(
             &state,
             2,
             None,
             std::iter::empty(),
-            Checksum::sha256(),
+            RunningChecksum::sha256(),
             &mut file,
         )
         .finish(&mut file)
         .unwrap();
         assert_eq!(
-            Reader::new(Cursor::new(file)).unwrap().members().unwrap(),
+            DatabaseReader::new(Cursor::new(file))
+                .unwrap()
+                .members()
+                .unwrap(),
             [member]
         );
     }
@@ -517,10 +528,11 @@ mod tests {
         let item = |(key, value): (&[u8], &[u8])| (key.to_vec(), value.to_vec());
         let mut next = bolt::FIRST;
         let mut end = Vec::new();
-        let mut bucket =
-            |name: &[u8], items: Items| (name.to_vec(), bolt::bucket(&items, &mut next, &mut end));
+        let mut bucket = |name: &[u8], items: BucketItems| {
+            (name.to_vec(), bolt::bucket(&items, &mut next, &mut end))
+        };
         let meta = meta.iter().copied().map(item).collect();
-        let buckets = vec![bucket(KEY, Items::new()), bucket(META, meta)];
+        let buckets = vec![bucket(KEY, BucketItems::new()), bucket(META, meta)];
         let first = bolt::root(&buckets, &mut next, &mut end);
         [first, end].concat()
     }
@@ -529,7 +541,7 @@ mod tests {
     fn a_database_of_a_newer_etcd_is_refused() {
         assert!(matches!(
             read(&database(&[(STORAGE_VERSION, b"3.8.0")])),
-            Err(Unreadable::Newer(_))
+            Err(EtcdFileError::Newer(_))
         ));
     }
 
@@ -563,12 +575,12 @@ mod tests {
         };
         let state = StateRestorer::import(imported).finish().unwrap();
         let mut file = Vec::new();
-        Writer::new(
+        DatabaseWriter::new(
             &state,
             2,
             None,
             std::iter::empty(),
-            Checksum::sha256(),
+            RunningChecksum::sha256(),
             &mut file,
         )
         .finish(&mut file)

@@ -3,7 +3,7 @@
 
 /// The journal and the position at which a snapshot was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct SnapshotStamp {
     pub key: u64,
     pub lineage: u64,
     pub generation: u64,
@@ -14,9 +14,9 @@ pub struct Stamp {
     pub revision: i64,
 }
 
-impl Stamp {
+impl SnapshotStamp {
     pub(crate) fn encode(self) -> Vec<u8> {
-        let Stamp {
+        let SnapshotStamp {
             key,
             lineage,
             generation,
@@ -28,13 +28,13 @@ impl Stamp {
             .concat()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Stamp> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<SnapshotStamp> {
         let (numbers, []) = bytes.as_chunks::<8>() else {
             return None;
         };
         let numbers: [[u8; 8]; 5] = numbers.try_into().ok()?;
         let [key, lineage, generation, position, revision] = numbers.map(u64::from_be_bytes);
-        Some(Stamp {
+        Some(SnapshotStamp {
             key,
             lineage,
             generation,

@@ -28,7 +28,7 @@ use prost::Message;
 use proto::etcd::alarm_request::AlarmAction as WireAction;
 use proto::etcd::*;
 
-use crate::{Reader, Unreadable, decode_lossless};
+use crate::{DatabaseReader, EtcdFileError, decode_lossless};
 
 /// Limit, in bytes, on the entries that the reader buffers until the log records them as committed.
 /// A valid log stays below it, because etcd has at most 512 messages of 1 MiB in flight.
@@ -109,7 +109,7 @@ pub struct LogEnd {
 
 /// The commands that a member has in its log but has not yet written to its database. Entries
 /// without an effect on the data are skipped.
-pub struct Tail<R> {
+pub struct UnappliedWalTail<R> {
     segments: VecDeque<Segment<R>>,
     crc: u32,
     /// Index of the last entry that was taken from `waiting`. Initially, the index of the last
@@ -140,10 +140,10 @@ struct Segment<R> {
     at: u64,
 }
 
-impl Tail<BufReader<File>> {
+impl UnappliedWalTail<BufReader<File>> {
     /// Opens the log that belongs to a database. `dir` is the directory `member/wal`, or the
     /// directory that etcd's `--wal-dir` names.
-    pub fn open<F>(dir: &Path, database: &Reader<F>) -> Result<Self, Unreadable> {
+    pub fn open<F>(dir: &Path, database: &DatabaseReader<F>) -> Result<Self, EtcdFileError> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
@@ -152,7 +152,7 @@ impl Tail<BufReader<File>> {
             }
         }
         if names.is_empty() {
-            return Err(Unreadable::NoLog);
+            return Err(EtcdFileError::NoLog);
         }
         // Sorting by name gives log order, because names begin with a fixed-width sequence number.
         names.sort();
@@ -171,9 +171,9 @@ impl Tail<BufReader<File>> {
             .map(segment)
             .collect::<Result<Vec<_>, _>>()?;
         let has_auth = database.imported.auth.is_enabled();
-        Ok(Tail {
+        Ok(UnappliedWalTail {
             has_auth,
-            ..Tail::new(segments, database.index)
+            ..UnappliedWalTail::new(segments, database.index)
         })
     }
 }
@@ -186,10 +186,10 @@ fn first_index(name: &str) -> Option<u64> {
     u64::from_str_radix(first, 16).ok()
 }
 
-impl<R: Read> Tail<R> {
+impl<R: Read> UnappliedWalTail<R> {
     /// Creates a reader that begins after the entry `index`. Each segment is given as its name,
     /// length and content.
-    pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64) -> Tail<R> {
+    pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64) -> UnappliedWalTail<R> {
         let segments = segments
             .into_iter()
             .map(|(name, bytes, file)| Segment {
@@ -201,7 +201,7 @@ impl<R: Read> Tail<R> {
             .collect();
         let crc = 0;
         let waiting = VecDeque::new();
-        Tail {
+        UnappliedWalTail {
             segments,
             crc,
             last: index,
@@ -215,7 +215,7 @@ impl<R: Read> Tail<R> {
         }
     }
 
-    fn command(&mut self) -> Result<Option<Command>, Unreadable> {
+    fn command(&mut self) -> Result<Option<Command>, EtcdFileError> {
         loop {
             while let Some(entry) = self
                 .waiting
@@ -228,7 +228,7 @@ impl<R: Read> Tail<R> {
                     && let Some(command) = command(entry.data)?
                 {
                     return if self.has_auth {
-                        Err(Unreadable::AuthInLog)
+                        Err(EtcdFileError::AuthInLog)
                     } else {
                         Ok(Some(command))
                     };
@@ -240,7 +240,7 @@ impl<R: Read> Tail<R> {
                 // received a newer database from its leader, but stopped before it switched to that
                 // database.
                 None if self.committed >= self.end() => {
-                    return Err(Unreadable::Gap {
+                    return Err(EtcdFileError::Gap {
                         from: self.end(),
                         to: self.committed,
                     });
@@ -275,18 +275,18 @@ impl<R: Read> Tail<R> {
             .map(|entry| entry.term)
     }
 
-    fn take(&mut self, record: Record) -> Result<(), Unreadable> {
+    fn take(&mut self, record: Record) -> Result<(), EtcdFileError> {
         match record.kind {
             kind::ENTRY => {
-                let entry =
-                    Entry::decode(record.data).map_err(|_| Unreadable::Malformed("log entry"))?;
+                let entry = Entry::decode(record.data)
+                    .map_err(|_| EtcdFileError::Malformed("log entry"))?;
                 // An entry replaces the entries that a former leader wrote at the same index and
                 // after it.
                 while let Some(old) = self.waiting.pop_back_if(|old| old.index >= entry.index) {
                     self.waiting_bytes -= old.data.len();
                 }
                 if entry.index > self.end() {
-                    return Err(Unreadable::Gap {
+                    return Err(EtcdFileError::Gap {
                         from: self.end(),
                         to: entry.index - 1,
                     });
@@ -298,7 +298,9 @@ impl<R: Read> Tail<R> {
                     self.waiting.push_back(entry);
                 }
                 if self.waiting_bytes > WAITING_BYTES_MAX {
-                    return Err(Unreadable::Malformed("log (too many uncommitted entries)"));
+                    return Err(EtcdFileError::Malformed(
+                        "log (too many uncommitted entries)",
+                    ));
                 }
             }
             kind::METADATA => {
@@ -308,12 +310,12 @@ impl<R: Read> Tail<R> {
             }
             kind::STATE => {
                 let state = HardState::decode(record.data)
-                    .map_err(|_| Unreadable::Malformed("Raft state"))?;
+                    .map_err(|_| EtcdFileError::Malformed("Raft state"))?;
                 self.committed = state.commit.max(self.committed);
             }
             kind::SNAPSHOT => {
                 let snapshot = Snapshot::decode(record.data)
-                    .map_err(|_| Unreadable::Malformed("snapshot record"))?;
+                    .map_err(|_| EtcdFileError::Malformed("snapshot record"))?;
                 // A snapshot from the leader replaces the whole log if the log has another entry at
                 // the snapshot's index. The entries after that index then belong to a history that
                 // the cluster has given up.
@@ -334,7 +336,7 @@ impl<R: Read> Tail<R> {
     }
 
     /// The next record. `None` at the end of the log.
-    fn record(&mut self) -> Result<Option<Record>, Unreadable> {
+    fn record(&mut self) -> Result<Option<Record>, EtcdFileError> {
         loop {
             let is_last = self.segments.len() == 1;
             let Some(segment) = self.segments.front_mut() else {
@@ -344,7 +346,7 @@ impl<R: Read> Tail<R> {
             match segment.record(&mut self.crc)? {
                 NextRecord::Record(record) => return Ok(Some(record)),
                 NextRecord::Bad { why, is_torn } if !(is_torn && is_last) => {
-                    return Err(Unreadable::Log {
+                    return Err(EtcdFileError::Log {
                         file: segment.name.clone(),
                         offset,
                         why,
@@ -356,8 +358,8 @@ impl<R: Read> Tail<R> {
     }
 }
 
-impl<R: Read> Iterator for Tail<R> {
-    type Item = Result<Command, Unreadable>;
+impl<R: Read> Iterator for UnappliedWalTail<R> {
+    type Item = Result<Command, EtcdFileError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.command().transpose()
@@ -439,11 +441,11 @@ fn is_torn(record: &[u8], offset: u64) -> bool {
 
 /// The command of a request in the log (`InternalRaftRequest`). `None` if the request changes no
 /// data, for example if it concerns only members or cluster versions.
-pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
+pub(crate) fn command(request: Bytes) -> Result<Option<Command>, EtcdFileError> {
     let mut fields = FieldReader::new(request);
     let mut command = None;
     while fields.left() > 0 {
-        let malformed = |_| Unreadable::Malformed("request in its log");
+        let malformed = |_| EtcdFileError::Malformed("request in its log");
         let tag = fields.uint().map_err(malformed)?;
         if tag & 7 == 0 {
             // The request's id, which is not needed.
@@ -480,19 +482,19 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
             }
             10 => command = alarm(request_of(body)?),
             1000 | 1011 | 1100 | 1101 | 1103..=1105 | 1200 | 1201 | 1203 | 1204 => {
-                return Err(Unreadable::AuthInLog);
+                return Err(EtcdFileError::AuthInLog);
             }
             // Ignored: ranges, remaining TTLs, the header, logins, reads of users and roles, and
             // cluster versions.
             3 | 11 | 100 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300..=1302 | 9900 => {}
-            unknown => return Err(Unreadable::UnknownRequest(unknown)),
+            unknown => return Err(EtcdFileError::UnknownRequest(unknown)),
         }
     }
     Ok(command)
 }
 
-fn request_of<M: Message + Default>(body: Bytes) -> Result<M, Unreadable> {
-    decode_lossless(body).ok_or(Unreadable::UnknownFields)
+fn request_of<M: Message + Default>(body: Bytes) -> Result<M, EtcdFileError> {
+    decode_lossless(body).ok_or(EtcdFileError::UnknownFields)
 }
 
 fn alarm(request: AlarmRequest) -> Option<Command> {
@@ -573,8 +575,9 @@ mod tests {
     }
 
     /// The revisions of all compactions after the entry `index`, and the end of the log.
-    fn read(log: &[u8], index: u64) -> Result<(Vec<i64>, LogEnd), Unreadable> {
-        let mut tail = Tail::new(vec![("log".to_owned(), log.len() as u64, log)], index);
+    fn read(log: &[u8], index: u64) -> Result<(Vec<i64>, LogEnd), EtcdFileError> {
+        let mut tail =
+            UnappliedWalTail::new(vec![("log".to_owned(), log.len() as u64, log)], index);
         let mut revisions = Vec::new();
         for command in &mut tail {
             let Command::Compact { revision } = command? else {
@@ -612,7 +615,8 @@ mod tests {
         );
         let log = segment([entry(1, 10), change]);
         for (index, is_noted) in [(1, true), (2, false)] {
-            let mut tail = Tail::new(vec![("log".to_owned(), log.len() as u64, &log[..])], index);
+            let mut tail =
+                UnappliedWalTail::new(vec![("log".to_owned(), log.len() as u64, &log[..])], index);
             assert!(tail.next().is_none());
             assert_eq!(tail.changes_members, is_noted);
         }
@@ -654,14 +658,17 @@ mod tests {
         let log = segment([entry(1, 10), entry(2, 20), commit(1)]);
         let first_after = |index| {
             let segments = vec![("log".to_owned(), log.len() as u64, &log[..])];
-            Tail {
+            UnappliedWalTail {
                 has_auth: true,
-                ..Tail::new(segments, index)
+                ..UnappliedWalTail::new(segments, index)
             }
             .next()
         };
         assert!(first_after(2).is_none());
-        assert!(matches!(first_after(1), Some(Err(Unreadable::AuthInLog))));
+        assert!(matches!(
+            first_after(1),
+            Some(Err(EtcdFileError::AuthInLog))
+        ));
     }
 
     #[test]
@@ -674,7 +681,7 @@ mod tests {
         for damaged in [entry + 5, entry + 15] {
             log[damaged] ^= 1;
             assert!(
-                matches!(read(&log, 0), Err(Unreadable::Log { .. })),
+                matches!(read(&log, 0), Err(EtcdFileError::Log { .. })),
                 "byte {damaged}"
             );
             log[damaged] ^= 1;
@@ -684,7 +691,7 @@ mod tests {
     #[test]
     fn entries_that_are_missing_are_named() {
         let gap = |log: Vec<u8>| match read(&log, 0) {
-            Err(Unreadable::Gap { from, to }) => (from, to),
+            Err(EtcdFileError::Gap { from, to }) => (from, to),
             other => panic!("{other:?}"),
         };
         assert_eq!(gap(segment([entry(5, 50)])), (1, 4));
@@ -696,12 +703,12 @@ mod tests {
         let of = |bytes: &'static [u8]| command(Bytes::from_static(bytes));
         assert!(matches!(
             of(&[12 << 3 | 2, 0]),
-            Err(Unreadable::UnknownRequest(12))
+            Err(EtcdFileError::UnknownRequest(12))
         ));
         // A put with a field 15.
         assert!(matches!(
             of(&[4 << 3 | 2, 2, 15 << 3, 1]),
-            Err(Unreadable::UnknownFields)
+            Err(EtcdFileError::UnknownFields)
         ));
         assert!(matches!(of(&[11 << 3 | 2, 0]), Ok(None)));
     }

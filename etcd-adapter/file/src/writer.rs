@@ -7,10 +7,10 @@ use proto::authpb::UserAddOptions;
 use proto::etcd::AlarmMember;
 use serde_json::json;
 
-pub use crate::bolt::Differs;
-use crate::bolt::{self, Items, Layout, Tree};
+pub use crate::bolt::LayoutMismatch;
+use crate::bolt::{self, BucketItems, BucketLayout, BucketWriter};
 use crate::buckets::*;
-use crate::{Checksum, Stamp};
+use crate::{RunningChecksum, SnapshotStamp};
 
 /// The storage version of the file. It is the oldest one that exists, because etcd refuses a
 /// version above its own. etcd 3.7 has the same schema, and releases before 3.6 do not read the
@@ -18,29 +18,29 @@ use crate::{Checksum, Stamp};
 const SCHEMA: &str = "3.6.0";
 
 /// An etcd database that is being written.
-pub struct Writer {
-    rows: Tree,
+pub struct DatabaseWriter {
+    rows: BucketWriter,
     /// The pages that follow the rows in the file.
     end: Vec<u8>,
     bytes: u64,
-    hash: Checksum,
+    hash: RunningChecksum,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
-impl Writer {
+impl DatabaseWriter {
     /// Writes the beginning of the file to `out`. `state` supplies everything except the rows,
-    /// which the caller adds afterwards with [`Writer::rows`]. `lengths` are the lengths of those
+    /// which the caller adds afterwards with [`DatabaseWriter::rows`]. `lengths` are the lengths of those
     /// rows ([`etcd_row::length`]), in order.
     pub fn new(
         state: &MvccState,
         term: u64,
-        stamp: Option<Stamp>,
+        stamp: Option<SnapshotStamp>,
         lengths: impl Iterator<Item = usize>,
-        mut hash: Checksum,
+        mut hash: RunningChecksum,
         out: &mut Vec<u8>,
-    ) -> Writer {
-        let layout = Layout::of(lengths);
+    ) -> DatabaseWriter {
+        let layout = BucketLayout::of(lengths);
         let mut next = bolt::FIRST + layout.pages();
         let mut end = Vec::new();
         let mut buckets = vec![(KEY.to_vec(), layout.bucket(bolt::FIRST))];
@@ -52,9 +52,9 @@ impl Writer {
         let begin = bolt::root(&buckets, &mut next, &mut end);
         hash.update(&begin);
         out.extend(begin);
-        let rows = Tree::new(layout, bolt::FIRST);
+        let rows = BucketWriter::new(layout, bolt::FIRST);
         let bytes = next * bolt::PAGE_BYTES as u64;
-        Writer {
+        DatabaseWriter {
             rows,
             end,
             bytes,
@@ -83,7 +83,7 @@ impl Writer {
     }
 
     /// Writes the end of the file, followed by its checksum. If this fails, the file is useless.
-    pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(), Differs> {
+    pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(), LayoutMismatch> {
         let from = out.len();
         self.rows.finish(out)?;
         out.extend(self.end);
@@ -94,7 +94,11 @@ impl Writer {
 }
 
 /// All buckets except `key`, which holds the rows.
-fn others(state: &MvccState, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], Items); 9] {
+fn others(
+    state: &MvccState,
+    term: u64,
+    stamp: Option<SnapshotStamp>,
+) -> [(&'static [u8], BucketItems); 9] {
     let item = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
     let alarm = |alarm: etcd_state::mvcc::Alarm| {
         let kind = convert::alarm_kind(alarm.kind);
@@ -110,7 +114,7 @@ fn others(state: &MvccState, term: u64, stamp: Option<Stamp>) -> [(&'static [u8]
     let lease = |(id, lease): (&i64, &etcd_state::mvcc::Lease)| {
         (
             id.to_be_bytes().to_vec(),
-            Lease {
+            StoredLease {
                 id: *id,
                 ttl: lease.ttl,
                 remaining_ttl: 0,
@@ -183,7 +187,7 @@ fn member(member: &Member) -> (Vec<u8>, Vec<u8>) {
 }
 
 fn user((name, user): (&String, &etcd_state::mvcc::User)) -> (Vec<u8>, Vec<u8>) {
-    let record = User {
+    let record = StoredUser {
         name: name.clone(),
         password: user
             .password
@@ -202,7 +206,7 @@ fn role((name, role): (&String, &etcd_state::mvcc::Role)) -> (Vec<u8>, Vec<u8>) 
     let permissions = role.permissions().iter().map(convert::permission).collect();
     (
         name.as_bytes().to_vec(),
-        Role {
+        StoredRole {
             name: name.clone(),
             permissions,
         }

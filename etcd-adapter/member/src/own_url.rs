@@ -7,7 +7,7 @@
 
 use std::fs::File;
 
-use etcd_file::{Reader, Tail};
+use etcd_file::{DatabaseReader, UnappliedWalTail};
 
 use super::directory::{Directory, Origin, State};
 use super::peers::nodes_in;
@@ -37,8 +37,9 @@ pub fn complete(mut settings: Settings, directory: &Directory) -> anyhow::Result
 
 /// etcd's database lists the members, and the head of its log says which of them this one is.
 fn of_etcd(directory: &Directory) -> Option<String> {
-    let mut database = Reader::new(File::open(directory.member.join("snap/db")).ok()?).ok()?;
-    let mut log = Tail::open(&directory.wal, &database).ok()?;
+    let mut database =
+        DatabaseReader::new(File::open(directory.member.join("snap/db")).ok()?).ok()?;
+    let mut log = UnappliedWalTail::open(&directory.wal, &database).ok()?;
     log.next();
     let own = database
         .members()

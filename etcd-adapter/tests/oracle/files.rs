@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
-use etcd_file::{Reader, Tail, Unreadable};
+use etcd_file::{DatabaseReader, EtcdFileError, UnappliedWalTail};
 use etcd_state::command::{self, EntryBody, Hello};
 use etcd_state::mvcc::{
     KvHasher, MvccState, Row, StateRestorer, ValueLost, ValueReader, VersionPlace, apply,
@@ -445,7 +445,7 @@ impl ValueReader for Rows {
 }
 
 impl Content {
-    fn read<F: Read + Seek>(reader: &mut Reader<F>) -> Content {
+    fn read<F: Read + Seek>(reader: &mut DatabaseReader<F>) -> Content {
         let mut restore = StateRestorer::import(reader.imported.clone());
         let mut rows = Rows::default();
         while let Some(piece) = Some(reader.rows().unwrap()).filter(|piece| !piece.is_empty()) {
@@ -462,7 +462,7 @@ impl Content {
 
     /// Applies the entries that are in etcd's log but not yet in the database. Returns the number
     /// of commands applied.
-    fn follow<R: Read>(&mut self, tail: &mut Tail<R>) -> usize {
+    fn follow<R: Read>(&mut self, tail: &mut UnappliedWalTail<R>) -> usize {
         let name = "importer".to_owned();
         let peer_urls = Vec::new();
         let client_urls = Vec::new();
@@ -547,13 +547,13 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     let deleted = delete(&channel, "/k/3", "/k/4").await;
     let reported = hashes_and_leases(&channel).await;
     let file = save(&etcd[0]);
-    let in_use = Reader::open(&etcd[0].data_dir().join("member/snap/db"));
+    let in_use = DatabaseReader::open(&etcd[0].data_dir().join("member/snap/db"));
     assert!(
-        matches!(in_use, Err(Unreadable::InUse)),
+        matches!(in_use, Err(EtcdFileError::InUse)),
         "the database of a running etcd must be refused"
     );
     etcd[0].wipe().unwrap();
-    let saved = Content::read(&mut Reader::open(Path::new(&file)).unwrap());
+    let saved = Content::read(&mut DatabaseReader::open(Path::new(&file)).unwrap());
     saved.check(&reported);
     let auth = saved.state.auth();
     let users: Vec<_> = auth
@@ -582,8 +582,9 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
         &etcd[0],
         &["--bump-revision", "1000", "--mark-compacted"],
     );
-    let raised =
-        Content::read(&mut Reader::open(&etcd[0].data_dir().join("member/snap/db")).unwrap());
+    let raised = Content::read(
+        &mut DatabaseReader::open(&etcd[0].data_dir().join("member/snap/db")).unwrap(),
+    );
     let state = &raised.state;
     assert_eq!(
         (state.revision(), state.compact_revision()),
@@ -609,8 +610,8 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     write(&start_etcd(&etcd[0]).await).await;
     etcd[0].kill9();
     let member = etcd[0].data_dir().join("member");
-    let mut database = Reader::open(&member.join("snap/db")).unwrap();
-    let mut tail = Tail::open(&member.join("wal"), &database).unwrap();
+    let mut database = DatabaseReader::open(&member.join("snap/db")).unwrap();
+    let mut tail = UnappliedWalTail::open(&member.join("wal"), &database).unwrap();
     let mut content = Content::read(&mut database);
     // Despite `rare_commits`, etcd commits its database when `write` revokes a lease. All later
     // changes, including 600 puts, are only in the log.
@@ -632,7 +633,8 @@ fn check_recorded(
     commands: usize,
     left: Reported<'_>,
 ) {
-    let open = |file| Reader::new(Cursor::new(zstd::stream::decode_all(file).unwrap())).unwrap();
+    let open =
+        |file| DatabaseReader::new(Cursor::new(zstd::stream::decode_all(file).unwrap())).unwrap();
     let check = |content: Content, (compacted, hashes): Reported<'_>| {
         let latest = hashes.last().unwrap().0;
         assert_eq!(
@@ -649,7 +651,7 @@ fn check_recorded(
     let file = dir.path().join("0000000000000000-0000000000000000.wal");
     std::fs::write(file, zstd::stream::decode_all(log).unwrap()).unwrap();
     let mut database = open(database);
-    let mut tail = Tail::open(dir.path(), &database).unwrap();
+    let mut tail = UnappliedWalTail::open(dir.path(), &database).unwrap();
     let mut member = Content::read(&mut database);
     assert_eq!(member.follow(&mut tail), commands);
     check(member, left);

@@ -18,8 +18,10 @@
 mod read;
 mod write;
 
-pub use read::{Cursor, Database, Item, Window};
-pub use write::{Differs, FIRST, Items, Layout, PAGE_BYTES, Tree, bucket, root};
+pub use read::{BoltDatabase, BucketCursor, BucketItem, LiveTransaction};
+pub use write::{
+    BucketItems, BucketLayout, BucketWriter, FIRST, LayoutMismatch, PAGE_BYTES, bucket, root,
+};
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
@@ -40,7 +42,7 @@ const FREELIST: u16 = 16;
 const IS_BUCKET: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meta {
+pub struct MetaPage {
     pub page_bytes: u32,
     /// The root page of the root bucket.
     pub root: u64,
@@ -50,7 +52,7 @@ pub struct Meta {
     pub transaction: u64,
 }
 
-impl Meta {
+impl MetaPage {
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(META);
         for n in [MAGIC, VERSION, self.page_bytes, 0] {
@@ -63,13 +65,13 @@ impl Meta {
         out
     }
 
-    fn decode(bytes: &[u8; META]) -> Option<Meta> {
+    fn decode(bytes: &[u8; META]) -> Option<MetaPage> {
         let short = |at| u32_at(bytes, at);
         let long = |at| u64_at(bytes, at);
         let valid = short(0)? == MAGIC
             && short(4)? == VERSION
             && long(META - 8)? == fnv(&bytes[..META - 8]);
-        valid.then_some(Meta {
+        valid.then_some(MetaPage {
             page_bytes: short(8)?,
             root: long(16)?,
             freelist: long(32)?,

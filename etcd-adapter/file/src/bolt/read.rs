@@ -6,8 +6,8 @@ use std::io::{Read, Seek, SeekFrom};
 
 use bytes::Bytes;
 
-use super::{BRANCH, ELEMENT, HEADER, IS_BUCKET, LEAF, META, Meta, u32_at, u64_at};
-use crate::Unreadable;
+use super::{BRANCH, ELEMENT, HEADER, IS_BUCKET, LEAF, META, MetaPage, u32_at, u64_at};
+use crate::EtcdFileError;
 
 /// The valid page sizes, in bytes. bbolt uses the memory page size of the machine that created the
 /// file.
@@ -19,7 +19,7 @@ const RUN_BYTES_MAX: u64 = 1 << 30;
 /// any disk.
 const DEPTH_MAX: usize = 50;
 
-pub struct Database<F> {
+pub struct BoltDatabase<F> {
     file: F,
     page_bytes: u64,
     pages: u64,
@@ -29,23 +29,23 @@ pub struct Database<F> {
 /// One transaction of a file that bbolt may be writing.
 ///
 /// bbolt writes a meta after the pages of its transaction, and overwrites a page only after it has
-/// written the meta that frees the page. So whatever was read before [`Window::is_open`] returned
+/// written the meta that frees the page. So whatever was read before [`LiveTransaction::is_open`] returned
 /// true belongs to this transaction. Anything else may be torn, and so may an error.
-pub struct Window<F> {
-    pub database: Database<F>,
-    metas: [Meta; 2],
+pub struct LiveTransaction<F> {
+    pub database: BoltDatabase<F>,
+    metas: [MetaPage; 2],
 }
 
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct BucketItem {
     pub key: Bytes,
     pub value: Bytes,
     is_bucket: bool,
 }
 
 /// A position in a bucket. It must be used with the database that it came from.
-pub struct Cursor {
+pub struct BucketCursor {
     /// The pages from the root to the current page, each with the index of its next element.
     path: Vec<(Page, usize)>,
     /// How many more pages this cursor may visit. It starts at the file's page count, so only a
@@ -59,32 +59,32 @@ struct Page {
     is_leaf: bool,
 }
 
-impl<F: Read + Seek> Window<F> {
+impl<F: Read + Seek> LiveTransaction<F> {
     /// `None` unless both metas are valid. An invalid one is being written, and the other one alone
     /// would not show when its transaction is replaced.
-    pub fn open(mut file: F) -> Result<Option<Window<F>>, Unreadable> {
+    pub fn open(mut file: F) -> Result<Option<LiveTransaction<F>>, EtcdFileError> {
         let Some(metas @ [first, second]) = both_metas(&mut file)? else {
             return Ok(None);
         };
         let meta = std::cmp::max_by_key(first, second, |meta| meta.transaction);
         let page_bytes = u64::from(meta.page_bytes);
         let pages_in_file = file.seek(SeekFrom::End(0))? / page_bytes;
-        let database = Database {
+        let database = BoltDatabase {
             file,
             page_bytes,
             pages: meta.pages.min(pages_in_file),
             root: meta.root,
         };
-        Ok(Some(Window { database, metas }))
+        Ok(Some(LiveTransaction { database, metas }))
     }
 
     /// Whether no transaction has been committed since the window was opened.
-    pub fn is_open(&mut self) -> Result<bool, Unreadable> {
+    pub fn is_open(&mut self) -> Result<bool, EtcdFileError> {
         Ok(both_metas(&mut self.database.file)? == Some(self.metas))
     }
 }
 
-fn both_metas(file: &mut (impl Read + Seek)) -> Result<Option<[Meta; 2]>, Unreadable> {
+fn both_metas(file: &mut (impl Read + Seek)) -> Result<Option<[MetaPage; 2]>, EtcdFileError> {
     let Some(first) = read_meta(file, 0)? else {
         return Ok(None);
     };
@@ -93,24 +93,25 @@ fn both_metas(file: &mut (impl Read + Seek)) -> Result<Option<[Meta; 2]>, Unread
 }
 
 /// The meta in the page that begins at this offset, if it is valid.
-fn read_meta(file: &mut (impl Read + Seek), page: u64) -> Result<Option<Meta>, Unreadable> {
+fn read_meta(file: &mut (impl Read + Seek), page: u64) -> Result<Option<MetaPage>, EtcdFileError> {
     let mut bytes = [0; META];
     file.seek(SeekFrom::Start(page + HEADER as u64))?;
     file.read_exact(&mut bytes)?;
-    Ok(Meta::decode(&bytes).filter(|meta| PAGE_BYTES.contains(&meta.page_bytes)))
+    Ok(MetaPage::decode(&bytes).filter(|meta| PAGE_BYTES.contains(&meta.page_bytes)))
 }
 
-impl<F: Read + Seek> Database<F> {
+impl<F: Read + Seek> BoltDatabase<F> {
     /// Opens a database, and checks that the file is long enough to hold all its pages.
-    pub fn open(mut file: F) -> Result<Database<F>, Unreadable> {
+    pub fn open(mut file: F) -> Result<BoltDatabase<F>, EtcdFileError> {
         let found = file.seek(SeekFrom::End(0))?;
-        let mut meta_at = |page_bytes: u32, number: u64| -> Result<Option<Meta>, Unreadable> {
-            let page = number * u64::from(page_bytes);
-            if page + (HEADER + META) as u64 > found {
-                return Ok(None);
-            }
-            read_meta(&mut file, page)
-        };
+        let mut meta_at =
+            |page_bytes: u32, number: u64| -> Result<Option<MetaPage>, EtcdFileError> {
+                let page = number * u64::from(page_bytes);
+                if page + (HEADER + META) as u64 > found {
+                    return Ok(None);
+                }
+                read_meta(&mut file, page)
+            };
         let meta = match meta_at(0, 0)? {
             Some(first) => {
                 let second = meta_at(first.page_bytes, 1)?;
@@ -127,15 +128,15 @@ impl<F: Read + Seek> Database<F> {
                     let meta = meta_at(page_bytes, 1)?.filter(|meta| meta.page_bytes == page_bytes);
                     second = second.or(meta);
                 }
-                second.ok_or(Unreadable::NoDatabase)?
+                second.ok_or(EtcdFileError::NoDatabase)?
             }
         };
         let page_bytes = u64::from(meta.page_bytes);
         let expected = meta.pages.saturating_mul(page_bytes);
         if found < expected {
-            return Err(Unreadable::Short { found, expected });
+            return Err(EtcdFileError::Short { found, expected });
         }
-        Ok(Database {
+        Ok(BoltDatabase {
             file,
             page_bytes,
             pages: meta.pages,
@@ -144,18 +145,18 @@ impl<F: Read + Seek> Database<F> {
     }
 
     /// A cursor at the first item of a bucket. `None` if there is no such bucket.
-    pub fn bucket(&mut self, name: &[u8]) -> Result<Option<Cursor>, Unreadable> {
+    pub fn bucket(&mut self, name: &[u8]) -> Result<Option<BucketCursor>, EtcdFileError> {
         let mut buckets = self.cursor(self.root)?;
         while let Some(item) = buckets.next(self)? {
             if item.is_bucket && item.key == name {
-                let malformed = || Unreadable::Malformed("bucket");
+                let malformed = || EtcdFileError::Malformed("bucket");
                 return match u64_at(&item.value, 0).ok_or_else(malformed)? {
                     0 => {
                         let inline = item
                             .value
                             .get(16..)
                             .and_then(|_| Page::parse(item.value.slice(16..)).ok());
-                        Ok(Some(Cursor {
+                        Ok(Some(BucketCursor {
                             path: vec![(inline.ok_or_else(malformed)?, 0)],
                             left: self.pages,
                         }))
@@ -167,16 +168,16 @@ impl<F: Read + Seek> Database<F> {
         Ok(None)
     }
 
-    fn cursor(&mut self, root: u64) -> Result<Cursor, Unreadable> {
+    fn cursor(&mut self, root: u64) -> Result<BucketCursor, EtcdFileError> {
         let mut left = self.pages;
-        Ok(Cursor {
+        Ok(BucketCursor {
             path: vec![(self.page(root, &mut left)?, 0)],
             left,
         })
     }
 
-    fn page(&mut self, number: u64, left: &mut u64) -> Result<Page, Unreadable> {
-        let damaged = |why| Unreadable::Page { page: number, why };
+    fn page(&mut self, number: u64, left: &mut u64) -> Result<Page, EtcdFileError> {
+        let damaged = |why| EtcdFileError::Page { page: number, why };
         if number >= self.pages {
             return Err(damaged("it lies beyond the end of the database"));
         }
@@ -223,7 +224,7 @@ impl Page {
         (to <= self.bytes.len()).then(|| self.bytes.slice(from..to))
     }
 
-    fn item(&self, element: usize) -> Option<Item> {
+    fn item(&self, element: usize) -> Option<BucketItem> {
         let number = |n: usize| u32_at(&self.bytes, HEADER + ELEMENT * element + 4 * n);
         let flags = number(0)?;
         let offset = number(1)?;
@@ -231,7 +232,7 @@ impl Page {
         let value = number(3)?;
         let value_at = offset.checked_add(key)?;
         let is_bucket = flags & IS_BUCKET != 0;
-        Some(Item {
+        Some(BucketItem {
             key: self.slice(element, offset, key)?,
             value: self.slice(element, value_at, value)?,
             is_bucket,
@@ -246,9 +247,9 @@ impl Page {
     }
 
     /// The number of elements at the start of the page whose keys fulfil a condition.
-    fn count_while(&self, holds: impl Fn(&[u8]) -> bool) -> Result<usize, Unreadable> {
+    fn count_while(&self, holds: impl Fn(&[u8]) -> bool) -> Result<usize, EtcdFileError> {
         for element in 0..self.count {
-            let key = self.key(element).ok_or(Unreadable::Malformed("key"))?;
+            let key = self.key(element).ok_or(EtcdFileError::Malformed("key"))?;
             if !holds(&key[..]) {
                 return Ok(element);
             }
@@ -261,12 +262,12 @@ impl Page {
     }
 }
 
-impl Cursor {
+impl BucketCursor {
     /// The next item. `None` after the last one.
     pub fn next<F: Read + Seek>(
         &mut self,
-        database: &mut Database<F>,
-    ) -> Result<Option<Item>, Unreadable> {
+        database: &mut BoltDatabase<F>,
+    ) -> Result<Option<BucketItem>, EtcdFileError> {
         while let Some((page, next)) = self.path.last_mut() {
             let element = *next;
             *next += 1;
@@ -276,7 +277,7 @@ impl Cursor {
                 return page
                     .item(element)
                     .map(Some)
-                    .ok_or(Unreadable::Malformed("item"));
+                    .ok_or(EtcdFileError::Malformed("item"));
             } else {
                 self.enter(element, database)?;
             }
@@ -287,8 +288,8 @@ impl Cursor {
     /// The next items up to the end of their leaf. Empty after the last item.
     pub fn next_leaf<F: Read + Seek>(
         &mut self,
-        database: &mut Database<F>,
-    ) -> Result<Vec<Item>, Unreadable> {
+        database: &mut BoltDatabase<F>,
+    ) -> Result<Vec<BucketItem>, EtcdFileError> {
         let mut items = Vec::new();
         while let Some(item) = self.next(database)? {
             items.push(item);
@@ -308,8 +309,8 @@ impl Cursor {
     pub fn seek<F: Read + Seek>(
         &mut self,
         key: &[u8],
-        database: &mut Database<F>,
-    ) -> Result<(), Unreadable> {
+        database: &mut BoltDatabase<F>,
+    ) -> Result<(), EtcdFileError> {
         while let Some((page, next)) = self.path.last_mut()
             && page.count > 0
         {
@@ -327,8 +328,8 @@ impl Cursor {
     /// The last item of the bucket. Call it only on a cursor that has not been advanced.
     pub fn last<F: Read + Seek>(
         mut self,
-        database: &mut Database<F>,
-    ) -> Result<Option<Item>, Unreadable> {
+        database: &mut BoltDatabase<F>,
+    ) -> Result<Option<BucketItem>, EtcdFileError> {
         while let Some((page, next)) = self.path.last_mut()
             && page.count > 0
         {
@@ -346,15 +347,15 @@ impl Cursor {
     fn enter<F: Read + Seek>(
         &mut self,
         element: usize,
-        database: &mut Database<F>,
-    ) -> Result<(), Unreadable> {
+        database: &mut BoltDatabase<F>,
+    ) -> Result<(), EtcdFileError> {
         let child = self
             .path
             .last()
             .and_then(|(page, _)| page.child(element))
-            .ok_or(Unreadable::Malformed("branch"))?;
+            .ok_or(EtcdFileError::Malformed("branch"))?;
         if self.path.len() == DEPTH_MAX {
-            return Err(Unreadable::Page {
+            return Err(EtcdFileError::Page {
                 page: child,
                 why: "it is too deep in its tree",
             });

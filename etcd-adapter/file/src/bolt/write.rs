@@ -1,6 +1,6 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
-//! The lengths of all items must be known in advance ([`Layout`]), because the metas are written
+//! The lengths of all items must be known in advance ([`BucketLayout`]), because the metas are written
 //! first, and they state how many pages the file has and where its root bucket is.
 //!
 //! The writer also follows two rules that the format does not require. If a tree breaks them, bbolt
@@ -10,7 +10,7 @@
 //! - A child's key in its branch page is exactly the first key of the child, not just a lower
 //!   bound.
 
-use super::{BRANCH, ELEMENT, FREELIST, HEADER, IS_BUCKET, LEAF, META_PAGE, Meta};
+use super::{BRANCH, ELEMENT, FREELIST, HEADER, IS_BUCKET, LEAF, META_PAGE, MetaPage};
 
 pub const PAGE_BYTES: usize = 4096;
 /// Number of the freelist page. The freelist is always empty.
@@ -27,7 +27,7 @@ const LEAF_ITEMS_MIN: usize = 2;
 
 /// The shape of a bucket, which follows from the lengths of its items in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Layout {
+pub struct BucketLayout {
     leaves: u64,
     /// Number of pages used by all leaves except the last.
     pages: u64,
@@ -37,18 +37,18 @@ pub struct Layout {
     items: usize,
 }
 
-impl Layout {
+impl BucketLayout {
     /// The layout for items of these lengths. Each length is that of a key plus its value.
-    pub fn of(lengths: impl Iterator<Item = usize>) -> Layout {
-        let mut layout = Layout::default();
+    pub fn of(lengths: impl Iterator<Item = usize>) -> BucketLayout {
+        let mut layout = BucketLayout::default();
         for length in lengths {
             layout.add(length);
         }
         layout
     }
 
-    fn of_items(items: &Items) -> Layout {
-        Layout::of(items.iter().map(|(key, value)| key.len() + value.len()))
+    fn of_items(items: &BucketItems) -> BucketLayout {
+        BucketLayout::of(items.iter().map(|(key, value)| key.len() + value.len()))
     }
 
     /// Adds an item by its length. Returns whether the item begins a new leaf.
@@ -107,15 +107,15 @@ fn pages(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE_BYTES) as u64
 }
 
-/// The items that were written do not match the `Layout` that was computed in advance.
+/// The items that were written do not match the `BucketLayout` that was computed in advance.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the items do not match the planned layout of the file")]
-pub struct Differs;
+pub struct LayoutMismatch;
 
 /// The pages of one bucket, while they are written.
-pub struct Tree {
-    planned: Layout,
-    written: Layout,
+pub struct BucketWriter {
+    planned: BucketLayout,
+    written: BucketLayout,
     /// The number of the next page.
     next: u64,
     leaf: Page,
@@ -136,8 +136,8 @@ struct Branch {
     page: Page,
 }
 
-impl Tree {
-    pub fn new(planned: Layout, first: u64) -> Tree {
+impl BucketWriter {
+    pub fn new(planned: BucketLayout, first: u64) -> BucketWriter {
         let level = |(children, pages)| Branch {
             children,
             pages,
@@ -146,9 +146,9 @@ impl Tree {
             page: Page::default(),
         };
         let branches = levels(planned.leaves).map(level).collect();
-        Tree {
+        BucketWriter {
             planned,
-            written: Layout::default(),
+            written: BucketLayout::default(),
             next: first,
             leaf: Page::default(),
             branches,
@@ -185,12 +185,12 @@ impl Tree {
 
     /// Writes the last pages. Returns two page numbers: of the root, and of the first page after
     /// the tree.
-    pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(u64, u64), Differs> {
+    pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(u64, u64), LayoutMismatch> {
         self.end_leaf(out);
         if self.written == self.planned {
             Ok((self.root, self.next))
         } else {
-            Err(Differs)
+            Err(LayoutMismatch)
         }
     }
 }
@@ -282,11 +282,11 @@ fn inline(page: &mut Page) -> Vec<u8> {
 }
 
 /// Keys with their values, in the order of the keys.
-pub type Items = Vec<(Vec<u8>, Vec<u8>)>;
+pub type BucketItems = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Writes a bucket, starting at page `next`. Returns the value that the root bucket stores for this
 /// bucket.
-pub fn bucket(items: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
+pub fn bucket(items: &BucketItems, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let lengths = items
         .iter()
         .map(|(key, value)| ELEMENT + key.len() + value.len());
@@ -302,8 +302,8 @@ pub fn bucket(items: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     inline(&mut page)
 }
 
-fn tree(items: &Items, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
-    let mut tree = Tree::new(Layout::of_items(items), *next);
+fn tree(items: &BucketItems, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
+    let mut tree = BucketWriter::new(BucketLayout::of_items(items), *next);
     items
         .iter()
         .for_each(|(key, value)| tree.add(key, value, flags, out));
@@ -319,14 +319,14 @@ pub const FIRST: u64 = FREELIST_AT + 1;
 
 /// Writes the root bucket at the end of the file, from page `next` on. Returns the pages before
 /// [`FIRST`] (the metas and the freelist), which the caller must put at the beginning of the file.
-pub fn root(buckets: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
+pub fn root(buckets: &BucketItems, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let root = tree(buckets, IS_BUCKET, next, out);
     let mut first = Vec::with_capacity(FIRST as usize * PAGE_BYTES);
     for (number, transaction) in [(0, 2), (1, 1)] {
         let page_bytes = PAGE_BYTES as u32;
         put_header(number, META_PAGE, 0, 0, &mut first);
         first.extend(
-            Meta {
+            MetaPage {
                 page_bytes,
                 root,
                 freelist: FREELIST_AT,
@@ -348,16 +348,16 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::Database;
+    use super::super::BoltDatabase;
     use super::*;
 
     /// Creates items with values of these lengths, and a file that holds them twice: in a bucket
     /// written in one pass, and in a bucket built in memory.
-    fn written(lengths: &[usize]) -> (Items, Vec<u8>) {
+    fn written(lengths: &[usize]) -> (BucketItems, Vec<u8>) {
         let item =
             |(n, length): (usize, &usize)| (n.to_be_bytes().to_vec(), vec![n as u8; *length]);
-        let items: Items = lengths.iter().enumerate().map(item).collect();
-        let layout = Layout::of_items(&items);
+        let items: BucketItems = lengths.iter().enumerate().map(item).collect();
+        let layout = BucketLayout::of_items(&items);
         let mut next = FIRST + layout.pages();
         let mut end = Vec::new();
         let other = bucket(&items, &mut next, &mut end);
@@ -366,7 +366,7 @@ mod tests {
             (b"whole".to_vec(), other),
         ];
         let mut file = root(&buckets, &mut next, &mut end);
-        let mut tree = Tree::new(layout, FIRST);
+        let mut tree = BucketWriter::new(layout, FIRST);
         items
             .iter()
             .for_each(|(key, value)| tree.add(key, value, 0, &mut file));
@@ -380,8 +380,8 @@ mod tests {
         (items, file)
     }
 
-    fn read(file: &[u8], name: &[u8]) -> Items {
-        let mut database = Database::open(Cursor::new(file)).unwrap();
+    fn read(file: &[u8], name: &[u8]) -> BucketItems {
+        let mut database = BoltDatabase::open(Cursor::new(file)).unwrap();
         let mut cursor = database.bucket(name).unwrap().unwrap();
         let next = || {
             cursor

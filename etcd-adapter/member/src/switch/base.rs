@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use etcd_file::Live;
+use etcd_file::LiveDatabase;
 use etcd_recovery::transfer::{Content, Progress};
 use etcd_replica::store::Store;
 use etcd_state::mvcc::{AuthState, ContentHasher, ImportedState, MvccState, Row, VersionPlace};
@@ -23,7 +23,7 @@ pub const OVERTAKEN: &str = "a compaction of etcd has overtaken the copy: if thi
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Waits until no compaction runs, and returns the file's present end.
-pub async fn choose(file: &Live) -> anyhow::Result<Base> {
+pub async fn choose(file: &LiveDatabase) -> anyhow::Result<Base> {
     loop {
         let head = file.head()?;
         if !head.compaction.is_running {
@@ -37,7 +37,7 @@ pub async fn choose(file: &Live) -> anyhow::Result<Base> {
 }
 
 /// Waits until the file has caught up with the one in which the base was chosen.
-pub async fn wait_for(file: &Live, base: Base) -> anyhow::Result<()> {
+pub async fn wait_for(file: &LiveDatabase, base: Base) -> anyhow::Result<()> {
     loop {
         let head = file.head()?;
         let compaction = head.compaction;
@@ -54,7 +54,7 @@ pub async fn wait_for(file: &Live, base: Base) -> anyhow::Result<()> {
 
 /// Reads a base into an empty store. Also returns the sum of its rows.
 pub async fn import(
-    file: &Live,
+    file: &LiveDatabase,
     base: Base,
     auth: AuthState,
     store: Store,
@@ -102,7 +102,7 @@ pub fn place_after(row: &Row) -> VersionPlace {
 
 /// Reads the rows of a base from a file that has reached it.
 pub struct BaseRows<'a> {
-    file: &'a Live,
+    file: &'a LiveDatabase,
     base: Base,
     /// `None` after the last row.
     next: Option<VersionPlace>,
@@ -111,7 +111,7 @@ pub struct BaseRows<'a> {
 }
 
 impl<'a> BaseRows<'a> {
-    pub fn new(file: &'a Live, base: Base) -> BaseRows<'a> {
+    pub fn new(file: &'a LiveDatabase, base: Base) -> BaseRows<'a> {
         BaseRows {
             file,
             base,

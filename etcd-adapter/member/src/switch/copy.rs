@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use etcd_file::Live;
+use etcd_file::LiveDatabase;
 use etcd_replica::boot::progress::Progress;
 use etcd_replica::boot::{self, Boot};
 use etcd_replica::end::End;
@@ -100,7 +100,7 @@ impl LocalCopy {
     }
 
     /// Runs the last round, on the file of the stopped etcd that has every acknowledged write.
-    pub async fn seal(&mut self, file: &Live) -> anyhow::Result<Fed> {
+    pub async fn seal(&mut self, file: &LiveDatabase) -> anyhow::Result<Fed> {
         let leases = file.leases()?;
         let mut feeder = Feeder::begin(self.journal.clone(), &self.open.state).await?;
         feeder.round(file, &mut Pace::unlimited()).await?;
@@ -124,7 +124,7 @@ impl LocalCopy {
 
     /// Applies the last round, and compares the result with the end of this member's stopped etcd.
     /// Returns the state hash.
-    pub async fn check(&mut self, sealed: Fed, file: &Live) -> anyhow::Result<String> {
+    pub async fn check(&mut self, sealed: Fed, file: &LiveDatabase) -> anyhow::Result<String> {
         self.reach(sealed).await?;
         let state = &self.open.state;
         let head = file.head()?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_file::{Compaction, Live, Records};
+use etcd_file::{DatabaseRecords, LastCompaction, LiveDatabase};
 use etcd_state::command::{
     Command, DeleteRange, EntryBody, Hello, LEVEL, Op, Put, Txn, encode, encoded_len,
 };
@@ -67,7 +67,11 @@ impl Feeder {
     }
 
     /// Appends all that is new in the file, up to its end. Returns the file's last compaction.
-    pub async fn round(&mut self, file: &Live, pace: &mut Pace) -> anyhow::Result<Compaction> {
+    pub async fn round(
+        &mut self,
+        file: &LiveDatabase,
+        pace: &mut Pace,
+    ) -> anyhow::Result<LastCompaction> {
         self.check_unchanged(&file.records()?)?;
         let mut rows: Vec<Row> = Vec::new();
         loop {
@@ -98,9 +102,9 @@ impl Feeder {
     /// Appends complete revisions, with the leases that they need.
     async fn append(
         &mut self,
-        file: &Live,
+        file: &LiveDatabase,
         rows: &[Row],
-        compaction: Compaction,
+        compaction: LastCompaction,
     ) -> anyhow::Result<()> {
         let mut commands = self.grants_for(file, rows)?;
         for changes in rows.chunk_by(|one, other| one.at.main == other.at.main) {
@@ -121,7 +125,7 @@ impl Feeder {
     }
 
     /// Grants the leases of these rows that the journal lacks.
-    fn grants_for(&mut self, file: &Live, rows: &[Row]) -> anyhow::Result<Vec<Command>> {
+    fn grants_for(&mut self, file: &LiveDatabase, rows: &[Row]) -> anyhow::Result<Vec<Command>> {
         let ids: BTreeSet<i64> = rows.iter().map(|row| row.lease).collect();
         let mut grants = Vec::new();
         for id in ids.into_iter().filter(|id| *id != 0) {
@@ -171,7 +175,7 @@ impl Feeder {
         })
     }
 
-    fn check_unchanged(&self, now: &Records) -> anyhow::Result<()> {
+    fn check_unchanged(&self, now: &DatabaseRecords) -> anyhow::Result<()> {
         ensure!(now.alarms.is_empty(), "etcd has raised an alarm");
         let [before, after] = [&self.auth, &now.auth]
             .map(|it| (it.is_enabled(), it.revision(), it.users(), it.roles()));

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use etcd_file::{Live, Reader};
+use etcd_file::{DatabaseReader, LiveDatabase};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::directory::Directory as StoreDirectory;
@@ -191,7 +191,7 @@ pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterP
         settings,
         name: journal.name.clone(),
         cluster,
-        database: Live::at(files.database()),
+        database: LiveDatabase::at(files.database()),
         files,
         report: Arc::new(report),
         feeder: None,
@@ -221,7 +221,7 @@ struct Worker<'a> {
     cluster: Cluster,
     files: Files<'a>,
     /// The database of this member's etcd.
-    database: Live,
+    database: LiveDatabase,
     report: Report,
     feeder: Option<Feeder>,
     copy: Option<LocalCopy>,
@@ -525,7 +525,7 @@ impl Worker<'_> {
 /// Fails unless etcd's database holds this state: every version of every key, the revisions,
 /// leases, users and roles.
 fn check_database(path: &Path, state: &MvccState) -> anyhow::Result<()> {
-    let mut reader = Reader::open(path)?;
+    let mut reader = DatabaseReader::open(path)?;
     let mut hash = 0u128;
     while let rows @ [_, ..] = &reader.rows()?[..] {
         hash = rows

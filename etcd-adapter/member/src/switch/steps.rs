@@ -245,7 +245,7 @@ impl Part<'_> {
         &self,
         stock: Option<Stock>,
         is_leader: bool,
-    ) -> anyhow::Result<(u64, Option<etcd_file::Reader<File>>)> {
+    ) -> anyhow::Result<(u64, Option<etcd_file::DatabaseReader<File>>)> {
         reached("stopping", self.attempt);
         let Some(mut stock) = stock else {
             // The stop need not be clean, because the journal has every write that the adapter has
@@ -263,7 +263,7 @@ impl Part<'_> {
             let _ = timeout(FOLLOWERS_MAX, stopped).await;
         }
         stock.stop().await?;
-        let database = etcd_file::Reader::open(&self.files.database())
+        let database = etcd_file::DatabaseReader::open(&self.files.database())
             .context("cannot read etcd's database")?;
         Ok((database.index, Some(database)))
     }

@@ -9,7 +9,7 @@ use std::io::BufReader;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use etcd_file::{Reader, Tail, Unreadable};
+use etcd_file::{DatabaseReader, EtcdFileError, UnappliedWalTail};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::store::{RocksOptions, Store};
@@ -43,8 +43,8 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         files.kept()?.is_none(),
         "stock etcd has not served since the rollback: {advice}"
     );
-    let unreadable = |error: Unreadable| match error {
-        Unreadable::AuthInLog => {
+    let unreadable = |error: EtcdFileError| match error {
+        EtcdFileError::AuthInLog => {
             anyhow::anyhow!("only etcd can apply the last requests in its log: {advice}")
         }
         error => anyhow::anyhow!(
@@ -53,15 +53,15 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         ),
     };
     // The reader locks the database until the guard file is set, so no etcd writes to it meanwhile.
-    let mut reader = Reader::open(&files.database()).map_err(unreadable)?;
+    let mut reader = DatabaseReader::open(&files.database()).map_err(unreadable)?;
     let members = reader.members().map_err(unreadable)?;
     let count = members.len();
     ensure!(
         count <= 1,
         "this directory belongs to an etcd cluster of {count} members: {advice}"
     );
-    let log = |reader: &Reader<File>| {
-        Tail::<BufReader<File>>::open(&member.directory.wal, reader).map_err(unreadable)
+    let log = |reader: &DatabaseReader<File>| {
+        UnappliedWalTail::<BufReader<File>>::open(&member.directory.wal, reader).map_err(unreadable)
     };
     let mut newer = log(&reader)?;
     newer

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_file::{Checksum, Live, Reader, Tail, Writer};
+use etcd_file::{DatabaseReader, DatabaseWriter, LiveDatabase, RunningChecksum, UnappliedWalTail};
 use etcd_recovery::transfer::{Content, FIRST};
 use etcd_replica::boot::{self, progress::Progress};
 use etcd_replica::env::{Env, InMemory};
@@ -129,7 +129,14 @@ impl Etcd {
         let rows = self.rows.iter();
         let lengths = rows.map(|row| etcd_row::length(&row.key, &Version::of(row)));
         let mut file = Vec::new();
-        let mut writer = Writer::new(&self.state, 2, None, lengths, Checksum::crc32c(), &mut file);
+        let mut writer = DatabaseWriter::new(
+            &self.state,
+            2,
+            None,
+            lengths,
+            RunningChecksum::crc32c(),
+            &mut file,
+        );
         writer.rows(&self.rows, &mut file);
         writer.finish(&mut file).unwrap();
         let new = self.path().with_extension("new");
@@ -177,8 +184,8 @@ impl Etcd {
         self.dir.path().join("db")
     }
 
-    fn file(&self) -> Live {
-        Live::at(self.path())
+    fn file(&self) -> LiveDatabase {
+        LiveDatabase::at(self.path())
     }
 
     fn sum(&self, base: Base) -> u64 {
@@ -252,13 +259,13 @@ async fn load_copy(journal: &MemoryJournal) -> LocalCopy {
 }
 
 async fn assert_equals_an_offline_import(copy: &LocalCopy, etcd: &Etcd) {
-    let mut reader = Reader::open(&etcd.path()).unwrap();
+    let mut reader = DatabaseReader::open(&etcd.path()).unwrap();
     let listed = reader.members().unwrap().into_iter();
     let members: Vec<Member> = listed.map(|it| Member { added: true, ..it }).collect();
     let mut progress = |_: u64, _: u64| ();
     let offline = Content::read(
         &mut reader,
-        None::<Tail<File>>,
+        None::<UnappliedWalTail<File>>,
         empty_store(),
         &mut progress,
     )

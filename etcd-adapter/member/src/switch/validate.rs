@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use etcd_file::Live;
+use etcd_file::LiveDatabase;
 use etcd_server::config;
 use futures::future::join_all;
 use http::StatusCode;
@@ -680,7 +680,7 @@ async fn check_way_in(member: &Member, stock: &Handle) -> anyhow::Result<()> {
     blocking(member, move |settings| {
         space::check_way_in(settings, etcd.bytes_in_use)?;
         memory::check(memory::needed(settings, &etcd), etcd.bytes_in_use)?;
-        let records = Live::at(Files::of(settings).database()).records();
+        let records = LiveDatabase::at(Files::of(settings).database()).records();
         let records = records.context("cannot read etcd's database")?;
         job::check_records(&records.members, &listed)
     })

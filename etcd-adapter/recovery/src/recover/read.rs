@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
-use etcd_file::{Reader, Tail as Wal};
+use etcd_file::{DatabaseReader, UnappliedWalTail as Wal};
 use etcd_replica::env::{Env, Hashes};
 use etcd_replica::summary::{departed_adapters, known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
@@ -112,7 +112,7 @@ impl Recoverer {
             .context("there is no place for a store")?
             .open()?;
         let content = Content::read(
-            &mut Reader::new(file)?,
+            &mut DatabaseReader::new(file)?,
             None::<Wal<Empty>>,
             store,
             &mut |_, _| (),

@@ -6,7 +6,7 @@ use std::io::{Empty, Read, Seek, Write};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_file::{Reader, Tail};
+use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_replica::env::Env;
 use etcd_replica::store::Store;
 use etcd_state::mvcc::MvccState;
@@ -59,8 +59,8 @@ pub async fn read_adapter(
         .open()?;
     let mut show = |rows, bytes| line.show(rows, bytes);
     let mut content = Content::read(
-        &mut Reader::new(file)?,
-        None::<Tail<Empty>>,
+        &mut DatabaseReader::new(file)?,
+        None::<UnappliedWalTail<Empty>>,
         store,
         &mut show,
     )

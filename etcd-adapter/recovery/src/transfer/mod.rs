@@ -25,7 +25,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use etcd_file::{Checksum, LogEnd, Reader, Stamp, Tail, Writer};
+use etcd_file::{
+    DatabaseReader, DatabaseWriter, LogEnd, RunningChecksum, SnapshotStamp, UnappliedWalTail,
+};
 use etcd_replica::boot::replay::replay_once;
 use etcd_replica::boot::{cluster_id, generation};
 use etcd_replica::checkpoint::write::bytes_max;
@@ -139,8 +141,8 @@ impl Content {
     /// Reads an etcd database. If it comes from a member's data directory, also applies the newer
     /// entries of that member's write-ahead log (`log`). `store` must be empty.
     pub async fn read<F: Read + Seek, R: Read>(
-        reader: &mut Reader<F>,
-        log: Option<Tail<R>>,
+        reader: &mut DatabaseReader<F>,
+        log: Option<UnappliedWalTail<R>>,
         store: Store,
         progress: Progress<'_>,
     ) -> anyhow::Result<Content> {
@@ -159,7 +161,7 @@ impl Content {
             content.log_end = Some(log.log_end());
         }
         // The stamp is void if etcd's log has changed keys since.
-        if let Some(Stamp {
+        if let Some(SnapshotStamp {
             key,
             lineage,
             generation,
@@ -477,19 +479,21 @@ impl Content {
         }
         buffer.clear();
         let term = self.state.term().max(1);
-        let stamp = self.source.map(|Source { journal, position }| Stamp {
-            key: journal.key,
-            lineage: journal.lineage.0,
-            generation: journal.generation,
-            position: position.0,
-            revision: self.state.revision(),
-        });
-        let mut writer = Writer::new(
+        let stamp = self
+            .source
+            .map(|Source { journal, position }| SnapshotStamp {
+                key: journal.key,
+                lineage: journal.lineage.0,
+                generation: journal.generation,
+                position: position.0,
+                revision: self.state.revision(),
+            });
+        let mut writer = DatabaseWriter::new(
             &self.state,
             term,
             stamp,
             lengths.into_iter(),
-            Checksum::sha256().for_state(&self.state),
+            RunningChecksum::sha256().for_state(&self.state),
             &mut buffer,
         );
         fits(writer.bytes())?;

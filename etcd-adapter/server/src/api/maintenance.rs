@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_file::{CRC_METADATA, Checksum};
+use etcd_file::{CRC_METADATA, RunningChecksum};
 use etcd_replica::summary::SUMMARY_METADATA;
 use etcd_replica::view::ReadError;
 use proto::etcd::alarm_request::AlarmAction as WireAction;
@@ -389,9 +389,9 @@ impl Maintenance for MaintenanceService {
         Ok(snapshot::stream(
             self.0.clone(),
             if wants_crc {
-                Checksum::crc32c()
+                RunningChecksum::crc32c()
             } else {
-                Checksum::sha256()
+                RunningChecksum::sha256()
             },
         ))
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_file::{Checksum, Stamp, Writer};
+use etcd_file::{DatabaseWriter, RunningChecksum, SnapshotStamp};
 use etcd_memory::answers::with_current_payer;
 use etcd_memory::{Claim, ResponseMemory, Sending};
 use etcd_replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
@@ -40,7 +40,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Message = Result<SnapshotResponse, Status>;
 
-pub fn stream(shared: Arc<Shared>, checksum: Checksum) -> Response<ReceiverStream<Message>> {
+pub fn stream(shared: Arc<Shared>, checksum: RunningChecksum) -> Response<ReceiverStream<Message>> {
     let (sender, messages) = mpsc::channel(2);
     let sending = Arc::<Sending>::default();
     let mut response = Response::new(ReceiverStream::new(messages));
@@ -82,7 +82,7 @@ pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Sta
 
 async fn send(
     shared: &Shared,
-    checksum: Checksum,
+    checksum: RunningChecksum,
     sending: &Arc<Sending>,
     messages: &mpsc::Sender<Message>,
 ) -> Result<(), Status> {
@@ -209,14 +209,14 @@ fn status_of(shared: &Shared, closed: Closed) -> Status {
 struct File {
     snapshot: Snapshot,
     /// `None` once the file is complete.
-    writer: Option<Writer>,
+    writer: Option<DatabaseWriter>,
     bytes: u64,
     /// Bytes of the file that are written and not sent yet.
     written: Vec<u8>,
 }
 
 impl File {
-    fn begin(mut snapshot: Snapshot, term: u64, checksum: Checksum) -> Result<File, Closed> {
+    fn begin(mut snapshot: Snapshot, term: u64, checksum: RunningChecksum) -> Result<File, Closed> {
         let mut restore = StateRestorer::new();
         let records = snapshot.records()?;
         let origin = origin_among(&records);
@@ -244,14 +244,14 @@ impl File {
         }
         let mut written = Vec::new();
         let state = restore.without_rows();
-        let stamp = origin.map(|origin| Stamp {
+        let stamp = origin.map(|origin| SnapshotStamp {
             key: origin.journal,
             lineage: state.cluster(),
             generation: state.generation(),
             position: snapshot.position.0,
             revision: snapshot.revision,
         });
-        let writer = Writer::new(
+        let writer = DatabaseWriter::new(
             &state,
             term,
             stamp,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::sync::Arc;
 
-use etcd_file::{Reader, Tail};
+use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_recovery::transfer::{Content, FIRST};
 use etcd_replica::store::{Memory, Store};
 use etcd_server::adapter::Adapter;
@@ -37,9 +37,9 @@ pub async fn empty_journal() -> MemoryJournal {
 /// Imports an etcd database into a new journal, and starts an adapter on that journal.
 async fn import<R: Read>(
     file: &[u8],
-    log: impl FnOnce(&Reader<Cursor<Vec<u8>>>) -> Option<Tail<R>>,
+    log: impl FnOnce(&DatabaseReader<Cursor<Vec<u8>>>) -> Option<UnappliedWalTail<R>>,
 ) -> Imported {
-    let mut reader = Reader::new(Cursor::new(recorded(file))).unwrap();
+    let mut reader = DatabaseReader::new(Cursor::new(recorded(file))).unwrap();
     let log = log(&reader);
     let store = Store::memory(Arc::new(Memory::new()));
     let mut content = Content::read(&mut reader, log, store, &mut |_, _| ())
@@ -134,7 +134,7 @@ impl Imported {
 async fn mt_11_an_adapter_continues_from_a_snapshot_of_etcd() {
     let imported = import(
         include_bytes!("../../../tests/oracle/etcd-3.5/snapshot.zst"),
-        |_| None::<Tail<&[u8]>>,
+        |_| None::<UnappliedWalTail<&[u8]>>,
     )
     .await;
     imported
@@ -154,7 +154,8 @@ async fn mt_11_an_adapter_continues_from_the_files_of_a_stopped_etcd() {
         log,
     )
     .unwrap();
-    let log = |database: &Reader<_>| Some(Tail::open(dir.path(), database).unwrap());
+    let log =
+        |database: &DatabaseReader<_>| Some(UnappliedWalTail::open(dir.path(), database).unwrap());
     let imported = import(
         include_bytes!("../../../tests/oracle/etcd-3.5/database.zst"),
         log,

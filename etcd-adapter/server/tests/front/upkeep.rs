@@ -287,7 +287,7 @@ async fn mt_10_a_snapshot_has_etcds_messages() {
         "{lengths:?}"
     );
     // Opening the file also checks the SHA-256 at its end.
-    let mut reader = etcd_file::Reader::new(std::io::Cursor::new(file)).unwrap();
+    let mut reader = etcd_file::DatabaseReader::new(std::io::Cursor::new(file)).unwrap();
     assert_eq!(
         (reader.imported.revision, reader.rows().unwrap().len()),
         (101, 100)

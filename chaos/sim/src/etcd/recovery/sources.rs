@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use etcd_file::{Reader, Tail};
+use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::recover::Work;
@@ -252,9 +252,15 @@ impl Recovery {
                 read_adapter((&address, dialer.clone()), file, &env, print).await?
             }
             Source::Snapshot(number) => {
-                let mut reader = Reader::new(Cursor::new(&self.snapshots[*number]))?;
+                let mut reader = DatabaseReader::new(Cursor::new(&self.snapshots[*number]))?;
                 let store = Store::memory(Arc::default());
-                Content::read(&mut reader, None::<Tail<Empty>>, store, &mut |_, _| ()).await?
+                Content::read(
+                    &mut reader,
+                    None::<UnappliedWalTail<Empty>>,
+                    store,
+                    &mut |_, _| (),
+                )
+                .await?
             }
             Source::Directory(directory) => {
                 let record = directory.record()?.context("it has no record")?;
@@ -297,7 +303,7 @@ impl Recovery {
 pub fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
     let mut file = Vec::new();
     content.write_file(&mut file, &mut |_, _| ())?;
-    let mut reader = Reader::new(Cursor::new(file))?;
+    let mut reader = DatabaseReader::new(Cursor::new(file))?;
     let mut keys = BTreeMap::new();
     loop {
         let rows = reader.rows()?;
