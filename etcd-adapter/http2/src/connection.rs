@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use etcd_memory::Account;
+use etcd_memory::ConnectionAccount;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -97,7 +97,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         io: I,
         handler: A,
         transport: Transport,
-        memory: Account,
+        memory: ConnectionAccount,
         stop: CancellationToken,
     ) -> Self {
         let now = Instant::now();

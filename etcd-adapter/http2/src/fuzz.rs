@@ -10,7 +10,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::{Account, Pool};
+use etcd_memory::{ConnectionAccount, MemoryPool};
 use futures::future::BoxFuture;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response};
@@ -199,8 +199,8 @@ pub fn session(data: &[u8]) -> &'static str {
 }
 
 /// The memory account of a connection that has this much memory to itself.
-pub fn account(bytes_max: usize) -> Account {
-    Account::new(Pool::new(bytes_max))
+pub fn account(bytes_max: usize) -> ConnectionAccount {
+    ConnectionAccount::new(MemoryPool::new(bytes_max))
 }
 
 /// Asserts that each byte counter of a session equals the sum over its streams.

@@ -89,7 +89,7 @@ pub trait Handler: Send + Unpin + 'static {
         message: Bytes,
     ) -> BoxFuture<'static, Result<Answer, Status>>;
 
-    /// Answers all other requests. The request carries its [`Charge`](etcd_memory::Charge) as an
+    /// Answers all other requests. The request carries its [`RequestCharge`](etcd_memory::RequestCharge) as an
     /// HTTP extension, and the handler must charge what it keeps of the body. The response carries
     /// its [`ResponseMemory`] in the same way.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;

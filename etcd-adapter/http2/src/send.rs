@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etcd_memory::answers::PAYER;
-use etcd_memory::{Account, Charge, ResponseMemory};
+use etcd_memory::{ConnectionAccount, RequestCharge, ResponseMemory};
 use h2::Reason;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Body as _;
@@ -132,7 +132,7 @@ enum Step {
 
 /// Whether streamed responses may go on while a connection has this many unsent bytes. They get half
 /// of its share, so that one event for thousands of streams gets no new call refused.
-fn may_stream(memory: &Account, unsent: usize) -> bool {
+fn may_stream(memory: &ConnectionAccount, unsent: usize) -> bool {
     memory.allows(2 * unsent)
 }
 
@@ -197,7 +197,7 @@ impl<A: Handler> Session<A> {
             } else if matches!(stream.work, Work::Serving(_)) {
                 stream.count_body(&mut self.bodies);
                 // The headers of a trusted stream count where the stream does.
-                if let Some(trusted) = stream.charge.as_ref().and_then(Charge::trusted) {
+                if let Some(trusted) = stream.charge.as_ref().and_then(RequestCharge::trusted) {
                     trusted.add(stream.request_bytes);
                     self.request_bytes -= std::mem::take(&mut stream.request_bytes);
                 }
@@ -393,8 +393,12 @@ impl<A: Handler> Session<A> {
         if !self.eviction.take() {
             return;
         }
-        let is_evicted =
-            |stream: &Stream<_>| stream.charge.as_ref().is_some_and(Charge::is_evicted);
+        let is_evicted = |stream: &Stream<_>| {
+            stream
+                .charge
+                .as_ref()
+                .is_some_and(RequestCharge::is_evicted)
+        };
         let evicted = self.streams.iter().filter(|(_, stream)| is_evicted(stream));
         // Only a call whose message is still being gathered is certain to have had no effect.
         let reason = |work: &Work<_>| match work {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
-use etcd_memory::{Charge, ResponseMemory};
+use etcd_memory::{RequestCharge, ResponseMemory};
 use futures::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
@@ -44,7 +44,7 @@ pub struct Stream<C> {
     /// otherwise 0. Reset to 0 together with `request_bytes`.
     pub admitted_bytes: usize,
     /// The memory of an admitted message, or of a request that a handler reads piece by piece.
-    pub charge: Option<Charge>,
+    pub charge: Option<RequestCharge>,
     /// Data that is blocked by flow control.
     pub pending: Bytes,
     /// How the stream ends after the pending data, once that is known.

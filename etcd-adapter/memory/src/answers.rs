@@ -26,9 +26,9 @@ use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
 
-use super::Claim;
-use super::count::Count;
-use super::sending::Sending;
+use super::MemoryClaim;
+use super::count::AtomicCount;
+use super::sending::SendProgress;
 
 /// The lane for small responses gets `1 / SMALL_SHARE` of the memory for responses.
 const SMALL_SHARE: usize = 4;
@@ -49,7 +49,7 @@ pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
 const ABSENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection to which the memory of a response is charged.
-pub type Payer = Arc<ConnectionUsage>;
+pub type MemoryPayer = Arc<ConnectionUsage>;
 
 /// How one connection uses the memory for responses. Each array has one element per lane. Changed
 /// only under the lock of `State`.
@@ -78,12 +78,12 @@ impl ConnectionUsage {
 tokio::task_local! {
     /// The connection whose call is being polled. Unset while a response is built outside of any
     /// connection. Such a response is exempt from the fair-share limit.
-    pub static PAYER: Payer;
+    pub static PAYER: MemoryPayer;
 }
 
 /// Wraps a future that will run in another task, so that its responses are charged to the current
 /// connection.
-pub fn with_current_payer<F: Future>(future: F) -> TaskLocalFuture<Payer, F> {
+pub fn with_current_payer<F: Future>(future: F) -> TaskLocalFuture<MemoryPayer, F> {
     PAYER.scope(PAYER.try_with(Clone::clone).unwrap_or_default(), future)
 }
 
@@ -95,15 +95,15 @@ struct Inner {
     state: Mutex<State>,
     answer_max: usize,
     /// Responses that were dropped because their clients did not read them in time.
-    lost: Count,
+    lost: AtomicCount,
 }
 
 struct State {
     /// One lane for responses up to [`SMALL_BYTES`], and one for all others.
     lanes: [Lane; 2],
     /// The responses that hold memory, each with its connection. The key is the `number` of the
-    /// response's [`Share`].
-    holders: BTreeMap<u64, (Arc<Sending>, Option<Payer>)>,
+    /// response's [`ResponseShare`].
+    holders: BTreeMap<u64, (Arc<SendProgress>, Option<MemoryPayer>)>,
     next: u64,
     /// Time of the last search for responses whose clients read too slowly. One search serves all
     /// waiting responses.
@@ -174,7 +174,7 @@ impl AnswerMemory {
         AnswerMemory(Arc::new(Inner {
             state: Mutex::new(state),
             answer_max,
-            lost: Count::default(),
+            lost: AtomicCount::default(),
         }))
     }
 
@@ -215,13 +215,13 @@ impl AnswerMemory {
     }
 
     /// A claim for a response that is about to be built.
-    pub fn claim(&self) -> Claim {
-        Claim::new(Some(self.clone()), None)
+    pub fn claim(&self) -> MemoryClaim {
+        MemoryClaim::new(Some(self.clone()), None)
     }
 
     /// A claim for one piece of a streamed response.
-    pub fn claim_of(&self, sending: &Arc<Sending>) -> Claim {
-        Claim::new(Some(self.clone()), Some(sending.clone()))
+    pub fn claim_of(&self, sending: &Arc<SendProgress>) -> MemoryClaim {
+        MemoryClaim::new(Some(self.clone()), Some(sending.clone()))
     }
 
     pub(super) fn ticket(&self) -> u64 {
@@ -235,8 +235,8 @@ impl AnswerMemory {
     pub(super) fn take(
         &self,
         bytes: usize,
-        share: &mut Option<Share>,
-        sending: &Arc<Sending>,
+        share: &mut Option<ResponseShare>,
+        sending: &Arc<SendProgress>,
     ) -> bool {
         let mut state = self.0.state.lock();
         let lane = lane_of(bytes);
@@ -273,10 +273,10 @@ impl AnswerMemory {
         &self,
         ticket: u64,
         bytes: usize,
-        sending: &Arc<Sending>,
+        sending: &Arc<SendProgress>,
         wake: &Arc<Notify>,
-        payer: Option<&Payer>,
-    ) -> Option<Share> {
+        payer: Option<&MemoryPayer>,
+    ) -> Option<ResponseShare> {
         let now = Instant::now();
         let mut state = self.0.state.lock();
         let number = lane_of(bytes);
@@ -324,7 +324,7 @@ impl AnswerMemory {
     }
 
     /// Removes a response from the queue, because it has its memory or stopped waiting.
-    pub(super) fn leave(&self, ticket: u64, payer: Option<&Payer>) {
+    pub(super) fn leave(&self, ticket: u64, payer: Option<&MemoryPayer>) {
         let mut state = self.0.state.lock();
         for first in payer.into_iter().flat_map(|payer| &payer.first) {
             let _ = first.compare_exchange(ticket, 0, Ordering::Relaxed, Ordering::Relaxed);
@@ -340,16 +340,16 @@ impl AnswerMemory {
         &self,
         state: &mut State,
         bytes: usize,
-        sending: &Arc<Sending>,
-        payer: Option<Payer>,
-    ) -> Share {
+        sending: &Arc<SendProgress>,
+        payer: Option<MemoryPayer>,
+    ) -> ResponseShare {
         state.next += 1;
         let number = state.next;
         state
             .holders
             .insert(number, (sending.clone(), payer.clone()));
         let lane = lane_of(bytes);
-        let mut share = Share {
+        let mut share = ResponseShare {
             answers: self.clone(),
             number,
             bytes: 0,
@@ -375,8 +375,9 @@ impl AnswerMemory {
             }
             state.last_overdue_check = Some(now);
             let others_wait = state.lanes.iter().any(|lane| !lane.queue.is_empty());
-            let own_wait =
-                |payer: &Payer| (0..payer.first.len()).any(|lane| payer.first(lane).is_some());
+            let own_wait = |payer: &MemoryPayer| {
+                (0..payer.first.len()).any(|lane| payer.first(lane).is_some())
+            };
             let holders = state.holders.values().filter(|(sending, payer)| {
                 sending.is_overdue(now) && (others_wait || payer.as_ref().is_some_and(own_wait))
             });
@@ -389,15 +390,15 @@ impl AnswerMemory {
 }
 
 /// Memory of one response. Released on drop.
-pub(super) struct Share {
+pub(super) struct ResponseShare {
     answers: AnswerMemory,
     number: u64,
     bytes: usize,
     lane: usize,
-    payer: Option<Payer>,
+    payer: Option<MemoryPayer>,
 }
 
-impl Share {
+impl ResponseShare {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -427,7 +428,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for ResponseShare {
     fn drop(&mut self) {
         let answers = self.answers.clone();
         let mut state = answers.0.state.lock();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::{AnswerMemory, CHECK_EVERY, PAYER, Payer, Share};
-use super::sending::{ResponseMemory, Sending};
+use super::answers::{AnswerMemory, CHECK_EVERY, MemoryPayer, PAYER, ResponseShare};
+use super::sending::{ResponseMemory, SendProgress};
 
 /// Bytes up to which a response needs no claim, because it fits into one HTTP/2 frame.
 pub const TINY_BYTES: usize = 16 << 10;
@@ -23,21 +23,24 @@ pub enum NoMemory {
 /// A response's claim to memory while it is being built.
 ///
 /// The code that builds a response requests memory before each part. After a refusal it stops
-/// building, but still calls [`Claim::grow`] for each remaining part, so that the total size is
+/// building, but still calls [`MemoryClaim::grow`] for each remaining part, so that the total size is
 /// known. Then it waits for that total, and builds the response again.
-pub struct Claim {
+pub struct MemoryClaim {
     answers: Option<AnswerMemory>,
     /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`].
     /// A piece of a streamed response uses the tracker of its stream instead.
-    sending: Option<Arc<Sending>>,
+    sending: Option<Arc<SendProgress>>,
     bytes: usize,
-    share: Option<Share>,
+    share: Option<ResponseShare>,
     refused: bool,
 }
 
-impl Claim {
-    pub(super) fn new(answers: Option<AnswerMemory>, sending: Option<Arc<Sending>>) -> Claim {
-        Claim {
+impl MemoryClaim {
+    pub(super) fn new(
+        answers: Option<AnswerMemory>,
+        sending: Option<Arc<SendProgress>>,
+    ) -> MemoryClaim {
+        MemoryClaim {
             answers,
             sending,
             bytes: 0,
@@ -47,8 +50,8 @@ impl Claim {
     }
 
     /// A claim that is never refused, for responses that go to no client or are always small.
-    pub fn unbounded() -> Claim {
-        Claim::new(None, None)
+    pub fn unbounded() -> MemoryClaim {
+        MemoryClaim::new(None, None)
     }
 
     /// Asks for this many more bytes. Returns false if there is no memory. The caller must then not
@@ -61,7 +64,7 @@ impl Claim {
         if self.refused {
             return false;
         }
-        let granted = self.share.as_ref().map_or(TINY_BYTES, Share::bytes);
+        let granted = self.share.as_ref().map_or(TINY_BYTES, ResponseShare::bytes);
         if self.bytes > granted {
             let sending = self.sending.get_or_insert_default();
             if !answers.take(self.bytes, &mut self.share, sending) {
@@ -138,7 +141,7 @@ impl Claim {
 
 /// Removes the response from the queue on drop, also when the call is cancelled, so that the next
 /// response gets its turn.
-struct QueueGuard<'a>(&'a AnswerMemory, u64, Option<&'a Payer>);
+struct QueueGuard<'a>(&'a AnswerMemory, u64, Option<&'a MemoryPayer>);
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
@@ -163,7 +166,11 @@ mod tests {
     }
 
     /// Like `held`, for a response of this connection. `None` if there is no memory.
-    fn held_of(payer: &Payer, answers: &AnswerMemory, bytes: usize) -> Option<ResponseMemory> {
+    fn held_of(
+        payer: &MemoryPayer,
+        answers: &AnswerMemory,
+        bytes: usize,
+    ) -> Option<ResponseMemory> {
         let mut claim = answers.claim();
         PAYER
             .sync_scope(payer.clone(), || claim.grow(bytes))
@@ -281,8 +288,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unread_answers_block_only_their_own_connection() {
         let answers = AnswerMemory::new(40 * MIB);
-        let greedy = Payer::default();
-        let other = Payer::default();
+        let greedy = MemoryPayer::default();
+        let other = MemoryPayer::default();
         let mut unread: Vec<_> = std::iter::from_fn(|| held_of(&greedy, &answers, MIB)).collect();
         assert!((8..16).contains(&unread.len()), "{} of 30", unread.len());
         let mut claim = answers.claim();
@@ -308,9 +315,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_goes_before_later_ones_of_its_connection() {
         let answers = AnswerMemory::new(40 * MIB);
-        let busy = Payer::default();
-        let other = Payer::default();
-        let hold = |payer: &Payer, bytes: usize| held_of(payer, &answers, bytes);
+        let busy = MemoryPayer::default();
+        let other = MemoryPayer::default();
+        let hold = |payer: &MemoryPayer, bytes: usize| held_of(payer, &answers, bytes);
         let before = hold(&busy, MIB).unwrap();
         let _others = hold(&other, MIB).unwrap();
         let _small = hold(&busy, 64 * KIB).unwrap();
@@ -328,8 +335,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wait_for_the_fair_share_drops_only_own_unread_answers() {
         let answers = AnswerMemory::new(40 * MIB);
-        let busy = Payer::default();
-        let other = Payer::default();
+        let busy = MemoryPayer::default();
+        let other = MemoryPayer::default();
         let own = held_of(&busy, &answers, 12 * MIB).unwrap();
         let idle = held_of(&other, &answers, MIB).unwrap();
         tokio::time::sleep(2 * READ_TIMEOUT).await;

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A counter.
 #[derive(Default)]
-pub struct Count(AtomicU64);
+pub struct AtomicCount(AtomicU64);
 
-impl Count {
+impl AtomicCount {
     pub fn add(&self, more: u64) {
         if more > 0 {
             self.0.fetch_add(more, Ordering::Relaxed);

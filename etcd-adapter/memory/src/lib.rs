@@ -1,4 +1,4 @@
-//! Memory budget for everything that clients can make this process hold: one [`Budget`] for all
+//! Memory budget for everything that clients can make this process hold: one [`MemoryBudget`] for all
 //! connections, in three fixed parts, so that no kind of use starves another. When a part is full,
 //! clients get backpressure. This crate owns the accounts and the queues for memory. It may not
 //! know the HTTP/2 server or the replica, which both charge it.
@@ -7,10 +7,10 @@
 //!   request counts at its inflated and decoded size until its call ends, or until its stream has
 //!   handled it. Large messages wait for a reservation in half of this part, see [`requests`].
 //!   Small responses and non-gRPC responses count until they are sent. Each connection has an
-//!   [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its share, its
+//!   [`ConnectionAccount`] with a fair share, see [`MemoryPool::share`]. While a connection exceeds its share, its
 //!   new requests are refused. Strangers cannot reduce the share of a user to nothing, see
-//!   [`Rank`].
-//! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`]
+//!   [`ConnectionRank`].
+//! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`MemoryClaim`]
 //!   before it is built, and waits if none is free. A [`ResponseMemory`] then holds the reservation
 //!   until the client has read the response, or until the unread response is dropped to free memory
 //!   for waiting responses. See [`answers`].
@@ -25,7 +25,7 @@
 //! or if authentication is disabled.
 //!
 //! All connections and streams of a user without the role `root` also count together, see
-//! [`Tenant`].
+//! [`TenantMemory`].
 //!
 //! Not counted: buffers of a fixed size, of which each connection has a few, and the read buffers
 //! that the HPACK table of `h2` keeps.
@@ -41,58 +41,60 @@ mod tenant;
 use std::sync::Arc;
 
 use answers::AnswerMemory;
-pub use claim::{Claim, NoMemory, TINY_BYTES};
-pub use count::Count;
-pub use pool::{Account, Pool, PoolShare};
-use requests::{Address, RequestMemory};
-pub use requests::{Charge, ChargedBytes, Charges, Hold, Rank, Refused};
-pub use sending::{READ_TIMEOUT, ResponseMemory, Sending};
-pub use tenant::{Tenant, Tenants};
+pub use claim::{MemoryClaim, NoMemory, TINY_BYTES};
+pub use count::AtomicCount;
+pub use pool::{ConnectionAccount, MemoryPool, PoolShare};
+pub use requests::{
+    ChargedBytes, ConnectionCharges, ConnectionRank, FairShareHold, NoRequestMemory, RequestCharge,
+};
+use requests::{RemoteAddress, RequestMemory};
+pub use sending::{READ_TIMEOUT, ResponseMemory, SendProgress};
+pub use tenant::{TenantMemory, TenantRegistry};
 
 /// The memory budget of all clients together. Cheap to clone.
 #[derive(Clone)]
-pub struct Budget {
-    pub connections: Arc<Pool>,
+pub struct MemoryBudget {
+    pub connections: Arc<MemoryPool>,
     requests: RequestMemory,
-    /// See [`Charge::keep_trusted`]. With the budget of a machine of 1 GiB, it holds 10,000 streams.
-    pub streams: Arc<Pool>,
+    /// See [`RequestCharge::keep_trusted`]. With the budget of a machine of 1 GiB, it holds 10,000 streams.
+    pub streams: Arc<MemoryPool>,
     pub answers: AnswerMemory,
-    pub watches: Arc<Pool>,
+    pub watches: Arc<MemoryPool>,
     /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted
     /// by this one alone. This pool counts no events, so a client can still create a watcher while
     /// other clients' events fill `watches`.
-    pub watchers: Arc<Pool>,
+    pub watchers: Arc<MemoryPool>,
     /// Root's watchers also count here, and get their share from whichever pool gives more. So
     /// tenants that fill `watchers` cannot lock root out. At least a quarter of `watches` stays for
     /// events.
-    pub root_watchers: Arc<Pool>,
+    pub root_watchers: Arc<MemoryPool>,
     /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits
     /// them as `requests` admits messages. Its own pool is not reported, because the copies count
     /// as memory of their connections.
     pub watch_copies: RequestMemory,
-    pub tenants: Arc<Tenants>,
+    pub tenants: Arc<TenantRegistry>,
 }
 
-impl Budget {
-    pub fn new(bytes_max: usize) -> Budget {
+impl MemoryBudget {
+    pub fn new(bytes_max: usize) -> MemoryBudget {
         let quarter = bytes_max / 4;
-        let connections = Pool::new(quarter);
-        let watches = Pool::new(quarter);
-        Budget {
-            tenants: Arc::new(Tenants::new(&connections, &watches)),
+        let connections = MemoryPool::new(quarter);
+        let watches = MemoryPool::new(quarter);
+        MemoryBudget {
+            tenants: Arc::new(TenantRegistry::new(&connections, &watches)),
             requests: RequestMemory::new(connections.clone()),
             connections,
-            streams: Pool::new(3 * quarter),
+            streams: MemoryPool::new(3 * quarter),
             answers: AnswerMemory::new(bytes_max - 2 * quarter),
             watches,
-            watchers: Pool::new(quarter / 2),
-            root_watchers: Pool::new(quarter / 4),
-            watch_copies: RequestMemory::new(Pool::new(quarter)),
+            watchers: MemoryPool::new(quarter / 2),
+            root_watchers: MemoryPool::new(quarter / 4),
+            watch_copies: RequestMemory::new(MemoryPool::new(quarter)),
         }
     }
 
     /// The account of a new connection from this address.
-    pub fn account(&self, address: Address) -> Account {
-        Account::with(self.requests.charges(address))
+    pub fn account(&self, address: RemoteAddress) -> ConnectionAccount {
+        ConnectionAccount::with(self.requests.charges(address))
     }
 }

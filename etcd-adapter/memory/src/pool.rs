@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::answers::Payer;
-use super::count::Count;
-use super::requests::{Charges, RequestMemory};
+use super::answers::MemoryPayer;
+use super::count::AtomicCount;
+use super::requests::{ConnectionCharges, RequestMemory};
 
 /// An account updates its pool only when its usage has changed by this many bytes, so that
 /// connections do not contend for the pool's counter on each call. This is also the amount that
@@ -14,19 +14,19 @@ use super::requests::{Charges, RequestMemory};
 const STEP_BYTES: usize = 64 << 10;
 
 /// One part of the memory budget, shared by all threads.
-pub struct Pool {
+pub struct MemoryPool {
     bytes_max: usize,
     held: AtomicUsize,
     /// Requests that were refused because their connection held too much.
-    pub refused: Count,
+    pub refused: AtomicCount,
 }
 
-impl Pool {
-    pub fn new(bytes_max: usize) -> Arc<Pool> {
-        Arc::new(Pool {
+impl MemoryPool {
+    pub fn new(bytes_max: usize) -> Arc<MemoryPool> {
+        Arc::new(MemoryPool {
             bytes_max,
             held: AtomicUsize::new(0),
-            refused: Count::default(),
+            refused: AtomicCount::default(),
         })
     }
 
@@ -69,7 +69,7 @@ impl Pool {
 
 /// Bytes that are counted in a pool until this is dropped.
 pub struct PoolShare {
-    pool: Arc<Pool>,
+    pool: Arc<MemoryPool>,
     bytes: AtomicUsize,
 }
 
@@ -103,27 +103,27 @@ impl Drop for PoolShare {
 }
 
 /// The memory that one connection holds.
-pub struct Account {
+pub struct ConnectionAccount {
     held: usize,
     /// The part of `held` that is already counted in the pool.
     counted: usize,
     /// Identifies this connection in the accounting of large responses.
-    pub payer: Payer,
-    pub charges: Charges,
+    pub payer: MemoryPayer,
+    pub charges: ConnectionCharges,
 }
 
-impl Account {
+impl ConnectionAccount {
     /// An account whose large messages share their memory with no other connection. For tests; an
-    /// adapter uses [`Budget::account`](super::Budget::account).
-    pub fn new(pool: Arc<Pool>) -> Account {
-        Account::with(RequestMemory::new(pool).charges(None))
+    /// adapter uses [`MemoryBudget::account`](super::MemoryBudget::account).
+    pub fn new(pool: Arc<MemoryPool>) -> ConnectionAccount {
+        ConnectionAccount::with(RequestMemory::new(pool).charges(None))
     }
 
-    pub(super) fn with(charges: Charges) -> Account {
-        Account {
+    pub(super) fn with(charges: ConnectionCharges) -> ConnectionAccount {
+        ConnectionAccount {
             held: 0,
             counted: 0,
-            payer: Payer::default(),
+            payer: MemoryPayer::default(),
             charges,
         }
     }
@@ -152,7 +152,7 @@ impl Account {
     }
 }
 
-impl Drop for Account {
+impl Drop for ConnectionAccount {
     fn drop(&mut self) {
         self.charges.replace(self.counted, 0);
     }
@@ -165,8 +165,8 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     /// A connection that takes as much as it may, in steps.
-    fn greedy(pool: &Arc<Pool>) -> Account {
-        let mut account = Account::new(pool.clone());
+    fn greedy(pool: &Arc<MemoryPool>) -> ConnectionAccount {
+        let mut account = ConnectionAccount::new(pool.clone());
         while !account.is_over() {
             account.set(account.held + STEP_BYTES);
         }
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn greedy_connections_leave_memory_for_a_new_one() {
-        let pool = Pool::new(100 * MIB);
+        let pool = MemoryPool::new(100 * MIB);
         let first = greedy(&pool);
         assert!((19 * MIB..21 * MIB).contains(&first.held), "{}", first.held);
         let others: Vec<_> = (0..9).map(|_| greedy(&pool)).collect();
@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn small_connections_are_never_over_their_share() {
-        let pool = Pool::new(0);
-        let mut account = Account::new(pool.clone());
+        let pool = MemoryPool::new(0);
+        let mut account = ConnectionAccount::new(pool.clone());
         account.set(STEP_BYTES);
         assert!(!account.is_over());
         account.set(STEP_BYTES + 1);

@@ -1,4 +1,4 @@
-//! Admission control for the memory of requests. Each call has one [`Charge`], which its transport
+//! Admission control for the memory of requests. Each call has one [`RequestCharge`], which its transport
 //! creates.
 //!
 //! A large message reserves memory before it is received or inflated, and keeps the reservation
@@ -8,9 +8,9 @@
 //! transport ends it. So a client cannot lock others out, however many connections it opens.
 //!
 //! Small buffers need no reservation, and a call that may wait without a limit must not keep one.
-//! Both use a [`Hold`] instead, which counts against the connection's fair share, and is refused
+//! Both use a [`FairShareHold`] instead, which counts against the connection's fair share, and is refused
 //! above it. The open streams of trusted clients have a pool of their own, see
-//! [`Charge::keep_trusted`].
+//! [`RequestCharge::keep_trusted`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::answers::CHECK_EVERY;
-use super::{Pool, PoolShare, Tenant};
+use super::{MemoryPool, PoolShare, TenantMemory};
 
 /// Bytes of a message that are read without a reservation. A longer message asks for one only after
 /// this many bytes have arrived, so that announcing a length reserves nothing. Half of an HTTP/2
@@ -46,7 +46,7 @@ const PROGRESS_BYTES: usize = 64 << 10;
 /// longer than the default request timeout, so this normally ends only calls that are not polled,
 /// because their client does not read.
 const EXECUTION_CHECKS: u32 = 40;
-/// Bytes that a connection may always have in each of the two kinds of [`Hold`], however full the
+/// Bytes that a connection may always have in each of the two kinds of [`FairShareHold`], however full the
 /// pool is. Enough for the beginning of a large message together with one read from the socket, or
 /// for ten open streams.
 const HOLD_BYTES_MIN: usize = 160 << 10;
@@ -54,17 +54,17 @@ const HOLD_BYTES_MIN: usize = 160 << 10;
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The remote address of a connection. `None` for a unix socket.
-pub type Address = Option<Arc<str>>;
+pub type RemoteAddress = Option<Arc<str>>;
 
 /// There is no memory for a request now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refused;
+pub struct NoRequestMemory;
 
 /// The error for a request that the memory budget refuses. etcd has no such error. With the code
 /// `Unavailable` and a text that it does not know, etcd's client repeats a read, and resumes a
 /// watch or a renewal.
-impl From<Refused> for Status {
-    fn from(_: Refused) -> Status {
+impl From<NoRequestMemory> for Status {
+    fn from(_: NoRequestMemory) -> Status {
         Status::unavailable("etcdserver: not enough memory for the request")
     }
 }
@@ -75,8 +75,8 @@ impl From<Refused> for Status {
 /// pool with the idle streams of many connections. So the connections of each rank also count in a
 /// pool of their own, which has half the size, and get their share from whichever pool gives more.
 /// One tenant can fill only a part of the tenants' pool.
-pub enum Rank {
-    Tenant(Arc<Tenant>),
+pub enum ConnectionRank {
+    Tenant(Arc<TenantMemory>),
     Root,
 }
 
@@ -85,14 +85,14 @@ pub enum Rank {
 /// and open streams fill the pool.
 #[derive(Clone)]
 pub struct RequestMemory {
-    pool: Arc<Pool>,
-    /// The pool of [`Rank::Root`].
-    of_root: Arc<Pool>,
+    pool: Arc<MemoryPool>,
+    /// The pool of [`ConnectionRank::Root`].
+    of_root: Arc<MemoryPool>,
     state: Arc<Mutex<State>>,
 }
 
 /// A waiting message's place in the queue: its address, its bytes, and its ticket.
-type Place = (Address, usize, u64);
+type Place = (RemoteAddress, usize, u64);
 
 struct State {
     bytes_max: usize,
@@ -101,7 +101,7 @@ struct State {
     holders: BTreeMap<u64, Holder>,
     queue: BTreeMap<Place, Arc<Signal>>,
     /// The address whose message was admitted last. The next address in the queue has the turn.
-    last: Address,
+    last: RemoteAddress,
     tickets: u64,
     refusal_logged: Option<Instant>,
 }
@@ -160,7 +160,7 @@ impl State {
 }
 
 impl RequestMemory {
-    pub fn new(pool: Arc<Pool>) -> RequestMemory {
+    pub fn new(pool: Arc<MemoryPool>) -> RequestMemory {
         let state = State {
             bytes_max: pool.bytes_max() / 2,
             held: pool.count(0),
@@ -170,7 +170,7 @@ impl RequestMemory {
             tickets: 0,
             refusal_logged: None,
         };
-        let of_root = Pool::new(pool.bytes_max() / 2);
+        let of_root = MemoryPool::new(pool.bytes_max() / 2);
         RequestMemory {
             pool,
             of_root,
@@ -179,8 +179,8 @@ impl RequestMemory {
     }
 
     /// The charges of a new connection from this address.
-    pub fn charges(&self, address: Address) -> Charges {
-        Charges(Arc::new(Connection {
+    pub fn charges(&self, address: RemoteAddress) -> ConnectionCharges {
+        ConnectionCharges(Arc::new(Connection {
             memory: self.clone(),
             address,
             buffers: AtomicUsize::new(0),
@@ -191,7 +191,7 @@ impl RequestMemory {
     }
 
     /// Counts a request that is refused for lack of memory, and logs the remedy.
-    fn count_refused(&self, address: &Address) {
+    fn count_refused(&self, address: &RemoteAddress) {
         self.pool.refused.add(1);
         let mut state = self.state.lock();
         if state
@@ -235,23 +235,23 @@ impl RequestMemory {
     }
 }
 
-/// Creates the [`Charge`] of each call on one connection. Cheap to clone.
+/// Creates the [`RequestCharge`] of each call on one connection. Cheap to clone.
 #[derive(Clone)]
-pub struct Charges(Arc<Connection>);
+pub struct ConnectionCharges(Arc<Connection>);
 
 struct Connection {
     memory: RequestMemory,
-    address: Address,
-    /// Bytes in the holds of [`Charge::buffer`]. Counted apart from `kept`, so that a connection
+    address: RemoteAddress,
+    /// Bytes in the holds of [`RequestCharge::buffer`]. Counted apart from `kept`, so that a connection
     /// with many open streams can still send messages.
     buffers: AtomicUsize,
-    /// Bytes in the holds of [`Charge::kept`].
+    /// Bytes in the holds of [`RequestCharge::kept`].
     kept: AtomicUsize,
     /// Bytes that the connection's holds and account have counted in the pool. Locked while `rank`
     /// is set.
     counted: Mutex<usize>,
     /// The pool of this rank counts `counted`, too.
-    rank: OnceLock<Rank>,
+    rank: OnceLock<ConnectionRank>,
 }
 
 impl Connection {
@@ -262,8 +262,8 @@ impl Connection {
     /// The connection's fair share.
     fn share(&self) -> usize {
         let of_rank = match self.rank.get() {
-            Some(Rank::Tenant(tenant)) => tenant.share(),
-            Some(Rank::Root) => self.memory.of_root.share(),
+            Some(ConnectionRank::Tenant(tenant)) => tenant.share(),
+            Some(ConnectionRank::Root) => self.memory.of_root.share(),
             None => 0,
         };
         self.memory.pool.share().max(of_rank)
@@ -279,20 +279,20 @@ impl Connection {
 
     fn replace_in_rank(&self, before: usize, bytes: usize) {
         match self.rank.get() {
-            Some(Rank::Tenant(tenant)) => tenant.replace(before, bytes),
-            Some(Rank::Root) => self.memory.of_root.replace(before, bytes),
+            Some(ConnectionRank::Tenant(tenant)) => tenant.replace(before, bytes),
+            Some(ConnectionRank::Root) => self.memory.of_root.replace(before, bytes),
             None => {}
         }
     }
 }
 
-impl fmt::Debug for Charges {
+impl fmt::Debug for ConnectionCharges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Charges").finish_non_exhaustive()
     }
 }
 
-impl Charges {
+impl ConnectionCharges {
     pub(super) fn share(&self) -> usize {
         self.0.share()
     }
@@ -311,7 +311,7 @@ impl Charges {
     }
 
     /// Gives the connection this rank, unless it has one.
-    pub fn set_rank(&self, rank: Rank) {
+    pub fn set_rank(&self, rank: ConnectionRank) {
         let counted = self.0.counted.lock();
         if self.0.rank.set(rank).is_ok() {
             self.0.replace_in_rank(0, *counted);
@@ -320,19 +320,19 @@ impl Charges {
 
     /// The charge of a new call. `transport` is woken if the call is evicted, and must then end the
     /// call.
-    pub fn begin(&self, transport: Waker) -> Charge {
+    pub fn begin(&self, transport: Waker) -> RequestCharge {
         let signal = Arc::new(Signal {
             admitted: Notify::new(),
             received: AtomicUsize::new(0),
             evicted: AtomicBool::new(false),
             transport,
         });
-        let kept = Mutex::new(Hold {
+        let kept = Mutex::new(FairShareHold {
             connection: self.0.clone(),
             is_kept: true,
             bytes: 0,
         });
-        Charge(Arc::new(Call {
+        RequestCharge(Arc::new(Call {
             connection: self.0.clone(),
             signal,
             place: Mutex::new(None),
@@ -351,24 +351,24 @@ impl Charges {
 /// transport keeps a clone until the call has ended, and passes another to the handler as an
 /// extension of the HTTP request.
 #[derive(Clone)]
-pub struct Charge(Arc<Call>);
+pub struct RequestCharge(Arc<Call>);
 
 struct Call {
     connection: Arc<Connection>,
     signal: Arc<Signal>,
     /// Set while the call has a reservation, or waits for one.
     place: Mutex<Option<Place>>,
-    kept: Mutex<Hold>,
+    kept: Mutex<FairShareHold>,
     /// Set if the call counts in the pool for the streams of trusted clients.
     trusted: OnceLock<PoolShare>,
 }
 
-impl Charge {
+impl RequestCharge {
     /// The charge among the extensions of a request. A request that came from no connection is not
     /// limited.
-    pub fn of(extensions: &http::Extensions) -> Charge {
+    pub fn of(extensions: &http::Extensions) -> RequestCharge {
         let unbounded = || {
-            RequestMemory::new(Pool::new(usize::MAX))
+            RequestMemory::new(MemoryPool::new(usize::MAX))
                 .charges(None)
                 .begin(Waker::noop().clone())
         };
@@ -421,9 +421,9 @@ impl Charge {
     /// Grows the reservation to at least `bytes`. This never waits, because calls that wait while
     /// they hold memory could deadlock. Instead, one call at a time may exceed the limit, and the
     /// others are refused.
-    pub fn grow(&self, bytes: usize) -> Result<(), Refused> {
+    pub fn grow(&self, bytes: usize) -> Result<(), NoRequestMemory> {
         let memory = &self.0.connection.memory;
-        let ticket = self.ticket().ok_or(Refused)?;
+        let ticket = self.ticket().ok_or(NoRequestMemory)?;
         let mut state = memory.state.lock();
         let State {
             bytes_max,
@@ -431,14 +431,14 @@ impl Charge {
             holders,
             ..
         } = &mut *state;
-        let holder = holders.get_mut(&ticket).ok_or(Refused)?;
+        let holder = holders.get_mut(&ticket).ok_or(NoRequestMemory)?;
         if bytes <= holder.bytes {
             return Ok(());
         }
         if held.bytes() > holder.bytes.max(*bytes_max) {
             drop(state);
             self.0.connection.count_refused();
-            return Err(Refused);
+            return Err(NoRequestMemory);
         }
         held.add(bytes - holder.bytes);
         holder.bytes = bytes;
@@ -468,15 +468,19 @@ impl Charge {
 
     /// Charges this many bytes until the call ends, in place of its reservation. For a call that
     /// may wait for long.
-    pub fn keep(&self, bytes: usize) -> Result<(), Refused> {
+    pub fn keep(&self, bytes: usize) -> Result<(), NoRequestMemory> {
         self.release();
         self.0.kept.lock().set(bytes)
     }
 
-    /// Like [`Charge::keep`], for a new stream of a trusted client. It counts in `streams`, where it
+    /// Like [`RequestCharge::keep`], for a new stream of a trusted client. It counts in `streams`, where it
     /// takes nothing from its connection's other calls. One client may fill that pool, because all
     /// connections then still have their fair shares.
-    pub fn keep_trusted(&self, bytes: usize, streams: &Arc<Pool>) -> Result<(), Refused> {
+    pub fn keep_trusted(
+        &self,
+        bytes: usize,
+        streams: &Arc<MemoryPool>,
+    ) -> Result<(), NoRequestMemory> {
         if streams.is_full() {
             return self.keep(bytes);
         }
@@ -484,14 +488,14 @@ impl Charge {
         Ok(())
     }
 
-    /// The memory that [`Charge::keep_trusted`] has counted apart from the connection.
+    /// The memory that [`RequestCharge::keep_trusted`] has counted apart from the connection.
     pub fn trusted(&self) -> Option<&PoolShare> {
         self.0.trusted.get()
     }
 
     /// An empty hold, for more memory that the call keeps while it waits.
-    pub fn kept(&self) -> Hold {
-        Hold {
+    pub fn kept(&self) -> FairShareHold {
+        FairShareHold {
             connection: self.0.connection.clone(),
             is_kept: true,
             bytes: 0,
@@ -499,8 +503,8 @@ impl Charge {
     }
 
     /// An empty hold, for a buffer that is needed only briefly.
-    pub fn buffer(&self) -> Hold {
-        Hold {
+    pub fn buffer(&self) -> FairShareHold {
+        FairShareHold {
             connection: self.0.connection.clone(),
             is_kept: false,
             bytes: 0,
@@ -533,19 +537,19 @@ impl Drop for Call {
 }
 
 /// Bytes that count against a connection's fair share until this is dropped.
-pub struct Hold {
+pub struct FairShareHold {
     connection: Arc<Connection>,
     is_kept: bool,
     bytes: usize,
 }
 
-impl Hold {
+impl FairShareHold {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Sets the bytes that are held. Only an increase can be refused.
-    pub fn set(&mut self, bytes: usize) -> Result<(), Refused> {
+    pub fn set(&mut self, bytes: usize) -> Result<(), NoRequestMemory> {
         // Count whole KiB, so that the many tiny requests do not contend for the pool's counter.
         let bytes = bytes & !1023;
         if bytes == self.bytes {
@@ -560,7 +564,7 @@ impl Hold {
         let allowed = HOLD_BYTES_MIN.max(connection.share());
         if bytes > self.bytes && all.load(Ordering::Relaxed) + (bytes - self.bytes) > allowed {
             connection.count_refused();
-            return Err(Refused);
+            return Err(NoRequestMemory);
         }
         all.fetch_add(bytes, Ordering::Relaxed);
         all.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -570,7 +574,7 @@ impl Hold {
     }
 }
 
-impl Drop for Hold {
+impl Drop for FairShareHold {
     fn drop(&mut self) {
         let _ = self.set(0);
     }
@@ -595,7 +599,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn call(memory: &RequestMemory, address: &str) -> Charge {
+    fn call(memory: &RequestMemory, address: &str) -> RequestCharge {
         memory
             .charges(Some(address.into()))
             .begin(Waker::noop().clone())
@@ -603,7 +607,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn addresses_take_turns_and_small_messages_go_first() {
-        let memory = RequestMemory::new(Pool::new(8 * MIB));
+        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
         let first = call(&memory, "a");
         first.reserve(4 * MIB).await;
         let order = Mutex::new(Vec::new());
@@ -625,7 +629,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn overdue_calls_are_evicted_only_while_others_wait() {
-        let memory = RequestMemory::new(Pool::new(8 * MIB));
+        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
         let [stalled, running, waiting] = ["a", "b", "c"].map(|address| call(&memory, address));
         stalled.reserve(2 * MIB).await;
         tokio::time::sleep(10 * ARRIVAL_CHECKS * CHECK_EVERY).await;
@@ -651,7 +655,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_is_not_evicted_while_it_progresses_or_its_thread_stalls() {
-        let memory = RequestMemory::new(Pool::new(8 * MIB));
+        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
         let [slow, waiting] = ["a", "b"].map(|address| call(&memory, address));
         slow.reserve(4 * MIB).await;
         assert!(waiting.reserve(MIB).now_or_never().is_none());
@@ -671,7 +675,7 @@ mod tests {
 
     #[test]
     fn one_call_at_a_time_may_grow_beyond_the_limit() {
-        let memory = RequestMemory::new(Pool::new(8 * MIB));
+        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
         let [one, other] = ["a", "b"].map(|address| call(&memory, address));
         assert!(
             [&one, &other]
@@ -680,7 +684,7 @@ mod tests {
         );
         assert_eq!(
             (one.grow(9 * MIB), other.grow(2 * MIB), other.grow(MIB)),
-            (Ok(()), Err(Refused), Ok(()))
+            (Ok(()), Err(NoRequestMemory), Ok(()))
         );
         drop(one);
         assert_eq!((other.grow(2 * MIB), memory.pool.held()), (Ok(()), 2 * MIB));
@@ -688,7 +692,7 @@ mod tests {
 
     #[test]
     fn waiting_calls_take_no_memory_from_large_messages() {
-        let memory = RequestMemory::new(Pool::new(8 * MIB));
+        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
         let mut waiting = Vec::new();
         while !memory.pool.is_full() {
             let charges = memory.charges(None);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::answers::Share;
+use super::answers::ResponseShare;
 
 /// How long a client may read nothing of its response while other responses wait for the memory.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,7 +21,7 @@ const WHOLE_WITHIN_S: u64 = 20;
 
 /// The progress of sending a response.
 #[derive(Default)]
-pub struct Sending {
+pub struct SendProgress {
     /// The time after which the response is overdue, and may be dropped if other responses wait for
     /// memory. Each byte that the client reads moves this time later, but at most to
     /// [`READ_TIMEOUT`] from now. `None` while the response is being built.
@@ -31,11 +31,11 @@ pub struct Sending {
     /// Bytes that the client has read so far.
     taken: AtomicU64,
     lost: AtomicBool,
-    /// Woken when the response must be dropped. See [`Sending::is_lost`].
+    /// Woken when the response must be dropped. See [`SendProgress::is_lost`].
     waker: Mutex<Option<Waker>>,
 }
 
-impl Sending {
+impl SendProgress {
     /// Records that the client read this many bytes.
     pub fn sent(&self, bytes: usize) {
         self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -96,15 +96,15 @@ impl Sending {
 /// The memory of a response until its client has read it. Clones share the same memory.
 #[derive(Clone)]
 pub struct ResponseMemory {
-    sending: Arc<Sending>,
+    sending: Arc<SendProgress>,
     /// Released with the last clone.
-    _share: Option<Arc<Share>>,
+    _share: Option<Arc<ResponseShare>>,
     counted: bool,
 }
 
 impl ResponseMemory {
     /// For a complete response. From here on, the client's read rate is checked.
-    pub(super) fn new(sending: Arc<Sending>, share: Share) -> ResponseMemory {
+    pub(super) fn new(sending: Arc<SendProgress>, share: ResponseShare) -> ResponseMemory {
         sending
             .rate
             .store(share.bytes() as u64 / WHOLE_WITHIN_S, Ordering::Relaxed);
@@ -119,7 +119,7 @@ impl ResponseMemory {
     }
 
     /// For a streamed response whose pieces hold their own memory.
-    pub fn by_pieces(sending: &Arc<Sending>) -> ResponseMemory {
+    pub fn by_pieces(sending: &Arc<SendProgress>) -> ResponseMemory {
         ResponseMemory {
             sending: sending.clone(),
             _share: None,
@@ -129,7 +129,7 @@ impl ResponseMemory {
 
     /// For a streamed response, such as a watch, whose pieces count against the response budget
     /// only until their sending begins. From then on, a piece counts as memory of the connection.
-    pub fn uncounted(sending: &Arc<Sending>) -> ResponseMemory {
+    pub fn uncounted(sending: &Arc<SendProgress>) -> ResponseMemory {
         ResponseMemory {
             counted: false,
             ..ResponseMemory::by_pieces(sending)
@@ -142,7 +142,7 @@ impl ResponseMemory {
         self.counted
     }
 
-    pub fn sending(&self) -> &Sending {
+    pub fn sending(&self) -> &SendProgress {
         &self.sending
     }
 }

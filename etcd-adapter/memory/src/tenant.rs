@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::Pool;
+use super::MemoryPool;
 
 /// Most bytes that one tenant's streams may hold in events, however large the budget is. It is
 /// enough for a few streams with full queues.
@@ -17,21 +17,21 @@ const EVENTS_BYTES_MAX: usize = 64 << 20;
 /// connections.
 const PARTS: usize = 4;
 
-pub struct Tenant {
+pub struct TenantMemory {
     /// Counts the tenant's watchers. It has no limit of its own, because their sum is held to one
     /// fair share.
-    pub watchers: Arc<Pool>,
+    pub watchers: Arc<MemoryPool>,
     /// Limits the events that the tenant's streams have not sent yet. An event counts once for each
     /// watcher.
-    pub events: Arc<Pool>,
+    pub events: Arc<MemoryPool>,
     /// Bytes that the tenant's connections hold.
     connections: Mutex<usize>,
     /// The pool from which the connections of all tenants get a share when other clients have
     /// filled the budget.
-    reserve: Arc<Pool>,
+    reserve: Arc<MemoryPool>,
 }
 
-impl Tenant {
+impl TenantMemory {
     fn reserve_max(&self) -> usize {
         self.reserve.bytes_max() / PARTS
     }
@@ -55,31 +55,31 @@ impl Tenant {
 }
 
 /// The tenants that have a connection or a stream.
-pub struct Tenants {
+pub struct TenantRegistry {
     events_bytes_max: usize,
-    reserve: Arc<Pool>,
-    by_user: Mutex<BTreeMap<Box<str>, Weak<Tenant>>>,
+    reserve: Arc<MemoryPool>,
+    by_user: Mutex<BTreeMap<Box<str>, Weak<TenantMemory>>>,
 }
 
-impl Tenants {
-    pub(super) fn new(connections: &Pool, watches: &Pool) -> Tenants {
-        Tenants {
+impl TenantRegistry {
+    pub(super) fn new(connections: &MemoryPool, watches: &MemoryPool) -> TenantRegistry {
+        TenantRegistry {
             events_bytes_max: EVENTS_BYTES_MAX.min(watches.bytes_max() / PARTS),
-            reserve: Pool::new(connections.bytes_max() / 2),
+            reserve: MemoryPool::new(connections.bytes_max() / 2),
             by_user: Mutex::default(),
         }
     }
 
     /// The caller must keep the result for as long as it counts memory there.
-    pub fn of(&self, user: &str) -> Arc<Tenant> {
+    pub fn of(&self, user: &str) -> Arc<TenantMemory> {
         let mut by_user = self.by_user.lock();
         if let Some(tenant) = by_user.get(user).and_then(Weak::upgrade) {
             return tenant;
         }
         by_user.retain(|_, tenant| tenant.strong_count() > 0);
-        let tenant = Arc::new(Tenant {
-            watchers: Pool::new(usize::MAX),
-            events: Pool::new(self.events_bytes_max),
+        let tenant = Arc::new(TenantMemory {
+            watchers: MemoryPool::new(usize::MAX),
+            events: MemoryPool::new(self.events_bytes_max),
             connections: Mutex::new(0),
             reserve: self.reserve.clone(),
         });

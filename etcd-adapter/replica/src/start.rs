@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_memory::Budget;
+use etcd_memory::MemoryBudget;
 use journal_client::{CheckedTail, Journal, JournalDescription, MemoryJournal};
 use parking_lot::Mutex;
 use proto::Position;
@@ -54,7 +54,7 @@ pub struct Process<'a> {
     pub config: &'a ReplicaConfig,
     pub env: &'a Env,
     pub metrics: &'a Arc<Metrics>,
-    pub memory: &'a Budget,
+    pub memory: &'a MemoryBudget,
     /// Where the replica reports the progress of its start.
     pub progress: &'a Progress,
     /// Ends the replica's tasks.

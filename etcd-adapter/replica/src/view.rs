@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::Claim;
+use etcd_memory::MemoryClaim;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use journal_client::assert_promise;
@@ -388,7 +388,7 @@ impl View {
 
     /// Answers a range request. `claim` reserves memory for the response. If that memory is
     /// refused, the page has no keys and must not be sent.
-    pub async fn range(&self, request: &Range, claim: &mut Claim) -> Result<Page, ReadError> {
+    pub async fn range(&self, request: &Range, claim: &mut MemoryClaim) -> Result<Page, ReadError> {
         loop {
             claim.restart();
             let published = self.revision();
@@ -412,7 +412,7 @@ impl View {
         request: &Range,
         revision: Revision,
         published: Revision,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<Page, ReadError> {
         self.check(revision, published)?;
         let page = async {
@@ -445,7 +445,7 @@ impl View {
         &self,
         request: Range,
         bound: VersionPlace,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<Page, ReadError> {
         let keys_only = request.keys_only;
         let page = async {
@@ -478,7 +478,7 @@ impl View {
 
     /// Answers a read-only Txn, all of it at one revision. If `claim` is refused the memory for the
     /// response, the pages lack their keys.
-    pub async fn txn(&self, txn: &Txn, claim: &mut Claim) -> Result<TxnRead, ReadError> {
+    pub async fn txn(&self, txn: &Txn, claim: &mut MemoryClaim) -> Result<TxnRead, ReadError> {
         loop {
             claim.restart();
             let revision = self.revision();
@@ -498,7 +498,7 @@ impl View {
         &self,
         txn: &Txn,
         revision: Revision,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<TxnRead, ReadError> {
         self.0.state.read().check_budget(None, txn)?;
         let now = VersionPlace::end_of(revision);
@@ -585,7 +585,7 @@ impl View {
         &self,
         places: &[VersionPlace],
         revision: Revision,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
         // Return before the `in_time` check below, which assumes that the write created `revision`.
         // A write that replaced nothing may have created no revision.
@@ -639,7 +639,7 @@ impl View {
         &self,
         request: Range,
         bound: VersionPlace,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<RangeResult, ReadError> {
         // Only a request with an explicit revision can have a cached count, because clients ask for
         // further pages at the revision of the first page.
@@ -692,7 +692,7 @@ impl View {
         &self,
         found: &[FoundKey],
         keys_only: bool,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
         let value = |found: &FoundKey| {
             if keys_only {
@@ -914,13 +914,25 @@ mod tests {
             ..Default::default()
         };
         let permits = view.0.fetchers.available_permits();
-        assert!(view.range(&all, &mut Claim::unbounded()).await.unwrap().kvs == expected);
+        assert!(
+            view.range(&all, &mut MemoryClaim::unbounded())
+                .await
+                .unwrap()
+                .kvs
+                == expected
+        );
         assert_eq!(
             view.0.fetchers.forget_permits(permits),
             permits,
             "a permit was not returned"
         );
-        assert!(view.range(&all, &mut Claim::unbounded()).await.unwrap().kvs == expected);
+        assert!(
+            view.range(&all, &mut MemoryClaim::unbounded())
+                .await
+                .unwrap()
+                .kvs
+                == expected
+        );
     }
 
     #[tokio::test(start_paused = true)]

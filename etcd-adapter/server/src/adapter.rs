@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_memory::Budget;
+use etcd_memory::MemoryBudget;
 use etcd_replica::apply::SharedApplyStatus;
 use etcd_replica::boot::find::{Finder, Found, log_refusal};
 use etcd_replica::boot::progress::Step;
@@ -174,7 +174,7 @@ impl Adapter {
             }
         }
         tasks.until_stop(async move { metrics.certificates.keep_reading().await });
-        let memory = Budget::new(config.memory_bytes);
+        let memory = MemoryBudget::new(config.memory_bytes);
         let common = Front {
             services: None,
             pages: Pages::new(health.clone()).with_metrics(env.other_metrics.clone()),
@@ -533,7 +533,7 @@ async fn begin(
     env: &Env,
     journal: Option<Arc<dyn Journal>>,
     health: &Arc<Health>,
-    memory: &Budget,
+    memory: &MemoryBudget,
     stop: &CancellationToken,
     listeners: &[(Arc<ClientListener>, Front)],
 ) -> Result<(Arc<Shared>, Background), End> {

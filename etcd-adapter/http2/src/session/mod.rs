@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_memory::{Account, Charge};
+use etcd_memory::{ConnectionAccount, RequestCharge};
 use futures::future::BoxFuture;
 use h2::Reason;
 use tokio::time::Instant;
@@ -114,7 +114,7 @@ pub struct Session<A: Handler> {
     /// Bytes of all CONTINUATION frames so far. A path in the HPACK table of `h2` keeps the buffer
     /// of its whole header block, which may be twice as large.
     continuation_bytes: usize,
-    pub(super) memory: Account,
+    pub(super) memory: ConnectionAccount,
     /// Slots whose streamed responses are paused, because `unsent` exceeds half of the connection's
     /// share. They are polled again once the client has read enough of its other responses.
     pub(super) paused: BTreeSet<usize>,
@@ -125,7 +125,7 @@ pub struct Session<A: Handler> {
     /// message.
     waiting: BTreeMap<u32, usize>,
     /// The wait for the memory of the first stream in `waiting`, with that stream's id.
-    admission: Option<(u32, BoxFuture<'static, Charge>)>,
+    admission: Option<(u32, BoxFuture<'static, RequestCharge>)>,
     /// Wakes the connection when `admission` is ready.
     window_wake: Arc<SlotWake>,
     /// Raised when a response or a request must be dropped because others need its memory.
@@ -141,7 +141,7 @@ impl<A: Handler> Session<A> {
         handler: A,
         concurrent_max: Option<u32>,
         pings_every: Duration,
-        memory: Account,
+        memory: ConnectionAccount,
     ) -> Self {
         let mut out = Vec::new();
         let wire = Wire::new(concurrent_max, &mut out);

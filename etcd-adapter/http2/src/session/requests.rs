@@ -6,7 +6,7 @@
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
-use etcd_memory::Charge;
+use etcd_memory::RequestCharge;
 use etcd_memory::requests::SMALL_BYTES;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
@@ -150,7 +150,13 @@ impl<A: Handler> Session<A> {
             .waiting
             .first_key_value()
             .is_some_and(|(id, _)| *id == stream.id);
-        let is_reserved = || is_next || stream.charge.as_ref().is_some_and(Charge::is_reserved);
+        let is_reserved = || {
+            is_next
+                || stream
+                    .charge
+                    .as_ref()
+                    .is_some_and(RequestCharge::is_reserved)
+        };
         if is_over_share && may_refuse && !is_reserved() {
             return self.refuse(slot);
         }

@@ -6,7 +6,7 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use etcd_memory::requests::ARRIVAL_TIMEOUT;
-use etcd_memory::{Account, Pool, ResponseMemory};
+use etcd_memory::{ConnectionAccount, MemoryPool, ResponseMemory};
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
@@ -539,12 +539,12 @@ fn a_request_that_its_handler_has_read_is_never_refused() {
 /// serving calls is closed gracefully.
 #[test]
 fn slots_count_after_a_burst_of_streams() {
-    let pool = Pool::new(fuzz::MEMORY_BYTES);
+    let pool = MemoryPool::new(fuzz::MEMORY_BYTES);
     let mut session = Session::new(
         Echo::default(),
         None,
         Duration::ZERO,
-        Account::new(pool.clone()),
+        ConnectionAccount::new(pool.clone()),
     );
     let block = fuzz::request("/Stream");
     let streams = || (1..4000).step_by(2);
@@ -637,13 +637,13 @@ fn long_header_blocks_stay_within_the_memory_share() {
 /// grant no window. So the server can send none of the pages, and must limit how many it holds.
 #[test]
 fn unsent_pages_stay_within_the_memory_share() {
-    let pool = Pool::new(fuzz::MEMORY_BYTES);
+    let pool = MemoryPool::new(fuzz::MEMORY_BYTES);
     let begin = || {
         let mut session = Session::new(
             Echo::default(),
             None,
             Duration::ZERO,
-            Account::new(pool.clone()),
+            ConnectionAccount::new(pool.clone()),
         );
         session.register(Waker::noop());
         receive(&mut session, |out| frame::write_settings(&[(4, 0)], out));

@@ -50,7 +50,7 @@ fn subscribers(proposer: &Proposer) -> Subscribers {
         reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
         hub: Hub::new(
             applier(Arc::new(Memory::new())).view.clone(),
-            etcd_memory::Pool::new(usize::MAX),
+            etcd_memory::MemoryPool::new(usize::MAX),
         ),
         leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), TIMEOUT))),
         member: Box::new(|_| true),

@@ -22,7 +22,7 @@ use etcd_state::mvcc::{ApplyResult, CommandAnswer, OpAnswer, OpResult};
 use proto::Trouble;
 
 pub use declared::{ADAPTER, ETCD, SUPERVISOR};
-pub use etcd_memory::Count;
+pub use etcd_memory::AtomicCount;
 pub use journal_service::metrics::Histogram;
 
 /// Bucket bounds of a histogram: each is twice the one before it.
@@ -68,8 +68,8 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 /// Byte counters for a set of connections.
 #[derive(Default)]
 pub struct Traffic {
-    pub received: Count,
-    pub sent: Count,
+    pub received: AtomicCount,
+    pub sent: AtomicCount,
 }
 
 /// The kinds of proposals and reads whose duration is measured. The names are etcd's.
@@ -159,43 +159,43 @@ pub struct Metrics {
     pub watch_control: Histogram,
     /// Time to send one progress notification.
     pub watch_progress: Histogram,
-    pub watch_receive_failures: Count,
-    pub keep_alive_receive_failures: Count,
+    pub watch_receive_failures: AtomicCount,
+    pub keep_alive_receive_failures: AtomicCount,
     /// Append streams that broke.
-    pub disconnected: Count,
+    pub disconnected: AtomicCount,
     pub lease_ttl: Histogram,
-    pub slow_applies: Count,
-    pub slow_reads: Count,
-    pub reads_failed: Count,
-    pub reads_confirmed: Count,
-    pub tail_requests: Count,
-    pub appends_failed: Count,
+    pub slow_applies: AtomicCount,
+    pub slow_reads: AtomicCount,
+    pub reads_failed: AtomicCount,
+    pub reads_confirmed: AtomicCount,
+    pub tail_requests: AtomicCount,
+    pub appends_failed: AtomicCount,
     /// Commands of clients that got no reply, also because the client gave up.
-    pub proposals_failed: Count,
-    pub puts: Count,
-    pub deletes: Count,
-    pub ranges: Count,
-    pub txns: Count,
-    pub put_bytes: Count,
-    pub events: Count,
-    pub leases_granted: Count,
-    pub leases_revoked: Count,
-    pub leases_renewed: Count,
-    pub leases_expired: Count,
-    pub entries: Count,
-    pub commands: Count,
-    pub panics: Count,
-    pub forgotten: Count,
+    pub proposals_failed: AtomicCount,
+    pub puts: AtomicCount,
+    pub deletes: AtomicCount,
+    pub ranges: AtomicCount,
+    pub txns: AtomicCount,
+    pub put_bytes: AtomicCount,
+    pub events: AtomicCount,
+    pub leases_granted: AtomicCount,
+    pub leases_revoked: AtomicCount,
+    pub leases_renewed: AtomicCount,
+    pub leases_expired: AtomicCount,
+    pub entries: AtomicCount,
+    pub commands: AtomicCount,
+    pub panics: AtomicCount,
+    pub forgotten: AtomicCount,
     pub certificates: Certificates,
     /// Connections that ended during the TLS handshake.
-    pub tls_failures: Count,
+    pub tls_failures: AtomicCount,
     /// Traffic with clients.
     pub clients: Traffic,
     /// Traffic with the journal's nodes.
     pub journal: Traffic,
-    pub promotions: Count,
+    pub promotions: AtomicCount,
     /// Learners that were not promoted, by reason.
-    pub promotions_refused: [Count; 4],
+    pub promotions_refused: [AtomicCount; 4],
 }
 
 impl Default for Metrics {
@@ -227,36 +227,36 @@ impl Default for Metrics {
             watch_event: disk(),
             watch_control: disk(),
             watch_progress: disk(),
-            watch_receive_failures: Count::default(),
-            keep_alive_receive_failures: Count::default(),
-            disconnected: Count::default(),
+            watch_receive_failures: AtomicCount::default(),
+            keep_alive_receive_failures: AtomicCount::default(),
+            disconnected: AtomicCount::default(),
             lease_ttl: Histogram::new(TTLS),
-            slow_applies: Count::default(),
-            slow_reads: Count::default(),
-            reads_failed: Count::default(),
-            reads_confirmed: Count::default(),
-            tail_requests: Count::default(),
-            appends_failed: Count::default(),
-            proposals_failed: Count::default(),
-            puts: Count::default(),
-            deletes: Count::default(),
-            ranges: Count::default(),
-            txns: Count::default(),
-            put_bytes: Count::default(),
-            events: Count::default(),
-            leases_granted: Count::default(),
-            leases_revoked: Count::default(),
-            leases_renewed: Count::default(),
-            leases_expired: Count::default(),
-            entries: Count::default(),
-            commands: Count::default(),
-            panics: Count::default(),
-            forgotten: Count::default(),
+            slow_applies: AtomicCount::default(),
+            slow_reads: AtomicCount::default(),
+            reads_failed: AtomicCount::default(),
+            reads_confirmed: AtomicCount::default(),
+            tail_requests: AtomicCount::default(),
+            appends_failed: AtomicCount::default(),
+            proposals_failed: AtomicCount::default(),
+            puts: AtomicCount::default(),
+            deletes: AtomicCount::default(),
+            ranges: AtomicCount::default(),
+            txns: AtomicCount::default(),
+            put_bytes: AtomicCount::default(),
+            events: AtomicCount::default(),
+            leases_granted: AtomicCount::default(),
+            leases_revoked: AtomicCount::default(),
+            leases_renewed: AtomicCount::default(),
+            leases_expired: AtomicCount::default(),
+            entries: AtomicCount::default(),
+            commands: AtomicCount::default(),
+            panics: AtomicCount::default(),
+            forgotten: AtomicCount::default(),
             certificates: Certificates::default(),
-            tls_failures: Count::default(),
+            tls_failures: AtomicCount::default(),
             clients: Traffic::default(),
             journal: Traffic::default(),
-            promotions: Count::default(),
+            promotions: AtomicCount::default(),
             promotions_refused: Default::default(),
         }
     }

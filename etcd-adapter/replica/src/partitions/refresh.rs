@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_memory::Claim;
+use etcd_memory::MemoryClaim;
 use etcd_state::command::Range;
 use proto::Trouble;
 
@@ -62,7 +62,10 @@ impl Refresh {
             key: TABLE_KEY.into(),
             ..Range::default()
         };
-        let page = self.view.range(&request, &mut Claim::unbounded()).await?;
+        let page = self
+            .view
+            .range(&request, &mut MemoryClaim::unbounded())
+            .await?;
         let value = page.kvs.first().map(|kv| (kv.mod_revision, &kv.value[..]));
         let earlier = self.partitions.in_force();
         let in_force = InForce::of_store(

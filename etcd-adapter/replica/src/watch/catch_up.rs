@@ -32,7 +32,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_memory::{Pool, READ_TIMEOUT};
+use etcd_memory::{MemoryPool, READ_TIMEOUT};
 use journal_client::assert_promise;
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
@@ -102,7 +102,7 @@ struct Group {
 
 /// The most visits that a group may make now. Each takes a place in the list of takers, and one in
 /// that of events.
-fn visits_max(memory: &Pool) -> usize {
+fn visits_max(memory: &MemoryPool) -> usize {
     (memory.share() / (2 * PLACE_BYTES)).clamp(*VISITS.start(), *VISITS.end())
 }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use etcd_memory::{Pool, PoolShare};
+use etcd_memory::{MemoryPool, PoolShare};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use proto::etcd::WatchResponse;
@@ -35,7 +35,7 @@ pub struct Event {
 }
 
 impl Event {
-    pub fn new(row: Row, memory: &Arc<Pool>) -> Arc<Event> {
+    pub fn new(row: Row, memory: &Arc<MemoryPool>) -> Arc<Event> {
         let share = memory.count(size_of_row(&row));
         Arc::new(Event {
             row,
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_pre_encoded_event_decodes_as_an_etcd_event() {
-        let event = Event::new(row(3, "new", 2), &Pool::new(0));
+        let event = Event::new(row(3, "new", 2), &MemoryPool::new(0));
         assert!(
             event
                 .keep_prev(|_| Ok::<_, ()>(Some(row(2, "old", 1))))
@@ -286,7 +286,11 @@ mod tests {
             create: 0,
             ..row(4, "", 0)
         };
-        let response = decode(Event::new(gone, &Pool::new(0)).encoded(false).to_vec());
+        let response = decode(
+            Event::new(gone, &MemoryPool::new(0))
+                .encoded(false)
+                .to_vec(),
+        );
         let kv = response.events[0].kv.clone().unwrap();
         assert_eq!((kv.mod_revision, kv.create_revision, kv.version), (4, 0, 0));
         assert_eq!(

@@ -28,7 +28,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use etcd_memory::Pool;
+use etcd_memory::MemoryPool;
 use journal_client::assert_promise;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -165,7 +165,7 @@ pub struct Hub {
 struct HubState {
     /// The memory budget that all events share, whether they are in a session's queue or in the
     /// ring.
-    memory: Arc<Pool>,
+    memory: Arc<MemoryPool>,
     /// All events up to this revision have been handed out: queued for the synced watchers that
     /// want them.
     revision: Revision,
@@ -221,7 +221,7 @@ enum Part {
 impl Hub {
     /// Creates a hub that publishes the revisions after the view's revision. A watcher that asks
     /// for earlier events starts out behind.
-    pub fn new(view: View, memory: Arc<Pool>) -> Hub {
+    pub fn new(view: View, memory: Arc<MemoryPool>) -> Hub {
         let reader = Arc::<Notify>::default();
         let revision = view.revision();
         let ring = Ring::new(revision + 1, RING_BYTES_MAX.min(memory.bytes_max() / 4));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use etcd_memory::{Pool, PoolShare};
+use etcd_memory::{MemoryPool, PoolShare};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -95,7 +95,7 @@ pub struct Queue {
     lists_bytes: AtomicUsize,
     /// The limit that this session shares with the other sessions of its tenant, if it belongs to
     /// one.
-    pub tenant: OnceLock<Arc<Pool>>,
+    pub tenant: OnceLock<Arc<MemoryPool>>,
     wake: Notify,
 }
 
@@ -197,7 +197,7 @@ impl Queue {
 
     /// Whether the catch-up reader may queue more. If not, the stream wakes the reader after it has
     /// emptied the queue.
-    pub fn has_space(&self, memory: &Pool) -> bool {
+    pub fn has_space(&self, memory: &MemoryPool) -> bool {
         let mut content = self.content.lock();
         content.awaited = self.bytes() >= self.bytes_max()
             || self.lists_bytes() >= LISTS_BYTES_MIN.max(memory.share());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcd_memory::Pool;
+use etcd_memory::MemoryPool;
 use parking_lot::MutexGuard;
 
 use super::queue::{Charged, Item, Queue, Taken};
@@ -61,7 +61,7 @@ impl Session {
 
     /// Charges the session's events to this pool from now on. Its watchers fall behind while the
     /// pool is full.
-    pub fn set_tenant(&self, events: Arc<Pool>) {
+    pub fn set_tenant(&self, events: Arc<MemoryPool>) {
         let _ = self.queue.tenant.set(events);
     }
 

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd_memory::{Pool, PoolShare};
+use etcd_memory::{MemoryPool, PoolShare};
 
 use super::queue::{Item, LISTS_BYTES_MIN, Queue};
 use super::{Event, Watcher, WatcherKey};
@@ -61,7 +61,7 @@ pub struct StagedEvents {
 }
 
 impl Staging {
-    pub fn new(memory: &Pool) -> Staging {
+    pub fn new(memory: &MemoryPool) -> Staging {
         let free = memory.bytes_max().saturating_sub(memory.held());
         Staging {
             sessions: BTreeMap::new(),
@@ -102,7 +102,7 @@ impl Staging {
         } else {
             1
         };
-        // The lists of a session get a fair share, as in `Pool::share`.
+        // The lists of a session get a fair share, as in `MemoryPool::share`.
         if staged.bytes + queue.bytes() >= factor * queue.bytes_max()
             || staged.lists_bytes + queue.lists_bytes() >= LISTS_BYTES_MIN.max(self.free / 4)
         {
@@ -144,7 +144,7 @@ impl StagedEvents {
     }
 
     /// Charges the lists to the memory budget, and puts the items into the queue.
-    pub fn push_to(mut self, queue: &Queue, memory: &Arc<Pool>) {
+    pub fn push_to(mut self, queue: &Queue, memory: &Arc<MemoryPool>) {
         if !self.taken_back.is_empty() {
             self.items.retain_mut(|item| {
                 let Item::Events {

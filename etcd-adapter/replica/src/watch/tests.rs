@@ -54,7 +54,7 @@ struct World {
 }
 
 impl World {
-    fn new(memory: Arc<Pool>) -> World {
+    fn new(memory: Arc<MemoryPool>) -> World {
         let content = Arc::new(RwLock::new(MvccState::new(1)));
         let store = Store::memory(Arc::new(Memory::new()));
         store.attach(content.clone());
@@ -139,7 +139,7 @@ impl World {
 
 #[test]
 fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
-    let World { hub, .. } = World::new(Pool::new(usize::MAX));
+    let World { hub, .. } = World::new(MemoryPool::new(usize::MAX));
     let mut session = Session::open(&hub);
     session.create(
         0,
@@ -208,7 +208,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
 #[test]
 #[should_panic(expected = "watchers would skip")]
 fn a_revision_without_its_events_fails_an_assertion() {
-    let World { hub, .. } = World::new(Pool::new(usize::MAX));
+    let World { hub, .. } = World::new(MemoryPool::new(usize::MAX));
     hub.publish(Vec::new(), 2).unwrap();
 }
 
@@ -221,7 +221,7 @@ fn the_revisions_that_a_restore_skips_are_no_gap() {
 /// watches "from now" expects only the events of later revisions.
 #[test]
 fn a_watcher_from_now_gets_no_earlier_event() {
-    let mut world = World::new(Pool::new(usize::MAX));
+    let mut world = World::new(MemoryPool::new(usize::MAX));
     let put = |seq| {
         let put = Put {
             key: Bytes::from_static(b"a"),
@@ -271,7 +271,7 @@ fn a_watcher_from_now_gets_no_earlier_event() {
 /// dropped event may be the one that ends the wait, so the session must report the loss.
 #[test]
 fn a_newest_only_watcher_is_told_about_a_gap() {
-    let World { hub, .. } = World::new(Pool::new(usize::MAX));
+    let World { hub, .. } = World::new(MemoryPool::new(usize::MAX));
     let mut session = Session::open(&hub);
     session.create(
         0,
@@ -302,7 +302,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
 #[test]
 fn previous_versions_count_towards_the_size_of_events() {
     const BYTES: usize = 500 << 10;
-    let mut world = World::new(Pool::new(usize::MAX));
+    let mut world = World::new(MemoryPool::new(usize::MAX));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
     for session in [&mut reader, &mut sleeper] {
         session.create(
@@ -342,7 +342,7 @@ fn previous_versions_count_towards_the_size_of_events() {
 #[test]
 fn events_above_the_budget_are_read_again_by_slow_watchers() {
     const BYTES: usize = 100 << 10;
-    let memory = Pool::new(2 * RING_BYTES_MAX);
+    let memory = MemoryPool::new(2 * RING_BYTES_MAX);
     let World { hub, .. } = World::new(memory.clone());
     let mut sessions: Vec<_> = (0..30).map(|_| Session::open(&hub)).collect();
     for (number, session) in sessions.iter_mut().enumerate() {
@@ -398,7 +398,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
 /// client that reads.
 #[test]
 fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
-    let World { hub, .. } = World::new(Pool::new(0));
+    let World { hub, .. } = World::new(MemoryPool::new(0));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&hub));
     for session in [&mut reader, &mut sleeper] {
         session.create(0, WatchOptions::plain(keys("a", "")));
@@ -433,7 +433,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
 /// old watcher's events are dropped for lack of memory.
 #[test]
 fn dropped_events_do_not_move_a_new_watcher_of_the_same_id() {
-    let mut world = World::new(Pool::new(0));
+    let mut world = World::new(MemoryPool::new(0));
     world.put("a", Bytes::new());
     let mut session = Session::open(&world.hub);
     let options = WatchOptions::plain(keys("a", ""));
@@ -454,7 +454,7 @@ fn dropped_events_do_not_move_a_new_watcher_of_the_same_id() {
 /// continue, and read the store for the previous version of each.
 #[test]
 fn a_very_large_revision_is_read_from_the_store() {
-    let mut world = World::new(Pool::new(RING_BYTES_MAX));
+    let mut world = World::new(MemoryPool::new(RING_BYTES_MAX));
     let many = |count| {
         (0..count)
             .map(|n| {
@@ -510,7 +510,7 @@ fn a_very_large_revision_is_read_from_the_store() {
 fn a_blocked_session_is_skipped_and_resumes() {
     const CHANGES: usize = 200;
     // The ring gets a quarter of this budget, so the oldest changes are only in the store.
-    let mut world = World::new(Pool::new(32 << 20));
+    let mut world = World::new(MemoryPool::new(32 << 20));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
     for _ in 0..CHANGES {
         world.put("a", vec![0; 100 << 10].into());
@@ -554,13 +554,13 @@ fn a_blocked_session_is_skipped_and_resumes() {
 #[test]
 fn the_reader_reads_a_row_once_for_all_sessions() {
     const CHANGES: usize = 50;
-    let mut world = World::new(Pool::new(usize::MAX));
+    let mut world = World::new(MemoryPool::new(usize::MAX));
     for _ in 0..CHANGES {
         world.put("a", vec![0; 300].into());
     }
     let turns_for = |count: usize| {
         // The ring of a new hub is empty, so all events come from the store.
-        let hub = Hub::new(world.view.clone(), Pool::new(usize::MAX));
+        let hub = Hub::new(world.view.clone(), MemoryPool::new(usize::MAX));
         let mut reader = CatchUpReader::new(hub.clone());
         reader.piece_bytes = 1000..=1000;
         let mut sessions: Vec<_> = (0..count).map(|_| Session::open(&hub)).collect();
@@ -781,7 +781,7 @@ proptest! {
         piece in prop_oneof![Just(1), Just(1000), Just(1 << 20)],
         tenant in prop_oneof![Just(600), Just(5000), Just(usize::MAX)],
     ) {
-        let mut world = World::new(Pool::new(memory));
+        let mut world = World::new(MemoryPool::new(memory));
         world.reader.piece_bytes = piece..=piece;
         let client = |_| Client {
             session: Session::open(&world.hub),
@@ -791,7 +791,7 @@ proptest! {
         };
         let mut clients: Vec<_> = (0..3).map(client).collect();
         // Under a small limit, these two often fall behind within a revision.
-        let tenant = Pool::new(tenant);
+        let tenant = MemoryPool::new(tenant);
         clients[1..].iter().for_each(|client| client.session.set_tenant(tenant.clone()));
         for act in acts {
             let newest = world.view.revision();
@@ -871,7 +871,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
     };
     let World {
         hub, mut reader, ..
-    } = World::new(Pool::new(usize::MAX));
+    } = World::new(MemoryPool::new(usize::MAX));
     let publish = |main: i64| {
         let change = 2 * main as usize;
         hub.publish(vec![row(change), row(change + 1)], main)

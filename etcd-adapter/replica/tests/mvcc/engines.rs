@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_memory::Claim;
+use etcd_memory::MemoryClaim;
 use etcd_replica::store::{Batch, Depth, Memory, RocksOptions, Store, StoreError};
 use etcd_replica::view::{ReadError, View};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};
@@ -206,8 +206,8 @@ fn previous_values_of_a_delete_come_in_key_order() {
             panic!("{replies:?}")
         };
         let view = View::new(replica.state.clone(), replica.store.clone());
-        let kvs =
-            block_on(view.replaced(prev, replies[0].revision, &mut Claim::unbounded())).unwrap();
+        let kvs = block_on(view.replaced(prev, replies[0].revision, &mut MemoryClaim::unbounded()))
+            .unwrap();
         assert_eq!(
             kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(),
             [b"a", b"b"]
@@ -234,7 +234,7 @@ fn a_lost_row_fails_the_read_and_marks_the_view_broken() {
         range_end: "l".into(),
         ..Default::default()
     };
-    let range = || block_on(view.range(&all, &mut Claim::unbounded()));
+    let range = || block_on(view.range(&all, &mut MemoryClaim::unbounded()));
     assert_eq!(range().unwrap().kvs.len(), 3);
     assert_eq!(view.broken(), None);
     memory.lose(VersionPlace { main: 3, sub: 0 });

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::Claim;
+use etcd_memory::MemoryClaim;
 use etcd_memory::answers::AnswerMemory;
 use etcd_replica::store::Staged;
 use etcd_replica::view::{Published, ReadError, TxnRead, View};
@@ -71,7 +71,7 @@ fn a_comparison_skips_deleted_keys() {
             ..Default::default()
         };
         assert_eq!(
-            block_on(view.txn(&txn, &mut Claim::unbounded()))
+            block_on(view.txn(&txn, &mut MemoryClaim::unbounded()))
                 .unwrap()
                 .succeeded,
             holds,
@@ -155,7 +155,7 @@ fn a_sort_by_value_reads_the_values_in_steps() {
             sort_target,
             ..Range::default()
         };
-        let mut claim = Claim::unbounded();
+        let mut claim = MemoryClaim::unbounded();
         let mut read = std::pin::pin!(view.range(&range, &mut claim));
         (1..)
             .find_map(|steps| Some((steps, read.as_mut().now_or_never()?.unwrap())))
@@ -212,7 +212,7 @@ fn a_long_read_continues_after_a_compaction() {
     };
     let now = all(0);
     let past = all(newest);
-    let mut claims = [(); 3].map(|()| Claim::unbounded());
+    let mut claims = [(); 3].map(|()| MemoryClaim::unbounded());
     let [first, second, third] = &mut claims;
     block_on(async {
         let mut reads = std::pin::pin!(futures::future::join(
@@ -242,7 +242,8 @@ fn a_long_read_continues_after_a_compaction() {
                 .all(|page| page.revision == newest && page.kvs.len() == KEYS)
         );
         assert!(matches!(
-            view.range(&all(newest), &mut Claim::unbounded()).await,
+            view.range(&all(newest), &mut MemoryClaim::unbounded())
+                .await,
             Err(ReadError::Refused(_))
         ));
     });
@@ -300,8 +301,9 @@ fn a_txn_over_too_many_keys_is_refused() {
     // A read-only Txn is refused too. Half of the keys are deleted now, so it needs twice as many
     // comparisons to exceed the limit on visited keys.
     let view = View::new(replica.state.clone(), replica.store.clone());
-    let read =
-        |txn: &Txn| block_on(view.txn(txn, &mut Claim::unbounded())).map(|read| read.succeeded);
+    let read = |txn: &Txn| {
+        block_on(view.txn(txn, &mut MemoryClaim::unbounded())).map(|read| read.succeeded)
+    };
     let more = Txn {
         compare: [&excessive.compare[..], &excessive.compare].concat(),
         ..Default::default()
@@ -341,7 +343,7 @@ fn a_late_answer_is_refused() {
     replica.write();
     replica.store.flush().unwrap();
     let view = View::new(replica.state.clone(), replica.store.clone());
-    let claim = &mut Claim::unbounded();
+    let claim = &mut MemoryClaim::unbounded();
     assert_eq!(
         block_on(view.replaced(&replaced[..1], 3, claim)).unwrap()[0].value,
         "1"
@@ -435,7 +437,7 @@ fn a_read_of_the_current_revision_never_fails_as_compacted() {
             ..Default::default()
         };
         while !done.load(Ordering::Acquire) {
-            block_on(view.range(&current, &mut Claim::unbounded())).unwrap();
+            block_on(view.range(&current, &mut MemoryClaim::unbounded())).unwrap();
         }
     });
 }
@@ -631,8 +633,9 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         let stall = memory.stall();
         let view = view.clone();
         let revision = replica.state.read().revision();
-        let reader =
-            std::thread::spawn(move || block_on(view.txn(&txn, &mut Claim::unbounded())).unwrap());
+        let reader = std::thread::spawn(move || {
+            block_on(view.txn(&txn, &mut MemoryClaim::unbounded())).unwrap()
+        });
         // Until `stall` is dropped, the reader waits inside the store. It must not hold the index
         // lock meanwhile.
         #[expect(

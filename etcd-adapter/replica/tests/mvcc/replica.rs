@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_memory::Claim;
+use etcd_memory::MemoryClaim;
 use etcd_replica::store::{Batch, Depth, Memory, Origin, Staged, Store};
 use etcd_replica::view::{ReadError, TxnRead, View};
 use etcd_state::command::{Command, EntryBody, Hello, Range, Txn};
@@ -214,7 +214,7 @@ impl Replica {
             revision,
             succeeded,
             pages,
-        } = match block_on(view.txn(txn, &mut Claim::unbounded())) {
+        } = match block_on(view.txn(txn, &mut MemoryClaim::unbounded())) {
             Ok(read) => read,
             Err(ReadError::Refused(refusal)) => return Err(refusal),
             Err(error) => panic!("{error}"),

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use etcd_memory::{Charge, Hold};
+use etcd_memory::{FairShareHold, RequestCharge};
 use etcd_replica::view::key_value;
 use etcd_replica::watch::{Item, Keys, WatchOptions};
 use proto::etcd::request_op::Request as Op;
@@ -104,7 +104,7 @@ impl ElectionService {
         &self,
         client: &Credentials,
         name: bytes::Bytes,
-        mut hold: Hold,
+        mut hold: FairShareHold,
         responses: &tokio::sync::mpsc::Sender<Result<LeaderResponse, Status>>,
     ) -> Result<(), Status> {
         let prefix = prefix_of(&name);
@@ -204,7 +204,7 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         let client = Credentials::of(&request);
         let drain = drain_of(&request);
-        let charge = Charge::of(request.extensions());
+        let charge = RequestCharge::of(request.extensions());
         let CampaignRequest { name, lease, value } = request.into_inner();
         let shared = &self.0;
         let lease = lease_or_own(shared, &client, lease).await?;
@@ -288,7 +288,7 @@ impl Election for ElectionService {
         let leader_required = require_leader(&request);
         let drain = drain_of(&request);
         let client = Credentials::of(&request);
-        let hold = Charge::of(request.extensions()).kept();
+        let hold = RequestCharge::of(request.extensions()).kept();
         let name = request.into_inner().name;
         let (responses, stream) = tokio::sync::mpsc::channel(1);
         let service = self.clone();

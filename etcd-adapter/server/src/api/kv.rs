@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use etcd_memory::answers::with_current_payer;
-use etcd_memory::{Claim, ResponseMemory, Sending};
+use etcd_memory::{MemoryClaim, ResponseMemory, SendProgress};
 use etcd_replica::metrics::Kind;
 use etcd_replica::metrics::slow_requests;
 use etcd_replica::view::{Page, TxnRead};
@@ -360,7 +360,7 @@ impl Shared {
         &self,
         revision: Revision,
         answer: &TxnAnswer,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<TxnResponse, Status> {
         Ok(TxnResponse {
             header: Some(self.header(revision)),
@@ -372,7 +372,7 @@ impl Shared {
         &self,
         revision: Revision,
         answer: &TxnAnswer,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<TxnResponse, Status> {
         let mut responses = Vec::with_capacity(answer.ops.len());
         for op in &answer.ops {
@@ -390,7 +390,7 @@ impl Shared {
         &'a self,
         revision: Revision,
         answer: &'a TxnAnswer,
-        claim: &'a mut Claim,
+        claim: &'a mut MemoryClaim,
     ) -> BoxFuture<'a, Result<TxnResponse, Status>> {
         self.txn_body(revision, answer, claim).boxed()
     }
@@ -401,7 +401,7 @@ impl Shared {
         &self,
         revision: Revision,
         answer: &OpAnswer,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Result<ResponseOp, Status> {
         let header = Some(ResponseHeader {
             revision: answer.revision,
@@ -524,7 +524,7 @@ impl Kv for KvService {
         shared.before_read(&client, consistency).await?;
         let caller = shared.may_read(&client, &range).await?;
         let (sender, pieces) = mpsc::channel(2);
-        let sending = Arc::<Sending>::default();
+        let sending = Arc::<SendProgress>::default();
         let mut response = Response::new(Pieces { pieces, held: None });
         response
             .extensions_mut()
@@ -609,7 +609,7 @@ async fn stream_range(
     shared: &Shared,
     caller: &Caller,
     mut range: command::Range,
-    sending: &Arc<Sending>,
+    sending: &Arc<SendProgress>,
     pieces: &mpsc::Sender<Result<Piece, Status>>,
 ) -> Result<(), Status> {
     if range.count_only {
@@ -617,7 +617,7 @@ async fn stream_range(
             shared
                 .replica
                 .view
-                .range(&range, &mut Claim::unbounded())
+                .range(&range, &mut MemoryClaim::unbounded())
                 .await
                 .map_err(status_of_read)?,
         );
@@ -703,7 +703,7 @@ async fn stream_range(
                 sent + shared
                     .replica
                     .view
-                    .range(&rest, &mut Claim::unbounded())
+                    .range(&rest, &mut MemoryClaim::unbounded())
                     .await
                     .map_err(status_of_read)?
                     .count

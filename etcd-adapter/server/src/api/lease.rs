@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::{Charge, Claim, Hold};
+use etcd_memory::{FairShareHold, MemoryClaim, RequestCharge};
 use futures::StreamExt;
 use proto::etcd::lease_server::Lease;
 use proto::etcd::*;
@@ -143,7 +143,7 @@ impl Shared {
         &self,
         caller: &Caller,
         request: &LeaseTimeToLiveRequest,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Option<Result<LeaseTimeToLiveResponse, Status>> {
         let LeaseTimeToLiveRequest { id, keys } = *request;
         let header = Some(self.header(self.replica.view.revision()));
@@ -235,7 +235,7 @@ impl Shared {
     async fn lease_expiries(
         &self,
         caller: Option<&Caller>,
-        claim: &mut Claim,
+        claim: &mut MemoryClaim,
     ) -> Vec<(Duration, i64)> {
         let mut ends = Vec::new();
         let mut next = Some(i64::MIN);
@@ -301,7 +301,7 @@ async fn renew(
     shared: Arc<Shared>,
     client: Credentials,
     answers: Answers,
-    mut hold: Hold,
+    mut hold: FairShareHold,
     request: Result<LeaseKeepAliveRequest, Status>,
 ) -> Result<(ResponseSlot, LeaseKeepAliveResponse), Status> {
     let request = request.inspect_err(|error| {
@@ -351,7 +351,7 @@ impl Lease for LeaseService {
         let leader_required = require_leader(&request);
         let drain = drain_of(&request);
         let client = Credentials::of(&request);
-        let charge = Charge::of(request.extensions());
+        let charge = RequestCharge::of(request.extensions());
         let requests = request.into_inner();
         let (answers, stream) = mpsc::channel(RENEWALS_MAX);
         tokio::spawn(async move {

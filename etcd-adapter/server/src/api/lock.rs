@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_memory::Charge;
+use etcd_memory::RequestCharge;
 use proto::etcd::{DeleteRangeRequest, RangeRequest};
 use proto::v3lockpb::lock_server::Lock;
 use proto::v3lockpb::*;
@@ -64,7 +64,7 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let client = Credentials::of(&request);
         let drain = drain_of(&request);
-        let charge = Charge::of(request.extensions());
+        let charge = RequestCharge::of(request.extensions());
         let LockRequest { name, lease } = request.into_inner();
         let shared = &self.0;
         let lease = lease_or_own(shared, &client, lease).await?;

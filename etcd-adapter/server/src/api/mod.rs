@@ -39,13 +39,13 @@ use proto::etcd::ResponseHeader;
 use tokio::time::Instant;
 use tonic::Status;
 
-use etcd_memory::{Budget, Claim, NoMemory};
+use etcd_memory::{MemoryBudget, MemoryClaim, NoMemory};
 use etcd_replica::Replica;
 use etcd_replica::boot::progress::Progress;
 use etcd_replica::env::{BlockingMode, Env, Random};
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::slow_requests::{self, LogLimit};
-use etcd_replica::metrics::{Count, Kind, Metrics};
+use etcd_replica::metrics::{AtomicCount, Kind, Metrics};
 use etcd_replica::partitions::Partition;
 use etcd_replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
@@ -75,7 +75,7 @@ pub struct Shared {
     nodes: Option<Arc<Nodes>>,
     pub(crate) config: Config,
     pub(crate) calls: Arc<Calls>,
-    pub memory: Budget,
+    pub memory: MemoryBudget,
     pub metrics: Arc<Metrics>,
     pub(crate) tokens: Tokens,
     local_tokens: auth::LocalTokens,
@@ -98,7 +98,7 @@ impl Shared {
         nodes: Option<Arc<Nodes>>,
         config: &Config,
         env: &Env,
-        memory: Budget,
+        memory: MemoryBudget,
         metrics: Arc<Metrics>,
         progress: Arc<Progress>,
     ) -> Shared {
@@ -309,7 +309,7 @@ impl Shared {
 
     /// Starts building a response. `otherwise` is the error to return if the wait for memory times
     /// out.
-    fn attempt(&self, claim: Claim, otherwise: status::Known) -> Attempt {
+    fn attempt(&self, claim: MemoryClaim, otherwise: status::Known) -> Attempt {
         Attempt {
             claim,
             otherwise,
@@ -345,7 +345,7 @@ fn share_of(command: &Command, partition: Option<&Partition>, tenant: Option<&Ca
 }
 
 /// Adds 1 to a counter when it is dropped, which also happens when a client cancels its call.
-struct CountOnDrop<'a>(&'a Count);
+struct CountOnDrop<'a>(&'a AtomicCount);
 
 impl Drop for CountOnDrop<'_> {
     fn drop(&mut self) {
@@ -357,7 +357,7 @@ impl Drop for CountOnDrop<'_> {
 /// [`Attempt::claim`], and passes it to [`Attempt::finish`]. If the budget was exhausted, `finish`
 /// drops the partial response and waits for memory, and the caller builds the response again.
 struct Attempt {
-    claim: Claim,
+    claim: MemoryClaim,
     otherwise: status::Known,
     timeout: Duration,
     /// Deadline for the wait for memory. Set by the first wait, because most responses never wait.
@@ -366,7 +366,7 @@ struct Attempt {
 
 impl Attempt {
     /// Resets the claim and returns it, for building the response from scratch.
-    fn claim(&mut self) -> &mut Claim {
+    fn claim(&mut self) -> &mut MemoryClaim {
         self.claim.restart();
         &mut self.claim
     }
@@ -375,7 +375,7 @@ impl Attempt {
     /// returns `None`. The caller must then build the response again.
     async fn finish<T>(&mut self, message: T) -> Result<Option<BuiltResponse<T>>, Status> {
         if !self.claim.is_refused() {
-            let claim = std::mem::replace(&mut self.claim, Claim::unbounded());
+            let claim = std::mem::replace(&mut self.claim, MemoryClaim::unbounded());
             return Ok(Some(BuiltResponse { message, claim }));
         }
         drop(message);
@@ -400,7 +400,7 @@ impl Attempt {
 /// A response message, with the claim on the memory that it uses.
 pub struct BuiltResponse<T> {
     pub message: T,
-    claim: Claim,
+    claim: MemoryClaim,
 }
 
 impl<T> BuiltResponse<T> {
@@ -408,7 +408,7 @@ impl<T> BuiltResponse<T> {
     fn free(message: T) -> BuiltResponse<T> {
         BuiltResponse {
             message,
-            claim: Claim::unbounded(),
+            claim: MemoryClaim::unbounded(),
         }
     }
 

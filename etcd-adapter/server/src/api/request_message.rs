@@ -11,7 +11,7 @@ use std::io::Read;
 use bytes::Bytes;
 use etcd_http2::grpc::{GRPC_PREFIX_BYTES, number};
 use etcd_memory::requests::{ARRIVAL_TIMEOUT, COPIES, SMALL_BYTES};
-use etcd_memory::{Charge, Hold};
+use etcd_memory::{FairShareHold, RequestCharge};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http::HeaderMap;
@@ -30,13 +30,13 @@ pub struct RequestMessages {
     method: &'static MethodSchema,
     bytes_max: usize,
     is_gzip: bool,
-    charge: Charge,
+    charge: RequestCharge,
     /// The rest of the last chunk of the body.
     unread: Bytes,
     /// Length of that chunk. All of it stays in memory while `unread` is not empty.
     chunk_bytes: usize,
     /// Charges the chunk, and a message that has no reservation.
-    buffered: Hold,
+    buffered: FairShareHold,
 }
 
 /// Removes the header that names the compression of messages, and returns whether that is gzip.
@@ -56,7 +56,7 @@ impl RequestMessages {
         method: &'static MethodSchema,
         bytes_max: usize,
         is_gzip: bool,
-        charge: Charge,
+        charge: RequestCharge,
     ) -> Self {
         let buffered = charge.buffer();
         RequestMessages {
@@ -297,7 +297,7 @@ mod tests {
     use std::task::Waker;
 
     use etcd_http2::fuzz::enveloped;
-    use etcd_memory::{Account, Pool};
+    use etcd_memory::{ConnectionAccount, MemoryPool};
     use http_body::Frame;
     use http_body_util::StreamBody;
     use proto::etcd::WatchRequest;
@@ -309,15 +309,15 @@ mod tests {
     const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
     /// The messages of a body that consists of `bytes`. If `ends` is false, the body then stalls.
-    fn messages(path: &str, bytes: &[u8], ends: bool) -> (RequestMessages, Arc<Pool>) {
+    fn messages(path: &str, bytes: &[u8], ends: bool) -> (RequestMessages, Arc<MemoryPool>) {
         let chunks: Vec<_> = bytes
             .chunks(1000)
             .map(|chunk| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(chunk))))
             .collect();
         let stall = futures::stream::pending().take(usize::from(!ends));
         let body = Body::new(StreamBody::new(futures::stream::iter(chunks).chain(stall)));
-        let pool = Pool::new(256 * MIB);
-        let charge = Account::new(pool.clone())
+        let pool = MemoryPool::new(256 * MIB);
+        let charge = ConnectionAccount::new(pool.clone())
             .charges
             .begin(Waker::noop().clone());
         (

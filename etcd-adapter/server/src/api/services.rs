@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use etcd_http2::grpc::GRPC_PREFIX_BYTES;
-use etcd_memory::Charge;
+use etcd_memory::RequestCharge;
 use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
@@ -141,7 +141,7 @@ impl Services {
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
-        let charge = Charge::of(&head.extensions);
+        let charge = RequestCharge::of(&head.extensions);
         let is_gzip = take_encoding(&mut head.headers)?;
         let mut messages = RequestMessages::new(
             body,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_memory::{Charge, Tenant};
+use etcd_memory::{RequestCharge, TenantMemory};
 use etcd_replica::watch::{Keys, Session, WatchOptions};
 use etcd_state::command::Caller;
 use proto::etcd::range_request::{SortOrder, SortTarget};
@@ -136,7 +136,7 @@ pub async fn wait_for_earlier(
     shared: &Arc<Shared>,
     client: &Credentials,
     drain: &Drain,
-    charge: &Charge,
+    charge: &RequestCharge,
     prefix: &[u8],
     revision: i64,
 ) -> Result<(), Status> {
@@ -150,7 +150,7 @@ pub async fn wait_for_earlier(
 async fn wait_for_each_earlier(
     shared: &Arc<Shared>,
     client: &Credentials,
-    charge: &Charge,
+    charge: &RequestCharge,
     prefix: &[u8],
     revision: i64,
 ) -> Result<(), Status> {
@@ -179,7 +179,7 @@ async fn wait_for_each_earlier(
 
 /// Opens a watch session whose events count in the limit of the caller's tenant. Keep that as long
 /// as the session.
-pub fn watch_for(shared: &Shared, caller: &Caller) -> (Session, Option<Arc<Tenant>>) {
+pub fn watch_for(shared: &Shared, caller: &Caller) -> (Session, Option<Arc<TenantMemory>>) {
     let session = Session::open(&shared.replica.hub);
     let tenant = shared
         .is_tenant(caller)

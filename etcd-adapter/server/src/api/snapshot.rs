@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_file::{DatabaseWriter, RunningChecksum, SnapshotStamp};
 use etcd_memory::answers::with_current_payer;
-use etcd_memory::{Claim, ResponseMemory, Sending};
+use etcd_memory::{MemoryClaim, ResponseMemory, SendProgress};
 use etcd_replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
 use etcd_replica::store::{StoreError, origin_among};
 use etcd_replica::view::ReadError;
@@ -42,7 +42,7 @@ type Message = Result<SnapshotResponse, Status>;
 
 pub fn stream(shared: Arc<Shared>, checksum: RunningChecksum) -> Response<ReceiverStream<Message>> {
     let (sender, messages) = mpsc::channel(2);
-    let sending = Arc::<Sending>::default();
+    let sending = Arc::<SendProgress>::default();
     let mut response = Response::new(ReceiverStream::new(messages));
     response
         .extensions_mut()
@@ -83,7 +83,7 @@ pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Sta
 async fn send(
     shared: &Shared,
     checksum: RunningChecksum,
-    sending: &Arc<Sending>,
+    sending: &Arc<SendProgress>,
     messages: &mpsc::Sender<Message>,
 ) -> Result<(), Status> {
     let began = Instant::now();
@@ -155,7 +155,7 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
 }
 
 /// Claims the memory that is needed to send a snapshot.
-async fn claim(shared: &Shared, sending: &Arc<Sending>) -> Result<Claim, Status> {
+async fn claim(shared: &Shared, sending: &Arc<SendProgress>) -> Result<MemoryClaim, Status> {
     let versions = shared
         .replica
         .view

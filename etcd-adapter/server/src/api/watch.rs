@@ -16,7 +16,9 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use etcd_memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending, Tenant};
+use etcd_memory::{
+    MemoryPool, PoolShare, READ_TIMEOUT, RequestCharge, ResponseMemory, SendProgress, TenantMemory,
+};
 use etcd_replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, WatchOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -81,11 +83,11 @@ impl WatchService {
         let leader_required = require_leader(&request);
         let drain = drain_of(&request);
         let client = Credentials::of(&request);
-        let charge = Charge::of(request.extensions());
+        let charge = RequestCharge::of(request.extensions());
         if leader_required && !shared.replica.has_leader() {
             return Err(shared.no_leader());
         }
-        let sending = Arc::<Sending>::default();
+        let sending = Arc::<SendProgress>::default();
         let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
         let charges = shared.memory.watch_copies.charges(client.address.clone());
         let session = Session::open(&shared.replica.hub);
@@ -129,17 +131,17 @@ type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, Counted);
 struct Outbound {
     queue: mpsc::Sender<QueuedResponse>,
     byte_permits: Arc<Semaphore>,
-    memory: Arc<Pool>,
+    memory: Arc<MemoryPool>,
     /// Set if a user without the role `root` created the stream's first watcher.
-    tenant: Arc<OnceLock<Arc<Tenant>>>,
-    sending: Arc<Sending>,
+    tenant: Arc<OnceLock<Arc<TenantMemory>>>,
+    sending: Arc<SendProgress>,
     /// Notified when a response is queued.
     queued: Arc<Notify>,
 }
 
 impl Outbound {
     /// Returns the queue and the stream of responses that the client reads from it.
-    fn new(memory: Arc<Pool>, sending: Arc<Sending>) -> (Outbound, Responses) {
+    fn new(memory: Arc<MemoryPool>, sending: Arc<SendProgress>) -> (Outbound, Responses) {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
         let responses = ReceiverStream::new(queued)
             .map(|(response, _, counted): QueuedResponse| (response, counted));
@@ -250,7 +252,7 @@ struct Stream {
     drain: Drain,
     client: Credentials,
     /// The memory of the request that is being handled.
-    charge: Charge,
+    charge: RequestCharge,
     events_sent: usize,
     /// Set while only some fragments of a large revision have been sent. The stream reads no
     /// requests until the rest is sent, because the response to a request must not come between the
@@ -846,8 +848,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_does_not_read_loses_its_stream_under_pressure() {
-        let sending = Arc::<Sending>::default();
-        let (outbound, mut responses) = Outbound::new(Pool::new(0), sending.clone());
+        let sending = Arc::<SendProgress>::default();
+        let (outbound, mut responses) = Outbound::new(MemoryPool::new(0), sending.clone());
         let send = || {
             outbound.send(Ok(Frame {
                 events: vec![vec![0; 9].into()],
@@ -872,7 +874,7 @@ mod tests {
     #[tokio::test]
     async fn the_response_queue_holds_a_few_mib_or_one_large_response() {
         const MIB: usize = 1 << 20;
-        let (outbound, mut responses) = Outbound::new(Pool::new(0), Arc::default());
+        let (outbound, mut responses) = Outbound::new(MemoryPool::new(0), Arc::default());
         let sends = |bytes: usize| {
             let frame = Frame {
                 events: vec![Bytes::from(vec![0; bytes])],

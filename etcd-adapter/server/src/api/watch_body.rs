@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Poll, Wake, ready};
 
 use bytes::Bytes;
-use etcd_memory::{Charge, ChargedBytes, Charges, PoolShare, Sending};
+use etcd_memory::{ChargedBytes, ConnectionCharges, PoolShare, RequestCharge, SendProgress};
 use etcd_replica::watch::Frame;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -34,7 +34,7 @@ pub type Counted = (PoolShare, Option<PoolShare>);
 pub type Responses = BoxStream<'static, (Result<Frame, Status>, Counted)>;
 
 /// Ends the stream when its reservation is evicted.
-struct GiveUp(Arc<Sending>);
+struct GiveUp(Arc<SendProgress>);
 
 impl Wake for GiveUp {
     fn wake(self: Arc<Self>) {
@@ -42,7 +42,11 @@ impl Wake for GiveUp {
     }
 }
 
-pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -> Body {
+pub fn body(
+    mut responses: Responses,
+    charges: ConnectionCharges,
+    sending: Arc<SendProgress>,
+) -> Body {
     // The large response that waits for its reservation.
     let mut large: Option<BoxFuture<'static, Result<Bytes, Status>>> = None;
     // The status of the call, once it is known, and whether it was sent.
@@ -96,7 +100,11 @@ pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -
 }
 
 /// `_counted` keeps the events counted during the wait.
-async fn encode_large(frame: Frame, _counted: Counted, charge: Charge) -> Result<Bytes, Status> {
+async fn encode_large(
+    frame: Frame,
+    _counted: Counted,
+    charge: RequestCharge,
+) -> Result<Bytes, Status> {
     charge.reserve(frame.encoded_len()).await;
     let mut message = Vec::new();
     write_message(&frame, &mut message)?;
@@ -107,7 +115,7 @@ async fn encode_large(frame: Frame, _counted: Counted, charge: Charge) -> Result
 mod tests {
     use std::time::Duration;
 
-    use etcd_memory::Budget;
+    use etcd_memory::MemoryBudget;
     use http_body_util::BodyExt;
     use tokio::time::timeout;
 
@@ -116,7 +124,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unsent_copies_of_a_large_event_are_bounded_in_memory_and_time() {
         const MIB: usize = 1 << 20;
-        let budget = Budget::new(12 * MIB);
+        let budget = MemoryBudget::new(12 * MIB);
         let stream = || {
             let frame = Frame {
                 events: vec![vec![0; MIB].into()],
@@ -124,7 +132,7 @@ mod tests {
             };
             let responses =
                 futures::stream::iter([(Ok(frame), (budget.watches.count(MIB), None))]).boxed();
-            let sending = Arc::<Sending>::default();
+            let sending = Arc::<SendProgress>::default();
             (
                 body(
                     responses,

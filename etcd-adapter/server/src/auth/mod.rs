@@ -6,7 +6,7 @@ pub mod jwt;
 
 use std::sync::Arc;
 
-use etcd_memory::Charges;
+use etcd_memory::ConnectionCharges;
 use http::HeaderMap;
 use journal_client::tls::common_name;
 use rustls::pki_types::CertificateDer;
@@ -39,7 +39,7 @@ pub struct Credentials {
     pub address: Option<Arc<str>>,
     /// The memory of the connection, which gets the rank of the first user that is identified on
     /// it.
-    pub charges: Option<Charges>,
+    pub charges: Option<ConnectionCharges>,
     /// Set if the client has connected to another adapter's address, and this adapter serves it as
     /// a standby adapter.
     pub forwarded: Option<crate::tunnel::Seen>,

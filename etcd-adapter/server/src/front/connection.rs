@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_http2::PREFACE;
 use etcd_http2::connection::Transport;
-use etcd_memory::Budget;
+use etcd_memory::MemoryBudget;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::metrics::traffic::CountingIo;
 use futures::future::BoxFuture;
@@ -104,7 +104,7 @@ pub struct Front {
     pub also_plain: bool,
     pub transport: Transport,
     pub http: Arc<Http>,
-    pub memory: Budget,
+    pub memory: MemoryBudget,
     /// How long a guest keeps its connection.
     pub guests_stay: Duration,
     /// Set only for the peer listener, to which the supervisors of other machines connect. Each

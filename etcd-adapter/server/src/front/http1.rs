@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Wake, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::answers::{PAYER, Payer};
-use etcd_memory::{Charge, ChargedBytes, Charges, ResponseMemory};
+use etcd_memory::answers::{MemoryPayer, PAYER};
+use etcd_memory::{ChargedBytes, ConnectionCharges, RequestCharge, ResponseMemory};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Limited};
@@ -47,7 +47,7 @@ const PIECE_BYTES_FREE: usize = 256 << 10;
 pub async fn serve<I, F>(
     io: I,
     leaving: &CancellationToken,
-    charges: &Charges,
+    charges: &ConnectionCharges,
     respond: impl Fn(Request<RequestBody>) -> F,
 ) -> io::Result<()>
 where
@@ -100,7 +100,7 @@ where
             served = serving => served,
         }
     };
-    PAYER.scope(Payer::default(), serving).await
+    PAYER.scope(MemoryPayer::default(), serving).await
 }
 
 /// The body of a request, or `None` once it has been read to its end. If the body is dropped before
@@ -172,7 +172,7 @@ impl Drop for RequestBody {
 struct SentBody {
     body: Body,
     held: Option<ResponseMemory>,
-    charge: Charge,
+    charge: RequestCharge,
     /// Length of the last frame. It counts as sent when hyper polls for the next one.
     frame_bytes: usize,
 }
@@ -182,7 +182,7 @@ impl SentBody {
     /// for memory.
     fn response(
         mut response: Response<Body>,
-        charge: Charge,
+        charge: RequestCharge,
         overdue: CancellationToken,
     ) -> Response<SentBody> {
         let held: Option<ResponseMemory> = response.extensions_mut().remove();

@@ -4,7 +4,7 @@
 //! No label may come from the name of a key, because the metrics listener shows this page to any
 //! caller.
 
-use etcd_memory::Budget;
+use etcd_memory::MemoryBudget;
 use etcd_replica::apply::ApplyStatus;
 use etcd_replica::boot::progress::Step;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
@@ -540,8 +540,8 @@ fn by_client(page: &mut MetricsPage, shared: &Shared) {
 }
 
 /// The memory budget for clients.
-fn memory(page: &mut MetricsPage, memory: &Budget) {
-    let Budget {
+fn memory(page: &mut MetricsPage, memory: &MemoryBudget) {
+    let MemoryBudget {
         connections,
         answers,
         watches,

@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use etcd_replica::env::ReadMetrics;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::metrics::Count;
+use etcd_replica::metrics::AtomicCount;
 use etcd_replica::metrics::declared::*;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -419,11 +419,11 @@ impl Pages {
 /// Request counts of the pages, and the results of their checks.
 #[derive(Default)]
 struct PageCounts {
-    metrics: Count,
+    metrics: AtomicCount,
     /// Number of times that `/health` passed.
-    healthy: Count,
+    healthy: AtomicCount,
     /// Number of times that `/health` failed.
-    unhealthy: Count,
+    unhealthy: AtomicCount,
     live: [CheckCounts; LIVE.len()],
     ready: [CheckCounts; READY.len()],
 }
@@ -431,8 +431,8 @@ struct PageCounts {
 /// Results of one check on one page.
 #[derive(Default)]
 struct CheckCounts {
-    succeeded: Count,
-    failed: Count,
+    succeeded: AtomicCount,
+    failed: AtomicCount,
     /// The most recent result.
     healthy: AtomicBool,
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::Claim;
+use etcd_memory::MemoryClaim;
 use etcd_state::command::Range;
 use etcd_state::mvcc::{self, KeyUsage, LiveTotals, UsageScan};
 use etcd_state::object::ValueContent;
@@ -206,7 +206,7 @@ async fn manager(shared: &Shared, found: &KeyUsage) -> Option<String> {
         let page = shared
             .replica
             .view
-            .range(&request, &mut Claim::unbounded())
+            .range(&request, &mut MemoryClaim::unbounded())
             .await;
         let Some(version) = page.ok().and_then(|mut page| page.kvs.pop()) else {
             break;

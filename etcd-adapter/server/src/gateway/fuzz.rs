@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use etcd_memory::Charge;
+use etcd_memory::RequestCharge;
 use http_body::Body;
 use http_body_util::StreamBody;
 use proto::schema::METHODS;
@@ -70,7 +70,7 @@ pub fn request(input: &[u8]) -> &'static str {
         None,
         method,
         MESSAGE_BYTES_MAX,
-        Charge::of(&http::Extensions::new())
+        RequestCharge::of(&http::Extensions::new())
     ));
     let mut context = Context::from_waker(Waker::noop());
     let mut end = "nothing";

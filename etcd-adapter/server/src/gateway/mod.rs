@@ -18,7 +18,7 @@ mod routes;
 mod to_json;
 
 use bytes::Bytes;
-use etcd_memory::Charge;
+use etcd_memory::RequestCharge;
 use http::header::CONTENT_LENGTH;
 use http::{Method, Request, Response, Uri};
 use tonic::Status;
@@ -65,7 +65,7 @@ where
         .get::<Credentials>()
         .cloned()
         .unwrap_or_default();
-    let charge = Charge::of(request.extensions());
+    let charge = RequestCharge::of(request.extensions());
     let length = request
         .headers()
         .get(CONTENT_LENGTH)

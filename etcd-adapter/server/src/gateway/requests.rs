@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etcd_memory::requests::{COPIES, SMALL_BYTES};
-use etcd_memory::{Charge, Hold};
+use etcd_memory::{FairShareHold, RequestCharge};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -89,11 +89,11 @@ pub struct Requests<B> {
     expected: usize,
     /// The charge of the call. The reader of the gRPC messages takes over the reservation of a
     /// large object.
-    charge: Charge,
+    charge: RequestCharge,
     /// The wait for that reservation. No input is read meanwhile.
     admission: Option<BoxFuture<'static, ()>>,
     /// Charges `text` while no reservation covers it.
-    buffered: Hold,
+    buffered: FairShareHold,
     /// Whether the reader knows that the current object has begun.
     is_announced: bool,
     /// Bytes of an oversized body that were discarded.
@@ -113,7 +113,7 @@ impl<B> Requests<B> {
         length: Option<usize>,
         method: &'static MethodSchema,
         message_bytes_max: usize,
-        charge: Charge,
+        charge: RequestCharge,
     ) -> Requests<B> {
         let bytes_max = message_bytes_max.saturating_mul(2);
         Requests {

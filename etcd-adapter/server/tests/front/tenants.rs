@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::Pool;
+use etcd_memory::MemoryPool;
 use etcd_replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
@@ -485,7 +485,7 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
     // The ring of a new hub is empty, so all events come from the store.
     let hub = Hub::new(
         world.adapter.shared.replica.view.clone(),
-        Pool::new(4 << 20),
+        MemoryPool::new(4 << 20),
     );
     let stream = watch(&hub, "b", revision);
     let mut others = Vec::new();
@@ -515,7 +515,7 @@ async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
     let world = World::new().await;
     let hub = Hub::new(
         world.adapter.shared.replica.view.clone(),
-        Pool::new(usize::MAX),
+        MemoryPool::new(usize::MAX),
     );
     let row = Row {
         at: VersionPlace::start_of(2),

@@ -31,7 +31,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
     const KEYS: u32 = 400;
     const WATCHERS: usize = 400;
     for budget in [128 << 10, 1 << 20] {
-        let memory = Pool::new(budget);
+        let memory = MemoryPool::new(budget);
         let mut world = World::new(memory.clone());
         (0..KEYS).for_each(|number| world.put(&format!("a/{number:03}"), Bytes::new()));
         let [mut greedy, mut other] = [(); 2].map(|()| Session::open(&world.hub));
@@ -74,7 +74,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
 /// event.
 #[test]
 fn watchers_that_only_cost_work_fall_behind_too() {
-    let mut world = World::new(Pool::new(usize::MAX));
+    let mut world = World::new(MemoryPool::new(usize::MAX));
     (0..500).for_each(|number| world.put(&format!("a/{number:03}"), Bytes::new()));
     let mut session = Session::open(&world.hub);
     let all = WatchOptions::plain(keys("a/", "a0"));
@@ -109,8 +109,8 @@ fn watchers_that_only_cost_work_fall_behind_too() {
 fn a_tenants_streams_share_one_limit_for_events() {
     const BYTES: usize = 100 << 10;
     // This budget has no space for a ring, so it counts only the events that streams hold.
-    let memory = Pool::new(0);
-    let tenant = Pool::new(5 * BYTES);
+    let memory = MemoryPool::new(0);
+    let tenant = MemoryPool::new(5 * BYTES);
     let mut world = World::new(memory.clone());
     let sessions = [(); 30].map(|()| Session::open(&world.hub));
     let sessions = (0..).zip(sessions).map(|(number, mut session)| {
@@ -128,7 +128,7 @@ fn a_tenants_streams_share_one_limit_for_events() {
     });
     let sessions: Vec<_> = sessions.collect();
     let mut other = Session::open(&world.hub);
-    other.set_tenant(Pool::new(5 * BYTES));
+    other.set_tenant(MemoryPool::new(5 * BYTES));
     other.create(0, WatchOptions::plain(keys("a/9", "")));
     world.run(delete("a/", "a0"));
     assert!(memory.held() < 7 * BYTES, "{}", memory.held());
@@ -141,8 +141,8 @@ fn a_tenants_streams_share_one_limit_for_events() {
 #[test]
 fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
     const BYTES: usize = 100 << 10;
-    let mut world = World::new(Pool::new(64 << 20));
-    let tenant = Pool::new(5 * BYTES);
+    let mut world = World::new(MemoryPool::new(64 << 20));
+    let tenant = MemoryPool::new(5 * BYTES);
     world.put("a", vec![0; BYTES].into());
     let from = world.view.revision();
     let mut sessions = [(); 30].map(|()| Session::open(&world.hub));
