@@ -17,8 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::Handler;
-use super::session::Session;
+use super::RequestHandler;
+use super::session::Http2Session;
 
 /// Size of the input buffer in bytes. Any frame fits.
 const INPUT_BYTES: usize = 64 << 10;
@@ -44,7 +44,7 @@ const CLOSE_MAX: Duration = Duration::from_secs(5);
 
 /// The settings of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Transport {
+pub struct TransportSettings {
     /// Maximum number of concurrent calls on one connection.
     pub concurrent_streams: Option<u32>,
     /// The minimum interval between a client's pings. A connection that keeps pinging more often is
@@ -54,9 +54,9 @@ pub struct Transport {
     pub keepalive_timeout: Duration,
 }
 
-pub struct Connection<I, A: Handler> {
+pub struct Http2Connection<I, A: RequestHandler> {
     io: I,
-    session: Session<A>,
+    session: Http2Session<A>,
     input: Box<[u8]>,
     /// Bytes of `input` that are filled: an incomplete frame, or frames for which the last round
     /// had no time left.
@@ -90,20 +90,20 @@ enum TimerPurpose {
     End,
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
+impl<I: AsyncRead + AsyncWrite + Unpin, A: RequestHandler> Http2Connection<I, A> {
     /// The caller must already have read the HTTP/2 connection preface from `io`. The connection
     /// ends gracefully once `stop` is cancelled.
     pub fn new(
         io: I,
         handler: A,
-        transport: Transport,
+        transport: TransportSettings,
         memory: ConnectionAccount,
         stop: CancellationToken,
     ) -> Self {
         let now = Instant::now();
-        Connection {
+        Http2Connection {
             io,
-            session: Session::new(
+            session: Http2Session::new(
                 handler,
                 transport.concurrent_streams,
                 transport.keepalive_min_time,
@@ -254,7 +254,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
     }
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> {
+impl<I: AsyncRead + AsyncWrite + Unpin, A: RequestHandler> Future for Http2Connection<I, A> {
     type Output = io::Result<()>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

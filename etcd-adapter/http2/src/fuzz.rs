@@ -19,9 +19,9 @@ use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
-use self::frame::{Reason, flag, kind};
-use super::session::{REPLY_BYTES_MAX, Session};
-use super::{Answer, Handler, RequestBody};
+use self::frame::{Http2ErrorCode, flag, kind};
+use super::session::{Http2Session, REPLY_BYTES_MAX};
+use super::{RequestBody, RequestHandler, UnaryResponse};
 
 /// Most concurrent streams in a fuzzed session.
 const STREAMS_MAX: usize = 8;
@@ -35,7 +35,7 @@ const LARGE_MAX: usize = 4 << 20;
 
 /// Answers each call with its request. A few special paths behave differently.
 #[derive(Clone, Default)]
-pub struct Echo(Arc<Counts>);
+pub struct EchoHandler(Arc<Counts>);
 
 #[derive(Default)]
 struct Counts {
@@ -54,7 +54,7 @@ pub enum Call {
     Hold,
 }
 
-impl Echo {
+impl EchoHandler {
     /// Number of unary calls that are neither answered nor cancelled.
     pub fn in_flight(&self) -> usize {
         self.0.begun.load(Ordering::Relaxed) - self.0.ended.load(Ordering::Relaxed)
@@ -69,7 +69,7 @@ impl Echo {
     }
 }
 
-impl Handler for Echo {
+impl RequestHandler for EchoHandler {
     type Call = Call;
 
     fn unary(&self, request: &Request<()>) -> Option<Call> {
@@ -86,7 +86,11 @@ impl Handler for Echo {
         8 << 20
     }
 
-    fn answer(&self, call: Call, message: Bytes) -> BoxFuture<'static, Result<Answer, Status>> {
+    fn answer(
+        &self,
+        call: Call,
+        message: Bytes,
+    ) -> BoxFuture<'static, Result<UnaryResponse, Status>> {
         let counts = self.0.clone();
         Box::pin(async move {
             counts.begun.fetch_add(1, Ordering::Relaxed);
@@ -146,8 +150,8 @@ pub fn session(data: &[u8]) -> &'static str {
     };
     let reads = how & 1 == 0;
     let step = 1 + usize::from(how >> 1) * 17;
-    let echo = Echo::default();
-    let mut session = Session::new(
+    let echo = EchoHandler::default();
+    let mut session = Http2Session::new(
         echo.clone(),
         Some(STREAMS_MAX as u32),
         Duration::ZERO,
@@ -204,7 +208,7 @@ pub fn account(bytes_max: usize) -> ConnectionAccount {
 }
 
 /// Asserts that each byte counter of a session equals the sum over its streams.
-pub fn check_counts<A: Handler>(session: &mut Session<A>) {
+pub fn check_counts<A: RequestHandler>(session: &mut Http2Session<A>) {
     let mut request_bytes = 0;
     let mut admitted_bytes = 0;
     let mut bodies = 0;
@@ -231,7 +235,7 @@ pub fn check_counts<A: Handler>(session: &mut Session<A>) {
 
 /// Asserts that the output consists of valid frames.
 fn check_frames(mut out: &[u8]) {
-    while let Some(header) = frame::Header::read(out) {
+    while let Some(header) = frame::Http2FrameHeader::read(out) {
         assert!(
             header.length <= frame::PAYLOAD_MAX,
             "a frame of {} bytes",
@@ -294,7 +298,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
             for (stream, path) in [(1, "/Echo"), (3, "/Large"), (5, "/Fail"), (7, "/Hold")] {
                 write_call(stream, path, &[0, 1, 0, 0], out);
             }
-            frame::write_reset(7, Reason::NoError, out);
+            frame::write_reset(7, Http2ErrorCode::NoError, out);
         }),
         conversation(9, &|out| {
             let block = request("/Stream");
@@ -350,7 +354,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
                 &[0x20, 0x82, 0x86, 0x84],
                 out,
             );
-            frame::write_go_away(0, Reason::NoError, "", out);
+            frame::write_go_away(0, Http2ErrorCode::NoError, "", out);
         }),
     ]
 }

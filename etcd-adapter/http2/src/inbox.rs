@@ -20,7 +20,7 @@ struct State {
     /// client's flow-control window.
     begun: Bytes,
     unread: BytesMut,
-    /// Bytes that the handler has consumed since [`Inbox::collect`] last took this count for a
+    /// Bytes that the handler has consumed since [`RequestBodyInbox::collect`] last took this count for a
     /// WINDOW_UPDATE.
     consumed: usize,
     end: Option<End>,
@@ -43,14 +43,18 @@ struct Shared {
 
 /// The connection's end of the buffer. If it is dropped before the end of the body, the reader gets
 /// a cancellation error.
-pub struct Inbox(Arc<Shared>);
+pub struct RequestBodyInbox(Arc<Shared>);
 
 /// The handler's end of the buffer.
 pub struct RequestBody(Arc<Shared>);
 
 /// Creates both ends of the buffer. `begun` is the part of the body that has already arrived, and
 /// is read first. `stream` is woken once `stream_threshold` bytes were consumed.
-pub fn inbox(begun: Bytes, stream: Waker, stream_threshold: usize) -> (Inbox, RequestBody) {
+pub fn inbox(
+    begun: Bytes,
+    stream: Waker,
+    stream_threshold: usize,
+) -> (RequestBodyInbox, RequestBody) {
     let state = Mutex::new(State {
         begun,
         ..State::default()
@@ -60,10 +64,10 @@ pub fn inbox(begun: Bytes, stream: Waker, stream_threshold: usize) -> (Inbox, Re
         stream,
         stream_threshold,
     });
-    (Inbox(shared.clone()), RequestBody(shared))
+    (RequestBodyInbox(shared.clone()), RequestBody(shared))
 }
 
-impl Inbox {
+impl RequestBodyInbox {
     /// Appends to the body. Returns false if the handler has dropped the body.
     pub fn push(&self, chunk: &[u8]) -> bool {
         let mut state = self.0.state.lock();
@@ -108,7 +112,7 @@ impl Inbox {
     }
 }
 
-impl Drop for Inbox {
+impl Drop for RequestBodyInbox {
     fn drop(&mut self) {
         self.finish(End::Cancelled);
     }

@@ -8,7 +8,7 @@
 //! `wire` runs `h2`, which implements the protocol. [`session`] passes input bytes to it, starts
 //! and polls calls, and collects output bytes. It does no I/O and reads the clock only to enforce
 //! limits. [`connection`] gives the session a socket, timers and the signal to drain. The meaning
-//! of requests is left to [`Handler`].
+//! of requests is left to [`RequestHandler`].
 //!
 //! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control,
 //! backpressure and rate limits keep every buffer bounded: see the constants of [`session`].
@@ -38,14 +38,14 @@ pub use inbox::RequestBody;
 pub use wire::PREFACE;
 
 /// A response of one message, and the memory that it holds until it is sent.
-pub struct Answer {
+pub struct UnaryResponse {
     pub message: Bytes,
     pub held: Option<ResponseMemory>,
 }
 
-impl From<Bytes> for Answer {
-    fn from(message: Bytes) -> Answer {
-        Answer {
+impl From<Bytes> for UnaryResponse {
+    fn from(message: Bytes) -> UnaryResponse {
+        UnaryResponse {
             message,
             held: None,
         }
@@ -56,23 +56,23 @@ impl From<Bytes> for Answer {
 /// will. The stream of such a call is reset with REFUSED_STREAM, which makes clients retry.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was done")]
-pub struct Untouched;
+pub struct CallHadNoEffect;
 
 fn is_untouched(status: &Status) -> bool {
-    std::error::Error::source(status).is_some_and(|source| source.is::<Untouched>())
+    std::error::Error::source(status).is_some_and(|source| source.is::<CallHadNoEffect>())
 }
 
 /// Answers the requests of a connection. Implemented by the services and, in tests, by an echo.
-pub trait Handler: Send + Unpin + 'static {
-    /// Identifies which unary gRPC call a request asks for. [`Handler::unary`] derives it from the
+pub trait RequestHandler: Send + Unpin + 'static {
+    /// Identifies which unary gRPC call a request asks for. [`RequestHandler::unary`] derives it from the
     /// headers.
     type Call: Clone + Send + Sync + Unpin;
 
     /// Returns the unary call that these headers request. The request then goes to
-    /// [`Handler::answer`]. If this returns `None`, the request goes to [`Handler::serve`] instead.
+    /// [`RequestHandler::answer`]. If this returns `None`, the request goes to [`RequestHandler::serve`] instead.
     fn unary(&self, request: &Request<()>) -> Option<Self::Call>;
 
-    /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`],
+    /// The longest message for [`RequestHandler::answer`], in bytes. Longer ones go to [`RequestHandler::serve`],
     /// which refuses them.
     fn message_bytes_max(&self) -> usize;
 
@@ -87,7 +87,7 @@ pub trait Handler: Send + Unpin + 'static {
         &self,
         call: Self::Call,
         message: Bytes,
-    ) -> BoxFuture<'static, Result<Answer, Status>>;
+    ) -> BoxFuture<'static, Result<UnaryResponse, Status>>;
 
     /// Answers all other requests. The request carries its [`RequestCharge`](etcd_memory::RequestCharge) as an
     /// HTTP extension, and the handler must charge what it keeps of the body. The response carries

@@ -16,17 +16,17 @@ use proto::Trouble;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::session::Session;
-use super::streams::{Last, STREAM_BYTES, Stream, Work};
-use super::wakes::Flag;
+use super::session::Http2Session;
+use super::streams::{Http2Stream, STREAM_BYTES, StreamEnding, StreamPhase};
+use super::wakes::WakeFlag;
 use super::wire::PAYLOAD_MAX;
-use super::{Answer, Handler, is_untouched};
+use super::{RequestHandler, UnaryResponse, is_untouched};
 
 /// Maximum number of pieces of a streamed response that are sent in a row before other streams have
 /// their turn.
 const PIECES_MAX: usize = 16;
 
-/// How far [`Stream::send_frame`] got.
+/// How far [`Http2Stream::send_frame`] got.
 enum Sent {
     /// The client's window is used up. `h2` raises an event when it grows.
     Window,
@@ -38,7 +38,7 @@ enum Sent {
     Stream,
 }
 
-impl<C> Stream<C> {
+impl<C> Http2Stream<C> {
     /// Gives `h2` at most one frame of the pending data, and no more than the client's windows
     /// allow. `h2` would take any amount, but the session could then no longer tell when the client
     /// has read it.
@@ -67,7 +67,7 @@ impl<C> Stream<C> {
             }
             // Take the buffer itself, so that a large one is not kept for the rest of the stream's
             // life.
-            let end = matches!(self.last, Some(Last::Data));
+            let end = matches!(self.last, Some(StreamEnding::Data));
             sender.send_data(std::mem::take(&mut self.pending), end)?;
             if end {
                 return Ok(Sent::Stream);
@@ -75,15 +75,15 @@ impl<C> Stream<C> {
         }
         match self.last.take() {
             None => return Ok(Sent::Piece),
-            Some(Last::Data) => sender.send_data(Bytes::new(), true)?,
-            Some(Last::Trailers(trailers)) => sender.send_trailers(trailers)?,
+            Some(StreamEnding::Data) => sender.send_data(Bytes::new(), true)?,
+            Some(StreamEnding::Trailers(trailers)) => sender.send_trailers(trailers)?,
         }
         Ok(Sent::Stream)
     }
 
     /// Holds the memory of the response. `eviction` is woken if the response must be dropped
     /// because other responses need its memory.
-    fn hold(&mut self, memory: Option<ResponseMemory>, eviction: &Arc<Flag>) {
+    fn hold(&mut self, memory: Option<ResponseMemory>, eviction: &Arc<WakeFlag>) {
         if let Some(memory) = memory {
             memory.sending().on_lost(eviction.clone().into());
             self.held = Some(memory);
@@ -102,17 +102,17 @@ impl<C> Stream<C> {
         }
     }
 
-    /// The part of [`Stream::unsent`] that counts as "parked". When too many bytes are parked, the
+    /// The part of [`Http2Stream::unsent`] that counts as "parked". When too many bytes are parked, the
     /// connection stops polling all its calls. A client may put off reading a watch until another
     /// call is answered. If the watch's unread bytes stopped the polling, that answer would never
     /// come. So a gRPC stream counts as 0 if the client is still sending on it, or if it has a
     /// [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts as one frame at
     /// most.
     pub fn parked(&self) -> usize {
-        match &self.work {
+        match &self.phase {
             _ if self.is_page => self.unsent(),
             _ if self.is_receiving() || self.held.is_some() => 0,
-            Work::Streaming(_) => self.unsent().min(PAYLOAD_MAX + STREAM_BYTES),
+            StreamPhase::Streaming(_) => self.unsent().min(PAYLOAD_MAX + STREAM_BYTES),
             _ => self.unsent(),
         }
     }
@@ -121,7 +121,7 @@ impl<C> Stream<C> {
 /// The result of polling a call.
 enum Step {
     Waits,
-    Message(Result<Answer, Status>),
+    Message(Result<UnaryResponse, Status>),
     Response(Response<Body>),
     Piece(Bytes),
     Trailers(HeaderMap),
@@ -136,22 +136,24 @@ fn may_stream(memory: &ConnectionAccount, unsent: usize) -> bool {
     memory.allows(2 * unsent)
 }
 
-fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
-    let step = match work {
-        Work::Gathering { .. } | Work::Sending => return Step::Waits,
-        Work::Answering(answering) => answering.as_mut().poll(context).map(Step::Message),
-        Work::Serving(serving) => serving.as_mut().poll(context).map(Step::Response),
-        Work::Streaming(body) => Pin::new(body).poll_frame(context).map(|frame| match frame {
-            None => Step::End,
-            Some(Err(error)) => {
-                tracing::debug!("response body failed: {error}");
-                Step::Broken
-            }
-            Some(Ok(frame)) => match frame.into_data() {
-                Ok(piece) => Step::Piece(piece),
-                Err(frame) => frame.into_trailers().map_or(Step::End, Step::Trailers),
-            },
-        }),
+fn poll<C>(phase: &mut StreamPhase<C>, context: &mut Context<'_>) -> Step {
+    let step = match phase {
+        StreamPhase::Gathering { .. } | StreamPhase::Sending => return Step::Waits,
+        StreamPhase::Answering(answering) => answering.as_mut().poll(context).map(Step::Message),
+        StreamPhase::Serving(serving) => serving.as_mut().poll(context).map(Step::Response),
+        StreamPhase::Streaming(body) => {
+            Pin::new(body).poll_frame(context).map(|frame| match frame {
+                None => Step::End,
+                Some(Err(error)) => {
+                    tracing::debug!("response body failed: {error}");
+                    Step::Broken
+                }
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(piece) => Step::Piece(piece),
+                    Err(frame) => frame.into_trailers().map_or(Step::End, Step::Trailers),
+                },
+            })
+        }
     };
     match step {
         Poll::Ready(step) => step,
@@ -159,7 +161,7 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
     }
 }
 
-impl<A: Handler> Session<A> {
+impl<A: RequestHandler> Http2Session<A> {
     /// Runs the stream in this slot: grows the stream's receive window by the request bytes that
     /// the handler consumed, and polls the call.
     pub(super) fn poll_slot(&mut self, slot: usize) {
@@ -176,7 +178,9 @@ impl<A: Handler> Session<A> {
             if !stream.pending.is_empty() || stream.last.is_some() {
                 return;
             }
-            if matches!(stream.work, Work::Streaming(_)) && !may_stream(&self.memory, self.unsent) {
+            if matches!(stream.phase, StreamPhase::Streaming(_))
+                && !may_stream(&self.memory, self.unsent)
+            {
                 self.paused.insert(slot);
                 return;
             }
@@ -185,16 +189,16 @@ impl<A: Handler> Session<A> {
             // connection.
             let polled = || {
                 PAYER.sync_scope(self.memory.payer.clone(), || {
-                    poll(&mut stream.work, &mut context)
+                    poll(&mut stream.phase, &mut context)
                 })
             };
             let step = catch_unwind(AssertUnwindSafe(polled)).unwrap_or(Step::Broken);
-            self.round.count_step();
+            self.time_slice.count_step();
             if matches!(step, Step::Message(_)) {
                 self.request_bytes -= std::mem::take(&mut stream.request_bytes);
                 self.admitted_bytes -= std::mem::take(&mut stream.admitted_bytes);
                 stream.charge = None;
-            } else if matches!(stream.work, Work::Serving(_)) {
+            } else if matches!(stream.phase, StreamPhase::Serving(_)) {
                 stream.count_body(&mut self.bodies);
                 // The headers of a trusted stream count where the stream does.
                 if let Some(trusted) = stream.charge.as_ref().and_then(RequestCharge::trusted) {
@@ -224,15 +228,15 @@ impl<A: Handler> Session<A> {
                     self.send(slot);
                 }
                 Step::Trailers(trailers) => {
-                    stream.last = Some(Last::Trailers(trailers));
+                    stream.last = Some(StreamEnding::Trailers(trailers));
                     return self.send(slot);
                 }
                 Step::End => {
-                    stream.last = Some(Last::Data);
+                    stream.last = Some(StreamEnding::Data);
                     return self.send(slot);
                 }
             }
-            if self.is_blocked() || self.round.is_time_up() {
+            if self.is_blocked() || self.time_slice.is_time_up() {
                 break;
             }
         }
@@ -248,7 +252,7 @@ impl<A: Handler> Session<A> {
     }
 
     /// Sends a complete unary response. Usually it fits into the windows and is written at once.
-    fn send_message(&mut self, slot: usize, Answer { message, held }: Answer) {
+    fn send_message(&mut self, slot: usize, UnaryResponse { message, held }: UnaryResponse) {
         let Some(stream) = self.streams.get(slot) else {
             return;
         };
@@ -266,9 +270,9 @@ impl<A: Handler> Session<A> {
             const { HeaderValue::from_static("0") },
         );
         stream.sender = Some(sender);
-        stream.work = Work::Sending;
+        stream.phase = StreamPhase::Sending;
         stream.pending = message;
-        stream.last = Some(Last::Trailers(trailers));
+        stream.last = Some(StreamEnding::Trailers(trailers));
         stream.hold(held, &self.eviction);
         self.unsent += stream.unsent();
         self.parked += stream.parked();
@@ -304,7 +308,7 @@ impl<A: Handler> Session<A> {
             return self.finish(slot);
         }
         stream.sender = Some(sender);
-        stream.work = Work::Streaming(body);
+        stream.phase = StreamPhase::Streaming(body);
         self.wire.flush(&mut self.out);
     }
 
@@ -330,7 +334,7 @@ impl<A: Handler> Session<A> {
         self.wire.flush(&mut self.out);
     }
 
-    /// Gives the stream a turn in [`Session::send_waiting`].
+    /// Gives the stream a turn in [`Http2Session::send_waiting`].
     pub(super) fn queue_to_send(&mut self, slot: usize) {
         if let Some(stream) = self.streams.get(slot)
             && !stream.is_sendable
@@ -351,7 +355,7 @@ impl<A: Handler> Session<A> {
                 continue;
             };
             stream.is_sendable = false;
-            self.round.count_step();
+            self.time_slice.count_step();
             self.send(slot);
             if self
                 .streams
@@ -393,7 +397,7 @@ impl<A: Handler> Session<A> {
         if !self.eviction.take() {
             return;
         }
-        let is_evicted = |stream: &Stream<_>| {
+        let is_evicted = |stream: &Http2Stream<_>| {
             stream
                 .charge
                 .as_ref()
@@ -401,17 +405,17 @@ impl<A: Handler> Session<A> {
         };
         let evicted = self.streams.iter().filter(|(_, stream)| is_evicted(stream));
         // Only a call whose message is still being gathered is certain to have had no effect.
-        let reason = |work: &Work<_>| match work {
-            Work::Gathering { .. } => Reason::REFUSED_STREAM,
+        let reason = |phase: &StreamPhase<_>| match phase {
+            StreamPhase::Gathering { .. } => Reason::REFUSED_STREAM,
             _ => Reason::INTERNAL_ERROR,
         };
         let evicted: Vec<_> = evicted
-            .map(|(slot, stream)| (slot, reason(&stream.work)))
+            .map(|(slot, stream)| (slot, reason(&stream.phase)))
             .collect();
         for (slot, reason) in evicted {
             self.reset(slot, reason);
         }
-        let lost = |stream: &Stream<_>| {
+        let lost = |stream: &Http2Stream<_>| {
             stream
                 .held
                 .as_ref()

@@ -14,20 +14,20 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::Answer;
-use super::inbox::Inbox;
-use super::wakes::{SlotWake, Wakes};
+use super::UnaryResponse;
+use super::inbox::RequestBodyInbox;
+use super::wakes::{SlotWakeHandle, SlotWakeQueue};
 
 /// Approximate bytes that a stream takes in the tables of `h2` and in its slot.
 pub const STREAM_BYTES: usize = 1 << 10;
 
-pub struct Stream<C> {
+pub struct Http2Stream<C> {
     pub id: u32,
     /// Approximate arrival time of the request: the start of the time slice in which it was read.
     pub begun: Instant,
-    pub work: Work<C>,
+    pub phase: StreamPhase<C>,
     /// Passes the body to the handler that reads it piece by piece, if there is one.
-    pub inbox: Option<Inbox>,
+    pub inbox: Option<RequestBodyInbox>,
     /// The source of the request body. `None` once the client has ended its request.
     pub receiver: Option<RecvStream>,
     pub respond: SendResponse<Bytes>,
@@ -37,7 +37,7 @@ pub struct Stream<C> {
     /// `charge`. A unary request counts until it is answered. The headers of any other request
     /// count until its stream ends.
     pub request_bytes: usize,
-    /// Bytes in the inbox when [`Stream::count_body`] last ran.
+    /// Bytes in the inbox when [`Http2Stream::count_body`] last ran.
     pub body: usize,
     /// A request message that is longer than the initial window must be admitted, that is, granted
     /// memory for its whole length. This is that memory once the message is admitted, and
@@ -48,7 +48,7 @@ pub struct Stream<C> {
     /// Data that is blocked by flow control.
     pub pending: Bytes,
     /// How the stream ends after the pending data, once that is known.
-    pub last: Option<Last>,
+    pub last: Option<StreamEnding>,
     /// Whether some of the response's data was sent. Headers alone do not count.
     pub answered: bool,
     /// The memory of the response.
@@ -61,7 +61,7 @@ pub struct Stream<C> {
     pub is_page: bool,
 }
 
-impl<C> Stream<C> {
+impl<C> Http2Stream<C> {
     /// Whether the client may still send.
     pub fn is_receiving(&self) -> bool {
         self.receiver.is_some()
@@ -82,14 +82,14 @@ impl<C> Stream<C> {
     clippy::large_enum_variant,
     reason = "most calls begin as `Gathering`, so a box would cost an allocation"
 )]
-pub enum Work<C> {
+pub enum StreamPhase<C> {
     /// The request message of a unary call has not arrived completely yet.
     Gathering {
         head: Request<()>,
         call: C,
         message: BytesMut,
     },
-    Answering(BoxFuture<'static, Result<Answer, Status>>),
+    Answering(BoxFuture<'static, Result<UnaryResponse, Status>>),
     Serving(BoxFuture<'static, Response<Body>>),
     /// The response is read from its body piece by piece.
     Streaming(Body),
@@ -98,7 +98,7 @@ pub enum Work<C> {
 }
 
 /// How a stream ends.
-pub enum Last {
+pub enum StreamEnding {
     /// With its last DATA frame.
     Data,
     /// With trailers.
@@ -106,7 +106,7 @@ pub enum Last {
 }
 
 struct Slot<C> {
-    stream: Option<Stream<C>>,
+    stream: Option<Http2Stream<C>>,
     /// Woken by the stream's handler.
     call: SlotWaker,
     /// Woken by `h2`.
@@ -114,13 +114,13 @@ struct Slot<C> {
 }
 
 struct SlotWaker {
-    wake: Arc<SlotWake>,
+    wake: Arc<SlotWakeHandle>,
     waker: Waker,
 }
 
 impl SlotWaker {
-    fn new(wakes: &Arc<Wakes>, slot: usize) -> SlotWaker {
-        let wake = SlotWake::new(wakes, slot);
+    fn new(wakes: &Arc<SlotWakeQueue>, slot: usize) -> SlotWaker {
+        let wake = SlotWakeHandle::new(wakes, slot);
         SlotWaker {
             waker: wake.clone().into(),
             wake,
@@ -129,19 +129,19 @@ impl SlotWaker {
 }
 
 /// Streams by slot. Slots and their wakers are reused, so that a new call need not allocate them.
-pub struct Streams<C> {
+pub struct StreamTable<C> {
     slots: Vec<Slot<C>>,
     free: Vec<usize>,
     /// The slots whose calls can continue.
-    pub calls: Arc<Wakes>,
+    pub calls: Arc<SlotWakeQueue>,
     /// The slots for which `h2` has request data, a reset, or a larger window. These wake no task,
     /// because `h2` acts only when the session calls it.
-    pub events: Arc<Wakes>,
+    pub events: Arc<SlotWakeQueue>,
 }
 
-impl<C> Streams<C> {
+impl<C> StreamTable<C> {
     pub fn new() -> Self {
-        Streams {
+        StreamTable {
             slots: Vec::new(),
             free: Vec::new(),
             calls: Arc::default(),
@@ -158,7 +158,7 @@ impl<C> Streams<C> {
         self.free.len()
     }
 
-    pub fn insert(&mut self, stream: Stream<C>) -> usize {
+    pub fn insert(&mut self, stream: Http2Stream<C>) -> usize {
         let slot = self.free.pop().unwrap_or_else(|| {
             let slot = self.slots.len();
             self.slots.push(Slot {
@@ -173,25 +173,25 @@ impl<C> Streams<C> {
     }
 
     /// Takes the stream out of its slot. Dropping the stream cancels its call.
-    pub fn remove(&mut self, slot: usize) -> Option<Stream<C>> {
+    pub fn remove(&mut self, slot: usize) -> Option<Http2Stream<C>> {
         let stream = self.slots.get_mut(slot)?.stream.take()?;
         self.free.push(slot);
         Some(stream)
     }
 
-    pub fn get(&mut self, slot: usize) -> Option<&mut Stream<C>> {
+    pub fn get(&mut self, slot: usize) -> Option<&mut Http2Stream<C>> {
         self.slots.get_mut(slot)?.stream.as_mut()
     }
 
     /// The stream of a slot whose call is about to be polled, and the waker for that.
-    pub fn prepare_poll(&mut self, slot: usize) -> Option<(&mut Stream<C>, &Waker)> {
+    pub fn prepare_poll(&mut self, slot: usize) -> Option<(&mut Http2Stream<C>, &Waker)> {
         let slot = self.slots.get_mut(slot)?;
         slot.call.wake.rearm();
         Some((slot.stream.as_mut()?, &slot.call.waker))
     }
 
     /// The stream of a slot about which `h2` is to be asked, and the context for that.
-    pub fn prepare_event(&mut self, slot: usize) -> Option<(&mut Stream<C>, Context<'_>)> {
+    pub fn prepare_event(&mut self, slot: usize) -> Option<(&mut Http2Stream<C>, Context<'_>)> {
         let slot = self.slots.get_mut(slot)?;
         slot.event.wake.rearm();
         Some((
@@ -206,7 +206,7 @@ impl<C> Streams<C> {
     }
 
     /// All streams with their slots, in the order of the slots.
-    pub fn iter(&self) -> impl Iterator<Item = (usize, &Stream<C>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (usize, &Http2Stream<C>)> {
         self.slots
             .iter()
             .enumerate()

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 /// The slots that were woken since the last drain, in the order of their waking.
 #[derive(Default)]
-pub struct Wakes(Mutex<State>);
+pub struct SlotWakeQueue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -17,7 +17,7 @@ struct State {
     task: Option<Waker>,
 }
 
-impl Wakes {
+impl SlotWakeQueue {
     /// Sets the task that is woken whenever a slot is woken.
     pub fn register(&self, task: &Waker) {
         let mut state = self.0.lock();
@@ -55,15 +55,15 @@ impl Wakes {
 
 /// The waker of one slot. Slots are reused, so a call that has ended may still wake its former
 /// slot. That is harmless: it only causes a spurious poll of the call that now occupies the slot.
-pub struct SlotWake {
-    wakes: Arc<Wakes>,
+pub struct SlotWakeHandle {
+    wakes: Arc<SlotWakeQueue>,
     slot: usize,
     queued: AtomicBool,
 }
 
-impl SlotWake {
-    pub fn new(wakes: &Arc<Wakes>, slot: usize) -> Arc<SlotWake> {
-        Arc::new(SlotWake {
+impl SlotWakeHandle {
+    pub fn new(wakes: &Arc<SlotWakeQueue>, slot: usize) -> Arc<SlotWakeHandle> {
+        Arc::new(SlotWakeHandle {
             wakes: wakes.clone(),
             slot,
             queued: AtomicBool::new(false),
@@ -80,14 +80,14 @@ impl SlotWake {
 }
 
 /// A signal that wakes the connection and stays raised until it is read.
-pub struct Flag {
+pub struct WakeFlag {
     raised: AtomicBool,
-    wake: Arc<SlotWake>,
+    wake: Arc<SlotWakeHandle>,
 }
 
-impl Flag {
-    pub fn new(wake: Arc<SlotWake>) -> Arc<Flag> {
-        Arc::new(Flag {
+impl WakeFlag {
+    pub fn new(wake: Arc<SlotWakeHandle>) -> Arc<WakeFlag> {
+        Arc::new(WakeFlag {
             raised: AtomicBool::new(false),
             wake,
         })
@@ -99,14 +99,14 @@ impl Flag {
     }
 }
 
-impl Wake for Flag {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.raised.store(true, Ordering::Release);
         self.wake.wake_by_ref();
     }
 }
 
-impl Wake for SlotWake {
+impl Wake for SlotWakeHandle {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }

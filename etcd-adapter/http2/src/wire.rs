@@ -2,7 +2,7 @@
 //!
 //! `h2` reads and writes a [`Pipe`] in memory instead of the socket. On a socket, it would read for
 //! as long as the client sends, and keep all requests that it finds. It would also make a system
-//! call for each response of more than a kilobyte. Here it gets one [`Input`] at a time, and its
+//! call for each response of more than a kilobyte. Here it gets one [`InputFrames`] at a time, and its
 //! output is collected, so it never holds a queue of frames.
 
 use std::io;
@@ -34,7 +34,7 @@ const LIST_BYTES_MAX: u32 = 128 << 10;
 /// Size in bytes of the header of a frame: three bytes of length, the type, the flags, and four
 /// bytes of stream id.
 pub const HEADER_BYTES: usize = 9;
-/// An [`Input`] takes no further frame once it has this many bytes. That limits it to about a
+/// An [`InputFrames`] takes no further frame once it has this many bytes. That limits it to about a
 /// hundred frames.
 const INPUT_BYTES: usize = 1 << 10;
 
@@ -46,15 +46,15 @@ const CONTINUATION: u8 = 9;
 const ACK: u8 = 1;
 
 /// The frames that `h2` gets in one step. They begin at most one request.
-pub struct Input<'a> {
-    /// The kind of the first frame. All further frames are of [`Kind::Other`].
-    pub kind: Kind,
+pub struct InputFrames<'a> {
+    /// The kind of the first frame. All further frames are of [`LimitedFrameKind::Other`].
+    pub kind: LimitedFrameKind,
     pub bytes: &'a [u8],
 }
 
 /// The kinds of frames for which the session has limits that `h2` lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum LimitedFrameKind {
     Headers,
     /// More of a header block that did not fit into one frame.
     Continuation,
@@ -65,17 +65,17 @@ pub enum Kind {
     Other,
 }
 
-impl Input<'_> {
+impl InputFrames<'_> {
     /// The next input at the beginning of `bytes`. `None` if no frame is complete.
-    pub fn next(bytes: &[u8]) -> Option<Input<'_>> {
+    pub fn next(bytes: &[u8]) -> Option<InputFrames<'_>> {
         let (kind, mut length) = first_frame(bytes)?;
-        while matches!(kind, Kind::Headers | Kind::Other)
+        while matches!(kind, LimitedFrameKind::Headers | LimitedFrameKind::Other)
             && length < INPUT_BYTES
-            && let Some((Kind::Other, more)) = first_frame(&bytes[length..])
+            && let Some((LimitedFrameKind::Other, more)) = first_frame(&bytes[length..])
         {
             length += more;
         }
-        Some(Input {
+        Some(InputFrames {
             kind,
             bytes: &bytes[..length],
         })
@@ -84,26 +84,26 @@ impl Input<'_> {
 
 /// The kind and the size in bytes of the first frame, if it is complete. `h2` checks whether the
 /// frame is valid.
-fn first_frame(bytes: &[u8]) -> Option<(Kind, usize)> {
+fn first_frame(bytes: &[u8]) -> Option<(LimitedFrameKind, usize)> {
     let [high, middle, low, kind, flags, ..] = *bytes.first_chunk::<HEADER_BYTES>()?;
     let length = u32::from_be_bytes([0, high, middle, low]) as usize;
     if length > PAYLOAD_MAX {
         // The header alone makes `h2` end the connection.
-        return Some((Kind::Other, HEADER_BYTES));
+        return Some((LimitedFrameKind::Other, HEADER_BYTES));
     }
     let kind = match kind {
-        HEADERS => Kind::Headers,
-        CONTINUATION => Kind::Continuation,
-        PING if flags & ACK == 0 => Kind::Ping,
-        PING => Kind::PingAnswer,
-        SETTINGS | GOAWAY => Kind::AllStreams,
-        _ => Kind::Other,
+        HEADERS => LimitedFrameKind::Headers,
+        CONTINUATION => LimitedFrameKind::Continuation,
+        PING if flags & ACK == 0 => LimitedFrameKind::Ping,
+        PING => LimitedFrameKind::PingAnswer,
+        SETTINGS | GOAWAY => LimitedFrameKind::AllStreams,
+        _ => LimitedFrameKind::Other,
     };
     (bytes.len() >= HEADER_BYTES + length).then_some((kind, HEADER_BYTES + length))
 }
 
 /// The server's end of a connection.
-pub struct Wire {
+pub struct Http2Wire {
     /// `None` once the connection has ended.
     connection: Option<Connection<Pipe, Bytes>>,
     pipe: Pipe,
@@ -113,9 +113,9 @@ pub struct Wire {
     unanswered: usize,
 }
 
-impl Wire {
+impl Http2Wire {
     /// Writes our settings to `out`. The caller must have read the client's preface.
-    pub fn new(concurrent_max: Option<u32>, out: &mut Vec<u8>) -> Wire {
+    pub fn new(concurrent_max: Option<u32>, out: &mut Vec<u8>) -> Http2Wire {
         let mut builder = Builder::new();
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         builder.max_header_list_size(LIST_BYTES_MAX);
@@ -137,7 +137,7 @@ impl Wire {
             .and_then(Result::ok);
         out.append(&mut pipe.0.lock().output);
         let pings = connection.as_mut().and_then(Connection::ping_pong);
-        let mut wire = Wire {
+        let mut wire = Http2Wire {
             connection,
             pipe,
             pings,
@@ -153,7 +153,7 @@ impl Wire {
         self.connection.is_none()
     }
 
-    /// Lets `h2` handle the bytes of one [`Input`], and appends all frames that it can send to
+    /// Lets `h2` handle the bytes of one [`InputFrames`], and appends all frames that it can send to
     /// `out`. Returns the request that the input begins.
     pub fn exchange(
         &mut self,

@@ -34,7 +34,7 @@ pub mod setting {
 
 /// Error codes of RST_STREAM and GOAWAY frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum Http2ErrorCode {
     NoError = 0,
     Protocol = 1,
     Internal = 2,
@@ -48,18 +48,18 @@ pub enum Reason {
 
 /// The header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct Http2FrameHeader {
     pub length: usize,
     pub kind: u8,
     pub flags: u8,
     pub stream: u32,
 }
 
-impl Header {
+impl Http2FrameHeader {
     /// Parses the header at the beginning of `bytes`. `None` if it is incomplete.
-    pub fn read(bytes: &[u8]) -> Option<Header> {
+    pub fn read(bytes: &[u8]) -> Option<Http2FrameHeader> {
         let [l0, l1, l2, kind, flags, stream @ ..] = bytes.first_chunk::<HEADER_BYTES>()?;
-        Some(Header {
+        Some(Http2FrameHeader {
             length: u32::from_be_bytes([0, *l0, *l1, *l2]) as usize,
             kind: *kind,
             flags: *flags,
@@ -97,7 +97,7 @@ pub fn write_window_update(stream: u32, more: u32, out: &mut Vec<u8>) {
     out.extend(more.to_be_bytes());
 }
 
-pub fn write_reset(stream: u32, reason: Reason, out: &mut Vec<u8>) {
+pub fn write_reset(stream: u32, reason: Http2ErrorCode, out: &mut Vec<u8>) {
     write_header(kind::RST_STREAM, 0, stream, 4, out);
     out.extend((reason as u32).to_be_bytes());
 }
@@ -108,7 +108,7 @@ pub fn write_ping(flags: u8, payload: [u8; 8], out: &mut Vec<u8>) {
 }
 
 /// Writes a GOAWAY frame. Streams above `last` were not processed, and never will be.
-pub fn write_go_away(last: u32, reason: Reason, debug_text: &str, out: &mut Vec<u8>) {
+pub fn write_go_away(last: u32, reason: Http2ErrorCode, debug_text: &str, out: &mut Vec<u8>) {
     write_header(kind::GOAWAY, 0, 0, 8 + debug_text.len(), out);
     out.extend(last.to_be_bytes());
     out.extend((reason as u32).to_be_bytes());

@@ -21,12 +21,12 @@ use futures::future::BoxFuture;
 use h2::Reason;
 use tokio::time::Instant;
 
-use super::Handler;
-use super::streams::{STREAM_BYTES, Stream, Streams, Work};
-use super::wakes::{Flag, SlotWake};
-use super::wire::{Input, Kind, Wire};
+use super::RequestHandler;
+use super::streams::{Http2Stream, STREAM_BYTES, StreamPhase, StreamTable};
+use super::wakes::{SlotWakeHandle, WakeFlag};
+use super::wire::{Http2Wire, InputFrames, LimitedFrameKind};
 use crate::authority;
-use pace::{BandwidthPing, Pings, Rate, Round};
+use pace::{BandwidthPing, EventRateLimiter, PingRateLimiter, TimeSlice};
 
 /// Limit on pending output, in bytes. At the limit, the session stops polling calls and sending
 /// their data. This is the backpressure for a client that does not read its responses. The session
@@ -72,10 +72,10 @@ const VISITS_MAX: usize = 1_000_000;
 /// memory. This many are enough for busy clients.
 const SLOTS_FREE: usize = 256;
 
-pub struct Session<A: Handler> {
+pub struct Http2Session<A: RequestHandler> {
     pub(super) handler: A,
-    pub(super) wire: Wire,
-    pub(super) streams: Streams<A::Call>,
+    pub(super) wire: Http2Wire,
+    pub(super) streams: StreamTable<A::Call>,
     /// Slots that are ready to be polled.
     pub(super) ready: VecDeque<usize>,
     /// Slots whose streams have data, and may have a window for it. They take turns.
@@ -86,27 +86,27 @@ pub struct Session<A: Handler> {
     pub out: Vec<u8>,
     /// The highest stream id that the client has used.
     last_id: u32,
-    visits: Rate,
-    resets: Rate,
+    visits: EventRateLimiter,
+    resets: EventRateLimiter,
     /// When the client last used its allowance to cancel all open calls (see
     /// [`MASS_CANCEL_INTERVAL`]), and the highest stream id at that time. Resets of streams up to
     /// that id are exempt from the rate limit.
     mass_cancel: Option<(Instant, u32)>,
-    pub(super) pings: Pings,
+    pub(super) pings: PingRateLimiter,
     pub(super) bandwidth_ping: BandwidthPing,
-    pub(super) round: Round,
+    pub(super) time_slice: TimeSlice,
     /// Number of ready streams to poll before reading from the socket again. At most the length of
     /// `ready`.
     polls_before_read: usize,
-    /// The sum of [`Stream::request_bytes`] over all streams.
+    /// The sum of [`Http2Stream::request_bytes`] over all streams.
     pub(super) request_bytes: usize,
-    /// The sum of [`Stream::admitted_bytes`] over all streams.
+    /// The sum of [`Http2Stream::admitted_bytes`] over all streams.
     pub(super) admitted_bytes: usize,
-    /// The sum of [`Stream::body`] over all streams.
+    /// The sum of [`Http2Stream::body`] over all streams.
     pub(super) bodies: usize,
-    /// The sum of [`Stream::unsent`] over all streams.
+    /// The sum of [`Http2Stream::unsent`] over all streams.
     pub(super) unsent: usize,
-    /// The sum of [`Stream::parked`] over all streams.
+    /// The sum of [`Http2Stream::parked`] over all streams.
     pub(super) parked: usize,
     /// Number of streams that ended while their data waited for a window. `h2` may keep the entry
     /// of such a stream until the connection ends.
@@ -127,12 +127,12 @@ pub struct Session<A: Handler> {
     /// The wait for the memory of the first stream in `waiting`, with that stream's id.
     admission: Option<(u32, BoxFuture<'static, RequestCharge>)>,
     /// Wakes the connection when `admission` is ready.
-    window_wake: Arc<SlotWake>,
+    window_wake: Arc<SlotWakeHandle>,
     /// Raised when a response or a request must be dropped because others need its memory.
-    pub(super) eviction: Arc<Flag>,
+    pub(super) eviction: Arc<WakeFlag>,
 }
 
-impl<A: Handler> Session<A> {
+impl<A: RequestHandler> Http2Session<A> {
     /// Creates a session with our SETTINGS frame as pending output. The caller must have read the
     /// client's preface. `pings_every` is the shortest allowed interval between pings. A client
     /// that keeps pinging more often is disconnected. But a ping never counts as too early if the
@@ -144,25 +144,25 @@ impl<A: Handler> Session<A> {
         memory: ConnectionAccount,
     ) -> Self {
         let mut out = Vec::new();
-        let wire = Wire::new(concurrent_max, &mut out);
-        let streams = Streams::new();
-        let window_wake = SlotWake::new(&streams.calls, NO_SLOT);
-        Session {
+        let wire = Http2Wire::new(concurrent_max, &mut out);
+        let streams = StreamTable::new();
+        let window_wake = SlotWakeHandle::new(&streams.calls, NO_SLOT);
+        Http2Session {
             handler,
             wire,
             streams,
-            eviction: Flag::new(window_wake.clone()),
+            eviction: WakeFlag::new(window_wake.clone()),
             ready: VecDeque::new(),
             sendable: VecDeque::new(),
             events: VecDeque::new(),
             out,
             last_id: 0,
-            visits: Rate::new(0),
-            resets: Rate::new(STALL_SECONDS),
+            visits: EventRateLimiter::new(0),
+            resets: EventRateLimiter::new(STALL_SECONDS),
             mass_cancel: None,
-            pings: Pings::new(pings_every),
+            pings: PingRateLimiter::new(pings_every),
             bandwidth_ping: BandwidthPing::default(),
-            round: Round::begin(),
+            time_slice: TimeSlice::begin(),
             polls_before_read: 0,
             request_bytes: 0,
             admitted_bytes: 0,
@@ -187,12 +187,12 @@ impl<A: Handler> Session<A> {
 
     /// Begins a new time slice, after other connections had their turn.
     pub fn begin_round(&mut self) {
-        self.round = Round::begin();
+        self.time_slice = TimeSlice::begin();
     }
 
     /// Whether the time slice is used up, so that other connections must get their turn.
     pub fn is_time_up(&self) -> bool {
-        self.round.is_time_up()
+        self.time_slice.is_time_up()
     }
 
     /// Whether there is so much pending output that no more responses may be produced.
@@ -252,9 +252,12 @@ impl<A: Handler> Session<A> {
     /// Whether a call is running whose response has not begun. This walks over all streams, so it
     /// is for rare checks only.
     pub fn has_calls(&self) -> bool {
-        self.streams
-            .iter()
-            .any(|(_, stream)| matches!(stream.work, Work::Answering(_) | Work::Serving(_)))
+        self.streams.iter().any(|(_, stream)| {
+            matches!(
+                stream.phase,
+                StreamPhase::Answering(_) | StreamPhase::Serving(_)
+            )
+        })
     }
 
     /// Handles the whole frames at the beginning of `input`, and returns their length in bytes.
@@ -263,11 +266,11 @@ impl<A: Handler> Session<A> {
         let mut at = 0;
         while !self.is_finished()
             && !self.is_time_up()
-            && let Some(next) = Input::next(&input[at..])
+            && let Some(next) = InputFrames::next(&input[at..])
         {
             at += next.bytes.len();
             self.on_input(next);
-            self.round.count_step();
+            self.time_slice.count_step();
         }
         self.settle();
         if self.is_finished() { input.len() } else { at }
@@ -344,32 +347,32 @@ impl<A: Handler> Session<A> {
     }
 
     /// Applies the limits that `h2` lacks, and then lets it handle the input.
-    fn on_input(&mut self, input: Input<'_>) {
+    fn on_input(&mut self, input: InputFrames<'_>) {
         let mut replaced = None;
         match input.kind {
-            Kind::Ping => return self.on_ping(input.bytes),
+            LimitedFrameKind::Ping => return self.on_ping(input.bytes),
             // `h2` would log a warning for each answer that is not due, so a client could flood the
             // log.
-            Kind::PingAnswer => {
+            LimitedFrameKind::PingAnswer => {
                 if !self.wire.count_ping_answer() {
                     return;
                 }
             }
-            Kind::AllStreams => {
+            LimitedFrameKind::AllStreams => {
                 if self.visits.exceeds(self.streams.len(), VISITS_MAX) {
                     return self.wire.abort("too_many_settings", &mut self.out);
                 }
             }
             // The header table changes even if the request is refused, so a refusal does not limit
             // this memory.
-            Kind::Continuation => {
+            LimitedFrameKind::Continuation => {
                 self.continuation_bytes += input.bytes.len();
                 if !self.memory.allows(self.continuation_bytes) {
                     return self.wire.abort("too_many_continuations", &mut self.out);
                 }
             }
-            Kind::Headers => replaced = authority::replace_if_refused(input.bytes),
-            Kind::Other => {}
+            LimitedFrameKind::Headers => replaced = authority::replace_if_refused(input.bytes),
+            LimitedFrameKind::Other => {}
         }
         let frames = replaced.as_deref().unwrap_or(input.bytes);
         if let Some((request, respond)) = self.wire.exchange(frames, &mut self.out) {
@@ -433,7 +436,7 @@ impl<A: Handler> Session<A> {
         let Some(stream) = self.remove(slot) else {
             return;
         };
-        let now = self.round.began();
+        let now = self.time_slice.began();
         // Cancelling an answered call never counts as a rapid reset, because some clients open a
         // stream for each lease renewal, and cancel it as soon as they have the response.
         if stream.answered || now.duration_since(stream.begun) >= RAPID_RESET_AGE {
@@ -460,7 +463,7 @@ impl<A: Handler> Session<A> {
     }
 
     /// Removes a stream, which cancels its call.
-    pub(super) fn remove(&mut self, slot: usize) -> Option<Stream<A::Call>> {
+    pub(super) fn remove(&mut self, slot: usize) -> Option<Http2Stream<A::Call>> {
         let stream = self.streams.remove(slot)?;
         self.request_bytes -= stream.request_bytes;
         self.admitted_bytes -= stream.admitted_bytes;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn.
+/// Length of a time slice ([`TimeSlice`]), after which other connections on the thread get their turn.
 /// With a shorter slice, a brief preemption of the thread could end the slice early, and so split a
 /// batch of responses into several writes.
 const ROUND_MAX: Duration = Duration::from_millis(4);
@@ -26,7 +26,7 @@ const HOLD_BYTES_MAX: usize = 32 << 10;
 
 /// One time slice of a session: the work that it has done since it last yielded to other
 /// connections.
-pub(crate) struct Round {
+pub(crate) struct TimeSlice {
     began: Instant,
     /// Steps of work so far.
     steps: usize,
@@ -35,9 +35,9 @@ pub(crate) struct Round {
     time_up: bool,
 }
 
-impl Round {
-    pub(super) fn begin() -> Round {
-        Round {
+impl TimeSlice {
+    pub(super) fn begin() -> TimeSlice {
+        TimeSlice {
             began: Instant::now(),
             steps: 0,
             next_clock_read: 1,
@@ -65,7 +65,7 @@ impl Round {
 }
 
 /// Rate limiter: counts events per second, with a burst allowance from idle seconds.
-pub(super) struct Rate {
+pub(super) struct EventRateLimiter {
     times: usize,
     since: Instant,
     /// A client may save the allowance of idle seconds for a later burst. This is the most seconds
@@ -74,9 +74,9 @@ pub(super) struct Rate {
     saved: u64,
 }
 
-impl Rate {
-    pub(super) fn new(saved_max: u64) -> Rate {
-        Rate {
+impl EventRateLimiter {
+    pub(super) fn new(saved_max: u64) -> EventRateLimiter {
+        EventRateLimiter {
             times: 0,
             since: Instant::now(),
             saved_max,
@@ -102,7 +102,7 @@ impl Rate {
 /// Rate limit for pings. Some clients measure the round-trip time with a ping each time that they
 /// receive something. So a ping does not count as too early if the server has sent a response since
 /// the previous ping.
-pub(crate) struct Pings {
+pub(crate) struct PingRateLimiter {
     /// Shortest allowed interval between two pings.
     every: Duration,
     last: Option<Instant>,
@@ -111,9 +111,9 @@ pub(crate) struct Pings {
     pub(crate) has_sent: bool,
 }
 
-impl Pings {
-    pub(super) fn new(every: Duration) -> Pings {
-        Pings {
+impl PingRateLimiter {
+    pub(super) fn new(every: Duration) -> PingRateLimiter {
+        PingRateLimiter {
             every,
             last: None,
             early: 0,
@@ -181,18 +181,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_time_slice_ends_soon_after_a_slow_call() {
         for quick in [0, 1, 5, 1000] {
-            let mut round = Round::begin();
-            (0..quick).for_each(|_| round.count_step());
-            assert!(!round.is_time_up());
+            let mut time_slice = TimeSlice::begin();
+            (0..quick).for_each(|_| time_slice.count_step());
+            assert!(!time_slice.is_time_up());
             tokio::time::advance(ROUND_MAX).await;
-            (0..CLOCK_STEPS_MAX.min(quick + 1)).for_each(|_| round.count_step());
-            assert!(round.is_time_up(), "after {quick} quick steps");
+            (0..CLOCK_STEPS_MAX.min(quick + 1)).for_each(|_| time_slice.count_step());
+            assert!(time_slice.is_time_up(), "after {quick} quick steps");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_rate_limit_resets_after_a_second() {
-        let mut rate = Rate::new(0);
+        let mut rate = EventRateLimiter::new(0);
         assert!((0..10).all(|_| !rate.exceeds(1, 10)));
         assert!(rate.exceeds(1, 10));
         tokio::time::advance(2 * SECOND).await;
@@ -203,7 +203,7 @@ mod tests {
     /// seconds at once.
     #[tokio::test(start_paused = true)]
     async fn idle_seconds_give_a_limited_burst_allowance() {
-        let mut rate = Rate::new(3);
+        let mut rate = EventRateLimiter::new(3);
         tokio::time::advance(60 * SECOND).await;
         assert!((0..40).all(|_| !rate.exceeds(1, 10)));
         assert!(rate.exceeds(1, 10));

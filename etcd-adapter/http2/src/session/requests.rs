@@ -1,7 +1,7 @@
 //! Requests: headers and bodies, until a call begins.
 //!
-//! Most calls are unary: the session gathers the whole message and passes it to `Handler::answer`.
-//! All other requests go to `Handler::serve`, which reads the body piece by piece.
+//! Most calls are unary: the session gathers the whole message and passes it to `RequestHandler::answer`.
+//! All other requests go to `RequestHandler::serve`, which reads the body piece by piece.
 
 use std::task::Poll;
 
@@ -13,11 +13,11 @@ use h2::{Reason, RecvStream};
 use http::{HeaderMap, Request, Uri};
 
 use super::windows::WINDOW_STEP;
-use super::{Session, WAITING_MAX};
-use crate::Handler;
+use super::{Http2Session, WAITING_MAX};
+use crate::RequestHandler;
 use crate::grpc::{GRPC_PREFIX_BYTES, begins_message, is_message};
-use crate::inbox::{Inbox, inbox};
-use crate::streams::{STREAM_BYTES, Stream, Work};
+use crate::inbox::{RequestBodyInbox, inbox};
+use crate::streams::{Http2Stream, STREAM_BYTES, StreamPhase};
 
 /// Approximate bytes that a header takes in a `HeaderMap`, in addition to its name and value.
 const HEADER_BYTES: usize = 160;
@@ -25,11 +25,11 @@ const HEADER_BYTES: usize = 160;
 /// watch and lease requests are smaller.
 const BODY_BYTES_FREE: usize = 1 << 10;
 /// Bytes that decoding a small unary message may take. A message that needs more goes to
-/// `Handler::serve`, which waits for a reservation first. Enough for a Txn with 128 operations in
+/// `RequestHandler::serve`, which waits for a reservation first. Enough for a Txn with 128 operations in
 /// each of its two branches.
 const DECODED_BYTES_FREE: usize = 128 << 10;
 
-impl<A: Handler> Session<A> {
+impl<A: RequestHandler> Http2Session<A> {
     /// Begins or refuses a request whose headers have arrived.
     pub(super) fn on_request(
         &mut self,
@@ -61,10 +61,10 @@ impl<A: Handler> Session<A> {
         head.uri = uri;
         let head = Request::from_parts(head, ());
         self.request_bytes += request_bytes;
-        let slot = self.streams.insert(Stream {
+        let slot = self.streams.insert(Http2Stream {
             id,
-            begun: self.round.began(),
-            work: Work::Sending,
+            begun: self.time_slice.began(),
+            phase: StreamPhase::Sending,
             inbox: None,
             receiver: Some(receiver),
             respond,
@@ -83,7 +83,7 @@ impl<A: Handler> Session<A> {
         });
         match (self.handler.unary(&head), self.streams.get(slot)) {
             (Some(call), Some(stream)) => {
-                stream.work = Work::Gathering {
+                stream.phase = StreamPhase::Gathering {
                     call,
                     head,
                     message: BytesMut::new(),
@@ -108,7 +108,7 @@ impl<A: Handler> Session<A> {
         let (inbox, body) = inbox(begun, waker, WINDOW_STEP);
         stream.inbox = Some(inbox);
         stream.is_head_request = request.method() == http::Method::HEAD;
-        stream.work = Work::Serving(self.handler.serve(request.map(|()| body)));
+        stream.phase = StreamPhase::Serving(self.handler.serve(request.map(|()| body)));
         self.ready.push_back(slot);
     }
 
@@ -139,10 +139,13 @@ impl<A: Handler> Session<A> {
         // begun to execute it. Execution may begin before the request ends: the JSON gateway
         // proposes a write as soon as it has read the JSON object. So a handler that has dropped
         // the body (its inbox has no reader) may already be executing.
-        let may_refuse = match &stream.work {
-            Work::Gathering { .. } => true,
-            Work::Serving(_) => stream.inbox.as_ref().is_some_and(Inbox::has_reader),
-            Work::Answering(_) | Work::Streaming(_) | Work::Sending => false,
+        let may_refuse = match &stream.phase {
+            StreamPhase::Gathering { .. } => true,
+            StreamPhase::Serving(_) => stream
+                .inbox
+                .as_ref()
+                .is_some_and(RequestBodyInbox::has_reader),
+            StreamPhase::Answering(_) | StreamPhase::Streaming(_) | StreamPhase::Sending => false,
         };
         // A large message that has its reservation, or is next to get one, does not depend on the
         // connection's share.
@@ -160,7 +163,7 @@ impl<A: Handler> Session<A> {
         if is_over_share && may_refuse && !is_reserved() {
             return self.refuse(slot);
         }
-        if let Work::Gathering { call, message, .. } = &mut stream.work {
+        if let StreamPhase::Gathering { call, message, .. } = &mut stream.phase {
             if end && message.is_empty() && is_message(content, self.handler.message_bytes_max()) {
                 let message = &content[GRPC_PREFIX_BYTES..];
                 let decoded_bytes = self.handler.decoded_bytes(call, message);
@@ -229,7 +232,7 @@ impl<A: Handler> Session<A> {
         self.parked -= stream.parked();
         stream.receiver = None;
         self.parked += stream.parked();
-        if let Work::Gathering { call, message, .. } = &mut stream.work {
+        if let StreamPhase::Gathering { call, message, .. } = &mut stream.phase {
             if is_message(message, self.handler.message_bytes_max()) {
                 let decoded_bytes = self
                     .handler
@@ -269,8 +272,8 @@ impl<A: Handler> Session<A> {
         let Some(stream) = self.streams.get(slot) else {
             return;
         };
-        let Work::Gathering { head, message, .. } =
-            std::mem::replace(&mut stream.work, Work::Sending)
+        let StreamPhase::Gathering { head, message, .. } =
+            std::mem::replace(&mut stream.phase, StreamPhase::Sending)
         else {
             return;
         };
@@ -292,14 +295,14 @@ impl<A: Handler> Session<A> {
             return;
         };
         let more = uncounted + size_of_val(&*answering);
-        let freed = if let Work::Gathering { head, .. } = &stream.work {
+        let freed = if let StreamPhase::Gathering { head, .. } = &stream.phase {
             size_of_headers(head.headers())
         } else {
             0
         };
         stream.request_bytes = stream.request_bytes + more - freed;
         self.request_bytes = self.request_bytes + more - freed;
-        stream.work = Work::Answering(answering);
+        stream.phase = StreamPhase::Answering(answering);
         // Poll the call at once, because most calls finish immediately. Queue it instead if earlier
         // calls wait, the client does not read, or the time slice is used up.
         if !waits {
@@ -309,11 +312,11 @@ impl<A: Handler> Session<A> {
     }
 }
 
-impl<C> Stream<C> {
+impl<C> Http2Stream<C> {
     /// Updates `body`, the request bytes that the handler has not read yet. Also updates `all`, the
     /// sum of `body` over all streams.
     pub(crate) fn count_body(&mut self, all: &mut usize) {
-        let held = self.inbox.as_ref().map_or(0, Inbox::held);
+        let held = self.inbox.as_ref().map_or(0, RequestBodyInbox::held);
         *all = *all - self.body + held;
         self.body = held;
     }

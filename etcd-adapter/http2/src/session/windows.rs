@@ -11,16 +11,16 @@ use futures::FutureExt;
 use h2::Reason;
 use tokio::time::Instant;
 
-use super::Session;
-use crate::Handler;
+use super::Http2Session;
+use crate::RequestHandler;
 use crate::grpc::announced_bytes;
-use crate::streams::{Stream, Work};
+use crate::streams::{Http2Stream, StreamPhase};
 use crate::wire::STREAM_WINDOW;
 
 /// Bytes that a handler consumes before the window of its stream grows.
 pub(super) const WINDOW_STEP: usize = STREAM_WINDOW / 2;
 
-impl<A: Handler> Session<A> {
+impl<A: RequestHandler> Http2Session<A> {
     /// Admits request messages that are longer than their stream's window, oldest first, by
     /// reserving memory for the whole message. Only a few are admitted at a time, so that each has
     /// enough memory to arrive completely. The other streams wait, and keep the part of their
@@ -53,7 +53,7 @@ impl<A: Handler> Session<A> {
                 else {
                     return;
                 };
-                if let Work::Gathering { message, .. } = &mut stream.work {
+                if let StreamPhase::Gathering { message, .. } = &mut stream.phase {
                     // From now on, the charge counts the part that has already arrived.
                     let arrived = message.len();
                     message.reserve(length - arrived);
@@ -76,7 +76,7 @@ impl<A: Handler> Session<A> {
         let gathering = self
             .streams
             .iter()
-            .filter(|(_, stream)| matches!(stream.work, Work::Gathering { .. }));
+            .filter(|(_, stream)| matches!(stream.phase, StreamPhase::Gathering { .. }));
         let late = gathering.filter(|(_, stream)| stream.begun + ARRIVAL_TIMEOUT <= now);
         let late: Vec<_> = late.map(|(slot, _)| slot).collect();
         for slot in late {
@@ -87,10 +87,10 @@ impl<A: Handler> Session<A> {
     }
 }
 
-impl<C> Stream<C> {
+impl<C> Http2Stream<C> {
     /// The length of the stream's message, if the client cannot send all of it without admission.
     pub(super) fn lacks_window(&self) -> Option<usize> {
-        let Work::Gathering { message, .. } = &self.work else {
+        let StreamPhase::Gathering { message, .. } = &self.phase else {
             return None;
         };
         announced_bytes(message).filter(|length| *length > STREAM_WINDOW && self.charge.is_none())

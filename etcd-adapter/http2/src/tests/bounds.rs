@@ -13,9 +13,9 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::*;
-use crate::session::{PARKED_BYTES_MAX, Session};
+use crate::session::{Http2Session, PARKED_BYTES_MAX};
 use crate::streams::STREAM_BYTES;
-use crate::{Answer, RequestBody};
+use crate::{RequestBody, UnaryResponse};
 
 /// A service that counts its calls. Each call takes longer than the time slice of a round.
 #[derive(Clone, Default)]
@@ -27,7 +27,7 @@ impl Slow {
     }
 }
 
-impl Handler for Slow {
+impl RequestHandler for Slow {
     type Call = ();
 
     fn unary(&self, _: &Request<()>) -> Option<()> {
@@ -38,7 +38,7 @@ impl Handler for Slow {
         1000
     }
 
-    fn answer(&self, (): (), message: Bytes) -> BoxFuture<'static, Result<Answer, Status>> {
+    fn answer(&self, (): (), message: Bytes) -> BoxFuture<'static, Result<UnaryResponse, Status>> {
         let calls = self.0.clone();
         Box::pin(async move {
             std::thread::sleep(Duration::from_millis(5));
@@ -64,13 +64,17 @@ impl Handler for Slow {
 }
 
 /// A session without a connection, whose client has sent its settings.
-fn begun<A: Handler>(handler: A, settings: &[(u16, u32)]) -> Session<A> {
+fn begun<A: RequestHandler>(handler: A, settings: &[(u16, u32)]) -> Http2Session<A> {
     begun_within(handler, settings, fuzz::MEMORY_BYTES)
 }
 
 /// Like `begun`, with this much memory for all connections.
-fn begun_within<A: Handler>(handler: A, settings: &[(u16, u32)], bytes_max: usize) -> Session<A> {
-    let mut session = Session::new(handler, None, Duration::ZERO, fuzz::account(bytes_max));
+fn begun_within<A: RequestHandler>(
+    handler: A,
+    settings: &[(u16, u32)],
+    bytes_max: usize,
+) -> Http2Session<A> {
+    let mut session = Http2Session::new(handler, None, Duration::ZERO, fuzz::account(bytes_max));
     session.register(Waker::noop());
     receive(&mut session, |out| frame::write_settings(settings, out));
     session.out.clear();
@@ -84,7 +88,7 @@ fn go_away(out: &[u8]) -> Option<u32> {
 }
 
 /// Feeds frames to the session, in as many rounds as they take.
-fn receive<A: Handler>(session: &mut Session<A>, write: impl FnOnce(&mut Vec<u8>)) {
+fn receive<A: RequestHandler>(session: &mut Http2Session<A>, write: impl FnOnce(&mut Vec<u8>)) {
     let mut input = Vec::new();
     write(&mut input);
     let mut rest = &input[..];
@@ -98,7 +102,7 @@ fn receive<A: Handler>(session: &mut Session<A>, write: impl FnOnce(&mut Vec<u8>
 }
 
 /// Runs one more round. Returns true if there may be more to do.
-fn run<A: Handler>(session: &mut Session<A>) -> bool {
+fn run<A: RequestHandler>(session: &mut Http2Session<A>) -> bool {
     session.begin_round();
     let more = session.run();
     fuzz::check_counts(session);
@@ -106,9 +110,9 @@ fn run<A: Handler>(session: &mut Session<A>) -> bool {
 }
 
 /// Splits the output into frames.
-fn frames(mut out: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
+fn frames(mut out: &[u8]) -> impl Iterator<Item = (Http2FrameHeader, &[u8])> {
     std::iter::from_fn(move || {
-        let header = Header::read(out)?;
+        let header = Http2FrameHeader::read(out)?;
         let (frame, rest) = out.split_at_checked(HEADER_BYTES + header.length)?;
         out = rest;
         Some((header, &frame[HEADER_BYTES..]))
@@ -196,7 +200,7 @@ async fn other_tasks_run_between_slow_calls() {
 fn a_full_connection_gets_no_more_small_answers() {
     const BYTES: usize = 16 << 10;
     const CALLS: u32 = 2000;
-    let echo = Echo::default();
+    let echo = EchoHandler::default();
     let mut session = begun(echo.clone(), &[(4, 0)]);
     for number in 0..CALLS {
         receive(&mut session, |out| {
@@ -219,7 +223,7 @@ fn a_full_connection_gets_no_more_small_answers() {
     receive(&mut session, |out| {
         (1..200)
             .step_by(2)
-            .for_each(|stream| frame::write_reset(stream, Reason::NoError, out))
+            .for_each(|stream| frame::write_reset(stream, Http2ErrorCode::NoError, out))
     });
     while run(&mut session) {}
     assert!(echo.begun() > begun + 90, "{} after {begun}", echo.begun());
@@ -258,7 +262,7 @@ fn a_large_blocked_watch_response_delays_no_other_call() {
 #[tokio::test(start_paused = true)]
 async fn too_many_pings_close_the_connection_with_a_reason() {
     const EVERY: Duration = Duration::from_secs(5);
-    let mut session = Session::new(Echo::default(), Some(100), EVERY, fuzz::account(0));
+    let mut session = Http2Session::new(EchoHandler::default(), Some(100), EVERY, fuzz::account(0));
     session.register(Waker::noop());
     receive(&mut session, |out| frame::write_settings(&[], out));
     for number in 0..10 {
@@ -281,7 +285,7 @@ async fn too_many_pings_close_the_connection_with_a_reason() {
 /// A message and its headers count against the connection's memory until the message is complete.
 #[test]
 fn a_partial_request_counts_until_it_is_complete_or_reset() {
-    let mut session = begun(Echo::default(), &[]);
+    let mut session = begun(EchoHandler::default(), &[]);
     let whole = enveloped(&[7; 1000]);
     let (half, rest) = whole.split_at(500);
     let block = fuzz::request("/Echo");
@@ -299,7 +303,7 @@ fn a_partial_request_counts_until_it_is_complete_or_reset() {
     assert_eq!(session.request_bytes, 5 * (per_stream + 500));
     receive(&mut session, |out| {
         fuzz::write(kind::DATA, flag::END_STREAM, 1, rest, out);
-        frame::write_reset(3, Reason::NoError, out);
+        frame::write_reset(3, Http2ErrorCode::NoError, out);
         // One request is longer than its length prefix says, and one is shorter.
         fuzz::write(kind::DATA, 0, 5, &whole, out);
         fuzz::write(kind::DATA, flag::END_STREAM, 7, b"", out);
@@ -325,7 +329,7 @@ fn a_partial_request_counts_until_it_is_complete_or_reset() {
 #[test]
 fn requests_above_the_budget_are_admitted_in_turn() {
     const CALLS: usize = 260;
-    let echo = Echo::default();
+    let echo = EchoHandler::default();
     let mut session = begun(echo.clone(), &[]);
     let message = enveloped(&[7; 1 << 20]);
     assert!(CALLS * message.len() > fuzz::MEMORY_BYTES);
@@ -399,7 +403,7 @@ fn requests_above_the_budget_are_admitted_in_turn() {
 /// calls in progress continue.
 #[test]
 fn headers_of_open_requests_stay_within_the_memory_share() {
-    let mut session = begun(Echo::default(), &[]);
+    let mut session = begun(EchoHandler::default(), &[]);
     let mut first = fuzz::request("/Stream");
     first.push(0x40);
     hpack::write_text(b"x", &mut first);
@@ -421,7 +425,7 @@ fn headers_of_open_requests_stay_within_the_memory_share() {
             "the memory for headers is not limited"
         );
     }
-    let refused = Some(Reason::RefusedStream as u32);
+    let refused = Some(Http2ErrorCode::RefusedStream as u32);
     assert_eq!(resets(&session.out), [(stream, refused)]);
     assert!(stream > 500, "{stream}");
     session.out.clear();
@@ -440,7 +444,7 @@ fn headers_of_open_requests_stay_within_the_memory_share() {
 #[test]
 fn running_calls_stay_within_the_memory_share() {
     const MEMORY_BYTES: usize = 8 << 20;
-    let echo = Echo::default();
+    let echo = EchoHandler::default();
     let mut session = begun_within(echo.clone(), &[], MEMORY_BYTES);
     for call in 0..1000 {
         receive(&mut session, |out| {
@@ -458,11 +462,11 @@ fn running_calls_stay_within_the_memory_share() {
 
 #[tokio::test(start_paused = true)]
 async fn half_a_message_is_refused_at_its_deadline() {
-    let rare_pings = Transport {
+    let rare_pings = TransportSettings {
         keepalive_interval: Duration::from_secs(7200),
         ..transport(100)
     };
-    let (mut pipe, _served) = serve(Echo::default(), rare_pings, CancellationToken::new());
+    let (mut pipe, _served) = serve(EchoHandler::default(), rare_pings, CancellationToken::new());
     let mut out = Vec::new();
     frame::write_settings(&[], &mut out);
     fuzz::write(
@@ -480,7 +484,10 @@ async fn half_a_message_is_refused_at_its_deadline() {
         let read = tokio::time::timeout(2 * ARRIVAL_TIMEOUT, pipe.read_buf(&mut output));
         assert!(read.await.expect("the message has no deadline").unwrap() > 0);
     }
-    assert_eq!(resets(&output), [(1, Some(Reason::RefusedStream as u32))]);
+    assert_eq!(
+        resets(&output),
+        [(1, Some(Http2ErrorCode::RefusedStream as u32))]
+    );
     assert!(began.elapsed() >= ARRIVAL_TIMEOUT);
 }
 
@@ -488,7 +495,7 @@ async fn half_a_message_is_refused_at_its_deadline() {
 /// journal.
 struct NeverFinishes;
 
-impl Handler for NeverFinishes {
+impl RequestHandler for NeverFinishes {
     type Call = ();
 
     fn unary(&self, _: &Request<()>) -> Option<()> {
@@ -499,7 +506,7 @@ impl Handler for NeverFinishes {
         0
     }
 
-    fn answer(&self, (): (), _: Bytes) -> BoxFuture<'static, Result<Answer, Status>> {
+    fn answer(&self, (): (), _: Bytes) -> BoxFuture<'static, Result<UnaryResponse, Status>> {
         Box::pin(std::future::pending())
     }
 
@@ -540,8 +547,8 @@ fn a_request_that_its_handler_has_read_is_never_refused() {
 #[test]
 fn slots_count_after_a_burst_of_streams() {
     let pool = MemoryPool::new(fuzz::MEMORY_BYTES);
-    let mut session = Session::new(
-        Echo::default(),
+    let mut session = Http2Session::new(
+        EchoHandler::default(),
         None,
         Duration::ZERO,
         ConnectionAccount::new(pool.clone()),
@@ -551,7 +558,7 @@ fn slots_count_after_a_burst_of_streams() {
     receive(&mut session, |out| {
         frame::write_settings(&[], out);
         streams().for_each(|id| fuzz::write(kind::HEADERS, flag::END_HEADERS, id, &block, out));
-        streams().for_each(|id| frame::write_reset(id, Reason::NoError, out));
+        streams().for_each(|id| frame::write_reset(id, Http2ErrorCode::NoError, out));
         fuzz::write_call(4001, "/Echo", b"x", out);
     });
     while run(&mut session) {}
@@ -565,10 +572,10 @@ fn slots_count_after_a_burst_of_streams() {
     receive(&mut session, |out| {
         fuzz::write_call(4003, "/Echo", b"x", out)
     });
-    assert_eq!(go_away(&session.out), Some(Reason::NoError as u32));
+    assert_eq!(go_away(&session.out), Some(Http2ErrorCode::NoError as u32));
     assert_eq!(
         resets(&session.out),
-        [(4003, Some(Reason::RefusedStream as u32))]
+        [(4003, Some(Http2ErrorCode::RefusedStream as u32))]
     );
     drop((session, others));
     assert_eq!(pool.held(), 0);
@@ -579,7 +586,7 @@ fn slots_count_after_a_burst_of_streams() {
 #[test]
 fn cancelled_answers_stay_within_the_memory_share() {
     const MEMORY_BYTES: usize = 8 << 20;
-    let mut session = begun_within(Echo::default(), &[], MEMORY_BYTES);
+    let mut session = begun_within(EchoHandler::default(), &[], MEMORY_BYTES);
     receive(&mut session, |out| {
         fuzz::write_call(1, "/Large", &frame::WINDOW_DEFAULT.to_be_bytes(), out)
     });
@@ -594,7 +601,7 @@ fn cancelled_answers_stay_within_the_memory_share() {
             stream.begun -= Duration::from_secs(1);
         }
         receive(&mut session, |out| {
-            frame::write_reset(stream, Reason::NoError, out)
+            frame::write_reset(stream, Http2ErrorCode::NoError, out)
         });
         !resets(&session.out).is_empty()
     });
@@ -602,7 +609,7 @@ fn cancelled_answers_stay_within_the_memory_share() {
         is_refused.is_some_and(|calls| calls * STREAM_BYTES < MEMORY_BYTES / 4),
         "{is_refused:?}"
     );
-    assert_eq!(go_away(&session.out), Some(Reason::NoError as u32));
+    assert_eq!(go_away(&session.out), Some(Http2ErrorCode::NoError as u32));
 }
 
 /// An entry of the header table of `h2` can keep the whole header block that it came in, even of a
@@ -610,7 +617,7 @@ fn cancelled_answers_stay_within_the_memory_share() {
 #[test]
 fn long_header_blocks_stay_within_the_memory_share() {
     const MEMORY_BYTES: usize = 8 << 20;
-    let mut session = begun_within(Echo::default(), &[], MEMORY_BYTES);
+    let mut session = begun_within(EchoHandler::default(), &[], MEMORY_BYTES);
     let mut rest = Vec::new();
     hpack::write_header(b"x", &[b'y'; 16_000], &mut rest);
     let blocks = (1..2000).step_by(2).position(|stream| {
@@ -639,8 +646,8 @@ fn long_header_blocks_stay_within_the_memory_share() {
 fn unsent_pages_stay_within_the_memory_share() {
     let pool = MemoryPool::new(fuzz::MEMORY_BYTES);
     let begin = || {
-        let mut session = Session::new(
-            Echo::default(),
+        let mut session = Http2Session::new(
+            EchoHandler::default(),
             None,
             Duration::ZERO,
             ConnectionAccount::new(pool.clone()),
@@ -738,7 +745,7 @@ fn unsent_streamed_responses_get_no_new_call_refused() {
 /// again and again, and would starve the others.
 #[test]
 fn paused_streams_resume_in_round_robin_order() {
-    let mut session = begun(Echo::default(), &[]);
+    let mut session = begun(EchoHandler::default(), &[]);
     session.paused.extend([1, 5, 9]);
     for _ in 0..4 {
         session.resume_paused();
@@ -770,7 +777,7 @@ fn memory_of_answers_is_not_charged_to_the_connection_twice() {
 /// A service that needs more than a round's time slice to check the headers of a request.
 struct SlowHeaders;
 
-impl Handler for SlowHeaders {
+impl RequestHandler for SlowHeaders {
     type Call = ();
 
     fn unary(&self, _: &Request<()>) -> Option<()> {
@@ -782,7 +789,7 @@ impl Handler for SlowHeaders {
         1000
     }
 
-    fn answer(&self, (): (), message: Bytes) -> BoxFuture<'static, Result<Answer, Status>> {
+    fn answer(&self, (): (), message: Bytes) -> BoxFuture<'static, Result<UnaryResponse, Status>> {
         Box::pin(async move { Ok(enveloped(&message).into()) })
     }
 
@@ -832,8 +839,8 @@ async fn frames_left_by_a_round_are_handled_without_new_input() {
 const MANY: u32 = 100_000;
 
 /// A session with [`MANY`] open streams, each with a byte that waits for the connection's window.
-fn with_many_answers(settings: &[(u16, u32)]) -> Session<Echo> {
-    let mut session = begun_within(Echo::default(), settings, 1 << 30);
+fn with_many_answers(settings: &[(u16, u32)]) -> Http2Session<EchoHandler> {
+    let mut session = begun_within(EchoHandler::default(), settings, 1 << 30);
     receive(&mut session, |out| {
         fuzz::write_call(1, "/Large", &frame::WINDOW_DEFAULT.to_be_bytes(), out)
     });
@@ -882,7 +889,7 @@ fn cancelling_very_many_queued_answers_is_not_quadratic() {
     );
     let began = std::time::Instant::now();
     receive(&mut session, |out| {
-        (1..=MANY).for_each(|call| frame::write_reset(2 * call + 1, Reason::NoError, out))
+        (1..=MANY).for_each(|call| frame::write_reset(2 * call + 1, Http2ErrorCode::NoError, out))
     });
     let took = began.elapsed();
     assert_eq!(session.streams.len(), 1);
@@ -918,5 +925,8 @@ async fn changing_the_window_of_very_many_streams_is_rate_limited() {
         .filter(|(header, _)| header.kind == kind::SETTINGS)
         .count();
     assert!(changes < 10, "{changes}");
-    assert_eq!(go_away(&session.out), Some(Reason::EnhanceYourCalm as u32));
+    assert_eq!(
+        go_away(&session.out),
+        Some(Http2ErrorCode::EnhanceYourCalm as u32)
+    );
 }

@@ -1,7 +1,7 @@
 //! Frame-by-frame tests of the protocol rules that ordinary clients never exercise.
 
 use super::*;
-use crate::session::{OUT_BYTES_MAX, REPLY_BYTES_MAX, Session};
+use crate::session::{Http2Session, OUT_BYTES_MAX, REPLY_BYTES_MAX};
 
 const END_BOTH: u8 = flag::END_HEADERS | flag::END_STREAM;
 
@@ -57,7 +57,7 @@ async fn changing_send_windows_are_respected() {
     let mut client = Client::with(&[(4, 0)], 100).await;
     client.write_call(1, "/Large", &100u32.to_be_bytes());
     client.send().await;
-    let data = |header: Header| (header.kind, header.length, header.flags);
+    let data = |header: Http2FrameHeader| (header.kind, header.length, header.flags);
     assert_eq!(client.receive().await.0.kind, kind::HEADERS);
     client.assert_silence().await;
     // Other frames do not wait for the blocked stream.
@@ -92,11 +92,11 @@ async fn streams_above_the_limit_are_refused_and_others_continue() {
         client.write_call(stream, "/Hold", b"x");
     }
     client.send().await;
-    client.assert_reset(5, Reason::RefusedStream).await;
+    client.assert_reset(5, Http2ErrorCode::RefusedStream).await;
     // The answer to the refused call's DATA frame.
-    client.assert_reset(5, Reason::StreamClosed).await;
+    client.assert_reset(5, Http2ErrorCode::StreamClosed).await;
     assert_eq!(client.echo.in_flight(), 2);
-    frame::write_reset(1, Reason::NoError, &mut client.out);
+    frame::write_reset(1, Http2ErrorCode::NoError, &mut client.out);
     client.write_call(7, "/Echo", b"y");
     client.send().await;
     client.assert_answered(7, b"y").await;
@@ -117,7 +117,7 @@ async fn an_error_of_the_connection_ends_it() {
     client.write_call(1, "/Hold", b"x");
     frame::write_header(kind::DATA, 0, 1, 1 << 20, &mut client.out);
     client.send().await;
-    client.assert_gone(Reason::FrameSize).await;
+    client.assert_gone(Http2ErrorCode::FrameSize).await;
     assert_eq!(client.echo.in_flight(), 0);
     drop(client.pipe);
     client.served.await.unwrap().unwrap();
@@ -132,7 +132,7 @@ async fn an_error_of_a_stream_resets_it() {
     client.assert_silence().await;
     frame::write_window_update(1, (1 << 31) - 1, &mut client.out);
     client.send().await;
-    client.assert_reset(1, Reason::FlowControl).await;
+    client.assert_reset(1, Http2ErrorCode::FlowControl).await;
     client.write_call(3, "/Echo", b"well");
     client.send().await;
     client.assert_answered(3, b"well").await;
@@ -147,7 +147,7 @@ async fn the_size_of_a_header_block_is_limited() {
         client.write(kind::CONTINUATION, 0, 1, b"");
     }
     client.send().await;
-    client.assert_gone(Reason::EnhanceYourCalm).await;
+    client.assert_gone(Http2ErrorCode::EnhanceYourCalm).await;
 
     // A short block that decodes to very long headers: it adds a table entry of 4000 bytes, and
     // each of its last 50 bytes refers to that entry.
@@ -170,7 +170,7 @@ async fn the_size_of_a_header_block_is_limited() {
     block.resize(block.len() + 5000, 0x80 | 62);
     client.write(kind::HEADERS, END_BOTH, 5, &block);
     client.send().await;
-    client.assert_gone(Reason::EnhanceYourCalm).await;
+    client.assert_gone(Http2ErrorCode::EnhanceYourCalm).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,11 +178,11 @@ async fn rapid_resets_close_the_connection() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
         client.write_call(stream, "/Hold", b"x");
-        frame::write_reset(stream, Reason::NoError, &mut client.out);
+        frame::write_reset(stream, Http2ErrorCode::NoError, &mut client.out);
     }
     // The write may fail, because the server disconnects before it has read everything.
     let _ = client.pipe.write_all(&client.out).await;
-    client.assert_gone(Reason::EnhanceYourCalm).await;
+    client.assert_gone(Http2ErrorCode::EnhanceYourCalm).await;
     assert_eq!(client.echo.in_flight(), 0);
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
@@ -199,7 +199,9 @@ async fn cancelling_older_calls_is_not_rate_limited() {
             .for_each(|stream| client.write_call(stream, "/Hold", b"x"));
         client.send().await;
         tokio::time::sleep(Duration::from_millis(21)).await;
-        streams.for_each(|stream| frame::write_reset(stream, Reason::NoError, &mut client.out));
+        streams.for_each(|stream| {
+            frame::write_reset(stream, Http2ErrorCode::NoError, &mut client.out)
+        });
         client.send().await;
     }
     client.write_call(8001, "/Echo", b"x");
@@ -226,7 +228,7 @@ async fn cancelling_answered_calls_is_not_rate_limited() {
             [kind::HEADERS, kind::DATA]
         );
         client.write(kind::DATA, flag::END_STREAM, stream, b"");
-        frame::write_reset(stream, Reason::NoError, &mut client.out);
+        frame::write_reset(stream, Http2ErrorCode::NoError, &mut client.out);
     }
     client.write_call(4001, "/Echo", b"x");
     client.send().await;
@@ -245,7 +247,7 @@ async fn rapid_stream_errors_close_the_connection() {
     // The write may fail, because the server disconnects before it has read everything.
     let _ = client.pipe.write_all(&client.out).await;
     client
-        .assert_gone_after(kind::RST_STREAM, Reason::EnhanceYourCalm)
+        .assert_gone_after(kind::RST_STREAM, Http2ErrorCode::EnhanceYourCalm)
         .await;
     assert_eq!(client.echo.in_flight(), 0);
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
@@ -256,8 +258,13 @@ async fn rapid_stream_errors_close_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn settings_omit_the_stream_limit_if_there_is_none() {
     for (limit, expected) in [(None, None), (Some(7), Some((3, 7)))] {
-        let session = Session::new(Echo::default(), limit, Duration::ZERO, fuzz::account(0));
-        let header = Header::read(&session.out).unwrap();
+        let session = Http2Session::new(
+            EchoHandler::default(),
+            limit,
+            Duration::ZERO,
+            fuzz::account(0),
+        );
+        let header = Http2FrameHeader::read(&session.out).unwrap();
         let settings = frame::settings(&session.out[HEADER_BYTES..HEADER_BYTES + header.length]);
         assert_eq!(settings.into_iter().find(|(name, _)| *name == 3), expected);
     }
@@ -287,7 +294,7 @@ async fn a_client_that_does_not_read_gets_backpressure() {
     let mut payload = [0; 16 << 10];
     while left > 0 {
         reads.read_exact(&mut bytes).await.unwrap();
-        let header = Header::read(&bytes).unwrap();
+        let header = Http2FrameHeader::read(&bytes).unwrap();
         reads
             .read_exact(&mut payload[..header.length])
             .await
@@ -350,7 +357,10 @@ async fn data_above_the_window_is_a_protocol_error() {
     loop {
         let (header, payload) = client.receive().await;
         if header.kind == kind::RST_STREAM {
-            assert_eq!(frame::number(&payload), Some(Reason::FlowControl as u32));
+            assert_eq!(
+                frame::number(&payload),
+                Some(Http2ErrorCode::FlowControl as u32)
+            );
             break;
         }
     }

@@ -10,15 +10,15 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_util::sync::CancellationToken;
 
-use super::Handler;
-use super::connection::{Connection, Transport};
-use super::fuzz::frame::{self, HEADER_BYTES, Header, Reason, flag, kind};
-use super::fuzz::{self, Echo, enveloped, hpack};
+use super::RequestHandler;
+use super::connection::{Http2Connection, TransportSettings};
+use super::fuzz::frame::{self, HEADER_BYTES, Http2ErrorCode, Http2FrameHeader, flag, kind};
+use super::fuzz::{self, EchoHandler, enveloped, hpack};
 
 const PIPE_BYTES: usize = 64 << 10;
 
-fn transport(concurrent_streams: u32) -> Transport {
-    Transport {
+fn transport(concurrent_streams: u32) -> TransportSettings {
+    TransportSettings {
         concurrent_streams: Some(concurrent_streams),
         keepalive_min_time: Duration::ZERO,
         keepalive_interval: Duration::from_secs(10),
@@ -27,13 +27,13 @@ fn transport(concurrent_streams: u32) -> Transport {
 }
 
 /// Serves a connection on a pipe. The client must not send the preface.
-fn serve<A: Handler>(
+fn serve<A: RequestHandler>(
     handler: A,
-    transport: Transport,
+    transport: TransportSettings,
     stop: CancellationToken,
 ) -> (DuplexStream, tokio::task::JoinHandle<std::io::Result<()>>) {
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-    let connection = Connection::new(
+    let connection = Http2Connection::new(
         theirs,
         handler,
         transport,
@@ -47,7 +47,7 @@ fn serve<A: Handler>(
 struct Client {
     pipe: DuplexStream,
     served: tokio::task::JoinHandle<std::io::Result<()>>,
-    echo: Echo,
+    echo: EchoHandler,
     stop: CancellationToken,
     out: Vec<u8>,
 }
@@ -55,7 +55,7 @@ struct Client {
 impl Client {
     /// A client that has sent its settings and received the server's.
     async fn with(settings: &[(u16, u32)], concurrent_streams: u32) -> Client {
-        let echo = Echo::default();
+        let echo = EchoHandler::default();
         let stop = CancellationToken::new();
         let (pipe, served) = serve(echo.clone(), transport(concurrent_streams), stop.clone());
         let mut client = Client {
@@ -96,11 +96,11 @@ impl Client {
         fuzz::write_call(stream, path, message, &mut self.out);
     }
 
-    async fn receive(&mut self) -> (Header, Vec<u8>) {
+    async fn receive(&mut self) -> (Http2FrameHeader, Vec<u8>) {
         let mut bytes = [0; HEADER_BYTES];
         let read = async {
             self.pipe.read_exact(&mut bytes).await.unwrap();
-            let header = Header::read(&bytes).unwrap();
+            let header = Http2FrameHeader::read(&bytes).unwrap();
             let mut payload = vec![0; header.length];
             self.pipe.read_exact(&mut payload).await.unwrap();
             (header, payload)
@@ -138,7 +138,7 @@ impl Client {
         );
     }
 
-    async fn assert_reset(&mut self, stream: u32, reason: Reason) {
+    async fn assert_reset(&mut self, stream: u32, reason: Http2ErrorCode) {
         let (header, payload) = self.receive().await;
         assert_eq!(
             (header.kind, header.stream),
@@ -148,14 +148,14 @@ impl Client {
         assert_eq!(frame::number(&payload), Some(reason as u32));
     }
 
-    async fn assert_gone(&mut self, reason: Reason) {
+    async fn assert_gone(&mut self, reason: Http2ErrorCode) {
         let frame = self.receive().await;
         self.assert_end(frame, reason).await;
     }
 
     /// Asserts that the connection ends for this reason, after any number of frames of the type
     /// `skipped`.
-    async fn assert_gone_after(&mut self, skipped: u8, reason: Reason) {
+    async fn assert_gone_after(&mut self, skipped: u8, reason: Http2ErrorCode) {
         let mut frame = self.receive().await;
         while frame.0.kind == skipped {
             frame = self.receive().await;
@@ -163,7 +163,11 @@ impl Client {
         self.assert_end(frame, reason).await;
     }
 
-    async fn assert_end(&mut self, (header, payload): (Header, Vec<u8>), reason: Reason) {
+    async fn assert_end(
+        &mut self,
+        (header, payload): (Http2FrameHeader, Vec<u8>),
+        reason: Http2ErrorCode,
+    ) {
         assert_eq!(header.kind, kind::GOAWAY, "{header:?}");
         assert_eq!(frame::number(&payload[4..]), Some(reason as u32));
         assert_eq!(

@@ -11,9 +11,9 @@ use tonic::body::Body;
 use super::*;
 use crate::RequestBody;
 
-async fn connect<A: Handler>(handler: A, builder: &Builder) -> SendRequest<Bytes> {
+async fn connect<A: RequestHandler>(handler: A, builder: &Builder) -> SendRequest<Bytes> {
     let (mut pipe, _) = serve(handler, transport(10_000), CancellationToken::new());
-    // Strip the preface that `h2` sends, because `Connection` expects its caller to have read it.
+    // Strip the preface that `h2` sends, because `Http2Connection` expects its caller to have read it.
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     tokio::spawn(async move {
         let mut ours = ours;
@@ -79,7 +79,7 @@ fn message(number: usize, length: usize) -> Vec<u8> {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_calls_each_get_their_own_response() {
-    let client = connect(Echo::default(), &Builder::new()).await;
+    let client = connect(EchoHandler::default(), &Builder::new()).await;
     let calls = (0..1000).map(|number| {
         let client = client.clone();
         let message = message(number, number * number % 50_000);
@@ -100,7 +100,7 @@ async fn large_messages_go_through_small_windows() {
             .initial_window_size(window)
             .initial_connection_window_size(65_535 + window)
             .clone();
-        let client = connect(Echo::default(), &builder).await;
+        let client = connect(EchoHandler::default(), &builder).await;
         let length = if window < 1000 { 100_000 } else { 5 << 20 };
         let large = message(7, length);
         let both = ["/Echo", "/Stream"].map(|path| {
@@ -138,7 +138,7 @@ async fn large_messages_go_through_small_windows() {
 /// only if the server sends WINDOW_UPDATEs for all consumed bytes.
 #[tokio::test(start_paused = true)]
 async fn the_window_is_extended_again_and_again() {
-    let client = connect(Echo::default(), &Builder::new()).await;
+    let client = connect(EchoHandler::default(), &Builder::new()).await;
     let large = enveloped(&message(1, 3 << 20));
     for path in ["/Echo", "/Stream"] {
         for _ in 0..8 {
@@ -149,7 +149,7 @@ async fn the_window_is_extended_again_and_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_is_cancelled_when_its_client_leaves() {
-    let echo = Echo::default();
+    let echo = EchoHandler::default();
     let client = connect(echo.clone(), &Builder::new()).await;
     let (response, mut stream) = client
         .clone()
@@ -173,7 +173,7 @@ async fn a_call_is_cancelled_when_its_client_leaves() {
 #[derive(Clone)]
 struct Teapot;
 
-impl Handler for Teapot {
+impl RequestHandler for Teapot {
     type Call = ();
 
     fn unary(&self, request: &Request<()>) -> Option<()> {
@@ -184,7 +184,7 @@ impl Handler for Teapot {
         1000
     }
 
-    fn answer(&self, (): (), _: Bytes) -> BoxFuture<'static, Result<crate::Answer, Status>> {
+    fn answer(&self, (): (), _: Bytes) -> BoxFuture<'static, Result<crate::UnaryResponse, Status>> {
         Box::pin(async { panic!("deliberate panic for the test") })
     }
 

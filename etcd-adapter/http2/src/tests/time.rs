@@ -65,11 +65,11 @@ async fn a_bandwidth_ping_is_answered_late_unless_much_is_sent() {
 /// Otherwise a vanished client would keep its place in the wait queue of an etcd lock.
 #[tokio::test(start_paused = true)]
 async fn a_call_of_a_vanished_client_ends_within_a_minute() {
-    let rare_pings = Transport {
+    let rare_pings = TransportSettings {
         keepalive_interval: Duration::from_secs(7200),
         ..transport(100)
     };
-    let echo = Echo::default();
+    let echo = EchoHandler::default();
     let (mut pipe, served) = serve(echo.clone(), rare_pings, CancellationToken::new());
     let began = tokio::time::Instant::now();
     let mut out = Vec::new();
@@ -142,9 +142,9 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
     );
     let mut client = client.unwrap();
     let stop = CancellationToken::new();
-    let served = tokio::spawn(Connection::new(
+    let served = tokio::spawn(Http2Connection::new(
         accepted.unwrap().0,
-        Echo::default(),
+        EchoHandler::default(),
         transport(100),
         fuzz::account(fuzz::MEMORY_BYTES),
         stop.clone(),
@@ -161,7 +161,7 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
         if client.read_exact(&mut bytes).await.is_err() {
             break;
         }
-        let header = Header::read(&bytes).unwrap();
+        let header = Http2FrameHeader::read(&bytes).unwrap();
         let mut payload = vec![0; header.length];
         client.read_exact(&mut payload).await.unwrap();
         match header.kind {

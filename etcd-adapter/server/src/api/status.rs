@@ -7,7 +7,7 @@ use std::sync::Arc;
 use proto::tool::TOOL;
 use tonic::{Code, Status};
 
-use etcd_http2::Untouched;
+use etcd_http2::CallHadNoEffect;
 use etcd_replica::view::ReadError;
 use etcd_state::command;
 use etcd_state::kind::ObjectKind;
@@ -139,7 +139,7 @@ pub fn transfer_timeout(why: &anyhow::Error) -> Status {
 /// refused HTTP/2 stream, and therefore retries automatically.
 pub fn elsewhere() -> Status {
     let mut status = Status::from(STOPPED);
-    status.set_source(Arc::new(Untouched));
+    status.set_source(Arc::new(CallHadNoEffect));
     status
 }
 

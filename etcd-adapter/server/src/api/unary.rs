@@ -145,7 +145,7 @@ impl Services {
         mut call: Unary,
         connection: Credentials,
         message: Bytes,
-    ) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>> {
+    ) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>> {
         let shared = self.shared.clone();
         let client = Credentials {
             token: call.token.take(),
@@ -210,7 +210,7 @@ fn respond<Request, Response, Running>(
     call: Unary,
     message: Bytes,
     run: impl FnOnce(Arc<Shared>, Request) -> Running + Send + 'static,
-) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>>
+) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>>
 where
     Request: Message + Default + 'static,
     Response: Message,
@@ -265,11 +265,11 @@ fn decode<Request: Message + Default + 'static>(
 /// Encodes a response, and keeps only the memory that the encoded message needs.
 fn encode(
     BuiltResponse { message, claim }: BuiltResponse<impl Message>,
-) -> Result<etcd_http2::Answer, Status> {
+) -> Result<etcd_http2::UnaryResponse, Status> {
     let mut bytes = Vec::new();
     write_message(&message, &mut bytes)?;
     drop(message);
-    Ok(etcd_http2::Answer {
+    Ok(etcd_http2::UnaryResponse {
         held: claim.finish(bytes.len()),
         message: bytes.into(),
     })

@@ -22,7 +22,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcd_http2::connection::Transport;
+use etcd_http2::connection::TransportSettings;
 use etcd_replica::config::{
     ABSENCE_MAX, CHECKPOINT_AGE_MAX, CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER,
     QUOTA_DEFAULT, ReplicaConfig, SILENT_MAX,
@@ -99,7 +99,7 @@ pub struct Config {
     /// How clients log in, once authentication is enabled.
     pub auth: Auth,
     pub peers: Peers,
-    pub transport: Transport,
+    pub transport: TransportSettings,
     pub http: Http,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
@@ -387,7 +387,7 @@ fn build_local_address(g: &mut GivenValues, advertised: &[Url]) -> Option<IpAddr
         .find(|ip| is_on && !ip.is_loopback() && !ip.is_unspecified())
 }
 
-fn build_transport(g: &mut GivenValues) -> Transport {
+fn build_transport(g: &mut GivenValues) -> TransportSettings {
     let keepalive = ["grpc-keepalive-interval", "grpc-keepalive-timeout"]
         .map(|name| g.get(name, values::duration).unwrap_or_default());
     let [keepalive_interval, keepalive_timeout] = if keepalive.contains(&Duration::ZERO) {
@@ -404,7 +404,7 @@ fn build_transport(g: &mut GivenValues) -> Transport {
     let keepalive_min_time = g
         .get("grpc-keepalive-min-time", values::duration)
         .unwrap_or_default();
-    Transport {
+    TransportSettings {
         concurrent_streams,
         keepalive_min_time,
         keepalive_interval,

@@ -531,7 +531,7 @@ fn numbers_in_a_file_are_nanoseconds() {
         grpc-keepalive-timeout: 3000000000\nauto-compaction-retention: 4\n";
     std::fs::write(&file, text).unwrap();
     let config = load(&["--config-file", file.path().to_str().unwrap()]).unwrap();
-    let Transport {
+    let TransportSettings {
         keepalive_min_time,
         keepalive_interval,
         keepalive_timeout,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_http2::PREFACE;
-use etcd_http2::connection::Transport;
+use etcd_http2::connection::TransportSettings;
 use etcd_memory::MemoryBudget;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::metrics::traffic::CountingIo;
@@ -102,7 +102,7 @@ pub struct Front {
     /// A listener with `tls` serves clients without TLS, too, because its address was configured
     /// both ways.
     pub also_plain: bool,
-    pub transport: Transport,
+    pub transport: TransportSettings,
     pub http: Arc<Http>,
     pub memory: MemoryBudget,
     /// How long a guest keeps its connection.
@@ -240,7 +240,7 @@ impl Front {
             });
             match begun {
                 None => {
-                    let connection = etcd_http2::connection::Connection::new(
+                    let connection = etcd_http2::connection::Http2Connection::new(
                         io,
                         Http2Handler(handler),
                         transport,
@@ -386,7 +386,7 @@ impl ConnectionHandler {
 /// The handler of an HTTP/2 connection, whose calls share it.
 struct Http2Handler(Arc<ConnectionHandler>);
 
-impl etcd_http2::Handler for Http2Handler {
+impl etcd_http2::RequestHandler for Http2Handler {
     type Call = Unary;
 
     fn unary(&self, request: &Request<()>) -> Option<Unary> {
@@ -413,7 +413,7 @@ impl etcd_http2::Handler for Http2Handler {
         &self,
         call: Unary,
         message: Bytes,
-    ) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>> {
+    ) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>> {
         match &self.0.front.services {
             Some(services) => services.answer(call, self.0.client.clone(), message),
             None => Box::pin(ready(Err(Status::unimplemented(

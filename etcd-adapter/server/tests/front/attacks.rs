@@ -1,7 +1,7 @@
 //! One client floods its socket with HTTP/2 frames of one kind, while a second client makes
 //! ordinary calls.
 
-use etcd_http2::fuzz::frame::{self, PREFACE, Reason, flag, kind, setting};
+use etcd_http2::fuzz::frame::{self, Http2ErrorCode, PREFACE, flag, kind, setting};
 use etcd_http2::fuzz::{self, hpack};
 use etcd_server::config::Config;
 use local_cluster::eventually;
@@ -39,7 +39,7 @@ const KINDS: [(&str, usize, Frames); 8] = [
     ("RST_STREAM", BYTES, |stream, out| {
         // A read of the key `k`.
         fuzz::write_call(stream, "/etcdserverpb.KV/Range", b"\x0a\x01k", out);
-        frame::write_reset(stream, Reason::NoError, out);
+        frame::write_reset(stream, Http2ErrorCode::NoError, out);
     }),
     ("WINDOW_UPDATE", BYTES, |_, out| {
         frame::write_window_update(0, 1, out)
