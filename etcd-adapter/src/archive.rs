@@ -16,9 +16,9 @@ use etcd_recovery::recover::Recoverer;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::restore::{Past, env};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
-use etcd_replica::end::End;
+use etcd_replica::end::AdapterEndReason;
 use etcd_server::adapter::Adapter;
-use etcd_server::config::{Config, Journal as JournalConfig, kind};
+use etcd_server::config::{Config, JournalConfig, kind};
 use etcd_state::kind::ObjectKind;
 use journal_client::Journal;
 use journal_service::values::duration;
@@ -167,7 +167,8 @@ async fn serve(
     let config = Config::ephemeral(flags)?;
     let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
     let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
-    let mut adapter = unless_stopped(async { starting.await.map_err(End::into_error) }).await?;
+    let mut adapter =
+        unless_stopped(async { starting.await.map_err(AdapterEndReason::into_error) }).await?;
     println!(
         "Serving the cluster as it was at {end}, at {}.",
         adapter.addresses.join(", ")

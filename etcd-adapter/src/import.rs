@@ -13,7 +13,7 @@ use anyhow::{Context, ensure};
 use etcd_file::{DatabaseReader, LogEnd, UnappliedWalTail};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
-use etcd_replica::partitions::{Origin, TABLE_KEY};
+use etcd_replica::partitions::{TABLE_KEY, TableOrigin};
 use etcd_replica::store::{RocksOptions, Store};
 use journal_client::{FillingKind, PublishedJournal};
 use proto::tool::TOOL;
@@ -87,14 +87,14 @@ pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
         return Ok(());
     };
     match &in_force.origin {
-        Origin::BuiltIn => {
+        TableOrigin::BuiltIn => {
             println!("It holds a Kubernetes cluster, which gets the built-in partitions.")
         }
-        Origin::Key(_) => println!(
+        TableOrigin::Key(_) => println!(
             "It has a partition table with {} partitions.",
             in_force.all().len()
         ),
-        Origin::Invalid(why) => {
+        TableOrigin::Invalid(why) => {
             println!("Its key {TABLE_KEY} is ignored, for the built-in partitions: {why}.")
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use etcd_recovery::transfer::remote::Dialer;
-use etcd_replica::summary::{Summary, address_of};
+use etcd_replica::summary::{StoreSummary, address_of};
 use etcd_server::config::kind;
 use etcd_state::kind::ObjectKind;
 use futures::future::join_all;
@@ -19,7 +19,7 @@ pub fn beside<'a>(main: impl IntoIterator<Item = &'a String>, kind: ObjectKind) 
 }
 
 /// The summaries of the adapters that answer at these addresses, whatever their journals.
-pub async fn summaries(dialer: &Dialer, adapters: &[String]) -> Vec<Summary> {
+pub async fn summaries(dialer: &Dialer, adapters: &[String]) -> Vec<StoreSummary> {
     let addresses: BTreeSet<&str> = adapters.iter().map(|it| address_of(it)).collect();
     let asking = addresses
         .into_iter()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use etcd_member::place;
 use etcd_recovery::undelete::printable;
 use etcd_replica::summary::address_of;
-use etcd_server::config::{ConfigLoadError, Journal, kind};
+use etcd_server::config::{ConfigLoadError, JournalConfig, kind};
 use etcd_server::front::status::System;
 use etcd_state::kind::ObjectKind;
 use tokio::time::timeout;
@@ -108,7 +108,7 @@ pub fn installed(places: &[String]) -> BTreeMap<String, String> {
 pub fn locate(
     flags: &JournalFlags,
     installed: &BTreeMap<String, String>,
-) -> Result<(Journal, Vec<String>), ConfigLoadError> {
+) -> Result<(JournalConfig, Vec<String>), ConfigLoadError> {
     let journal = flags.journal_or(journal_variables(installed))?;
     let mut hints = hints(installed);
     hints.extend(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_recovery::archive::archive_of;
-use etcd_server::config::{ConfigLoadError, Journal as JournalConfig};
+use etcd_server::config::{ConfigLoadError, JournalConfig};
 use etcd_state::kind::ObjectKind;
 use journal_client::{ClientSettings, Cluster, TcpConnector};
 

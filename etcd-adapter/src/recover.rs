@@ -16,7 +16,7 @@ use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recovere
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::summary::address_of;
-use etcd_server::config::{ConfigLoadError, Journal, kind};
+use etcd_server::config::{ConfigLoadError, JournalConfig, kind};
 use etcd_state::kind::ObjectKind;
 use futures::future::try_join_all;
 use journal_client::transport::check_address;
@@ -170,7 +170,7 @@ impl Recovery {
     /// That first recovery retires the survivors with all their journals. This
     /// loses nothing of a kind, because a retired directory keeps every log, and each recovery reads
     /// the retired directories.
-    async fn all(&mut self, first: &Journal) -> anyhow::Result<Vec<End>> {
+    async fn all(&mut self, first: &JournalConfig) -> anyhow::Result<Vec<End>> {
         let (outcome, Kinds { moved, adapters }) = self.one(first).await?;
         self.hints.extend(adapters);
         let works = matches!(outcome, Outcome::Recovered(_) | Outcome::Serving);
@@ -214,7 +214,11 @@ impl Recovery {
 
     /// The failure for a kind without a marker, if an adapter has a store of that kind. The main
     /// journal may then be from before the split, and serve old objects that no API server asks for.
-    async fn left_behind(&self, main: &Journal, kind: ObjectKind) -> anyhow::Result<Option<End>> {
+    async fn left_behind(
+        &self,
+        main: &JournalConfig,
+        kind: ObjectKind,
+    ) -> anyhow::Result<Option<End>> {
         let (dialer, adapters) = self.adapters_for(kind)?;
         let name = format!("{}-{kind}", main.name);
         let mut summaries = kinds::summaries(&dialer, &adapters).await.into_iter();
@@ -231,7 +235,7 @@ impl Recovery {
     }
 
     /// Whether an adapter of the main journal serves this kind.
-    async fn main_holds(&self, journal: &Journal, kind: ObjectKind) -> anyhow::Result<bool> {
+    async fn main_holds(&self, journal: &JournalConfig, kind: ObjectKind) -> anyhow::Result<bool> {
         let (dialer, adapters) = self.adapters_for(kind)?;
         let summaries = kinds::summaries(&dialer, &adapters).await;
         let mut serving = summaries.iter().filter(|it| it.has_leader);
@@ -239,8 +243,8 @@ impl Recovery {
         Ok(serving.any(|it| it.journal_name == main && !it.moved_kinds().contains(&kind)))
     }
 
-    async fn kind(&mut self, main: &Journal, kind: ObjectKind) -> anyhow::Result<Outcome> {
-        let journal = Journal {
+    async fn kind(&mut self, main: &JournalConfig, kind: ObjectKind) -> anyhow::Result<Outcome> {
+        let journal = JournalConfig {
             name: kind::journal_of(&main.name, kind).map_err(anyhow::Error::msg)?,
             kind: Some(kind),
             ..main.clone()
@@ -257,7 +261,7 @@ impl Recovery {
         Ok((dialer, adapters))
     }
 
-    async fn one(&mut self, journal: &Journal) -> anyhow::Result<(Outcome, Kinds)> {
+    async fn one(&mut self, journal: &JournalConfig) -> anyhow::Result<(Outcome, Kinds)> {
         let mut recoverer = Recoverer {
             gone: self.gone.clone(),
             continues: self.continues.clone(),
@@ -330,7 +334,7 @@ impl Flags {
 
     pub fn recoverer(
         &self,
-        journal: &Journal,
+        journal: &JournalConfig,
         work: Work,
         is_archiver: bool,
     ) -> anyhow::Result<Recoverer> {

@@ -9,7 +9,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::rehearsal;
 use etcd_recovery::restore::{env, named_or_chosen};
 use etcd_recovery::transfer::unless_stopped;
-use etcd_replica::boot::replay::Findings;
+use etcd_replica::boot::replay::ReplayFindings;
 use journal_service::metrics::ProcessMetrics;
 use tokio::time::Instant;
 
@@ -48,7 +48,7 @@ pub struct Args {
 pub async fn run(mut args: Args) -> anyhow::Result<()> {
     find_nodes(&mut args.journal, &[]).await;
     let began = Instant::now();
-    let Findings {
+    let ReplayFindings {
         from,
         to,
         evidence,
@@ -83,7 +83,7 @@ async fn replay(
         work,
         journal,
     }: Args,
-) -> anyhow::Result<Findings> {
+) -> anyhow::Result<ReplayFindings> {
     let work = work.begin()?;
     let env = env(work.path());
     let from = source_of(&from, &journal)?;

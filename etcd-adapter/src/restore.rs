@@ -20,11 +20,11 @@ use etcd_recovery::split::merge::{Beside, Merge, check_archive_is_older};
 use etcd_recovery::split::{Held, Journals, ObjectKind};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::directory::{Directory, is_data_directory, read_stopped};
+use etcd_replica::directory::{StoreDirectory, is_data_directory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
-use etcd_replica::summary::{Summary, reported_ms};
-use etcd_server::config::{ConfigLoadError, Journal};
+use etcd_replica::summary::{StoreSummary, reported_ms};
+use etcd_server::config::{ConfigLoadError, JournalConfig};
 use journal_client::{FillingKind, JournalDescription};
 use proto::tool::TOOL;
 use proto::{JournalName, ListedName};
@@ -287,7 +287,7 @@ impl Args {
     /// Fails if this restore would replace the data of a running API server.
     async fn check_api_servers(
         &self,
-        journal: &Journal,
+        journal: &JournalConfig,
         replaced: Option<&JournalDescription>,
     ) -> anyhow::Result<()> {
         if !self.replace {
@@ -297,10 +297,10 @@ impl Args {
         let mut addresses = BTreeSet::from([address.to_owned()]);
         addresses.extend(endpoints_of_shell());
         let names = [journal.name.as_str(), journal.main_name.as_str()];
-        let has_name = |adapter: &Summary| names.contains(&adapter.journal_name.as_str());
+        let has_name = |adapter: &StoreSummary| names.contains(&adapter.journal_name.as_str());
         let has_cluster =
-            |adapter: &Summary| replaced.is_some_and(|it| it.cluster_id == adapter.cluster_id);
-        let is_affected = |adapter: &Summary| {
+            |adapter: &StoreSummary| replaced.is_some_and(|it| it.cluster_id == adapter.cluster_id);
+        let is_affected = |adapter: &StoreSummary| {
             // An adapter also follows onto new nodes at the addresses that it has.
             let has_node = adapter
                 .nodes
@@ -477,7 +477,7 @@ impl Args {
     }
 
     fn source_journals(&self, main_name: JournalName) -> anyhow::Result<Journals> {
-        journals(&Journal {
+        journals(&JournalConfig {
             main_name,
             ..self.source_nodes()?
         })
@@ -499,7 +499,7 @@ impl Args {
     }
 
     /// Prints the commands that take the kinds of a main state to the same moment.
-    fn print_commands(&self, journal: &Journal, form: Form, content: &Content) {
+    fn print_commands(&self, journal: &JournalConfig, form: Form, content: &Content) {
         for kind in content.state().moved() {
             let mut command = format!(
                 "{TOOL} restore --journal {} --kind {kind}",
@@ -555,7 +555,7 @@ impl Args {
             Form::StoppedAdapter => {
                 println!("Source: the store in {from}.");
                 let mut content = read_store(read_stopped(path)?, served::read(path), &print)?;
-                content.journal_name = Directory::below(path).record()?.map(|it| it.name);
+                content.journal_name = StoreDirectory::below(path).record()?.map(|it| it.name);
                 content
             }
             Form::EtcdFiles => {
@@ -586,7 +586,7 @@ impl Args {
     }
 
     /// The journal flags, with the nodes of `--from journal:NAME`.
-    fn source_nodes(&self) -> anyhow::Result<Journal> {
+    fn source_nodes(&self) -> anyhow::Result<JournalConfig> {
         let mut nodes = self.journal.journal()?;
         if !self.from_journal_endpoints.is_empty() {
             nodes.endpoints.clone_from(&self.from_journal_endpoints);

@@ -10,8 +10,8 @@ use etcd_recovery::split::{Journals, ObjectKind, Split};
 use etcd_recovery::transfer::remote::{call, request};
 use etcd_recovery::transfer::until_stopped;
 use etcd_replica::partitions::KUBERNETES_KEY;
-use etcd_replica::summary::{Summary, address_of};
-use etcd_server::config::{self, Journal};
+use etcd_replica::summary::{StoreSummary, address_of};
+use etcd_server::config::{self, JournalConfig};
 use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
 use proto::tool::TOOL;
@@ -65,7 +65,7 @@ pub struct Args {
 }
 
 /// The main journal of these flags, and the way to the journals of its kinds.
-pub fn journals(flags: &Journal) -> anyhow::Result<Journals> {
+pub fn journals(flags: &JournalConfig) -> anyhow::Result<Journals> {
     // The operator may have named the journal of a kind with --journal.
     let main = match ObjectKind::of_journal(flags.main_name.as_str()) {
         Some((main, _)) => main.parse()?,
@@ -106,7 +106,7 @@ impl Args {
         let main = journals.of_main().await?;
         let main = main.with_context(|| format!("there is no journal `{name}`"))?;
         let identity = main.identity();
-        let serves_main = |adapter: &Summary| adapter.journal().lineage == identity.lineage;
+        let serves_main = |adapter: &StoreSummary| adapter.journal().lineage == identity.lineage;
         let wanted: BTreeSet<ObjectKind> = self.kinds.iter().copied().collect();
         // A closed journal serves no API server, and its split must end without the adapters.
         if !main.closed {

@@ -8,7 +8,7 @@ use std::io::Write;
 use anyhow::{Context, ensure};
 use etcd_member::{ARCHIVER_PATH, place};
 use etcd_replica::summary::address_of;
-use etcd_server::config::Journal;
+use etcd_server::config::JournalConfig;
 use etcd_server::front::kinds::KindSystem;
 use etcd_server::front::pages::PROCESS_SILENT;
 use etcd_server::front::status::{Adapter, AdapterState, Report, System};
@@ -211,7 +211,7 @@ fn name_of(main: &str, kind: Option<ObjectKind>) -> String {
 /// list. A hint is only a guess, so its silence counts only if no adapter has answered.
 async fn ask_adapters(
     access: &Access,
-    cluster: &Journal,
+    cluster: &JournalConfig,
     kind: Option<ObjectKind>,
     endpoints: Vec<String>,
     hints: Vec<String>,

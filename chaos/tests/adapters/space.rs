@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use etcd_replica::partitions::TABLE_KEY;
-use etcd_replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
+use etcd_replica::store::{
+    KnownRows, RocksOptions, Store, StoreBatch, StoreOrigin, SweepDepth, row_bytes,
+};
 use etcd_state::mvcc::{MvccState, Revision, Row, VersionPlace};
 use local_cluster::{Client, Deployment, Options, eventually, let_pass};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
@@ -246,7 +248,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
     store.attach(Arc::new(ThreeOfFour));
-    let origin = Origin {
+    let origin = StoreOrigin {
         journal: 1,
         entry: proto::Position(1),
         checksum: 0,
@@ -259,7 +261,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     for main in 1..=REVISIONS {
         let at = VersionPlace::start_of(main);
         let key = "k".as_bytes().into();
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         batch.add(
             vec![Row {
                 at,
@@ -277,7 +279,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     let before = mebibytes_in(dir.path());
     let mut peak = before;
     std::thread::scope(|scope| {
-        let sweep = scope.spawn(|| while store.sweep(REVISIONS, Depth::Full).unwrap() {});
+        let sweep = scope.spawn(|| while store.sweep(REVISIONS, SweepDepth::Full).unwrap() {});
         while !sweep.is_finished() {
             peak = peak.max(mebibytes_in(dir.path()));
             #[expect(

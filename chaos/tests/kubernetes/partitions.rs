@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use etcd_replica::partitions::{OTHER, Table};
+use etcd_replica::partitions::{OTHER, PartitionTable};
 use futures::future::{join_all, select_all};
 use local_cluster::{Adapter, PATIENCE, eventually, get, let_pass};
 use serde_json::{Value, json};
@@ -396,7 +396,7 @@ async fn an_api_server_restarts_while_all_partitions_are_full() {
     })
     .await
     .unwrap();
-    let built_in = Table::built_in().partitions;
+    let built_in = PartitionTable::built_in().partitions;
     let names: Vec<_> = built_in
         .iter()
         .map(|partition| partition.name.as_str())

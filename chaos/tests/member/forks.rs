@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use etcd_replica::directory::Directory;
+use etcd_replica::directory::StoreDirectory;
 use etcd_replica::env::DataDirectory;
-use etcd_replica::record::Forked;
+use etcd_replica::record::JournalForked;
 use local_cluster::{Deployment, Timers, run};
 
 use crate::operator::*;
@@ -118,9 +118,9 @@ async fn recover_fails_beside_a_forked_member_without_a_store() {
     let members = Deployment::members(3).start().await.unwrap();
     let forked = &members[2];
     forked.stop().await.unwrap();
-    let directory = Directory::below(&forked.data_dir().join("member/adapter"));
+    let directory = StoreDirectory::below(&forked.data_dir().join("member/adapter"));
     let record = directory.record().unwrap().unwrap();
-    let record = record.with_fork(Forked("another branch".into()));
+    let record = record.with_fork(JournalForked("another branch".into()));
     directory.keep_record(&record).unwrap();
     directory.discard().unwrap();
     forked.start().unwrap();

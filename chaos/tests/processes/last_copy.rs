@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use etcd_replica::directory::{Directory, read_stopped};
+use etcd_replica::directory::{StoreDirectory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use local_cluster::{Adapter, Deployment, Options, PATIENCE, eventually, run};
 use proto::etcd::auth_client::AuthClient;
@@ -264,7 +264,7 @@ async fn an_adapter_without_its_store_refuses_an_older_journal() {
     })
     .await
     .unwrap();
-    let kept = Directory::below(&adapter.data_dir()).kept();
+    let kept = StoreDirectory::below(&adapter.data_dir()).kept();
     let mark = Path::new(&kept[0]).join("redundant");
     assert!(mark.exists(), "the new journal has the store's content");
 
@@ -374,7 +374,7 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
                 && client.get("late").await.unwrap().is_none()
         );
         assert_eq!(metric_value(adapter, "adapter_kept_stores").await, 1);
-        let kept = Directory::below(&adapter.data_dir()).kept();
+        let kept = StoreDirectory::below(&adapter.data_dir()).kept();
         assert_eq!(
             read_stopped(Path::new(&kept[0])).unwrap().2.revision(),
             late

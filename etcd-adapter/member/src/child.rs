@@ -14,8 +14,8 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_replica::config::request_bytes_max;
-use etcd_replica::end::End;
-use etcd_replica::env::{Env as AdapterEnv, KeepPeerUrls, OpenStore};
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::env::{AdapterEnv, KeepPeerUrls, OpenStore};
 use etcd_replica::process::store_space;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
@@ -120,7 +120,7 @@ async fn run_adapter(
     settings: Settings,
     plan: AdapterPlan,
     open_store: Option<OpenStore>,
-) -> Result<(), End> {
+) -> Result<(), AdapterEndReason> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let peers = Peers::new(&settings)?;
@@ -128,7 +128,7 @@ async fn run_adapter(
     // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs
     // it to stay empty.
     if !directory.member.exists() {
-        return Err(End::Emptied);
+        return Err(AdapterEndReason::Emptied);
     }
     let mut other_metrics =
         BTreeMap::from([(metrics::NODE_PATH, metrics::reader(own.try_clone()?))]);
@@ -204,7 +204,11 @@ async fn run_archiver(
 
 /// Runs the jobs of a switch. If the switch commits, the process with the copy goes on as the
 /// adapter process.
-async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> Result<(), End> {
+async fn run_job(
+    settings: Settings,
+    order: serde_json::Value,
+    supervisor: u32,
+) -> Result<(), AdapterEndReason> {
     end_with(supervisor)?;
     let inherited_score = std::fs::read(OOM_SCORE).unwrap_or_default();
     end_first_without_memory();
@@ -263,9 +267,9 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
     }
 }
 
-fn code_of_adapter(end: &End) -> ExitCode {
+fn code_of_adapter(end: &AdapterEndReason) -> ExitCode {
     let code = program::code_of(end);
-    if matches!(end, End::Removed) {
+    if matches!(end, AdapterEndReason::Removed) {
         ExitCode::from(supervisor::REMOVED)
     } else {
         code

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_server::config::{self, Config, OwnNode, Source};
+use etcd_server::config::{self, Config, EntrySource, OwnNodeConfig};
 use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
 use etcd_server::supervisor::{self, DataSize, Launch, MemberHooks, MemberLaunch, SupervisorError};
 use journal_client::Backoff;
@@ -85,7 +85,7 @@ impl AdapterPlan {
     pub fn config(&self, settings: &Settings) -> Config {
         let mut config = settings.config.clone();
         config.joins_existing = self.joins_existing;
-        config.node = self.node_id.map(|id| OwnNode {
+        config.node = self.node_id.map(|id| OwnNodeConfig {
             id: NodeId(id),
             is_retiring: !settings.journal_endpoints.is_empty(),
         });
@@ -94,7 +94,7 @@ impl AdapterPlan {
             .iter()
             .filter_map(|url| config::url(url).ok())
             .collect();
-        if let Source::Cluster(journal) = &mut config.source {
+        if let EntrySource::Cluster(journal) = &mut config.source {
             journal.endpoints.clone_from(&self.endpoints);
         }
         config

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use etcd_server::config::{Reach, Source, Url};
+use etcd_server::config::{EntrySource, Reach, Url};
 use etcd_server::front::self_signed;
 use journal_client::Cluster;
 use parking_lot::Mutex;
@@ -136,8 +136,8 @@ impl Member {
     /// The name of the adapters' journal.
     pub fn journal_name(&self) -> anyhow::Result<JournalName> {
         match &self.settings.config.source {
-            Source::Cluster(journal) => Ok(journal.name.clone()),
-            Source::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
+            EntrySource::Cluster(journal) => Ok(journal.name.clone()),
+            EntrySource::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
         }
     }
 

@@ -16,8 +16,8 @@ use std::time::Duration;
 use anyhow::Context;
 use etcd_recovery::recover::{Given, Mode, Recoverer};
 use etcd_replica::boot;
-use etcd_replica::env::Env;
-use etcd_replica::record::{Forked, Record};
+use etcd_replica::env::AdapterEnv;
+use etcd_replica::record::{AdapterRecord, JournalForked};
 use futures::StreamExt;
 use journal_client::{
     Backoff, CheckedTail, Cluster, Error, JournalStage, ReadJournal, RefusalReason,
@@ -50,7 +50,7 @@ pub async fn continue_from_copy(member: &Member) {
 
 async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
     let config = &member.settings.config;
-    let env = Env::default();
+    let env = AdapterEnv::default();
     let directory = boot::data_directory(&config.replica(), &env);
     // The adapter reports a record that cannot be read.
     let Ok(Some(record)) = directory.record() else {
@@ -110,9 +110,9 @@ fn is_single(member: &Member) -> anyhow::Result<bool> {
 /// Compares the adapter's `last` mark with the journal, unless that journal was replaced.
 async fn find_fork(
     member: &Member,
-    record: &Record,
+    record: &AdapterRecord,
     last: BranchMark,
-) -> anyhow::Result<Option<(Cluster, Forked)>> {
+) -> anyhow::Result<Option<(Cluster, JournalForked)>> {
     let cluster = wait_for_cluster(member).await?;
     let own = (
         record.id,
@@ -130,7 +130,7 @@ async fn find_fork(
     journal.remember(last);
     let fork = match check_tail_until(Instant::now() + NODE_MAX, || journal.check_tail()).await {
         Ok(()) => record.fork.clone(),
-        Err(error) if error.is_fork() => Forked::of(&error),
+        Err(error) if error.is_fork() => JournalForked::of(&error),
         Err(Error::Refused(it)) if it.reason == RefusalReason::Closed => record.fork.clone(),
         Err(error) => return Err(error).context("cannot check the journal's tail"),
     };

@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use etcd_replica::env::OwnCluster;
+use etcd_replica::env::OwnClusterIdSource;
 use etcd_server::config::{self, Place, Url};
 use etcd_server::front::connection::{Certificates, Security, Stream, admitted, certificates};
 use etcd_server::front::passed;
@@ -335,9 +335,9 @@ impl Connector for Nodes {
 /// forced into a cluster of its own offers a replacement of the journal at an address that the
 /// others know. They must not follow it, because they may still be a majority, with writes that it
 /// lacks.
-pub fn own_cluster(settings: &Settings) -> Option<OwnCluster> {
+pub fn own_cluster(settings: &Settings) -> Option<OwnClusterIdSource> {
     let directory = Directory::of(settings);
-    let id: OwnCluster =
+    let id: OwnClusterIdSource =
         Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
     settings.journal_endpoints.is_empty().then_some(id)
 }

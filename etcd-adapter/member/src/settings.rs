@@ -12,8 +12,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use etcd_replica::process::store_space::FileSystem;
-use etcd_server::config::{self, Config, ConfigLoadError, ETCD_FLAGS, FLAGS, Place, Source, Url};
+use etcd_replica::process::store_space::FileSystemSharing;
+use etcd_server::config::{
+    self, Config, ConfigLoadError, ETCD_FLAGS, EntrySource, FLAGS, Place, Url,
+};
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
 use journal_service::values::{boolean, duration};
@@ -363,13 +365,13 @@ impl Settings {
         let mut config = Config::load(given.adapter_flags(&address), BTreeMap::new())?;
         let data_dir = config.data_dir.clone();
         let store_dir = given.text("store-dir").map(PathBuf::from);
-        if let Source::Cluster(journal) = &mut config.source {
+        if let EntrySource::Cluster(journal) = &mut config.source {
             // The member makes the connections, with the peer settings, so no advice may name the
             // adapter's TLS flags.
             journal.allow_plaintext = true;
         }
         let has_store_dir = store_dir.is_some();
-        config.file_system = FileSystem::Shared;
+        config.file_system = FileSystemSharing::Shared;
         config.data_dir = store_dir.unwrap_or_else(|| data_dir.join("member/adapter"));
         let has_certificates = config.tls.as_ref().is_some_and(|tls| tls.clients.is_some());
         config

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use etcd_replica::boot::replay::{Findings, replay_once};
+use etcd_replica::boot::replay::{ReplayFindings, replay_once};
 use etcd_replica::config::ReplicaConfig;
-use etcd_replica::divergence::history::Evidence;
-use etcd_replica::env::Env;
+use etcd_replica::divergence::history::DisputeEvidence;
+use etcd_replica::env::AdapterEnv;
 use journal_client::{JournalDescription, ReadJournal};
 use proto::Position;
 use tokio::time::{sleep, timeout};
@@ -34,8 +34,8 @@ pub async fn of_archive(
     archive: &Archive,
     timeline: Timeline,
     since: Option<Moment>,
-    env: &Env,
-) -> anyhow::Result<Findings> {
+    env: &AdapterEnv,
+) -> anyhow::Result<ReplayFindings> {
     let contents = archive.contents(timeline).await?;
     let end = contents.end().context("the archive is empty")?;
     let since = match since {
@@ -54,7 +54,7 @@ pub async fn of_archive(
 pub async fn verify(
     archive: &Archive,
     timeline: Timeline,
-    env: &Env,
+    env: &AdapterEnv,
 ) -> anyhow::Result<(Position, Position)> {
     let findings = of_archive(archive, timeline, None, env).await?;
     Ok((Position(findings.from.0.saturating_sub(1)), findings.to))
@@ -131,8 +131,8 @@ async fn until_restorable(copier: &Copier) {
 pub async fn of_journal(
     journal: Arc<dyn ReadJournal>,
     since: Option<Moment>,
-    env: &Env,
-) -> anyhow::Result<Findings> {
+    env: &AdapterEnv,
+) -> anyhow::Result<ReplayFindings> {
     let since = match since {
         Some(moment) => Some(end_in_journal(&*journal, moment).await?.until),
         None => None,
@@ -178,8 +178,8 @@ fn base(mut bases: Vec<Position>, since: Option<Position>) -> anyhow::Result<Pos
 async fn replay(
     journal: Arc<dyn ReadJournal>,
     history: &JournalDescription,
-    env: &Env,
-) -> anyhow::Result<Findings> {
+    env: &AdapterEnv,
+) -> anyhow::Result<ReplayFindings> {
     let (_, _, findings) = replay_once(&ReplicaConfig::for_replay(), env, journal, history).await?;
     Ok(findings)
 }
@@ -189,11 +189,11 @@ async fn replay(
 /// A restore accepts a dispute that has ended, because it needs only the last state. A release must
 /// not cause one at all, because its clients would have seen the other states.
 pub fn judge(
-    Evidence {
+    DisputeEvidence {
         agreed,
         differed,
         first_dispute,
-    }: Evidence,
+    }: DisputeEvidence,
 ) -> anyhow::Result<()> {
     if let Some(dispute) = first_dispute {
         bail!("{dispute}");
@@ -210,14 +210,14 @@ pub fn judge(
 
 #[cfg(test)]
 mod tests {
-    use etcd_replica::divergence::history::Dispute;
+    use etcd_replica::divergence::history::ReplayDispute;
 
     use super::*;
 
     #[test]
     fn only_agreeing_reports_without_any_dispute_say_yes() {
         let is_yes = |agreed, differed, first_dispute| {
-            judge(Evidence {
+            judge(DisputeEvidence {
                 agreed,
                 differed,
                 first_dispute,
@@ -231,7 +231,7 @@ mod tests {
         );
         assert!(!is_yes(0, 0, None));
         assert!(!is_yes(0, 1, None));
-        assert!(!is_yes(100, 4, Some(Dispute::default())));
+        assert!(!is_yes(100, 4, Some(ReplayDispute::default())));
     }
 
     #[test]

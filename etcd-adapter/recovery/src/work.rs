@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_replica::env::{BlockingMode, Env, InMemory};
+use etcd_replica::env::{AdapterEnv, BlockingMode, InMemoryDirectory};
 use tempfile::TempDir;
 
 const PREFIX: &str = "etcd-adapter-work-";
@@ -22,7 +22,7 @@ const TRIES_MAX: u32 = 10;
 /// Room for one temporary copy of the data.
 pub struct Work {
     /// Has an empty data directory.
-    pub env: Env,
+    pub env: AdapterEnv,
     /// An empty file, for an adapter's snapshot.
     pub file: Box<dyn File>,
     /// Is dropped once the copy is not needed any more.
@@ -36,10 +36,10 @@ impl<T: Read + Write + Seek> File for T {}
 impl Work {
     /// Needs no files and no threads.
     pub fn in_memory() -> Work {
-        let env = Env {
-            data_directory: Some(Arc::new(InMemory::default())),
+        let env = AdapterEnv {
+            data_directory: Some(Arc::new(InMemoryDirectory::default())),
             blocking_mode: BlockingMode::Tasks,
-            ..Env::default()
+            ..AdapterEnv::default()
         };
         Work {
             env,

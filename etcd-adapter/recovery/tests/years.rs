@@ -21,7 +21,7 @@ use etcd_recovery::archive::copy::{Copier, Found};
 use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::rehearsal::verify;
 use etcd_recovery::work::Work;
-use etcd_replica::env::{BlockingMode, Env, WallClock};
+use etcd_replica::env::{AdapterEnv, BlockingMode, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
@@ -143,10 +143,10 @@ impl Cluster {
             checkpoint_age_max: YEARS / steps() * minutes as u32,
             ..config
         };
-        let env = Env {
+        let env = AdapterEnv {
             blocking_mode: BlockingMode::Tasks,
             wall_clock: self.clock.clone(),
-            ..Env::default()
+            ..AdapterEnv::default()
         };
         let journal = Arc::new(self.journal.clone());
         let started = Adapter::start_in(config, env, Some(journal), None);

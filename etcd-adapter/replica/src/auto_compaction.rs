@@ -25,15 +25,15 @@ const EVERY_BY_REVISION: Duration = Duration::from_secs(300);
 const SAMPLES_PER_RETENTION: u32 = 10;
 
 /// The samples of the revision, and when the last compaction was due.
-pub struct Schedule {
+pub struct CompactionSchedule {
     mode: AutoCompaction,
     samples: VecDeque<(Instant, Revision)>,
     last: Instant,
 }
 
-impl Schedule {
-    pub fn new(mode: AutoCompaction, now: Instant) -> Schedule {
-        Schedule {
+impl CompactionSchedule {
+    pub fn new(mode: AutoCompaction, now: Instant) -> CompactionSchedule {
+        CompactionSchedule {
             mode,
             samples: VecDeque::new(),
             last: now,
@@ -83,7 +83,7 @@ mod tests {
     /// Returns the second and the target revision of each compaction that was due.
     fn compactions_due(mode: AutoCompaction, every: u64, until: u64) -> Vec<(u64, Revision)> {
         let begin = Instant::now();
-        let mut schedule = Schedule::new(mode, begin);
+        let mut schedule = CompactionSchedule::new(mode, begin);
         let mut due = Vec::new();
         for second in (0..=until).step_by(every as usize) {
             let target = schedule.due(begin + Duration::from_secs(second), 1000 + second as i64);

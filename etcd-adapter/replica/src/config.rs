@@ -6,7 +6,7 @@ use std::time::Duration;
 use etcd_state::kind::ObjectKind;
 use proto::{JournalName, NodeId, Position};
 
-use crate::process::store_space::{self, FileSystem};
+use crate::process::store_space::{self, FileSystemSharing};
 
 /// The value of `quota-backend-bytes` when the flag is 0, in bytes.
 pub const QUOTA_DEFAULT: u64 = 2 << 30;
@@ -39,15 +39,15 @@ pub struct ReplicaConfig {
     /// tmpfs.
     pub record_dir: Option<PathBuf>,
     /// A member's file system counts as shared. There is no flag for it.
-    pub file_system: FileSystem,
-    pub source: Source,
+    pub file_system: FileSystemSharing,
+    pub source: EntrySource,
     /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
     pub joins_existing: bool,
     /// The journal node beside this adapter. There is no flag for it: the program `etcd` sets it.
-    pub node: Option<OwnNode>,
+    pub node: Option<OwnNodeConfig>,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
-    pub limits: Limits,
+    pub limits: ReplicaLimits,
     pub compaction: AutoCompaction,
     pub auto_disarm: bool,
     /// A checkpoint is written only after the journal has grown by at least this many bytes since
@@ -79,7 +79,7 @@ pub struct ReplicaConfig {
     /// it.
     pub level_wait: Duration,
     /// Measures the disk space of a file system.
-    pub space: store_space::Measure,
+    pub space: store_space::MeasureSpace,
     /// Whether the adapter has a peer port, and so can be a standby adapter.
     pub listens_for_peers: bool,
 }
@@ -92,13 +92,13 @@ impl ReplicaConfig {
             name: "default".into(),
             data_dir: "default.etcd".into(),
             record_dir: None,
-            file_system: FileSystem::Own,
-            source: Source::Ephemeral,
+            file_system: FileSystemSharing::Own,
+            source: EntrySource::Ephemeral,
             joins_existing: false,
             node: None,
             client_urls: Vec::new(),
             peer_urls: Vec::new(),
-            limits: Limits {
+            limits: ReplicaLimits {
                 request_bytes: 0,
                 txn_ops: 0,
                 quota_bytes: Some(QUOTA_DEFAULT),
@@ -126,7 +126,7 @@ impl ReplicaConfig {
 
 /// The journal node that runs beside an adapter, and belongs to the same member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OwnNode {
+pub struct OwnNodeConfig {
     pub id: NodeId,
     /// The operator has named separate journal nodes. So this node is about to be removed, or was
     /// removed, and the adapter never adds it to the journal.
@@ -135,24 +135,24 @@ pub struct OwnNode {
 
 /// Where the entries come from.
 #[derive(Debug, Clone)]
-pub enum Source {
+pub enum EntrySource {
     /// A journal in the memory of this process.
     Ephemeral,
-    Cluster(Journal),
+    Cluster(JournalConfig),
 }
 
-impl Source {
+impl EntrySource {
     /// The kind that the journal holds. `None` for the main journal.
     pub fn kind(&self) -> Option<ObjectKind> {
         match self {
-            Source::Cluster(journal) => journal.kind,
-            Source::Ephemeral => None,
+            EntrySource::Cluster(journal) => journal.kind,
+            EntrySource::Ephemeral => None,
         }
     }
 }
 
 #[derive(Debug, Clone)]
-pub struct Journal {
+pub struct JournalConfig {
     /// With `--kind`, this is the name of the kind's journal.
     pub name: JournalName,
     /// The value of `--journal`. It differs from `name` only with `--kind`.
@@ -164,7 +164,7 @@ pub struct Journal {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
+pub struct ReplicaLimits {
     pub request_bytes: usize,
     pub txn_ops: usize,
     /// Limit for the logical size of the data, in bytes. `None` means no limit.
@@ -176,7 +176,7 @@ pub struct Limits {
     pub election_timeout: Duration,
 }
 
-impl Limits {
+impl ReplicaLimits {
     /// The quota as etcd reports it. "No limit" is -1 rather than 0, because monitoring alerts
     /// divide the data's size by the quota.
     pub fn reported_quota(&self) -> i64 {
@@ -211,7 +211,7 @@ pub fn request_bytes_max(entry_bytes_max: u64) -> u64 {
 impl ReplicaConfig {
     /// The settings of a replica whose journal is on a node that never answers.
     pub(crate) fn on_journal(name: &str, kind: Option<ObjectKind>) -> ReplicaConfig {
-        let journal = Journal {
+        let journal = JournalConfig {
             name: name.parse().unwrap(),
             main_name: "kubernetes".parse().unwrap(),
             kind,
@@ -220,7 +220,7 @@ impl ReplicaConfig {
             allow_plaintext: false,
         };
         ReplicaConfig {
-            source: Source::Cluster(journal),
+            source: EntrySource::Cluster(journal),
             ..ReplicaConfig::for_replay()
         }
     }

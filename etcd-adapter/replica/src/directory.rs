@@ -10,8 +10,8 @@ use journal_client::JournalIdentity;
 
 use crate::env::DataDirectory;
 use crate::failover::served;
-use crate::name::Identity;
-use crate::record::Record;
+use crate::name::DirectoryIdentity;
+use crate::record::AdapterRecord;
 use crate::store::{RocksOptions, Store, StoreError};
 
 /// The file that reserves space for a restart. `process/store_space.rs` manages it.
@@ -24,7 +24,7 @@ const NEW_RECORD: &str = "record.json.new";
 const KEPT: &str = "kept-";
 
 /// The store below the data directory.
-pub struct Directory {
+pub struct StoreDirectory {
     data: PathBuf,
     store: PathBuf,
     /// A store that is being filled.
@@ -33,9 +33,9 @@ pub struct Directory {
     record_dir: Option<PathBuf>,
 }
 
-impl Directory {
-    pub fn below(data: &Path) -> Directory {
-        Directory {
+impl StoreDirectory {
+    pub fn below(data: &Path) -> StoreDirectory {
+        StoreDirectory {
             data: data.to_owned(),
             store: data.join("store"),
             new: data.join("store.new"),
@@ -45,12 +45,12 @@ impl Directory {
 
     /// Also keeps the record in this directory, and reads it from there if the data directory has
     /// none.
-    pub fn with_record_dir(self, record_dir: Option<PathBuf>) -> Directory {
-        Directory { record_dir, ..self }
+    pub fn with_record_dir(self, record_dir: Option<PathBuf>) -> StoreDirectory {
+        StoreDirectory { record_dir, ..self }
     }
 }
 
-impl DataDirectory for Directory {
+impl DataDirectory for StoreDirectory {
     fn open(&self) -> Result<Store, StoreError> {
         // If only the new store exists, an earlier process may have ended in the middle of
         // `replace`, so finish the replacement. That process may also have ended while it was still
@@ -79,36 +79,36 @@ impl DataDirectory for Directory {
         remove(&self.store)
     }
 
-    fn identity(&self, drawn: Identity) -> io::Result<Identity> {
+    fn identity(&self, drawn: DirectoryIdentity) -> io::Result<DirectoryIdentity> {
         let file = self.data.join(IDENTITY);
         let saved = std::fs::read(&file)
             .ok()
             .and_then(|bytes| bytes.try_into().ok());
         match saved {
-            Some(saved) => Ok(Identity(u32::from_le_bytes(saved))),
+            Some(saved) => Ok(DirectoryIdentity(u32::from_le_bytes(saved))),
             None => std::fs::write(file, drawn.0.to_le_bytes()).map(|()| drawn),
         }
     }
 
-    fn record(&self) -> io::Result<Option<Record>> {
+    fn record(&self) -> io::Result<Option<AdapterRecord>> {
         match (read_record(&self.data)?, &self.record_dir) {
             (None, Some(dir)) => read_record(dir),
             (record, _) => Ok(record),
         }
     }
 
-    fn keep_record(&self, record: &Record) -> io::Result<()> {
+    fn keep_record(&self, record: &AdapterRecord) -> io::Result<()> {
         // The copy on the disk is written first, so that it is never the older one. It is read only
         // after the store is lost, so it says nothing about the store. An unchanged record is not
         // written again, because a full disk must not keep an adapter from starting.
-        let keep = |dir: &Path, record: &Record| match read_record(dir) {
+        let keep = |dir: &Path, record: &AdapterRecord| match read_record(dir) {
             Ok(Some(kept)) if kept == *record => Ok(()),
             _ => std::fs::create_dir_all(dir).and_then(|()| write_record(dir, record)),
         };
         if let Some(dir) = &self.record_dir {
             let kept = keep(
                 dir,
-                &Record {
+                &AdapterRecord {
                     is_ahead: false,
                     ..record.clone()
                 },
@@ -135,14 +135,14 @@ impl DataDirectory for Directory {
         served::marks(&self.data, journal)
     }
 
-    fn set_aside(&self, record: &Record) -> io::Result<String> {
+    fn set_aside(&self, record: &AdapterRecord) -> io::Result<String> {
         let name = format!("{KEPT}{:016x}", record.identity.key);
-        let mut kept = Directory::below(&self.data.join(&name));
+        let mut kept = StoreDirectory::below(&self.data.join(&name));
         // An earlier store of the same journal is kept too, because it may hold more than this one.
         let mut number = 1;
         while kept.store.exists() {
             number += 1;
-            kept = Directory::below(&self.data.join(format!("{name}.{number}")));
+            kept = StoreDirectory::below(&self.data.join(format!("{name}.{number}")));
         }
         std::fs::create_dir_all(&kept.data)?;
         kept.keep_record(record)?;
@@ -160,7 +160,7 @@ impl DataDirectory for Directory {
     }
 
     fn delete_kept(&self, place: &str) -> io::Result<()> {
-        Directory::below(Path::new(place)).discard()?;
+        StoreDirectory::below(Path::new(place)).discard()?;
         std::fs::remove_dir_all(place)
     }
 
@@ -181,9 +181,9 @@ impl DataDirectory for Directory {
     }
 }
 
-fn read_record(dir: &Path) -> io::Result<Option<Record>> {
+fn read_record(dir: &Path) -> io::Result<Option<AdapterRecord>> {
     let file = dir.join(RECORD);
-    match std::fs::read(&file).and_then(|bytes| Record::decode(&bytes)) {
+    match std::fs::read(&file).and_then(|bytes| AdapterRecord::decode(&bytes)) {
         Ok(record) => Ok(Some(record)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io::Error::new(
@@ -193,7 +193,7 @@ fn read_record(dir: &Path) -> io::Result<Option<Record>> {
     }
 }
 
-fn write_record(dir: &Path, record: &Record) -> io::Result<()> {
+fn write_record(dir: &Path, record: &AdapterRecord) -> io::Result<()> {
     // Synced, because the directory may be on a disk, where a power failure could leave an empty
     // file.
     let new = dir.join(NEW_RECORD);
@@ -212,7 +212,7 @@ pub fn is_data_directory(dir: &Path) -> bool {
 /// Opens the store of a stopped adapter, or one that was set aside, and changes nothing there. No
 /// adapter can open the store until the returned one is dropped.
 pub fn read_stopped(data_dir: &Path) -> anyhow::Result<(JournalIdentity, Store, MvccState)> {
-    let directory = Directory::below(data_dir);
+    let directory = StoreDirectory::below(data_dir);
     let shown = data_dir.display();
     let record = directory
         .record()?

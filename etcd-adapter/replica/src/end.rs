@@ -7,21 +7,21 @@ use std::fmt;
 use etcd_state::mvcc::CommandRefusal;
 use proto::Position;
 
-use crate::record::Forked;
+use crate::record::JournalForked;
 
 /// Why an adapter ends, or fails to start.
 ///
 /// This is no [`std::error::Error`], so that `?` cannot hide a reason in an [`anyhow::Error`], from
-/// which it would come back as [`End::Failed`]. The same holds for [`Forked`] and
+/// which it would come back as [`AdapterEndReason::Failed`]. The same holds for [`JournalForked`] and
 /// [`CannotContinue`].
 #[derive(Debug)]
-pub enum End {
+pub enum AdapterEndReason {
     /// A replacement of the journal was published.
     Replaced { generation: u64 },
     /// The journal's tail is lower than a position that this adapter has already seen.
     Shorter { tail: Position, seen: Position },
     /// The journal has another branch than this adapter has served.
-    Forked(Forked),
+    Forked(JournalForked),
     /// The store does not fit the journal. Only a start ends in this way.
     CannotContinue(CannotContinue),
     /// The state differs from that of other adapters.
@@ -47,13 +47,13 @@ pub enum End {
 #[derive(Debug, Clone)]
 pub struct CannotContinue(pub String);
 
-impl End {
+impl AdapterEndReason {
     /// The end of an adapter whose `Hello` is refused for good.
-    pub fn of_hello(refusal: CommandRefusal) -> End {
+    pub fn of_hello(refusal: CommandRefusal) -> AdapterEndReason {
         if refusal == CommandRefusal::HelloRemoved {
-            End::Removed
+            AdapterEndReason::Removed
         } else {
-            End::NoMember(refusal)
+            AdapterEndReason::NoMember(refusal)
         }
     }
 
@@ -61,16 +61,18 @@ impl End {
     /// another adapter, or write into a directory that must stay empty.
     pub fn is_for_good(&self) -> bool {
         match self {
-            End::Removed | End::NoMember(_) | End::NameInUse(_) | End::NameTaken | End::Emptied => {
-                true
-            }
-            End::Replaced { .. }
-            | End::Shorter { .. }
-            | End::Forked(_)
-            | End::CannotContinue(_)
-            | End::Diverged { .. }
-            | End::Gap { .. }
-            | End::Failed(_) => false,
+            AdapterEndReason::Removed
+            | AdapterEndReason::NoMember(_)
+            | AdapterEndReason::NameInUse(_)
+            | AdapterEndReason::NameTaken
+            | AdapterEndReason::Emptied => true,
+            AdapterEndReason::Replaced { .. }
+            | AdapterEndReason::Shorter { .. }
+            | AdapterEndReason::Forked(_)
+            | AdapterEndReason::CannotContinue(_)
+            | AdapterEndReason::Diverged { .. }
+            | AdapterEndReason::Gap { .. }
+            | AdapterEndReason::Failed(_) => false,
         }
     }
 
@@ -78,56 +80,58 @@ impl End {
     /// text.
     pub fn into_error(self) -> anyhow::Error {
         match self {
-            End::Failed(error) => error,
+            AdapterEndReason::Failed(error) => error,
             other => anyhow::Error::msg(other),
         }
     }
 }
 
-impl<E: Into<anyhow::Error>> From<E> for End {
-    fn from(error: E) -> End {
-        End::Failed(error.into())
+impl<E: Into<anyhow::Error>> From<E> for AdapterEndReason {
+    fn from(error: E) -> AdapterEndReason {
+        AdapterEndReason::Failed(error.into())
     }
 }
 
-impl fmt::Display for End {
+impl fmt::Display for AdapterEndReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            End::Replaced { generation } => {
+            AdapterEndReason::Replaced { generation } => {
                 write!(f, "the journal was replaced by generation {generation}")
             }
-            End::Shorter { tail, seen } => write!(
+            AdapterEndReason::Shorter { tail, seen } => write!(
                 f,
                 "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or \
                  it lost entries"
             ),
-            End::Forked(fork) => fork.fmt(f),
-            End::CannotContinue(why) => f.write_str(&why.0),
-            End::Diverged { position } => {
+            AdapterEndReason::Forked(fork) => fork.fmt(f),
+            AdapterEndReason::CannotContinue(why) => f.write_str(&why.0),
+            AdapterEndReason::Diverged { position } => {
                 write!(
                     f,
                     "this adapter's state at {position} differs from that of other adapters"
                 )
             }
-            End::Gap { start, applied } => {
+            AdapterEndReason::Gap { start, applied } => {
                 write!(
                     f,
                     "the journal begins at {start} now, and this adapter has applied up to {applied} only"
                 )
             }
-            End::Removed => f.write_str("this member was removed from the cluster"),
-            End::NoMember(refusal) => refusal.fmt(f),
-            End::NameInUse(name) => {
+            AdapterEndReason::Removed => f.write_str("this member was removed from the cluster"),
+            AdapterEndReason::NoMember(refusal) => refusal.fmt(f),
+            AdapterEndReason::NameInUse(name) => {
                 write!(
                     f,
                     "another adapter runs under the name `{name}`: each needs its own --name"
                 )
             }
-            End::NameTaken => {
+            AdapterEndReason::NameTaken => {
                 f.write_str("another process has this adapter's name: each needs its own --name")
             }
-            End::Emptied => f.write_str("the data directory was emptied while this member ran"),
-            End::Failed(error) => error.fmt(f),
+            AdapterEndReason::Emptied => {
+                f.write_str("the data directory was emptied while this member ran")
+            }
+            AdapterEndReason::Failed(error) => error.fmt(f),
         }
     }
 }

@@ -16,18 +16,18 @@ use proto::{BranchMark, Position};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::name::Identity;
-use crate::process::liveness::Liveness;
-use crate::record::Record;
-use crate::store::{Memory, Origin, Store, StoreError};
+use crate::name::DirectoryIdentity;
+use crate::process::liveness::LivenessMonitor;
+use crate::record::AdapterRecord;
+use crate::store::{MemoryEngine, Store, StoreError, StoreOrigin};
 
 /// The environment of an adapter. Where a field is `None`, the adapter behaves as in production.
 #[derive(Clone, Default)]
-pub struct Env {
+pub struct AdapterEnv {
     /// How nodes are reached, instead of TCP.
     pub connector: Option<Arc<dyn Connector>>,
     /// Confines the adapter to the journals of one cluster.
-    pub own_cluster: Option<OwnCluster>,
+    pub own_cluster: Option<OwnClusterIdSource>,
     /// The metrics of a member's other processes, by the path of their page.
     pub other_metrics: BTreeMap<&'static str, ReadMetrics>,
     /// Gets the peer URLs of all members, and whether authentication is enabled, again and again,
@@ -40,28 +40,28 @@ pub struct Env {
     /// A store that this process has filled, and still has open. The first start takes it, and need
     /// not read it.
     pub open_store: Arc<Mutex<Option<OpenStore>>>,
-    pub random: Random,
+    pub random: RandomSource,
     /// The time of day has three uses: timestamps in entries for people to read, the expiry of
     /// users' tokens, and the amount by which a restore raises the revision. Nothing else depends
     /// on it.
     pub wall_clock: WallClock,
     pub blocking_mode: BlockingMode,
-    pub replays: Replays,
-    pub hashes: Hashes,
-    pub observer: Option<Arc<dyn Observer>>,
+    pub replays: ReplayCounter,
+    pub hashes: HashesAtPositions,
+    pub observer: Option<Arc<dyn ChangeObserver>>,
     /// Reports to the supervisor that this process makes progress.
-    pub liveness: Liveness,
+    pub liveness: LivenessMonitor,
 }
 
 /// An open store in the data directory, with the state that it holds.
 pub struct OpenStore {
     pub store: Store,
-    pub origin: Origin,
+    pub origin: StoreOrigin,
     pub state: MvccState,
 }
 
 /// Returns the id of the cluster that a member's node belongs to, once it belongs to one.
-pub type OwnCluster = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+pub type OwnClusterIdSource = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Returns the metrics page of another process.
 pub type ReadMetrics = Arc<dyn Fn() -> BoxFuture<'static, io::Result<String>> + Send + Sync>;
@@ -85,16 +85,16 @@ pub trait DataDirectory: Send + Sync {
     fn discard(&self) -> io::Result<()>;
     /// The identity that an earlier process left beside the store. If there is none, saves and
     /// returns `drawn`, a new random identity. The default implementation saves nothing.
-    fn identity(&self, drawn: Identity) -> io::Result<Identity> {
+    fn identity(&self, drawn: DirectoryIdentity) -> io::Result<DirectoryIdentity> {
         Ok(drawn)
     }
     /// The record of the journal that the adapter has run on. The default implementation saves
     /// none.
-    fn record(&self) -> io::Result<Option<Record>> {
+    fn record(&self) -> io::Result<Option<AdapterRecord>> {
         Ok(None)
     }
     /// Replaces the record atomically.
-    fn keep_record(&self, _: &Record) -> io::Result<()> {
+    fn keep_record(&self, _: &AdapterRecord) -> io::Result<()> {
         Ok(())
     }
     /// The furthest mark up to which the adapter has applied the journal with this key.
@@ -114,7 +114,7 @@ pub trait DataDirectory: Send + Sync {
     }
     /// Moves the store, which must be closed, into a data directory of its own with this record.
     /// Returns the place of that directory.
-    fn set_aside(&self, _: &Record) -> io::Result<String> {
+    fn set_aside(&self, _: &AdapterRecord) -> io::Result<String> {
         Err(io::ErrorKind::Unsupported.into())
     }
     /// The places of the stores that were set aside.
@@ -135,46 +135,46 @@ pub trait DataDirectory: Send + Sync {
 
 /// A data directory in memory, for as long as this value lives.
 #[derive(Default)]
-pub struct InMemory {
-    store: Mutex<Arc<Memory>>,
-    new: Mutex<Arc<Memory>>,
-    identity: Mutex<Option<Identity>>,
-    record: Mutex<Option<Record>>,
+pub struct InMemoryDirectory {
+    store: Mutex<Arc<MemoryEngine>>,
+    new: Mutex<Arc<MemoryEngine>>,
+    identity: Mutex<Option<DirectoryIdentity>>,
+    record: Mutex<Option<AdapterRecord>>,
     /// The key of a journal, and the marks of its terms.
     marks: Mutex<(u64, Vec<BranchMark>)>,
     /// The stores that were set aside, each with its place.
-    kept: Mutex<Vec<(String, Arc<InMemory>)>>,
+    kept: Mutex<Vec<(String, Arc<InMemoryDirectory>)>>,
 }
 
-impl InMemory {
-    pub fn of(store: Arc<Memory>) -> InMemory {
-        InMemory {
+impl InMemoryDirectory {
+    pub fn of(store: Arc<MemoryEngine>) -> InMemoryDirectory {
+        InMemoryDirectory {
             store: Mutex::new(store),
-            ..InMemory::default()
+            ..InMemoryDirectory::default()
         }
     }
 
     /// The present store.
-    pub fn memory(&self) -> Arc<Memory> {
+    pub fn memory(&self) -> Arc<MemoryEngine> {
         self.store.lock().clone()
     }
 
     /// A copy of the data that would survive if the process were killed now: the store up to its
     /// last flush.
-    pub fn killed(&self) -> InMemory {
+    pub fn killed(&self) -> InMemoryDirectory {
         let left = self.memory().copy();
         left.crash();
-        InMemory {
+        InMemoryDirectory {
             identity: Mutex::new(*self.identity.lock()),
             record: Mutex::new(self.record.lock().clone()),
             marks: Mutex::new(self.marks.lock().clone()),
             kept: Mutex::new(self.kept.lock().clone()),
-            ..InMemory::of(Arc::new(left))
+            ..InMemoryDirectory::of(Arc::new(left))
         }
     }
 
     /// The data directories of the stores that were set aside.
-    pub fn kept_directories(&self) -> Vec<Arc<InMemory>> {
+    pub fn kept_directories(&self) -> Vec<Arc<InMemoryDirectory>> {
         self.kept
             .lock()
             .iter()
@@ -183,13 +183,13 @@ impl InMemory {
     }
 }
 
-impl DataDirectory for InMemory {
+impl DataDirectory for InMemoryDirectory {
     fn open(&self) -> Result<Store, StoreError> {
         Ok(Store::memory(self.memory()))
     }
 
     fn open_new(&self) -> Result<Store, StoreError> {
-        let new = Arc::new(Memory::new());
+        let new = Arc::new(MemoryEngine::new());
         *self.new.lock() = new.clone();
         Ok(Store::memory(new))
     }
@@ -204,15 +204,15 @@ impl DataDirectory for InMemory {
         Ok(())
     }
 
-    fn identity(&self, drawn: Identity) -> io::Result<Identity> {
+    fn identity(&self, drawn: DirectoryIdentity) -> io::Result<DirectoryIdentity> {
         Ok(*self.identity.lock().get_or_insert(drawn))
     }
 
-    fn record(&self) -> io::Result<Option<Record>> {
+    fn record(&self) -> io::Result<Option<AdapterRecord>> {
         Ok(self.record.lock().clone())
     }
 
-    fn keep_record(&self, record: &Record) -> io::Result<()> {
+    fn keep_record(&self, record: &AdapterRecord) -> io::Result<()> {
         *self.record.lock() = Some(record.clone());
         Ok(())
     }
@@ -230,11 +230,11 @@ impl DataDirectory for InMemory {
         mark.add_to(&mut kept.1);
     }
 
-    fn set_aside(&self, record: &Record) -> io::Result<String> {
+    fn set_aside(&self, record: &AdapterRecord) -> io::Result<String> {
         let store = std::mem::take(&mut *self.store.lock());
-        let directory = InMemory {
+        let directory = InMemoryDirectory {
             record: Mutex::new(Some(record.clone())),
-            ..InMemory::of(store)
+            ..InMemoryDirectory::of(store)
         };
         let mut kept = self.kept.lock();
         let place = format!("kept-{:016x}.{}", record.identity.key, kept.len());
@@ -270,11 +270,11 @@ impl DataDirectory for InMemory {
 /// The only source of random numbers. In production they must be impossible to guess, because
 /// users' auth tokens and the ids of leases are made of them.
 #[derive(Clone)]
-pub struct Random(Arc<dyn Fn() -> u64 + Send + Sync>);
+pub struct RandomSource(Arc<dyn Fn() -> u64 + Send + Sync>);
 
-impl Random {
-    pub fn new(next: impl Fn() -> u64 + Send + Sync + 'static) -> Random {
-        Random(Arc::new(next))
+impl RandomSource {
+    pub fn new(next: impl Fn() -> u64 + Send + Sync + 'static) -> RandomSource {
+        RandomSource(Arc::new(next))
     }
 
     pub fn next(&self) -> u64 {
@@ -287,21 +287,21 @@ impl Random {
     }
 }
 
-impl Default for Random {
+impl Default for RandomSource {
     /// A cryptographic generator, seeded by the operating system.
-    fn default() -> Random {
-        Random::new(rand::random)
+    fn default() -> RandomSource {
+        RandomSource::new(rand::random)
     }
 }
 
 /// How many times this process has replayed the journal because its state differed from that of
 /// other adapters. Counts only the replays since all adapters last agreed. Each replay builds the
 /// adapter anew within the same process. The count survives a replay, because it is part of
-/// [`Env`].
+/// [`AdapterEnv`].
 #[derive(Clone, Debug, Default)]
-pub struct Replays(Arc<AtomicU32>);
+pub struct ReplayCounter(Arc<AtomicU32>);
 
-impl Replays {
+impl ReplayCounter {
     /// Counts another replay and returns true, or returns false if the count has reached `most`.
     pub fn begin(&self, most: u32) -> bool {
         let another = |replays: u32| (replays < most).then_some(replays + 1);
@@ -319,7 +319,7 @@ impl Replays {
 /// The state hashes and revisions of a one-time replay at positions that its caller has chosen.
 /// Each covers the entries below its position.
 #[derive(Clone, Debug, Default)]
-pub struct Hashes(Arc<Mutex<BTreeMap<Position, Noted>>>);
+pub struct HashesAtPositions(Arc<Mutex<BTreeMap<Position, Noted>>>);
 
 #[derive(Debug, Default)]
 struct Noted {
@@ -327,9 +327,9 @@ struct Noted {
     revision: Option<Revision>,
 }
 
-impl Hashes {
-    pub fn at(positions: impl IntoIterator<Item = Position>) -> Hashes {
-        Hashes(Arc::new(Mutex::new(
+impl HashesAtPositions {
+    pub fn at(positions: impl IntoIterator<Item = Position>) -> HashesAtPositions {
+        HashesAtPositions(Arc::new(Mutex::new(
             positions
                 .into_iter()
                 .map(|position| (position, Noted::default()))
@@ -362,13 +362,13 @@ impl Hashes {
 }
 
 /// Receives the changes of a one-time replay in their order, on apply's thread.
-pub trait Observer: Send + Sync {
+pub trait ChangeObserver: Send + Sync {
     fn wants(&self, key: &[u8]) -> bool;
-    fn on_change(&self, change: Change<'_>);
+    fn on_change(&self, change: KeyChange<'_>);
 }
 
 /// One change of a key.
-pub struct Change<'a> {
+pub struct KeyChange<'a> {
     pub position: Position,
     /// When the journal's leader admitted the entry, in milliseconds since 1970.
     pub time_ms: u64,
@@ -381,12 +381,12 @@ pub struct Change<'a> {
 
 /// A thread with a runtime of its own, for tasks that may keep it busy for long. In simulation
 /// there is no such thread, and the tasks run beside all others.
-pub struct Worker(Option<Runtime>);
+pub struct WorkerThread(Option<Runtime>);
 
-impl Worker {
-    pub fn begin(blocking_mode: BlockingMode, name: &str) -> io::Result<Worker> {
+impl WorkerThread {
+    pub fn begin(blocking_mode: BlockingMode, name: &str) -> io::Result<WorkerThread> {
         if blocking_mode == BlockingMode::Tasks {
-            return Ok(Worker(None));
+            return Ok(WorkerThread(None));
         }
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -394,7 +394,7 @@ impl Worker {
             .enable_time()
             .build()?;
         runtime.spawn(journal_service::env::keep_blocking_thread());
-        Ok(Worker(Some(runtime)))
+        Ok(WorkerThread(Some(runtime)))
     }
 
     /// Runs a task on this worker. Dropping the handle ends the task as soon as it waits for
@@ -418,7 +418,7 @@ impl Worker {
     }
 }
 
-impl Drop for Worker {
+impl Drop for WorkerThread {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();

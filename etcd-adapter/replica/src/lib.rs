@@ -56,23 +56,23 @@ use proto::{BranchMark, Position};
 
 use crate::config::ReplicaConfig;
 use crate::failover::served::ForwardedPosition;
-use crate::process::liveness::Work;
-use crate::process::store_space::{Space, StoreSpace};
-use crate::summary::{Summary, departed_adapters, known_adapters, reported_ms};
+use crate::process::liveness::ApplyWorkTracker;
+use crate::process::store_space::{FileSystemSpace, StoreSpace};
+use crate::summary::{StoreSummary, departed_adapters, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::{BlockingMode, DataDirectory};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
 use linearizable::ReadConfirmation;
-use partitions::{Partitions, Quotas};
+use partitions::{PartitionsHandle, QuotaAdmission};
 use proposal::Proposer;
-use record::Record;
-use snapshot::Snapshots;
-use view::{ReadError, View};
-use watch::Hub;
+use record::AdapterRecord;
+use snapshot::SnapshotRegistry;
+use view::{ReadError, ReadView};
+use watch::WatchHub;
 
-pub use start::{Background, Prepared, Process, Started};
+pub use start::{BackgroundTasks, PreparedReplica, ProcessResources, StartedReplica};
 
 /// Lets unit tests share files with `tests/`, because those files refer to the crate by name.
 #[cfg(test)]
@@ -85,7 +85,7 @@ const LEADER_LOST_AFTER: u32 = 3;
 /// second.
 const JOURNAL_LOST_AFTER: Duration = Duration::from_millis(1500);
 
-/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`]
+/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`BackgroundTasks`]
 /// lives.
 pub struct Replica {
     config: ReplicaConfig,
@@ -95,18 +95,18 @@ pub struct Replica {
     /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello`
     /// entry is applied.
     pub member_id: OnceLock<u64>,
-    pub view: View,
+    pub view: ReadView,
     pub proposer: Proposer,
-    pub partitions: Partitions,
-    pub quotas: Quotas,
+    pub partitions: PartitionsHandle,
+    pub quotas: QuotaAdmission,
     pub reads: ReadConfirmation,
-    pub hub: Hub,
-    pub snapshots: Snapshots,
-    pub checkpoints: Arc<Mutex<checkpoint::Progress>>,
+    pub hub: WatchHub,
+    pub snapshots: SnapshotRegistry,
+    pub checkpoints: Arc<Mutex<checkpoint::CheckpointCounters>>,
     pub leases: Arc<Mutex<LeaseClock>>,
     pub apply_status: SharedApplyStatus,
     /// Progress of apply within the entry that it is working on.
-    work: Work,
+    work: ApplyWorkTracker,
     /// Disk space of the store, if the store has a directory.
     store_space: Option<StoreSpace>,
     /// `None` if the store has no directory, in which case no client is ever forwarded.
@@ -115,7 +115,7 @@ pub struct Replica {
     reports_ready: Arc<AtomicBool>,
     /// The store was opened without a journal, only to be handed out. Its state never changes.
     pub is_offline: bool,
-    record: Record,
+    record: AdapterRecord,
     data_directory: Arc<dyn DataDirectory>,
     /// The served position of earlier processes, where it may be beyond this store. `None` if it is
     /// unknown.
@@ -160,7 +160,7 @@ impl Replica {
     }
 
     /// What a recovery must know about this copy.
-    pub fn summary(&self) -> Result<Summary, store::StoreError> {
+    pub fn summary(&self) -> Result<StoreSummary, store::StoreError> {
         let is_disputed = self
             .view
             .store()
@@ -187,7 +187,7 @@ impl Replica {
         if self.is_offline {
             departed.clear();
         }
-        let Record {
+        let AdapterRecord {
             name: journal_name,
             cluster_id,
             identity,
@@ -195,10 +195,10 @@ impl Replica {
         } = self.record.clone();
         let marks = self.data_directory.marks(identity.key);
         let nodes = match &self.config.source {
-            config::Source::Cluster(journal) => journal.endpoints.clone(),
-            config::Source::Ephemeral => Vec::new(),
+            config::EntrySource::Cluster(journal) => journal.endpoints.clone(),
+            config::EntrySource::Ephemeral => Vec::new(),
         };
-        Ok(Summary {
+        Ok(StoreSummary {
             name: self.config.name.clone(),
             journal_name,
             cluster_id,
@@ -213,7 +213,7 @@ impl Replica {
                 .served_before
                 .map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
-            is_ephemeral: matches!(self.config.source, config::Source::Ephemeral),
+            is_ephemeral: matches!(self.config.source, config::EntrySource::Ephemeral),
             watchers: self.hub.kubernetes_watchers(),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
@@ -248,7 +248,7 @@ impl Replica {
 
     /// The store's file system, and its reserve in bytes. `None` if the store has no directory, or
     /// after an error.
-    pub fn file_system(&self) -> Option<(Space, u64)> {
+    pub fn file_system(&self) -> Option<(FileSystemSpace, u64)> {
         self.store_space.as_ref()?.with_reserve().ok()
     }
 
@@ -271,7 +271,7 @@ impl Replica {
     }
 
     /// The quota as etcd reports it, beside the total size. For partitions, see
-    /// [`partitions::InForce::reported_quota`].
+    /// [`partitions::TableInForce::reported_quota`].
     pub fn reported_quota(&self) -> i64 {
         let Some(in_force) = self.partitions.in_force() else {
             return self.config.limits.reported_quota();

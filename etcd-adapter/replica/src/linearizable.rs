@@ -26,10 +26,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::end::End;
-use crate::metrics::Metrics;
+use crate::end::AdapterEndReason;
+use crate::metrics::AdapterMetrics;
 use crate::proposal::Proposer;
-use crate::record::Forked;
+use crate::record::JournalForked;
 
 /// Interval at which an idle adapter asks for the tail, to find out whether it is stale.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ const WAITING_MAX: usize = 100_000;
 
 /// Why a read cannot be answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unconfirmed {
+pub enum UnconfirmedRead {
     Timeout,
     TooMany,
     Stopped,
@@ -146,7 +146,7 @@ impl ReadConfirmation {
 
     /// Returns once this adapter has applied every write that was acknowledged before the call, and
     /// reads can see it.
-    pub async fn confirm(&self) -> Result<(), Unconfirmed> {
+    pub async fn confirm(&self) -> Result<(), UnconfirmedRead> {
         let deadline = Instant::now() + self.shared.timeout;
         if let Some(arrived) = self.proposer.confirm_read()
             && let Ok(Ok(())) = timeout(ENTRY_WAIT_MAX, arrived).await
@@ -157,22 +157,22 @@ impl ReadConfirmation {
         {
             let mut state = self.shared.state.lock();
             if state.stopped {
-                return Err(Unconfirmed::Stopped);
+                return Err(UnconfirmedRead::Stopped);
             }
             if state.failed_over {
-                return Err(Unconfirmed::FailedOver);
+                return Err(UnconfirmedRead::FailedOver);
             }
             if state.waiting.len() >= WAITING_MAX {
-                return Err(Unconfirmed::TooMany);
+                return Err(UnconfirmedRead::TooMany);
             }
             state.waiting.push(answer);
         }
         self.shared.wake.notify_one();
         match timeout_at(deadline, confirmed).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) if self.shared.state.lock().failed_over => Err(Unconfirmed::FailedOver),
-            Ok(Err(_)) => Err(Unconfirmed::Stopped),
-            Err(_) => Err(Unconfirmed::Timeout),
+            Ok(Err(_)) if self.shared.state.lock().failed_over => Err(UnconfirmedRead::FailedOver),
+            Ok(Err(_)) => Err(UnconfirmedRead::Stopped),
+            Err(_) => Err(UnconfirmedRead::Timeout),
         }
     }
 
@@ -244,9 +244,9 @@ impl ReadConfirmation {
     pub async fn run(
         self,
         journal: Arc<dyn Journal>,
-        metrics: Arc<Metrics>,
+        metrics: Arc<AdapterMetrics>,
         stop: CancellationToken,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         let ended = stop
             .run_until_cancelled(self.poll_tail(journal, &metrics))
             .await;
@@ -257,7 +257,11 @@ impl ReadConfirmation {
         ended.map_or(Ok(()), Err)
     }
 
-    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> End {
+    async fn poll_tail(
+        &self,
+        journal: Arc<dyn Journal>,
+        metrics: &AdapterMetrics,
+    ) -> AdapterEndReason {
         let mut began = Instant::now();
         loop {
             // The time of a slow request counts, so that it does not lengthen the silence twice.
@@ -276,7 +280,7 @@ impl ReadConfirmation {
             match checked {
                 Ok(answer) => {
                     if answer.tail < applied {
-                        return End::Shorter {
+                        return AdapterEndReason::Shorter {
                             tail: answer.tail,
                             seen: applied,
                         };
@@ -295,8 +299,12 @@ impl ReadConfirmation {
                 }
                 // The journal client has seen a higher tail before, whether or not this adapter has
                 // applied that far.
-                Err(Error::Shorter { tail, seen }) => return End::Shorter { tail, seen },
-                Err(error) if error.is_fork() => return End::Forked(Forked(error.to_string())),
+                Err(Error::Shorter { tail, seen }) => {
+                    return AdapterEndReason::Shorter { tail, seen };
+                }
+                Err(error) if error.is_fork() => {
+                    return AdapterEndReason::Forked(JournalForked(error.to_string()));
+                }
                 Err(error) => {
                     metrics.reads_failed.add(1);
                     tracing::debug!("no answer to CheckTail: {error}");
@@ -386,13 +394,13 @@ mod tests {
     use journal_client::{CheckedTail, MemoryJournal, ReadJournal};
 
     use super::*;
-    use crate::proposal::Proposals;
+    use crate::proposal::ProposalTask;
 
     const TIMEOUT: Duration = Duration::from_secs(7);
 
     #[tokio::test(start_paused = true)]
     async fn a_rising_tail_does_not_make_an_adapter_stale() {
-        let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("following")));
+        let (proposer, _) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("following")));
         let answer = |tail| CheckedTail {
             start: Position(1),
             tail: Position(tail),
@@ -424,10 +432,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_read_that_arrives_during_a_request_causes_only_one_more() {
         let journal = Arc::new(MemoryJournal::new("reading"));
-        let (proposer, _proposals) = Proposals::for_tests(journal.clone());
+        let (proposer, _proposals) = ProposalTask::for_tests(journal.clone());
         let answer = journal.check_tail().await.unwrap();
         let reads = ReadConfirmation::new(proposer, answer.tail, answer, TIMEOUT);
-        let metrics = Arc::new(Metrics::default());
+        let metrics = Arc::new(AdapterMetrics::default());
         let mut read = std::pin::pin!(reads.confirm());
         // Nothing waits for the read's wake-up, as during a request.
         assert!(futures::poll!(&mut read).is_pending());
@@ -443,7 +451,7 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_reads_are_dropped_while_apply_stalls() {
-        let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("reading")));
+        let (proposer, _) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("reading")));
         let answer = CheckedTail {
             start: Position(1),
             tail: Position(9),

@@ -2,7 +2,7 @@
 //!
 //! A process takes its name by a `Hello`, which ends the producer that had the name before. After a
 //! crash, the restarted process should do so at once. But a second machine with the same `--name`
-//! must not end an adapter that runs. So the data directory has an [`Identity`], which is part of
+//! must not end an adapter that runs. So the data directory has an [`DirectoryIdentity`], which is part of
 //! every `Hello`. A process that finds its own identity in the journal is a restart of the same
 //! adapter, and takes the name at once. A process that finds another identity first waits for a
 //! sign of life from the name's holder. The sign is a status report which shows that the holder has
@@ -12,7 +12,7 @@
 //! again, because no adapter can write during a failover of the journal.
 //!
 //! A process exits if it finds the holder alive, or if another process takes its name later. The
-//! supervisor does not restart it ([`End::is_for_good`]).
+//! supervisor does not restart it ([`AdapterEndReason::is_for_good`]).
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use journal_client::{Journal, LONG_DEADLINE};
 use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::end::End;
+use crate::end::AdapterEndReason;
 use crate::process::tasks::RETRY;
 use etcd_state::command::{self, Command};
 
@@ -37,9 +37,9 @@ const ANSWERS_PER_SIGN: u32 = 4;
 /// A random number that identifies a data directory. It is drawn when the directory is first used.
 /// The chance that two directories get the same identity is one in four billion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Identity(pub u32);
+pub struct DirectoryIdentity(pub u32);
 
-impl Identity {
+impl DirectoryIdentity {
     /// The nonce of a `Hello`: the identity, and a random number.
     pub fn nonce(self, random: u64) -> u64 {
         (u64::from(self.0) << 32) | (random & u64::from(u32::MAX))
@@ -58,14 +58,14 @@ pub async fn wait_until_free(
     journal: &dyn Journal,
     tail: Position,
     holder: Position,
-) -> Result<(), End> {
+) -> Result<(), AdapterEndReason> {
     tracing::info!(
         name,
         "another process had this name: checking whether it still runs"
     );
     tokio::select! {
         biased;
-        () = sign_of_life(name, journal, tail, holder) => Err(End::NameInUse(name.to_owned())),
+        () = sign_of_life(name, journal, tail, holder) => Err(AdapterEndReason::NameInUse(name.to_owned())),
         () = time_for_a_sign(journal) => Ok(()),
     }
 }
@@ -209,8 +209,8 @@ mod tests {
 
     #[test]
     fn a_nonce_identifies_its_data_directory() {
-        let one = Identity(1);
-        let two = Identity(2);
+        let one = DirectoryIdentity(1);
+        let two = DirectoryIdentity(2);
         assert!(one.drew(one.nonce(u64::MAX)) && !two.drew(one.nonce(u64::MAX)));
         assert_ne!(one.nonce(1), one.nonce(2));
     }

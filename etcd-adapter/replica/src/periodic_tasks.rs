@@ -12,7 +12,7 @@ use proto::Trouble;
 use tokio::time::Instant;
 
 use super::Replica;
-use crate::auto_compaction::Schedule;
+use crate::auto_compaction::CompactionSchedule;
 use crate::config::AutoCompaction;
 use crate::env::BlockingMode;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
@@ -75,7 +75,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
     if replica.config.compaction == AutoCompaction::Off {
         return;
     }
-    let mut schedule = Schedule::new(replica.config.compaction, Instant::now());
+    let mut schedule = CompactionSchedule::new(replica.config.compaction, Instant::now());
     loop {
         tokio::time::sleep(TICK).await;
         let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else {

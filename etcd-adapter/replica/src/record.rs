@@ -11,7 +11,7 @@ use proto::{JournalId, Lineage};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct AdapterRecord {
     /// The journal's name when the record was written. By it, a restore or a recovery tells the
     /// stores of two journals apart.
     pub name: String,
@@ -23,23 +23,23 @@ pub struct Record {
     pub is_ahead: bool,
     /// How the journal contradicts what this adapter has served. The adapter never runs on this
     /// journal again, even if the contradiction ends, because clients may have seen both branches.
-    pub fork: Option<Forked>,
+    pub fork: Option<JournalForked>,
 }
 
 /// The journal has another branch than this adapter has served. The text says from which position
 /// on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Forked(pub String);
+pub struct JournalForked(pub String);
 
-impl std::fmt::Display for Forked {
+impl std::fmt::Display for JournalForked {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Forked {
-    pub fn of(error: &Error) -> Option<Forked> {
-        error.is_fork().then(|| Forked(error.to_string()))
+impl JournalForked {
+    pub fn of(error: &Error) -> Option<JournalForked> {
+        error.is_fork().then(|| JournalForked(error.to_string()))
     }
 
     /// The text of the trouble.
@@ -65,9 +65,9 @@ struct File {
     fork: Option<String>,
 }
 
-impl Record {
-    pub fn of(description: &JournalDescription) -> Record {
-        Record {
+impl AdapterRecord {
+    pub fn of(description: &JournalDescription) -> AdapterRecord {
+        AdapterRecord {
             name: description.name.clone(),
             cluster_id: description.cluster_id.clone(),
             id: description.id,
@@ -77,8 +77,8 @@ impl Record {
         }
     }
 
-    pub fn with_fork(self, fork: Forked) -> Record {
-        Record {
+    pub fn with_fork(self, fork: JournalForked) -> AdapterRecord {
+        AdapterRecord {
             is_ahead: true,
             fork: Some(fork),
             ..self
@@ -119,7 +119,7 @@ impl Record {
         Ok(serde_json::to_vec(&file)?)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> io::Result<Record> {
+    pub(crate) fn decode(bytes: &[u8]) -> io::Result<AdapterRecord> {
         let File {
             journal,
             cluster_id,
@@ -135,13 +135,13 @@ impl Record {
             lineage: Lineage(lineage),
             generation,
         };
-        Ok(Record {
+        Ok(AdapterRecord {
             name: journal,
             cluster_id,
             id: JournalId(id),
             identity,
             is_ahead,
-            fork: fork.map(Forked),
+            fork: fork.map(JournalForked),
         })
     }
 }

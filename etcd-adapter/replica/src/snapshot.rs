@@ -24,7 +24,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::process::liveness;
 use crate::store::{EngineSnapshot, StoreError};
-use crate::view::View;
+use crate::view::ReadView;
 use etcd_state::mvcc::{Key, Revision, Row, VersionPlace, etcd_row};
 
 /// Number of keys that a walk visits each time it locks the index.
@@ -37,7 +37,7 @@ pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Why a snapshot cannot be read any more.
 #[derive(Debug, thiserror::Error)]
-pub enum Closed {
+pub enum SnapshotClosed {
     #[error("the snapshot was closed, because the store runs short of space")]
     Revoked,
     #[error("the adapter is stopping")]
@@ -48,7 +48,7 @@ pub enum Closed {
 
 /// The snapshots of one adapter. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Snapshots(Arc<Mutex<Registry>>);
+pub struct SnapshotRegistry(Arc<Mutex<Registry>>);
 
 #[derive(Default)]
 struct Registry {
@@ -77,9 +77,9 @@ pub struct IndexHold(Arc<()>);
 /// The storage engine's snapshot of the rows and records, or `None` once it is revoked.
 type Content = Arc<Mutex<Option<Box<dyn EngineSnapshot>>>>;
 
-impl Snapshots {
+impl SnapshotRegistry {
     /// Opens a snapshot as soon as apply is between two batches.
-    pub async fn open(&self) -> Result<Snapshot, Closed> {
+    pub async fn open(&self) -> Result<Snapshot, SnapshotClosed> {
         self.request(None).await
     }
 
@@ -89,14 +89,14 @@ impl Snapshots {
     pub fn open_after_marker(
         &self,
         checkpoint: JournalId,
-    ) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
+    ) -> impl Future<Output = Result<Snapshot, SnapshotClosed>> + use<> {
         self.request(Some(checkpoint))
     }
 
     fn request(
         &self,
         marker_of: Option<JournalId>,
-    ) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
+    ) -> impl Future<Output = Result<Snapshot, SnapshotClosed>> + use<> {
         let (opened, opening) = oneshot::channel();
         let mut registry = self.0.lock();
         if !registry.ended {
@@ -104,14 +104,14 @@ impl Snapshots {
             registry.requested.notify_one();
         }
         async move {
-            let (mut snapshot, walk) = opening.await.map_err(|_| Closed::Stopped)?;
+            let (mut snapshot, walk) = opening.await.map_err(|_| SnapshotClosed::Stopped)?;
             snapshot.list().await;
             drop(walk);
             Ok(snapshot)
         }
     }
 
-    /// Notified when [`Snapshots::serve`] has a new request. Only apply may wait for it.
+    /// Notified when [`SnapshotRegistry::serve`] has a new request. Only apply may wait for it.
     pub fn requested(&self) -> Arc<Notify> {
         self.0.lock().requested.clone()
     }
@@ -119,7 +119,7 @@ impl Snapshots {
     /// Opens the requested snapshots. With `None`, opens those that are wanted as soon as possible.
     /// With a checkpoint's id, opens those that wait for that checkpoint's marker. Only apply may
     /// call this, and only when everything that it applied is written.
-    pub fn serve(&self, marker_of: Option<JournalId>, view: &View) -> Result<(), StoreError> {
+    pub fn serve(&self, marker_of: Option<JournalId>, view: &ReadView) -> Result<(), StoreError> {
         loop {
             let request = {
                 let mut registry = self.0.lock();
@@ -141,7 +141,7 @@ impl Snapshots {
         }
     }
 
-    fn open_now(&self, view: &View) -> Result<Snapshot, StoreError> {
+    fn open_now(&self, view: &ReadView) -> Result<Snapshot, StoreError> {
         let content = Arc::new(Mutex::new(Some(view.store().hold()?)));
         let number = {
             let mut registry = self.0.lock();
@@ -201,7 +201,7 @@ impl Snapshots {
 
 /// Removes the snapshot from the registry when it is dropped.
 struct Registration {
-    snapshots: Snapshots,
+    snapshots: SnapshotRegistry,
     number: u64,
 }
 
@@ -215,14 +215,14 @@ impl Drop for Registration {
 
 /// A version that belongs to a snapshot. Small, because there are millions of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SnapshotVersion {
     main: Revision,
     sub: u32,
     /// The row's length in etcd's encoding ([`etcd_row::length`]).
     length: u32,
 }
 
-impl Place {
+impl SnapshotVersion {
     fn at(self) -> VersionPlace {
         VersionPlace {
             main: self.main,
@@ -242,13 +242,13 @@ pub struct Snapshot {
     pub records_hash: u128,
     content: Content,
     /// The versions that belong to the snapshot.
-    places: Vec<Place>,
+    places: Vec<SnapshotVersion>,
     /// Whether `places` is sorted yet.
     is_sorted: bool,
     /// How many of `places` have been read.
     read: usize,
     _registration: Registration,
-    view: View,
+    view: ReadView,
 }
 
 impl Snapshot {
@@ -269,7 +269,7 @@ impl Snapshot {
                     .content(&from, floor, bound, STEP_KEYS, &mut |key, version| {
                         let VersionPlace { main, sub } = version.at;
                         let length = etcd_row::length(key, version) as u32;
-                        places.push(Place { main, sub, length });
+                        places.push(SnapshotVersion { main, sub, length });
                     })
             });
             liveness::advanced();
@@ -299,24 +299,24 @@ impl Snapshot {
     }
 
     /// The records of the state: leases, members, producers and the rest that has no revisions.
-    pub fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, Closed> {
+    pub fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, SnapshotClosed> {
         Ok(self
             .content
             .lock()
             .as_mut()
-            .ok_or(Closed::Revoked)?
+            .ok_or(SnapshotClosed::Revoked)?
             .records()?)
     }
 
     /// The next rows, in the order of their places. Empty after the last one. Blocks for as long as
     /// reading a piece takes.
-    pub fn rows(&mut self) -> Result<Vec<Row>, Closed> {
+    pub fn rows(&mut self) -> Result<Vec<Row>, SnapshotClosed> {
         self.sort();
         while self.read < self.places.len() {
             let mut content = self.content.lock();
             let mut rows = content
                 .as_mut()
-                .ok_or(Closed::Revoked)?
+                .ok_or(SnapshotClosed::Revoked)?
                 .rows(PIECE_ROWS, PIECE_BYTES)?;
             drop(content);
             if rows.is_empty() {
@@ -346,7 +346,7 @@ mod tests {
     use parking_lot::RwLock;
 
     use super::*;
-    use crate::store::{Memory, Store};
+    use crate::store::{MemoryEngine, Store};
 
     /// Sorting when the snapshot is opened would block the thread that sends the adapter's writes.
     #[test]
@@ -375,10 +375,10 @@ mod tests {
         };
         let mut restore = StateRestorer::import(imported);
         rows.iter().for_each(|row| restore.row(row).unwrap());
-        let store = Store::memory(Arc::new(Memory::new()));
+        let store = Store::memory(Arc::new(MemoryEngine::new()));
         store.append(rows.clone()).unwrap();
-        let view = View::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
-        let snapshots = Snapshots::default();
+        let view = ReadView::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
+        let snapshots = SnapshotRegistry::default();
         let checkpoint = JournalId(1);
         let opening = snapshots.open_after_marker(checkpoint);
         snapshots.serve(Some(checkpoint), &view).unwrap();

@@ -1,6 +1,6 @@
 //! Starts a [`Replica`]: replays the journal, takes the adapter's name, and runs the replica's
-//! background tasks. The steps are [`Prepared::replay`], [`Prepared::start`] and
-//! [`Started::wait_for_member_id`]. Between them, the caller can let a member's node join the journal.
+//! background tasks. The steps are [`PreparedReplica::replay`], [`PreparedReplica::start`] and
+//! [`StartedReplica::wait_for_member_id`]. Between them, the caller can let a member's node join the journal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,30 +15,30 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::apply::{Applier, ApplyStatus, Subscribers};
-use super::boot::progress::Progress;
+use super::apply::{Applier, ApplyStatus, ApplySubscribers};
+use super::boot::progress::BootProgress;
 use super::boot::replay::{self, ReplayedReplica};
-use super::checkpoint::due::{ENTRIES_PER_SECOND, Schedule};
-use super::checkpoint::write::Writer;
-use super::env::{BlockingMode, Env, Worker};
+use super::checkpoint::due::{CheckpointSchedule, ENTRIES_PER_SECOND};
+use super::checkpoint::write::CheckpointTask;
+use super::env::{AdapterEnv, BlockingMode, WorkerThread};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
-use super::name::{self, Identity};
-use super::partitions::{Defaults, Partitions, Quotas, Refresh};
+use super::name::{self, DirectoryIdentity};
+use super::partitions::{PartitionRefresher, PartitionsHandle, QuotaAdmission, TableDefaults};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, forget_departed, raise_level,
     run_lease_clock, trim_applied, watch_journal, watch_quota, watch_store_space,
 };
-use super::proposal::{Proposals, SelfDescription};
-use super::view::View;
-use super::watch::{CatchUpReader, Hub};
+use super::proposal::{ProposalTask, SelfDescription};
+use super::view::ReadView;
+use super::watch::{CatchUpReader, WatchHub};
 use super::{Replica, boot};
-use crate::config::{ReplicaConfig, Source};
-use crate::end::End;
+use crate::config::{EntrySource, ReplicaConfig};
+use crate::end::AdapterEndReason;
 use crate::failover::served;
-use crate::metrics::Metrics;
-use crate::process::tasks::Tasks;
-use crate::record::Record;
+use crate::metrics::AdapterMetrics;
+use crate::process::tasks::TaskSet;
+use crate::record::AdapterRecord;
 use etcd_state::command::{HelloNode, StatusReport};
 use etcd_state::mvcc::{Member, MvccState};
 
@@ -50,50 +50,50 @@ const HELLO_MAX: Duration = Duration::from_secs(1);
 
 /// The parts of the process that a replica uses.
 #[derive(Clone, Copy)]
-pub struct Process<'a> {
+pub struct ProcessResources<'a> {
     pub config: &'a ReplicaConfig,
-    pub env: &'a Env,
-    pub metrics: &'a Arc<Metrics>,
+    pub env: &'a AdapterEnv,
+    pub metrics: &'a Arc<AdapterMetrics>,
     pub memory: &'a MemoryBudget,
     /// Where the replica reports the progress of its start.
-    pub progress: &'a Progress,
+    pub progress: &'a BootProgress,
     /// Ends the replica's tasks.
     pub stop: &'a CancellationToken,
 }
 
 /// The tasks and threads of a running replica. Dropping it aborts them.
-pub struct Background {
-    pub tasks: Tasks,
+pub struct BackgroundTasks {
+    pub tasks: TaskSet,
     /// The thread of apply.
-    applying: Worker,
+    applying: WorkerThread,
     /// The thread of the catch-up reader.
-    reading: Worker,
+    reading: WorkerThread,
     pub journal: Arc<dyn Journal>,
 }
 
 /// A replica that has replayed the journal, and has proposed nothing yet.
-pub struct Prepared {
-    refresh: Refresh,
-    partitions: Partitions,
+pub struct PreparedReplica {
+    refresh: PartitionRefresher,
+    partitions: PartitionsHandle,
     replayed: ReplayedReplica,
-    background: Background,
+    background: BackgroundTasks,
 }
 
 /// A replica whose tasks run, but which may not know its member id yet.
-pub struct Started {
+pub struct StartedReplica {
     pub replica: Arc<Replica>,
-    pub background: Background,
+    pub background: BackgroundTasks,
     has_joined: watch::Receiver<bool>,
 }
 
-impl Prepared {
+impl PreparedReplica {
     /// Replays the journal, and records that this adapter runs on it.
     pub async fn replay(
         journal: Arc<dyn Journal>,
         description: JournalDescription,
-        process: Process<'_>,
-    ) -> Result<Prepared, End> {
-        let Process {
+        process: ProcessResources<'_>,
+    ) -> Result<PreparedReplica, AdapterEndReason> {
+        let ProcessResources {
             config,
             env,
             metrics,
@@ -101,13 +101,13 @@ impl Prepared {
             stop,
             ..
         } = process;
-        if let Source::Cluster(_) = config.source {
+        if let EntrySource::Cluster(_) = config.source {
             boot::check_policy(&description)?;
         }
-        let background = Background {
-            tasks: Tasks::new(stop.clone()),
-            applying: Worker::begin(env.blocking_mode, "apply")?,
-            reading: Worker::begin(env.blocking_mode, "catch-up")?,
+        let background = BackgroundTasks {
+            tasks: TaskSet::new(stop.clone()),
+            applying: WorkerThread::begin(env.blocking_mode, "apply")?,
+            reading: WorkerThread::begin(env.blocking_mode, "catch-up")?,
             journal: journal.clone(),
         };
         let mut replayed = replay::replay(
@@ -124,17 +124,18 @@ impl Prepared {
         // refuses.
         let view = &replayed.applier.view;
         view.with_state(|state| boot::check_kind(config, state))
-            .map_err(End::CannotContinue)?;
-        let partitions = Partitions::default();
+            .map_err(AdapterEndReason::CannotContinue)?;
+        let partitions = PartitionsHandle::default();
         let file_system_bytes = replayed
             .store_space
             .as_ref()
             .and_then(|store_space| store_space.total().ok());
-        let defaults = Defaults {
+        let defaults = TableDefaults {
             quota: config.limits.quota_bytes,
             file_system_bytes,
         };
-        let mut refresh = Refresh::new(replayed.applier.view.clone(), partitions.clone(), defaults);
+        let mut refresh =
+            PartitionRefresher::new(replayed.applier.view.clone(), partitions.clone(), defaults);
         refresh
             .reload()
             .await
@@ -150,7 +151,7 @@ impl Prepared {
             store_space.warn_if_too_small(needs_bytes);
         }
         boot::record(config, env, &replayed.description)?;
-        Ok(Prepared {
+        Ok(PreparedReplica {
             refresh,
             partitions,
             replayed,
@@ -158,7 +159,7 @@ impl Prepared {
         })
     }
 
-    pub fn view(&self) -> &View {
+    pub fn view(&self) -> &ReadView {
         &self.replayed.applier.view
     }
 
@@ -166,10 +167,10 @@ impl Prepared {
     pub async fn start(
         self,
         hello_node: Option<HelloNode>,
-        process: Process<'_>,
-    ) -> Result<Started, End> {
-        let Process { config, env, .. } = process;
-        let Prepared {
+        process: ProcessResources<'_>,
+    ) -> Result<StartedReplica, AdapterEndReason> {
+        let ProcessResources { config, env, .. } = process;
+        let PreparedReplica {
             mut background,
             mut replayed,
             partitions,
@@ -192,7 +193,7 @@ impl Prepared {
         background.follow_journal(&replica, replayed, proposals, process);
         background.run_periodic_tasks(&replica, env.blocking_mode);
         background.tasks.until_stop(refresh.run());
-        Ok(Started {
+        Ok(StartedReplica {
             replica,
             background,
             has_joined,
@@ -200,10 +201,10 @@ impl Prepared {
     }
 }
 
-impl Started {
+impl StartedReplica {
     /// Waits until this adapter has learned its member id from the journal. Call it before serving,
     /// because every response header contains the id.
-    pub async fn wait_for_member_id(&mut self) -> Result<(), End> {
+    pub async fn wait_for_member_id(&mut self) -> Result<(), AdapterEndReason> {
         // If the id and a task's failure are both ready, the id wins (`biased`): the start
         // succeeds, and the caller gets the failure from `Adapter::failed`.
         tokio::select! {
@@ -219,10 +220,10 @@ impl Replica {
     /// Opens the store without a journal, to hand it out. Returns `None` if the store holds no
     /// state. The replica's only task, which opens snapshots, is added to `tasks`.
     pub async fn offline(
-        process: Process<'_>,
-        tasks: &mut Tasks,
+        process: ProcessResources<'_>,
+        tasks: &mut TaskSet,
     ) -> anyhow::Result<Option<Arc<Replica>>> {
-        let Process { config, env, .. } = process;
+        let ProcessResources { config, env, .. } = process;
         let Some((record, store, state)) = boot::open_offline(config, env).await? else {
             return Ok(None);
         };
@@ -255,10 +256,10 @@ impl Replica {
         };
         let (replica, _) = Replica::new(
             &mut replayed,
-            Identity::default(),
+            DirectoryIdentity::default(),
             None,
             Position::NONE,
-            Partitions::default(),
+            PartitionsHandle::default(),
             process,
         );
         let member_id = OnceLock::from(member.unwrap_or_default());
@@ -294,13 +295,13 @@ impl Replica {
     /// holds the name now.
     fn new(
         replayed: &mut ReplayedReplica,
-        identity: Identity,
+        identity: DirectoryIdentity,
         node: Option<HelloNode>,
         current: Position,
-        partitions: Partitions,
-        process: Process<'_>,
-    ) -> (Replica, Proposals) {
-        let Process {
+        partitions: PartitionsHandle,
+        process: ProcessResources<'_>,
+    ) -> (Replica, ProposalTask) {
+        let ProcessResources {
             config,
             env,
             metrics,
@@ -356,7 +357,7 @@ impl Replica {
         let random = env.random.clone();
         let nonce = move || random.next();
         let request_memory_bytes = memory.connections.bytes_max();
-        let (proposer, mut proposals) = Proposals::new(
+        let (proposer, mut proposals) = ProposalTask::new(
             journal.clone(),
             self_description,
             current,
@@ -373,7 +374,7 @@ impl Replica {
             let mut apply_status = apply_status.lock();
             apply_status.last_term = apply_status.last_term.max(tail.term);
         }
-        let quotas = Quotas {
+        let quotas = QuotaAdmission {
             view: view.clone(),
             partitions: partitions.clone(),
             quota_bytes: config.limits.quota_bytes,
@@ -384,7 +385,7 @@ impl Replica {
             cluster_id: *cluster_id,
             member_id: OnceLock::new(),
             reads: ReadConfirmation::new(proposer.clone(), view.applied(), *tail, timeout),
-            hub: Hub::new(view.clone(), memory.watches.clone()),
+            hub: WatchHub::new(view.clone(), memory.watches.clone()),
             view,
             proposer,
             partitions,
@@ -402,7 +403,7 @@ impl Replica {
                 .map(|served| served.forwarded()),
             reports_ready,
             is_offline: false,
-            record: Record::of(description),
+            record: AdapterRecord::of(description),
             data_directory: boot::data_directory(config, env),
             // The replay has passed everything that was committed before this start.
             served_before: Some(Position::NONE),
@@ -418,7 +419,7 @@ impl Replica {
     fn subscribe(self: &Arc<Self>, applier: &mut Applier) -> watch::Receiver<bool> {
         let (joined, has_joined) = watch::channel(false);
         let replica = self.clone();
-        applier.notify(Subscribers {
+        applier.notify(ApplySubscribers {
             name: self.config.name.clone(),
             node: self.config.node.map(|node| node.id),
             proposer: self.proposer.clone(),
@@ -435,7 +436,7 @@ impl Replica {
     }
 }
 
-impl Background {
+impl BackgroundTasks {
     /// Trims the entries that the replica has applied. Call it only for a journal that no other
     /// adapter reads.
     pub fn trim_applied(&mut self, replica: &Arc<Replica>) {
@@ -457,9 +458,9 @@ impl Background {
         &mut self,
         replica: &Arc<Replica>,
         replayed: &ReplayedReplica,
-        process: Process<'_>,
+        process: ProcessResources<'_>,
     ) {
-        let Process {
+        let ProcessResources {
             config,
             env,
             metrics,
@@ -471,9 +472,10 @@ impl Background {
         // The schedule needs the replay speed, to estimate how long a restart would take. So far
         // only the replay has applied entries, so the measured rate of apply is the replay speed.
         let entries_per_second = metrics.entries_per_second().unwrap_or(ENTRIES_PER_SECOND);
-        let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle)
-            .with_age_max(config.checkpoint_age_max);
-        let writer = Writer {
+        let schedule =
+            CheckpointSchedule::new(bytes_min, entries_per_second, config.checkpoint_idle)
+                .with_age_max(config.checkpoint_age_max);
+        let writer = CheckpointTask {
             journal: self.journal.clone(),
             view: replica.view.clone(),
             snapshots: replica.snapshots.clone(),
@@ -504,10 +506,10 @@ impl Background {
         &mut self,
         replica: &Replica,
         replayed: ReplayedReplica,
-        proposals: Proposals,
-        process: Process<'_>,
+        proposals: ProposalTask,
+        process: ProcessResources<'_>,
     ) {
-        let Process {
+        let ProcessResources {
             env, metrics, stop, ..
         } = process;
         let reader = CatchUpReader::new(replica.hub.clone());
@@ -559,9 +561,9 @@ impl Background {
 /// start.
 async fn clear_if_full(
     config: &ReplicaConfig,
-    partitions: &Partitions,
+    partitions: &PartitionsHandle,
     replayed: &mut ReplayedReplica,
-) -> Result<(), End> {
+) -> Result<(), AdapterEndReason> {
     let ReplayedReplica {
         applier,
         store_space,
@@ -590,10 +592,10 @@ fn own_member<'a>(config: &ReplicaConfig, state: &'a MvccState) -> Option<&'a Me
 /// producer that holds the name now, or `Position::NONE`.
 async fn take_name(
     config: &ReplicaConfig,
-    env: &Env,
-    view: &View,
+    env: &AdapterEnv,
+    view: &ReadView,
     journal: &dyn Journal,
-) -> Result<(Identity, Position), End> {
+) -> Result<(DirectoryIdentity, Position), AdapterEndReason> {
     let identity = boot::identity(config, env)
         .context("cannot store this adapter's identity in the data directory")?;
     let holder = view.with_state(|state| {

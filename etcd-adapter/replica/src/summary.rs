@@ -8,13 +8,13 @@ use journal_client::JournalIdentity;
 use proto::{BranchMark, Lineage, Position};
 use serde::{Deserialize, Serialize};
 
-/// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead
+/// With this metadata key, a call of Snapshot gets one message with a [`StoreSummary`] as JSON, instead
 /// of the snapshot. So both need the role `root`, and both work without a journal.
 pub const SUMMARY_METADATA: &str = "adapter-summary";
 
 /// What an adapter's snapshot would hold, and how far its clients have seen the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
+pub struct StoreSummary {
     pub name: String,
     /// The name of the journal that this state comes from. Empty for a snapshot.
     pub journal_name: String,
@@ -36,7 +36,7 @@ pub struct Summary {
     pub has_leader: bool,
     /// Whether writes stay in the adapter's own memory, as with `archive serve`.
     pub is_ephemeral: bool,
-    /// See [`Hub::kubernetes_watchers`](crate::watch::Hub::kubernetes_watchers).
+    /// See [`WatchHub::kubernetes_watchers`](crate::watch::WatchHub::kubernetes_watchers).
     pub watchers: BTreeMap<String, Vec<String>>,
     /// Whether the state may be wrong: it differs from that of other adapters, or from their
     /// reports in the journal.
@@ -79,7 +79,7 @@ impl From<SummaryMark> for BranchMark {
     }
 }
 
-impl Summary {
+impl StoreSummary {
     pub fn moved_kinds(&self) -> BTreeSet<ObjectKind> {
         self.moved.iter().filter_map(|it| it.parse().ok()).collect()
     }

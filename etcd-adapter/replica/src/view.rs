@@ -87,7 +87,7 @@ pub enum ReadError {
 
 /// The answer to a range request.
 #[derive(Debug, Default)]
-pub struct Page {
+pub struct RangePage {
     /// The current revision, even if the request read an older one.
     pub revision: Revision,
     pub kvs: Vec<mvccpb::KeyValue>,
@@ -102,13 +102,13 @@ pub struct TxnRead {
     pub revision: Revision,
     pub succeeded: bool,
     /// One page for each range of the branch that ran.
-    pub pages: Vec<Page>,
+    pub pages: Vec<RangePage>,
 }
 
 /// The state that reads may show: the state after the last entry whose changes are written to the
 /// store.
 #[derive(Debug, Clone, Copy)]
-pub struct Published {
+pub struct PublishedState {
     pub revision: Revision,
     pub applied: Position,
     pub compact_revision: Revision,
@@ -123,9 +123,9 @@ pub struct Published {
     pub term: u64,
 }
 
-impl Published {
-    pub fn of(state: &MvccState) -> Published {
-        Published {
+impl PublishedState {
+    pub fn of(state: &MvccState) -> PublishedState {
+        PublishedState {
             revision: state.revision(),
             applied: state.applied(),
             compact_revision: state.compact_revision(),
@@ -141,7 +141,7 @@ impl Published {
 
 /// The readable part of the store. Cheap to clone.
 #[derive(Clone)]
-pub struct View(Arc<Inner>);
+pub struct ReadView(Arc<Inner>);
 
 struct Inner {
     state: Arc<RwLock<MvccState>>,
@@ -182,11 +182,11 @@ struct Pages {
     order: VecDeque<PageKey>,
 }
 
-impl View {
-    pub fn new(state: Arc<RwLock<MvccState>>, store: Store) -> View {
-        let published = Published::of(&state.read());
+impl ReadView {
+    pub fn new(state: Arc<RwLock<MvccState>>, store: Store) -> ReadView {
+        let published = PublishedState::of(&state.read());
         let read_threads = store.read_threads();
-        View(Arc::new(Inner {
+        ReadView(Arc::new(Inner {
             state,
             store,
             read_threads,
@@ -218,10 +218,10 @@ impl View {
     ///
     /// The versions that a compaction makes unreadable are deleted long after this call, so a read
     /// that began just before the compaction still finds them.
-    pub fn publish(&self, published: Published) {
+    pub fn publish(&self, published: PublishedState) {
         // A view shows one `MvccState` for its whole life, because a rebuilt store gets a new view.
         // Even a restore of the journal only raises that state's revision.
-        let Published {
+        let PublishedState {
             revision, applied, ..
         } = published;
         assert_promise!(
@@ -287,7 +287,7 @@ impl View {
         Position(self.0.applied.load(Ordering::Acquire))
     }
 
-    /// No reader has seen an entry at or above this position. It differs from [`View::applied`]
+    /// No reader has seen an entry at or above this position. It differs from [`ReadView::applied`]
     /// during a publication, in which a reader can see the new revision before the new applied
     /// position.
     pub fn shown(&self) -> Position {
@@ -339,13 +339,13 @@ impl View {
     }
 
     /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is
-    /// published, so use [`View::published`] for data that clients see. `inspect` must be short,
+    /// published, so use [`ReadView::published`] for data that clients see. `inspect` must be short,
     /// because apply waits for the lock.
     pub fn with_state<T>(&self, inspect: impl FnOnce(&MvccState) -> T) -> T {
         inspect(&self.0.state.read())
     }
 
-    /// Like [`View::with_state`], but returns only once what was read is published, or after a
+    /// Like [`ReadView::with_state`], but returns only once what was read is published, or after a
     /// second at most. The wait matters for a failover: a standby adapter catches up only to the
     /// served position, which covers what is published. A client that had seen unpublished data
     /// might not find it on the standby adapter.
@@ -360,7 +360,7 @@ impl View {
         seen
     }
 
-    /// Like [`View::with_state`], but returns `None` instead of waiting for the lock.
+    /// Like [`ReadView::with_state`], but returns `None` instead of waiting for the lock.
     pub fn try_with_state<T>(&self, inspect: impl FnOnce(&MvccState) -> T) -> Option<T> {
         self.0.state.try_read().map(|state| inspect(&state))
     }
@@ -375,7 +375,7 @@ impl View {
         self.0.broken.lock().clone()
     }
 
-    /// Records the error if the store failed, for [`View::broken`].
+    /// Records the error if the store failed, for [`ReadView::broken`].
     pub fn record_failure<T>(&self, read: Result<T, ReadError>) -> Result<T, ReadError> {
         if let Err(error @ (ReadError::Store(_) | ReadError::Lost(_))) = &read {
             self.0
@@ -388,7 +388,11 @@ impl View {
 
     /// Answers a range request. `claim` reserves memory for the response. If that memory is
     /// refused, the page has no keys and must not be sent.
-    pub async fn range(&self, request: &Range, claim: &mut MemoryClaim) -> Result<Page, ReadError> {
+    pub async fn range(
+        &self,
+        request: &Range,
+        claim: &mut MemoryClaim,
+    ) -> Result<RangePage, ReadError> {
         loop {
             claim.restart();
             let published = self.revision();
@@ -413,7 +417,7 @@ impl View {
         revision: Revision,
         published: Revision,
         claim: &mut MemoryClaim,
-    ) -> Result<Page, ReadError> {
+    ) -> Result<RangePage, ReadError> {
         self.check(revision, published)?;
         let page = async {
             let selection = self
@@ -423,7 +427,7 @@ impl View {
                 .fetch(&selection.found, request.keys_only, claim)
                 .await?;
             self.expect_next_page(request, revision, &selection);
-            Ok(Page {
+            Ok(RangePage {
                 revision: published,
                 kvs,
                 more: selection.more,
@@ -446,12 +450,12 @@ impl View {
         request: Range,
         bound: VersionPlace,
         claim: &mut MemoryClaim,
-    ) -> Result<Page, ReadError> {
+    ) -> Result<RangePage, ReadError> {
         let keys_only = request.keys_only;
         let page = async {
             let selection = self.select(request, bound, claim).await?;
             let kvs = self.fetch(&selection.found, keys_only, claim).await?;
-            Ok(Page {
+            Ok(RangePage {
                 revision: bound.main,
                 kvs,
                 more: selection.more,
@@ -537,7 +541,7 @@ impl View {
                 };
                 let selection = self.select(range.clone(), bound, claim).await?;
                 let kvs = self.fetch(&selection.found, range.keys_only, claim).await?;
-                pages.push(Page {
+                pages.push(RangePage {
                     revision,
                     kvs,
                     more: selection.more,
@@ -873,7 +877,7 @@ fn key_only(found: &FoundKey) -> mvccpb::KeyValue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Memory, RocksOptions};
+    use crate::store::{MemoryEngine, RocksOptions};
     use etcd_state::mvcc::{ImportedState, StateRestorer, Version};
 
     #[tokio::test]
@@ -905,7 +909,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
         store.append(rows.clone()).unwrap();
-        let view = View::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
+        let view = ReadView::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
         rows.sort_by(|a, b| a.key.cmp(&b.key));
         let expected: Vec<_> = rows.iter().map(key_value).collect();
         let all = Range {
@@ -938,21 +942,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_state_is_shown_once_it_is_published() {
         let state = Arc::new(RwLock::new(MvccState::new(1)));
-        let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
+        let view = ReadView::new(state.clone(), Store::memory(Arc::new(MemoryEngine::new())));
         state.write().advance(Position(5));
         let mut shown = std::pin::pin!(view.published(MvccState::applied));
         assert!(
             timeout(PUBLISHED_MAX / 2, &mut shown).await.is_err(),
             "a standby adapter may not have it"
         );
-        view.publish(Published::of(&state.read()));
+        view.publish(PublishedState::of(&state.read()));
         assert_eq!(timeout(2 * PUBLISHED_EVERY, shown).await, Ok(Position(5)));
     }
 
     #[test]
     fn a_remembered_page_keeps_no_message_alive() {
         let state = Arc::new(RwLock::new(MvccState::new(1)));
-        let view = View::new(state, Store::memory(Arc::new(Memory::new())));
+        let view = ReadView::new(state, Store::memory(Arc::new(MemoryEngine::new())));
         let version = Version {
             at: VersionPlace::end_of(1),
             create: 1,

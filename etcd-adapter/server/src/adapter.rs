@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use etcd_memory::MemoryBudget;
 use etcd_replica::apply::SharedApplyStatus;
-use etcd_replica::boot::find::{Finder, Found, log_refusal};
-use etcd_replica::boot::progress::Step;
-use etcd_replica::end::{CannotContinue, End};
-use etcd_replica::env::Env;
-use etcd_replica::metrics::Metrics;
-use etcd_replica::process::tasks::Tasks;
-use etcd_replica::record::Record;
-use etcd_replica::{Background, Process, Started, boot};
+use etcd_replica::boot::find::{FoundJournal, JournalFinder, log_refusal};
+use etcd_replica::boot::progress::BootStep;
+use etcd_replica::end::{AdapterEndReason, CannotContinue};
+use etcd_replica::env::AdapterEnv;
+use etcd_replica::metrics::AdapterMetrics;
+use etcd_replica::process::tasks::TaskSet;
+use etcd_replica::record::AdapterRecord;
+use etcd_replica::{BackgroundTasks, ProcessResources, StartedReplica, boot};
 use futures::future::BoxFuture;
 use journal_client::{Journal, JournalDescription};
 use journal_view::hosts::PageHosts;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Services, Shared};
-use crate::config::{Config, Reach, Source, Url};
+use crate::config::{Config, EntrySource, Reach, Url};
 use crate::drain::Drain;
 use crate::front::capacity;
 use crate::front::connection::{Front, certificates};
@@ -75,35 +75,35 @@ pub struct Adapter {
     /// Cancelled after `closing`: all background tasks end.
     stop: CancellationToken,
     /// The tasks of the process: listeners, and the reloading of certificates.
-    tasks: Tasks,
+    tasks: TaskSet,
     /// The tasks and threads of the replica.
-    background: Background,
+    background: BackgroundTasks,
     threads: Arc<Threads>,
-    env: Env,
+    env: AdapterEnv,
 }
 
 impl Adapter {
     /// Starts an adapter. Returns once it serves clients.
-    pub async fn start(config: Config) -> Result<Adapter, End> {
-        Adapter::start_in(config, Env::default(), None, None).await
+    pub async fn start(config: Config) -> Result<Adapter, AdapterEndReason> {
+        Adapter::start_in(config, AdapterEnv::default(), None, None).await
     }
 
     /// Like [`Adapter::start`], on a journal that is open already.
     pub async fn start_on(
         config: Config,
         journal: Option<Arc<dyn Journal>>,
-    ) -> Result<Adapter, End> {
-        Adapter::start_in(config, Env::default(), journal, None).await
+    ) -> Result<Adapter, AdapterEndReason> {
+        Adapter::start_in(config, AdapterEnv::default(), journal, None).await
     }
 
     /// Like [`Adapter::start_on`], with a replaceable environment (clocks, randomness, network) and
     /// listeners that are open already.
     pub async fn start_in(
         config: Config,
-        env: Env,
+        env: AdapterEnv,
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
-    ) -> Result<Adapter, End> {
+    ) -> Result<Adapter, AdapterEndReason> {
         let mut adapter = Adapter::prepare(config, env, journal, listeners).await?;
         adapter.accept();
         Ok(adapter)
@@ -115,23 +115,23 @@ impl Adapter {
     /// whole adapter again.
     pub fn prepare(
         config: Config,
-        env: Env,
+        env: AdapterEnv,
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
-    ) -> BoxFuture<'static, Result<Adapter, End>> {
+    ) -> BoxFuture<'static, Result<Adapter, AdapterEndReason>> {
         Box::pin(Adapter::assemble(config, env, journal, listeners))
     }
 
     async fn assemble(
         config: Config,
-        env: Env,
+        env: AdapterEnv,
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
-    ) -> Result<Adapter, End> {
+    ) -> Result<Adapter, AdapterEndReason> {
         warn_of_ignored(&config);
         let closing = CancellationToken::new();
         let stop = CancellationToken::new();
-        let mut tasks = Tasks::new(stop.clone());
+        let mut tasks = TaskSet::new(stop.clone());
         let threads = Arc::new(Threads::start(
             config.serving_threads,
             GRACE,
@@ -156,7 +156,7 @@ impl Adapter {
             .iter()
             .find(|listener| listener.url.tls && tls.is_none())
         {
-            return Err(End::Failed(anyhow!(
+            return Err(AdapterEndReason::Failed(anyhow!(
                 "no TLS certificate is configured for {}",
                 listener.url.text
             )));
@@ -300,7 +300,7 @@ impl Adapter {
     }
 
     /// Waits until the adapter fails. Returns the reason.
-    pub async fn failed(&mut self) -> End {
+    pub async fn failed(&mut self) -> AdapterEndReason {
         tokio::select! {
             biased;
             error = self.background.tasks.first_failure() => error,
@@ -314,25 +314,29 @@ impl Adapter {
     /// start a new `Adapter`, which rebuilds the store. Returns an error, which ends the process,
     /// after any other failure, or if the diverged store cannot be dropped. A fork returns `Ok`,
     /// too: the new `Adapter` keeps the store, and hands it out until the journal is replaced.
-    pub async fn replace_store(self, config: &Config, end: End) -> Result<(), End> {
+    pub async fn replace_store(
+        self,
+        config: &Config,
+        end: AdapterEndReason,
+    ) -> Result<(), AdapterEndReason> {
         let env = self.env.clone();
         let journal = self.background.journal.clone();
         match &end {
-            End::Replaced { .. } => {
+            AdapterEndReason::Replaced { .. } => {
                 self.abandon_and_flush().await;
                 tracing::warn!("restarting the adapter on another journal: {end}");
                 Ok(())
             }
-            End::Shorter { .. } => {
+            AdapterEndReason::Shorter { .. } => {
                 self.abandon_and_flush().await;
                 Err(end)
             }
-            End::Forked(fork) => {
+            AdapterEndReason::Forked(fork) => {
                 self.abandon_and_flush().await;
                 boot::record_fork(&config.replica(), &env, fork);
                 Ok(())
             }
-            End::Diverged { position } => {
+            AdapterEndReason::Diverged { position } => {
                 tracing::error!(
                     trouble = %Trouble::DISAGREES,
                     %position,
@@ -342,28 +346,28 @@ impl Adapter {
                 let dropped = boot::drop_store(&config.replica(), &env, &*journal).await;
                 dropped
                     .context("the store has diverged and could not be dropped")
-                    .map_err(End::Failed)
+                    .map_err(AdapterEndReason::Failed)
             }
             // The store need not be dropped here, because the next start replaces its content with
             // a newer checkpoint.
-            End::Gap { .. } => {
+            AdapterEndReason::Gap { .. } => {
                 tracing::warn!("restarting the adapter from a newer checkpoint: {end}");
                 self.abandon().await;
                 Ok(())
             }
-            End::Removed => {
+            AdapterEndReason::Removed => {
                 self.abandon().await;
                 boot::leave(&config.replica(), &env, &*journal).await;
                 Err(end)
             }
             // Returned without a graceful shutdown, because answers from a state that may be wrong
             // must stop at once.
-            End::CannotContinue(_)
-            | End::NoMember(_)
-            | End::NameInUse(_)
-            | End::NameTaken
-            | End::Emptied
-            | End::Failed(_) => Err(end),
+            AdapterEndReason::CannotContinue(_)
+            | AdapterEndReason::NoMember(_)
+            | AdapterEndReason::NameInUse(_)
+            | AdapterEndReason::NameTaken
+            | AdapterEndReason::Emptied
+            | AdapterEndReason::Failed(_) => Err(end),
         }
     }
 
@@ -423,15 +427,15 @@ impl Adapter {
 }
 
 /// What the health pages show before the replica has started.
-fn initial_health(config: &Config, env: &Env) -> Health {
+fn initial_health(config: &Config, env: &AdapterEnv) -> Health {
     let journal = match &config.source {
-        Source::Cluster(journal) => journal.name.to_string(),
-        Source::Ephemeral => String::new(),
+        EntrySource::Cluster(journal) => journal.name.to_string(),
+        EntrySource::Ephemeral => String::new(),
     };
     Health {
         name: config.name.clone(),
         journal,
-        metrics: Arc::new(Metrics::with_slow_from(config.slow)),
+        metrics: Arc::new(AdapterMetrics::with_slow_from(config.slow)),
         data_directory: Some(boot::data_directory(&config.replica(), env)),
         has_node: config.node.is_some(),
         ..Health::default()
@@ -513,7 +517,7 @@ fn warn_of_peers(config: &Config) {
 }
 
 fn serve(
-    tasks: &mut Tasks,
+    tasks: &mut TaskSet,
     threads: &Arc<Threads>,
     listener: Arc<ClientListener>,
     front: Front,
@@ -530,30 +534,30 @@ fn serve(
 /// health checks pass.
 async fn begin(
     config: &Config,
-    env: &Env,
+    env: &AdapterEnv,
     journal: Option<Arc<dyn Journal>>,
     health: &Arc<Health>,
     memory: &MemoryBudget,
     stop: &CancellationToken,
     listeners: &[(Arc<ClientListener>, Front)],
-) -> Result<(Arc<Shared>, Background), End> {
+) -> Result<(Arc<Shared>, BackgroundTasks), AdapterEndReason> {
     // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in
     // memory. No other adapter reads that journal, so this adapter may trim the entries that it has
     // applied.
-    let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
+    let is_alone = journal.is_none() && matches!(config.source, EntrySource::Ephemeral);
     let replica_config = config.replica();
     let finder = match journal {
-        Some(journal) => Finder::Given(journal),
-        None => Finder::new(&replica_config, env, health.metrics.clone())?,
+        Some(journal) => JournalFinder::Given(journal),
+        None => JournalFinder::new(&replica_config, env, health.metrics.clone())?,
     };
-    if let Finder::Cluster(nodes) = &finder {
+    if let JournalFinder::Cluster(nodes) = &finder {
         // The status page has connections of its own, so that it cannot disturb those of the
         // writes.
         health
             .nodes
             .get_or_init(|| LiveView::new(nodes.0.fresh().admin()));
     }
-    let process = Process {
+    let process = ProcessResources {
         config: &replica_config,
         env,
         metrics: &health.metrics,
@@ -563,12 +567,12 @@ async fn begin(
     };
     let mut refused = None;
     let (record, nodes, started) = loop {
-        let Found {
+        let FoundJournal {
             journal,
             description,
             cluster,
         } = wait_for_journal(&finder, refused.take(), config, process, health, listeners).await?;
-        let record = Record::of(&description);
+        let record = AdapterRecord::of(&description);
         let tried = description.clone();
         let wrapped = env
             .wrap_journal
@@ -592,34 +596,34 @@ async fn begin(
             Err(end) => end,
         };
         let why = match end {
-            End::CannotContinue(why) => why,
-            End::Forked(fork) => {
+            AdapterEndReason::CannotContinue(why) => why,
+            AdapterEndReason::Forked(fork) => {
                 boot::record_fork(&config.replica(), env, &fork);
                 CannotContinue(fork.advice())
             }
-            End::Removed => {
+            AdapterEndReason::Removed => {
                 boot::leave(&config.replica(), env, &*journal).await;
                 return Err(end);
             }
             // The store stays as it is.
-            End::Replaced { .. }
-            | End::Shorter { .. }
-            | End::Diverged { .. }
-            | End::Gap { .. }
-            | End::NoMember(_)
-            | End::NameInUse(_)
-            | End::NameTaken
-            | End::Emptied
-            | End::Failed(_) => return Err(end),
+            AdapterEndReason::Replaced { .. }
+            | AdapterEndReason::Shorter { .. }
+            | AdapterEndReason::Diverged { .. }
+            | AdapterEndReason::Gap { .. }
+            | AdapterEndReason::NoMember(_)
+            | AdapterEndReason::NameInUse(_)
+            | AdapterEndReason::NameTaken
+            | AdapterEndReason::Emptied
+            | AdapterEndReason::Failed(_) => return Err(end),
         };
         refused = Some((tried, why));
     };
-    let Started {
+    let StartedReplica {
         replica,
         mut background,
         ..
     } = started;
-    health.progress.enter(Step::Finding);
+    health.progress.enter(BootStep::Finding);
     let journal = background.journal.clone();
     let replacement = finder.replacement(replica.clone(), journal, record, health.progress.clone());
     let stop = stop.clone();
@@ -660,14 +664,14 @@ fn offers_nothing_new(found: &JournalDescription, tried: &JournalDescription) ->
 /// store meanwhile. `refused` is a journal that the store does not fit, with the reason. Only
 /// another journal or a newer checkpoint can end that trouble.
 async fn wait_for_journal(
-    finder: &Finder,
+    finder: &JournalFinder,
     refused: Option<(JournalDescription, CannotContinue)>,
     config: &Config,
-    process: Process<'_>,
+    process: ProcessResources<'_>,
     health: &Arc<Health>,
     listeners: &[(Arc<ClientListener>, Front)],
-) -> anyhow::Result<Found> {
-    let Process { env, progress, .. } = process;
+) -> anyhow::Result<FoundJournal> {
+    let ProcessResources { env, progress, .. } = process;
     let began = Instant::now();
     let mut offline = None::<Offline>;
     let mut is_opened = false;
@@ -675,26 +679,26 @@ async fn wait_for_journal(
     loop {
         let step = match (finder.find(process.config, env).await?, &refused) {
             (Ok(found), Some((tried, why))) if offers_nothing_new(&found.description, tried) => {
-                Step::Refused(why.0.clone())
+                BootStep::Refused(why.0.clone())
             }
             (Err(step), _) => step,
             (Ok(found), _) => {
-                progress.enter(Step::Finding);
+                progress.enter(BootStep::Finding);
                 if let Some(offline) = offline {
                     offline.close().await;
                 }
                 return Ok(found);
             }
         };
-        let is_refused = matches!(step, Step::Refused(_) | Step::Forked(_));
+        let is_refused = matches!(step, BootStep::Refused(_) | BootStep::Forked(_));
         match &step {
-            Step::Refused(why) => log_refusal(progress, why),
-            Step::Forked(_) if !matches!(progress.step(), Step::Forked(_)) => {
+            BootStep::Refused(why) => log_refusal(progress, why),
+            BootStep::Forked(_) if !matches!(progress.step(), BootStep::Forked(_)) => {
                 tracing::error!(trouble = %Trouble::FORKED, "this adapter serves no client: {step}");
             }
             // The details after the colon change from attempt to attempt, and are not worth a line
             // each.
-            Step::Waiting(why) if why.split(':').next() != logged.split(':').next() => {
+            BootStep::Waiting(why) if why.split(':').next() != logged.split(':').next() => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {why}");
                 logged.clone_from(why);
             }

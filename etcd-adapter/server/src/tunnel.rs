@@ -483,7 +483,7 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
-    use etcd_replica::failover::served::{self, ServedPosition, Writer};
+    use etcd_replica::failover::served::{self, PositionWriter, ServedPosition};
 
     const REQUEST: TunnelRequest = TunnelRequest {
         journal: 7,
@@ -656,12 +656,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reads_never_go_back_over_two_failovers() {
         let dir = tempfile::tempdir().unwrap();
-        ServedPosition::open(dir.path(), REQUEST.journal, Writer::Adapter)
+        ServedPosition::open(dir.path(), REQUEST.journal, PositionWriter::Adapter)
             .unwrap()
             .advance(Position(850))
             .unwrap();
         let elsewhere =
-            ServedPosition::open(dir.path(), REQUEST.journal, Writer::Supervisor).unwrap();
+            ServedPosition::open(dir.path(), REQUEST.journal, PositionWriter::Supervisor).unwrap();
         let elsewhere = Arc::new(parking_lot::Mutex::new(elsewhere));
         let begin = |host: &At| {
             let (near, far) = duplex(1000);

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, bail};
 use etcd_recovery::undelete::{Target, Write};
-use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY, Table, Tier};
+use etcd_replica::partitions::{KUBERNETES_KEY, PartitionTable, SizeTier, TABLE_KEY};
 use etcd_server::front::capacity::Capacity;
 use etcd_state::kind::ObjectKind;
 use proto::etcd::cluster_client::ClusterClient;
@@ -43,19 +43,19 @@ pub struct Stored {
 
 impl Stored {
     /// An invalid table has no tier, because adapters ignore all of it.
-    pub fn tier(&self) -> Option<&'static Tier> {
-        Table::parse(self.text.as_bytes()).ok()?.tier
+    pub fn tier(&self) -> Option<&'static SizeTier> {
+        PartitionTable::parse(self.text.as_bytes()).ok()?.tier
     }
 
     /// The text, with the built-in partitions written out if it stands for them.
     pub fn explicit(&self) -> String {
-        let is_built_in = Table::parse(self.text.as_bytes()).is_ok_and(|table| {
+        let is_built_in = PartitionTable::parse(self.text.as_bytes()).is_ok_and(|table| {
             table.partitions.is_empty()
                 && (table.tier.is_some() || (self.revision == 0 && self.is_kubernetes))
         });
         let own: String = self.text.lines().flat_map(|line| [line, "\n"]).collect();
         if is_built_in {
-            format!("{own}{}", Table::built_in())
+            format!("{own}{}", PartitionTable::built_in())
         } else {
             own
         }
@@ -149,7 +149,7 @@ impl Client<'_> {
     /// Replaces the table if it is still `stored` (compare-and-swap), and says so. An empty text
     /// deletes the key.
     pub async fn write(&self, stored: &Stored, text: &str) -> anyhow::Result<()> {
-        Table::parse(text.as_bytes())?;
+        PartitionTable::parse(text.as_bytes())?;
         if stored.text == text && (stored.revision == 0) == text.is_empty() {
             println!("The table is like this already.");
             return Ok(());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::partitions::needs::size;
-use etcd_replica::partitions::{Quota, TABLE_KEY, Table};
+use etcd_replica::partitions::{PartitionQuota, PartitionTable, TABLE_KEY};
 use etcd_server::front::capacity::{Capacity, PartitionUsage};
 use futures::future::try_join_all;
 use proto::tool::TOOL;
@@ -59,7 +59,7 @@ Examples:
     Put {
         name: String,
         /// A size, or `default`
-        quota: Quota,
+        quota: PartitionQuota,
         /// Its key prefixes, after `essential` if it is that [default: as they are]
         prefixes: Vec<String>,
         #[command(flatten)]
@@ -105,7 +105,7 @@ pub async fn run(
             };
             let new = new.with_context(|| format!("cannot read {}", file.display()))?;
             // Parse the file as it is, so that an error has the number of the line in the file.
-            let table = Table::parse(new.as_bytes())?;
+            let table = PartitionTable::parse(new.as_bytes())?;
             let (client, stored) = connection.open().await?;
             let (made_from, mut new) = text::split_revision(&new);
             if table.tier.is_none() {
@@ -126,7 +126,7 @@ pub async fn run(
         }) => {
             let (client, stored) = connection.open().await?;
             let old = stored.explicit();
-            let table = Table::parse(old.as_bytes())
+            let table = PartitionTable::parse(old.as_bytes())
                 .context("the stored table must be replaced as a whole")?;
             if let Some(known) = table
                 .partitions
@@ -142,7 +142,7 @@ pub async fn run(
             }
             let line = format!("{name} {quota} {}", prefixes.join(" "));
             let new = text::with_partition(&old, &name, Some(line.trim_end()));
-            let table = Table::parse(new.as_bytes())?;
+            let table = PartitionTable::parse(new.as_bytes())?;
             ensure!(
                 table.partitions.iter().any(|known| known.name == name),
                 "`{name}` is no name for a partition"
@@ -170,7 +170,7 @@ pub async fn run(
 }
 
 async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Result<()> {
-    let table = Table::parse(new.as_bytes())?;
+    let table = PartitionTable::parse(new.as_bytes())?;
     // An empty table turns partitions off. That must not be the effect of an empty file or a broken
     // pipe.
     ensure!(
@@ -183,7 +183,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     );
     // Words without a slash, and tiny quotas, are valid. But they come from typos such as `4 GiB`
     // or `essentail`.
-    let old = Table::parse(stored.explicit().as_bytes())
+    let old = PartitionTable::parse(stored.explicit().as_bytes())
         .unwrap_or_default()
         .partitions;
     for changed in table
@@ -193,7 +193,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     {
         let name = &changed.name;
         ensure!(
-            !matches!(changed.quota, Quota::Bytes(..1024)),
+            !matches!(changed.quota, PartitionQuota::Bytes(..1024)),
             "`{name}`: write the quota with its unit, as in 4GiB"
         );
         if let Some(word) = changed.prefixes.iter().find(|prefix| !prefix.contains('/')) {
@@ -204,7 +204,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
         if let Some(before) = old.iter().find(|before| before.name == *name) {
             print!(
                 "Before: {}",
-                Table {
+                PartitionTable {
                     tier: None,
                     partitions: vec![before.clone()]
                 }

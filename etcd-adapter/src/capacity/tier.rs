@@ -3,7 +3,7 @@
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::partitions::needs::{self, size, tier_named};
-use etcd_replica::partitions::{TIERS, Table, Tier, Usage};
+use etcd_replica::partitions::{PartitionTable, SizeTier, TIERS, TierUsage};
 use etcd_server::front::capacity::Capacity;
 use futures::future::join_all;
 use proto::etcd::Member;
@@ -34,7 +34,7 @@ pub struct Args {
 
 #[derive(Clone, Copy)]
 enum Choice {
-    Tier(&'static Tier),
+    Tier(&'static SizeTier),
     NoTier,
 }
 
@@ -63,7 +63,9 @@ async fn unset(connection: &Connection) -> anyhow::Result<()> {
     let others = text::with_tier(&stored.text, None);
     // A table that has only a tier means the built-in partitions, but an empty table would turn
     // them off.
-    let is_built_in = Table::parse(others.as_bytes())?.partitions.is_empty();
+    let is_built_in = PartitionTable::parse(others.as_bytes())?
+        .partitions
+        .is_empty();
     let table = if is_built_in { "" } else { others.as_str() };
     client.write(&stored, table).await
 }
@@ -120,7 +122,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
             .capacity(address)
             .await
             .with_context(|| address.clone())?;
-        let Usage {
+        let TierUsage {
             bytes,
             objects,
             writes_per_second,
@@ -145,7 +147,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
                 "-".into(),
             ],
         );
-        match adapter.tier.as_deref().and_then(Tier::named) {
+        match adapter.tier.as_deref().and_then(SizeTier::named) {
             None => println!("No tier is set."),
             Some(tier) => {
                 let ratios = tier
@@ -179,9 +181,13 @@ fn churn(bytes_per_second: f64) -> String {
     format!("{:.1} MB/s", bytes_per_second / 1e6)
 }
 
-async fn set(tier: &'static Tier, skip: &[String], connection: &Connection) -> anyhow::Result<()> {
+async fn set(
+    tier: &'static SizeTier,
+    skip: &[String],
+    connection: &Connection,
+) -> anyhow::Result<()> {
     let (client, stored) = connection.open().await?;
-    Table::parse(stored.text.as_bytes())
+    PartitionTable::parse(stored.text.as_bytes())
         .with_context(|| format!("replace the stored table first, with `{TOOL} partitions set`"))?;
     let list = client.members().await?;
     let cluster = list.header.unwrap_or_default().cluster_id;
@@ -282,7 +288,7 @@ async fn ask(
 }
 
 /// Why a tier does not fit an adapter: it is below the present use, or above the adapter's machine.
-fn misfits(tier: &Tier, adapter: &Capacity) -> Vec<String> {
+fn misfits(tier: &SizeTier, adapter: &Capacity) -> Vec<String> {
     let over = tier
         .ratios(&adapter.usage)
         .into_iter()
@@ -308,9 +314,9 @@ mod tests {
     #[test]
     fn a_tier_fits_between_the_use_and_the_machine() {
         let tier = &TIERS[0];
-        let usage = Usage {
+        let usage = TierUsage {
             bytes: tier.bytes,
-            ..Usage::default()
+            ..TierUsage::default()
         };
         let adapter = Capacity {
             usage,
@@ -329,7 +335,7 @@ mod tests {
             .len(),
             1
         );
-        let usage = Usage {
+        let usage = TierUsage {
             objects: 2 * tier.objects,
             ..usage
         };

@@ -8,7 +8,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::recover::{Given, Place, Recoverer};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::directory::is_data_directory;
-use etcd_server::config::Journal;
+use etcd_server::config::JournalConfig;
 use etcd_state::kind::ObjectKind;
 use journal_client::RetiredJournal;
 use journal_log::disk::real::RealFs;
@@ -34,7 +34,12 @@ pub struct Copies {
 
 impl Copies {
     /// Adds a PLACE, for a run that begins with the journal `first`.
-    pub async fn open(&mut self, place: &str, first: &Journal, work: &Work) -> anyhow::Result<()> {
+    pub async fn open(
+        &mut self,
+        place: &str,
+        first: &JournalConfig,
+        work: &Work,
+    ) -> anyhow::Result<()> {
         let path = Path::new(place);
         ensure!(
             !names_adapter(place),
@@ -71,7 +76,7 @@ impl Copies {
         Ok(())
     }
 
-    fn add_state(&mut self, state: Given, first: &Journal) -> anyhow::Result<()> {
+    fn add_state(&mut self, state: Given, first: &JournalConfig) -> anyhow::Result<()> {
         if let Some(kind) = first.kind {
             ensure!(
                 state.kind() == Some(kind),
@@ -83,7 +88,7 @@ impl Copies {
     }
 
     /// Gives a recovery the copies of its journal.
-    pub fn hand_over(&mut self, journal: &Journal, to: &mut Recoverer) -> anyhow::Result<()> {
+    pub fn hand_over(&mut self, journal: &JournalConfig, to: &mut Recoverer) -> anyhow::Result<()> {
         if let Some(main) = &self.archive {
             to.archive = Some(Archive::open(&place_of(main, journal.kind))?);
         }

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::apply::SharedApplyStatus;
-use etcd_replica::end::End as AdapterEnd;
-use etcd_replica::env::{BlockingMode, DataDirectory, Env, InMemory, Random, WallClock};
+use etcd_replica::end::AdapterEndReason as AdapterEnd;
+use etcd_replica::env::{
+    AdapterEnv, BlockingMode, DataDirectory, InMemoryDirectory, RandomSource, WallClock,
+};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::kind::journal_of;
-use etcd_server::config::{Config, OwnNode, Source, Url};
+use etcd_server::config::{Config, EntrySource, OwnNodeConfig, Url};
 use etcd_server::front::listen::ClientListener;
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::VersionPlace;
@@ -86,7 +88,7 @@ struct State {
     enabled: bool,
     end_request: Option<End>,
     /// The adapter's store. It is kept here so that it survives a restart of the process.
-    store: Arc<InMemory>,
+    store: Arc<InMemoryDirectory>,
     apply_status: Option<SharedApplyStatus>,
     /// Why processes exited by themselves.
     exits: Vec<String>,
@@ -164,7 +166,7 @@ impl Machine {
 
     /// Sets `--journal` for the next start, until [`Machine::configure`] is called.
     pub fn set_journal(&self, name: JournalName) {
-        if let Source::Cluster(journal) = &mut self.state.lock().config.source {
+        if let EntrySource::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = name;
         }
     }
@@ -172,21 +174,21 @@ impl Machine {
     /// Like [`Machine::set_journal`], for `--kind`. The ports stay, because each simulated machine
     /// has only one.
     pub fn set_kind(&self, kind: ObjectKind) {
-        if let Source::Cluster(journal) = &mut self.state.lock().config.source {
+        if let EntrySource::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = journal_of(&journal.main_name, kind).expect("a valid name");
             journal.kind = Some(kind);
         }
     }
 
     /// Replaces the data directory, which counts as losing it. No process may run.
-    pub fn put_directory(&self, directory: InMemory) {
+    pub fn put_directory(&self, directory: InMemoryDirectory) {
         let mut state = self.state.lock();
         state.store = Arc::new(directory);
         state.wipes += 1;
     }
 
     /// The data directory, and how often the machine has lost it.
-    pub fn directory(&self) -> (Arc<InMemory>, u32) {
+    pub fn directory(&self) -> (Arc<InMemoryDirectory>, u32) {
         let state = self.state.lock();
         (state.store.clone(), state.wipes)
     }
@@ -408,7 +410,7 @@ impl Machine {
         state.apply_status = None;
         state.wipes += u32::from(matches!(end, End::KillEmpty | End::Power));
         let left = match end {
-            End::KillEmpty | End::Power => InMemory::default(),
+            End::KillEmpty | End::Power => InMemoryDirectory::default(),
             End::Kill | End::Stop => state.store.killed(),
         };
         state.store = Arc::new(left);
@@ -439,7 +441,7 @@ impl Machine {
         let bug = self.bug;
         let uploads = self.uploads.clone();
         let began = Instant::now();
-        let env = Env {
+        let env = AdapterEnv {
             connector: Some(Arc::new(net)),
             wrap_journal: Some(Arc::new(
                 move |journal: Arc<dyn Journal>| -> Arc<dyn Journal> {
@@ -453,12 +455,12 @@ impl Machine {
                 },
             )),
             data_directory: Some(self.state.lock().store.clone()),
-            random: Random::new(move || rng.lock().next_u64()),
+            random: RandomSource::new(move || rng.lock().next_u64()),
             wall_clock: self.clock.clone().unwrap_or_else(|| {
                 WallClock::new(move || WALL_CLOCK_MS + began.elapsed().as_millis() as u64)
             }),
             blocking_mode: BlockingMode::Tasks,
-            ..Env::default()
+            ..AdapterEnv::default()
         };
         Adapter::start_in(config, env, None, Some(listeners)).await
     }
@@ -491,7 +493,7 @@ fn config(name: &str, host: Host, endpoints: &[String]) -> Config {
         checkpoint_idle: Duration::from_secs(10),
         // The third adapter is a member of the program `etcd` after the growth into a separate
         // journal. Its `Hello` names a node, which has left.
-        node: (name == "a3").then_some(OwnNode {
+        node: (name == "a3").then_some(OwnNodeConfig {
             id: proto::NodeId(host.0.into()),
             is_retiring: true,
         }),

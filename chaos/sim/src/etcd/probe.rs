@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etcd_replica::checkpoint::note::Note;
+use etcd_replica::checkpoint::note::CheckpointNote;
 use etcd_replica::lease_clock::GRACE;
 use etcd_state::checkpoint::CheckpointManifest;
 use etcd_state::command::{self, Command};
@@ -426,8 +426,8 @@ impl EntryChecks {
                 }
             }
         }
-        for note in body.commands.iter().filter_map(Note::read) {
-            if let Note::Content { marker, hash } = note {
+        for note in body.commands.iter().filter_map(CheckpointNote::read) {
+            if let CheckpointNote::Content { marker, hash } = note {
                 state.contents.insert(marker, hash);
             }
         }
@@ -507,11 +507,12 @@ impl State {
         };
         let mut changed = false;
         for command in &mut body.commands {
-            let Some(Note::Content { marker, hash }) = Note::read(command) else {
+            let Some(CheckpointNote::Content { marker, hash }) = CheckpointNote::read(command)
+            else {
                 continue;
             };
             if let Some(own) = self.contents.get(&marker).filter(|own| **own != hash) {
-                *command = Note::Content { marker, hash: *own }.command();
+                *command = CheckpointNote::Content { marker, hash: *own }.command();
                 changed = true;
             }
         }

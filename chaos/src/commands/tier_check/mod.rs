@@ -13,12 +13,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::work::WorkDir;
-use etcd_replica::end::End;
-use etcd_replica::partitions::Tier;
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::partitions::SizeTier;
 use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
-use etcd_server::config::{self, Config, Journal as JournalConfig, JournalFlags, Source};
+use etcd_server::config::{self, Config, EntrySource, JournalConfig, JournalFlags};
 use futures::future::try_join_all;
 use journal_client::{
     ClientSettings, Cluster, Error, ReadJournal, RefusalReason, TcpConnector, TrimPolicy,
@@ -54,7 +54,7 @@ Examples:
     --journal-ca-file ca.crt --journal-cert-file admin.crt --journal-key-file admin.key")]
 pub struct Args {
     #[arg(value_parser = tier_named)]
-    tier: &'static Tier,
+    tier: &'static SizeTier,
     /// A directory on the file system that the adapter's store will use; the check works in a new
     /// directory below it
     #[arg(long, value_name = "DIR")]
@@ -129,7 +129,11 @@ async fn check(
 
     let mut running = None;
     let faults = unless_stopped(async {
-        let adapter = running.insert(Adapter::start(config).await.map_err(End::into_error)?);
+        let adapter = running.insert(
+            Adapter::start(config)
+                .await
+                .map_err(AdapterEndReason::into_error)?,
+        );
         let shared = adapter.shared.clone();
         let address = adapter.addresses.concat();
         let trial = Trial {
@@ -183,8 +187,8 @@ fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
 }
 
 /// The needs of memory stay, because an adapter has a fixed cost.
-fn divided(tier: &Tier, by: u64) -> Tier {
-    Tier {
+fn divided(tier: &SizeTier, by: u64) -> SizeTier {
+    SizeTier {
         bytes: tier.bytes / by,
         objects: tier.objects / by,
         writes_per_second: tier.writes_per_second / by,
@@ -241,7 +245,11 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
 }
 
 /// Prints the sizes of memory, tmpfs and disks, and returns those that are too small.
-async fn check_hardware(tier: &Tier, cluster: &Cluster, dir: &Path) -> anyhow::Result<Vec<String>> {
+async fn check_hardware(
+    tier: &SizeTier,
+    cluster: &Cluster,
+    dir: &Path,
+) -> anyhow::Result<Vec<String>> {
     let memory = config::machine_memory().map(|bytes| bytes as u64);
     let store = store_space::measure(dir)?.total;
     println!(
@@ -293,7 +301,7 @@ fn adapter_config(journal: JournalConfig, dir: &Path) -> anyhow::Result<Config> 
         "--warning-unary-request-duration=1m",
     ];
     let mut config = Config::load(flags, Default::default())?;
-    config.source = Source::Cluster(journal);
+    config.source = EntrySource::Cluster(journal);
     config.data_dir = dir.join("adapter");
     config.peers.listen.clear();
     // The trial decides when the checkpoint begins.

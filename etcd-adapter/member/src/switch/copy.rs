@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use etcd_file::LiveDatabase;
-use etcd_replica::boot::progress::Progress;
-use etcd_replica::boot::{self, Boot};
-use etcd_replica::end::End;
-use etcd_replica::env::{Env, OpenStore};
-use etcd_replica::store::{Batch, Staged};
+use etcd_replica::boot::progress::BootProgress;
+use etcd_replica::boot::{self, BootedStore};
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::env::{AdapterEnv, OpenStore};
+use etcd_replica::store::{StagedValues, StoreBatch};
 use etcd_server::config::Config;
 use etcd_state::command::{decode, decoded_len};
 use etcd_state::mvcc::{Revision, Version, apply};
@@ -35,7 +35,7 @@ impl LocalCopy {
     /// Fills an empty store from the journal's checkpoint, in no less than this many seconds.
     pub async fn load(
         config: &Config,
-        env: &Env,
+        env: &AdapterEnv,
         journal: Arc<dyn Journal>,
         seconds: f64,
         report: Report,
@@ -61,10 +61,10 @@ impl LocalCopy {
             env,
             &paced,
             &description,
-            &Progress::default(),
+            &BootProgress::default(),
         )
         .await;
-        let Boot { store, state, .. } = booted.map_err(End::into_error)?;
+        let BootedStore { store, state, .. } = booted.map_err(AdapterEndReason::into_error)?;
         let origin = store.origin()?.context("the store is empty")?;
         let open = OpenStore {
             store,
@@ -179,8 +179,8 @@ impl LocalCopy {
         for entry in run.entries {
             bytes += decoded_len(&entry.payload) as u64;
             let body = decode(entry.payload)?;
-            let mut batch = Batch::default();
-            let values = Staged {
+            let mut batch = StoreBatch::default();
+            let values = StagedValues {
                 store,
                 batch: &batch,
             };

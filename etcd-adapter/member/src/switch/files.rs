@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_replica::directory::Directory as StoreDirectory;
+use etcd_replica::directory::StoreDirectory;
 use etcd_replica::env::DataDirectory;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
@@ -538,7 +538,7 @@ mod tests {
                     let name = String::new();
                     let cluster_id = String::new();
                     let id = proto::JournalId(1);
-                    let record = etcd_replica::record::Record {
+                    let record = etcd_replica::record::AdapterRecord {
                         name,
                         cluster_id,
                         id,

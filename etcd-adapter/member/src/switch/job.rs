@@ -17,11 +17,11 @@ use anyhow::{Context, bail, ensure};
 use etcd_file::{DatabaseReader, LiveDatabase};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{Content, Destination};
-use etcd_replica::directory::Directory as StoreDirectory;
-use etcd_replica::env::{Env, OpenStore};
+use etcd_replica::directory::StoreDirectory;
+use etcd_replica::env::{AdapterEnv, OpenStore};
 use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
-use etcd_server::config::Source;
+use etcd_server::config::EntrySource;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{ContentHasher, ImportedState, Member, MvccState};
 use journal_client::transport::ChannelOptions;
@@ -179,7 +179,7 @@ pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterP
         ..Default::default()
     };
     let cluster = Cluster::new(order.nodes.values().cloned(), nodes, patient)?;
-    let Source::Cluster(journal) = &settings.config.source else {
+    let EntrySource::Cluster(journal) = &settings.config.source else {
         bail!("a member has no ephemeral journal")
     };
     let files = Files::of(settings);
@@ -561,10 +561,10 @@ fn check_database(path: &Path, state: &MvccState) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn env_in(dir: &Path) -> Env {
-    Env {
+fn env_in(dir: &Path) -> AdapterEnv {
+    AdapterEnv {
         data_directory: Some(Arc::new(StoreDirectory::below(dir))),
-        ..Env::default()
+        ..AdapterEnv::default()
     }
 }
 

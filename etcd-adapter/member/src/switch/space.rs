@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use etcd_replica::process::store_space::{Space, file_sizes};
+use etcd_replica::process::store_space::{FileSystemSpace, file_sizes};
 use journal_server::process::disk::{SpaceThresholds, history};
 
 use crate::directory::{Directory, space_low};
@@ -24,7 +24,7 @@ const ETCD_LOG_BYTES: u64 = 128 << 20;
 /// system afterwards.
 struct Need<'a> {
     dir: &'a Path,
-    space: Space,
+    space: FileSystemSpace,
     device: u64,
     writes: u64,
     stays_free: u64,
@@ -256,7 +256,7 @@ mod tests {
     fn on_disk<const TOTAL: u64, const FREE: u64>() -> Settings {
         let mut settings = load("--data-dir=/nonexistent/data", &[]).unwrap();
         settings.config.space = |_| {
-            Ok(Space {
+            Ok(FileSystemSpace {
                 total: TOTAL << 20,
                 free: FREE << 20,
             })

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcd_file::{DatabaseReader, DatabaseWriter, LiveDatabase, RunningChecksum, UnappliedWalTail};
 use etcd_recovery::transfer::{Content, FIRST};
-use etcd_replica::boot::{self, progress::Progress};
-use etcd_replica::env::{Env, InMemory};
-use etcd_replica::store::{Memory, Store};
+use etcd_replica::boot::{self, progress::BootProgress};
+use etcd_replica::env::{AdapterEnv, InMemoryDirectory};
+use etcd_replica::store::{MemoryEngine, Store};
 use etcd_state::command::{
     AlarmAction, AlarmKind, AuthCommand, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn,
 };
@@ -39,7 +39,7 @@ struct Etcd {
 }
 
 fn empty_store() -> Store {
-    Store::memory(Arc::new(Memory::new()))
+    Store::memory(Arc::new(MemoryEngine::new()))
 }
 
 fn put(key: &str, value: impl Into<Bytes>, lease: i64) -> Put {
@@ -243,10 +243,10 @@ impl Attempt {
     }
 }
 
-fn in_memory() -> Env {
-    Env {
-        data_directory: Some(Arc::new(InMemory::default())),
-        ..Env::default()
+fn in_memory() -> AdapterEnv {
+    AdapterEnv {
+        data_directory: Some(Arc::new(InMemoryDirectory::default())),
+        ..AdapterEnv::default()
     }
 }
 
@@ -520,7 +520,7 @@ async fn the_first_adapter_takes_the_open_store_over() {
         &env,
         &journal,
         &description,
-        &Progress::default(),
+        &BootProgress::default(),
     )
     .await;
     assert_eq!(booted.unwrap().state.revision(), etcd.state.revision());

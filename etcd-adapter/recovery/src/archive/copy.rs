@@ -28,8 +28,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_replica::env::OwnCluster;
-use etcd_replica::record::Forked;
+use etcd_replica::env::OwnClusterIdSource;
+use etcd_replica::record::JournalForked;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use journal_client::{
@@ -152,7 +152,7 @@ struct Noticed {
 #[derive(Debug)]
 pub enum CopyError {
     /// The journal has another branch than its timeline in the archive.
-    Forked(Forked),
+    Forked(JournalForked),
     /// The journal is of another cluster than this archived timeline.
     Foreign(Timeline),
     /// The archive has another key, or the journal belongs to another program. No retry helps.
@@ -168,7 +168,7 @@ impl From<anyhow::Error> for CopyError {
 
 impl From<Error> for CopyError {
     fn from(error: Error) -> CopyError {
-        match Forked::of(&error) {
+        match JournalForked::of(&error) {
             Some(fork) => CopyError::Forked(fork),
             None => CopyError::Failed(error.into()),
         }
@@ -193,7 +193,7 @@ impl Copier {
     /// Like [`Copier::new`]. With `own_cluster`, the journals of other clusters do not count.
     pub fn in_cluster(
         cluster: Cluster,
-        own_cluster: Option<OwnCluster>,
+        own_cluster: Option<OwnClusterIdSource>,
         name: JournalName,
         archive: Archive,
     ) -> Copier {
@@ -476,7 +476,7 @@ impl Copier {
         let end = parts.iter().map(|part| part.to).max().unwrap_or_default();
         let tail = bounds.tail;
         if end > tail {
-            return Err(CopyError::Forked(Forked(format!(
+            return Err(CopyError::Forked(JournalForked(format!(
                 "it ends at {tail}, and the archive at {end}"
             ))));
         }
@@ -522,7 +522,7 @@ impl Copier {
                         "its entry at {} differs from the archived one",
                         last.position
                     );
-                    return Err(CopyError::Forked(Forked(differs)));
+                    return Err(CopyError::Forked(JournalForked(differs)));
                 }
                 return Ok(());
             }

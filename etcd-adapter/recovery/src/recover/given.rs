@@ -4,12 +4,12 @@
 use std::path::Path;
 
 use anyhow::Context;
-use etcd_replica::directory::{Directory, read_stopped};
+use etcd_replica::directory::{StoreDirectory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
-use etcd_replica::record::Record;
+use etcd_replica::record::AdapterRecord;
 use etcd_replica::store::Store;
-use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
+use etcd_replica::summary::{StoreSummary, known_adapters, member_names, reported_ms};
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::MvccState;
 use journal_client::{JournalIdentity, RetiredJournal};
@@ -28,9 +28,9 @@ pub struct Given {
 pub(super) enum Held {
     Log(Box<RetiredJournal>),
     /// The summary names no adapter, except after [`Given::of_adapter`].
-    State(Box<(Summary, Content)>),
+    State(Box<(StoreSummary, Content)>),
     /// An adapter without a store. It shows what the adapter has served, and is never a source.
-    Served(Box<Summary>),
+    Served(Box<StoreSummary>),
 }
 
 impl Given {
@@ -53,14 +53,14 @@ impl Given {
     /// The data directory of a stopped adapter whose store is empty or cannot be read.
     pub fn without_store(dir: &Path) -> anyhow::Result<Given> {
         let record = record_in(dir)?;
-        let summary = Summary {
+        let summary = StoreSummary {
             fork: record.contradiction(),
             journal_name: record.name,
             cluster_id: record.cluster_id,
             key: record.identity.key,
             lineage: record.identity.lineage.0,
             generation: record.identity.generation,
-            ..Summary::default()
+            ..StoreSummary::default()
         };
         let given = Given {
             place: Place::Given(dir.display().to_string()),
@@ -81,7 +81,7 @@ impl Given {
     }
 
     /// `None` for a log.
-    pub(super) fn summary(&self) -> Option<&Summary> {
+    pub(super) fn summary(&self) -> Option<&StoreSummary> {
         match &self.held {
             Held::Log(_) => None,
             Held::State(state) => Some(&state.0),
@@ -89,7 +89,7 @@ impl Given {
         }
     }
 
-    fn summary_mut(&mut self) -> Option<&mut Summary> {
+    fn summary_mut(&mut self) -> Option<&mut StoreSummary> {
         match &mut self.held {
             Held::Log(_) => None,
             Held::State(state) => Some(&mut state.0),
@@ -100,11 +100,11 @@ impl Given {
     /// `served` is the served position in the store's data directory.
     pub fn store(
         path: &str,
-        record: Record,
+        record: AdapterRecord,
         (store, state): (Store, MvccState),
         served: Option<Position>,
     ) -> anyhow::Result<Given> {
-        let summary = Summary {
+        let summary = StoreSummary {
             fork: record.contradiction(),
             journal_name: record.name,
             cluster_id: record.cluster_id,
@@ -113,7 +113,7 @@ impl Given {
             disagrees: store
                 .origin()?
                 .is_some_and(|origin| origin.dispute.is_some()),
-            ..Summary::default()
+            ..StoreSummary::default()
         };
         Given::state(
             path,
@@ -155,14 +155,14 @@ impl Given {
 
     /// A snapshot that an adapter has made. It has no state hash, because it lacks the producers.
     pub fn snapshot(path: &str, content: Content) -> anyhow::Result<Given> {
-        Given::state(path, Summary::default(), content)
+        Given::state(path, StoreSummary::default(), content)
     }
 
-    fn state(path: &str, summary: Summary, content: Content) -> anyhow::Result<Given> {
+    fn state(path: &str, summary: StoreSummary, content: Content) -> anyhow::Result<Given> {
         let Source { journal, position } = content.source.context(
             format!("it does not come from an adapter, so it cannot be compared with other copies: use `{TOOL} restore`"),
         )?;
-        let summary = Summary {
+        let summary = StoreSummary {
             key: journal.key,
             lineage: journal.lineage.0,
             generation: journal.generation,
@@ -179,6 +179,8 @@ impl Given {
     }
 }
 
-fn record_in(dir: &Path) -> anyhow::Result<Record> {
-    Directory::below(dir).record()?.context("it has no record")
+fn record_in(dir: &Path) -> anyhow::Result<AdapterRecord> {
+    StoreDirectory::below(dir)
+        .record()?
+        .context("it has no record")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_file::{DatabaseReader, UnappliedWalTail as Wal};
-use etcd_replica::env::{Env, Hashes};
+use etcd_replica::env::{AdapterEnv, HashesAtPositions};
 use etcd_replica::summary::{departed_adapters, known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
@@ -57,7 +57,7 @@ impl Recoverer {
         old: JournalIdentity,
         source: Source,
         (survey, seen): (&Survey, &Seen),
-        (env, file): (&Env, Box<dyn File>),
+        (env, file): (&AdapterEnv, Box<dyn File>),
     ) -> Result<(Content, Chosen), SourceError> {
         let place = source.place.clone();
         let given = self
@@ -93,7 +93,7 @@ impl Recoverer {
         old: JournalIdentity,
         source: Source,
         address: &str,
-        env: &Env,
+        env: &AdapterEnv,
         mut file: Box<dyn File>,
     ) -> anyhow::Result<(Content, Chosen)> {
         self.dialer.save(address, &mut file, &mut |_, _| ()).await?;
@@ -139,7 +139,7 @@ impl Recoverer {
         old: JournalIdentity,
         source: Source,
         survey: &Survey,
-        env: &Env,
+        env: &AdapterEnv,
     ) -> anyhow::Result<(Content, Chosen)> {
         let archive = self.archive.as_ref().context("there is no archive")?;
         let (journal, history) =
@@ -170,7 +170,7 @@ impl Recoverer {
         source: Source,
         survey: &Survey,
         seen: &Seen,
-        env: &Env,
+        env: &AdapterEnv,
     ) -> Result<(Content, Chosen), SourceError> {
         let log = seen.logs.get(&source.place).context("it is not open")?;
         let confirmed = confirmed_end(survey, log.description().identity(), &source.place);
@@ -305,15 +305,15 @@ pub(super) async fn replay_through(
     log: Arc<dyn ReadJournal>,
     witnesses: &[(Place, Position, u128)],
     verified: Position,
-    env: &Env,
+    env: &AdapterEnv,
     stall_max: Duration,
 ) -> Result<(Content, i64), SourceError> {
     let positions = witnesses
         .iter()
         .map(|(_, position, _)| *position)
         .chain([verified]);
-    let env = Env {
-        hashes: Hashes::at(positions),
+    let env = AdapterEnv {
+        hashes: HashesAtPositions::at(positions),
         ..env.clone()
     };
     let history = log.describe().await.map_err(anyhow::Error::from)?;
@@ -336,7 +336,7 @@ pub(super) async fn replay_through(
 async fn replay(
     journal: Arc<dyn ReadJournal>,
     history: &JournalDescription,
-    env: &Env,
+    env: &AdapterEnv,
     stall_max: Duration,
 ) -> anyhow::Result<Content> {
     let arrived = Arc::new(Notify::new());

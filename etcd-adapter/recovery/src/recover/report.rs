@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
-use etcd_replica::summary::Summary;
+use etcd_replica::summary::StoreSummary;
 use journal_client::{JournalDescription, JournalIdentity};
 use proto::Position;
 use proto::tool::JOURNAL_TOOL;
@@ -89,11 +89,11 @@ impl Report {
             .summaries()
             .chain(now.summaries())
             .filter(|(place, _)| !now.apart.contains_key(place));
-        let summaries: Vec<&Summary> = all
+        let summaries: Vec<&StoreSummary> = all
             .map(|(_, it)| it)
             .filter(|it| it.journal() == old)
             .collect();
-        let served = |it: &Summary| Position(it.served.unwrap_or(0).max(it.applied));
+        let served = |it: &StoreSummary| Position(it.served.unwrap_or(0).max(it.applied));
         // An adapter that disagrees was not compared with the source, so its positions prove
         // nothing about a log.
         let is_heard = |name: &String| {

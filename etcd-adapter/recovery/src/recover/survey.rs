@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use etcd_replica::summary::Summary;
+use etcd_replica::summary::StoreSummary;
 use etcd_state::kind::ObjectKind;
 use journal_client::{JournalDescription, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
@@ -19,7 +19,7 @@ pub struct Survey {
     /// The journal of the name, if a majority has just confirmed its tail.
     pub serving: Option<JournalDescription>,
     /// By address.
-    pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
+    pub adapters: BTreeMap<String, Result<StoreSummary, Unheard>>,
     /// The addresses at which the adapter of another journal answers, each with that journal's
     /// name. They are not among `adapters`.
     pub other_adapters: BTreeMap<String, String>,
@@ -34,7 +34,7 @@ pub struct Survey {
     /// hints count too.
     pub named: Vec<String>,
     /// The stores and snapshots that the operator has named.
-    pub stores: Vec<(Place, Summary)>,
+    pub stores: Vec<(Place, StoreSummary)>,
     pub logs: Vec<Log>,
     /// The logs that cannot be opened, each with the reason.
     pub damaged: Vec<(Place, String)>,
@@ -196,7 +196,7 @@ impl Known {
         }
     }
 
-    fn in_summary(it: &Summary) -> Known {
+    fn in_summary(it: &StoreSummary) -> Known {
         Known {
             identity: it.journal(),
             cluster_id: it.cluster_id.clone(),
@@ -293,7 +293,7 @@ impl Survey {
     }
 
     /// The adapters that have answered, and the given stores and snapshots.
-    pub fn summaries(&self) -> impl Iterator<Item = (Place, &Summary)> {
+    pub fn summaries(&self) -> impl Iterator<Item = (Place, &StoreSummary)> {
         let adapters = self.adapters.iter().filter_map(|(address, answer)| {
             let summary = answer.as_ref().ok()?;
             Some((
@@ -312,7 +312,10 @@ impl Survey {
 
     /// Those of them whose states are right, and belong to this journal. They hold only committed
     /// entries.
-    pub fn witnesses(&self, journal: JournalIdentity) -> impl Iterator<Item = (Place, &Summary)> {
+    pub fn witnesses(
+        &self,
+        journal: JournalIdentity,
+    ) -> impl Iterator<Item = (Place, &StoreSummary)> {
         self.summaries().filter(move |(place, it)| {
             it.journal() == journal && !it.disagrees && !self.apart.contains_key(place)
         })

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd_replica::summary::{Summary, SummaryMark};
+use etcd_replica::summary::{StoreSummary, SummaryMark};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
 use journal_client::{
     Entry, Error, Journal, JournalDescription, MemoryJournal, NamedNode, NodeStatus, ReadJournal,
@@ -137,12 +137,12 @@ fn formed() -> Survey {
     ])
 }
 
-fn summary(name: &str, applied: u64) -> Summary {
+fn summary(name: &str, applied: u64) -> StoreSummary {
     let name = name.into();
     let cluster_id = "old".into();
     let key = old().key;
     let served = Some(applied);
-    Summary {
+    StoreSummary {
         name,
         cluster_id,
         key,
@@ -150,7 +150,7 @@ fn summary(name: &str, applied: u64) -> Summary {
         generation: 10,
         applied,
         served,
-        ..Summary::default()
+        ..StoreSummary::default()
     }
 }
 
@@ -177,8 +177,8 @@ fn marks<T: From<BranchMark>>(terms: &[(u64, u64, u32)]) -> Vec<T> {
 }
 
 /// An adapter that has served these terms, and whose store ends at `applied`.
-fn served(name: &str, applied: u64, terms: &[(u64, u64, u32)]) -> Summary {
-    Summary {
+fn served(name: &str, applied: u64, terms: &[(u64, u64, u32)]) -> StoreSummary {
+    StoreSummary {
         served: terms.last().map(|(_, last, _)| last + 1),
         marks: marks(terms),
         ..summary(name, applied)
@@ -196,7 +196,7 @@ fn leading() -> NodeStatus {
 }
 
 impl Survey {
-    fn with(mut self, summary: Summary) -> Survey {
+    fn with(mut self, summary: StoreSummary) -> Survey {
         self.adapters
             .insert(format!("{}:1", summary.name), Ok(summary));
         self
@@ -385,14 +385,14 @@ fn a_survivor_is_retired_only_on_evidence() {
         (survey_of([empty(11), survivor()]), Cause::MayReturn),
         (survey_of([empty(11), empty(12), led]), Cause::HasLeader),
         (
-            lost().with(Summary {
+            lost().with(StoreSummary {
                 has_leader: true,
                 ..summary("a", 9)
             }),
             Cause::HasLeader,
         ),
         (
-            lost().with(Summary {
+            lost().with(StoreSummary {
                 lineage: 2,
                 key: 2,
                 ..summary("a", 9)
@@ -428,7 +428,7 @@ fn without_a_survivor_every_endpoint_must_answer() {
 fn a_journal_of_a_working_cluster_is_not_recovered() {
     assert_eq!(
         formed()
-            .with(Summary {
+            .with(StoreSummary {
                 cluster_id: "new".into(),
                 ..summary("a", 9)
             })
@@ -439,7 +439,7 @@ fn a_journal_of_a_working_cluster_is_not_recovered() {
 
 #[test]
 fn the_furthest_copy_of_the_latest_generation_is_the_source() {
-    let earlier = Summary {
+    let earlier = StoreSummary {
         key: 2,
         generation: 9,
         ..summary("b", 99)
@@ -469,7 +469,7 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
             Place::Archive(old().into()),
         ),
         (
-            formed().with(summary("a", 60)).with(Summary {
+            formed().with(summary("a", 60)).with(StoreSummary {
                 disagrees: true,
                 ..summary("b", 70)
             }),
@@ -521,12 +521,12 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
         holder: Some(old()),
     };
     let others = [
-        Summary {
+        StoreSummary {
             fork: Some("from 30 on".into()),
             ..summary("b", 45)
         },
         summary("b", 60),
-        Summary {
+        StoreSummary {
             key: 2,
             lineage: 2,
             generation: 0,
@@ -553,7 +553,7 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
 #[test]
 fn a_drill_does_not_outrank_a_copy_that_went_on() {
     let lost = || survey_of([empty(11), empty(12), survivor()]);
-    let until = |time_ms| Summary {
+    let until = |time_ms| StoreSummary {
         time_ms,
         ..summary("a1", 50)
     };
@@ -562,7 +562,7 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
     let in_the_outage = lost().with(until(99)).with_drill();
     assert_eq!(source(&in_the_outage, None), Err(Cause::Forked));
 
-    let moved = Summary {
+    let moved = StoreSummary {
         cluster_id: "drill".into(),
         key: drill().key,
         generation: drill().generation,
@@ -599,7 +599,7 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
 
 #[test]
 fn two_branches_that_never_met_stop_the_plan() {
-    let marked = |name, end, since, nonce| Summary {
+    let marked = |name, end, since, nonce| StoreSummary {
         marks: vec![SummaryMark(end - 1, since, nonce)],
         ..summary(name, end)
     };
@@ -617,7 +617,7 @@ fn two_branches_that_never_met_stop_the_plan() {
 #[test]
 fn a_log_is_not_listed_under_the_branch_of_a_further_adapter() {
     let beside_adapter = |nonce| {
-        let further = Summary {
+        let further = StoreSummary {
             marks: vec![SummaryMark(399, 30, 7)],
             ..summary("a", 400)
         };
@@ -635,7 +635,7 @@ fn a_log_is_not_listed_under_the_branch_of_a_further_adapter() {
 /// first one up to 45, but a crash has left its store at 10.
 fn forked_beside_a_stale_store() -> Survey {
     let second = [(1, 29, 5), (30, 49, 8)];
-    let stale = Summary {
+    let stale = StoreSummary {
         fork: Some("from 30 on".into()),
         ..served("b", 10, &[(1, 44, 5)])
     };
@@ -768,7 +768,7 @@ fn a_report_does_not_name_the_members_internal_journal() {
 #[test]
 fn a_journal_that_outlives_its_catalogue_is_closed_first() {
     let survey = survey_of([empty(11), empty(12), survivor()]).serving();
-    let survey = survey.with(Summary {
+    let survey = survey.with(StoreSummary {
         has_leader: true,
         ..summary("a", 50)
     });
@@ -778,9 +778,9 @@ fn a_journal_that_outlives_its_catalogue_is_closed_first() {
 #[test]
 fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
     let closed = || Err(Unheard::Closed("connection refused".into()));
-    let witness = Summary {
+    let witness = StoreSummary {
         departed: ["left".into()].into(),
-        ..Summary::default()
+        ..StoreSummary::default()
     };
     let left = || Survey {
         expected: [("left".into(), "a:1".into())].into(),
@@ -847,7 +847,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     let one = || formed().with(summary("a", 60));
     let may = |names: &str| (Verdict::MayBeLost, names.to_owned());
     let killed = |served| {
-        one().with(Summary {
+        one().with(StoreSummary {
             served,
             ..summary("b", 50)
         })

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_file::{DatabaseReader, UnappliedWalTail};
-use etcd_replica::env::Env;
+use etcd_replica::env::AdapterEnv;
 use etcd_replica::store::Store;
 use etcd_state::mvcc::MvccState;
 use journal_client::JournalIdentity;
@@ -28,7 +28,7 @@ const SUMMARY_MAX: Duration = Duration::from_secs(60);
 pub async fn read_adapter(
     (address, dialer): (&str, Dialer),
     mut file: impl Read + Write + Seek,
-    env: &Env,
+    env: &AdapterEnv,
     print: Print<'_>,
 ) -> anyhow::Result<Content> {
     let ask = async {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::bail;
-use etcd_replica::summary::Summary;
+use etcd_replica::summary::StoreSummary;
 use futures::future::join_all;
 
 use super::Print;
@@ -22,7 +22,7 @@ pub const SUMMARY_MAX: Duration = Duration::from_secs(5);
 pub async fn check_api_servers_stopped(
     addresses: &BTreeSet<String>,
     dialer: &Dialer,
-    is_affected: impl Fn(&Summary) -> bool,
+    is_affected: impl Fn(&StoreSummary) -> bool,
     print: Print<'_>,
 ) -> anyhow::Result<()> {
     let given = ask_all(addresses, dialer, &is_affected, print).await;
@@ -49,9 +49,9 @@ pub async fn check_api_servers_stopped(
 async fn ask_all(
     addresses: &BTreeSet<String>,
     dialer: &Dialer,
-    is_affected: &impl Fn(&Summary) -> bool,
+    is_affected: &impl Fn(&StoreSummary) -> bool,
     print: Print<'_>,
-) -> Vec<Summary> {
+) -> Vec<StoreSummary> {
     let asked = addresses.iter().map(|it| dialer.summary(it, SUMMARY_MAX));
     let mut summaries = Vec::new();
     for (address, answer) in addresses.iter().zip(join_all(asked).await) {

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use etcd_replica::config::ReplicaConfig;
-use etcd_replica::directory::Directory;
-use etcd_replica::env::Env;
+use etcd_replica::directory::StoreDirectory;
+use etcd_replica::env::AdapterEnv;
 use journal_client::{JournalDescription, PublishedJournal, ReadJournal};
 use proto::tool::TOOL;
 
@@ -96,15 +96,15 @@ pub async fn named_or_chosen(
 pub async fn restore(
     journal: Arc<dyn ReadJournal>,
     history: &JournalDescription,
-    env: &Env,
+    env: &AdapterEnv,
 ) -> anyhow::Result<Content> {
     Content::replay(&ReplicaConfig::for_replay(), env, journal, history).await
 }
 
 /// The environment of an adapter that keeps its store in a directory below `work`.
-pub fn env(work: &Path) -> Env {
-    Env {
-        data_directory: Some(Arc::new(Directory::below(work))),
-        ..Env::default()
+pub fn env(work: &Path) -> AdapterEnv {
+    AdapterEnv {
+        data_directory: Some(Arc::new(StoreDirectory::below(work))),
+        ..AdapterEnv::default()
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use etcd_replica::env::Env;
+use etcd_replica::env::AdapterEnv;
 use journal_client::{Cluster, Error, JournalDescription, ReadJournal};
 use proto::tool::TOOL;
 use proto::{JournalName, Position};
@@ -106,7 +106,7 @@ impl Past {
     }
 
     /// The state at that moment.
-    pub async fn replay(self, env: &Env) -> anyhow::Result<Content> {
+    pub async fn replay(self, env: &AdapterEnv) -> anyhow::Result<Content> {
         let mut content = restore(self.journal, &self.history, env).await?;
         content.generation_above = self.generation_max;
         Ok(content)

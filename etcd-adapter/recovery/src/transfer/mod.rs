@@ -32,9 +32,9 @@ use etcd_replica::boot::replay::replay_once;
 use etcd_replica::boot::{cluster_id, generation};
 use etcd_replica::checkpoint::write::bytes_max;
 use etcd_replica::config::ReplicaConfig;
-use etcd_replica::env::Env;
-use etcd_replica::partitions::{self, Defaults, InForce};
-use etcd_replica::store::{Batch, Origin, Staged, Store};
+use etcd_replica::env::AdapterEnv;
+use etcd_replica::partitions::{self, TableDefaults, TableInForce};
+use etcd_replica::store::{StagedValues, Store, StoreBatch, StoreOrigin};
 use etcd_state::checkpoint::{CheckpointEncoder, CheckpointManifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::kind::ObjectKind;
@@ -289,13 +289,13 @@ impl Content {
         };
         let producer = state.applied();
         apply(state, producer, &EntryBody::hello(hello), store)?;
-        let origin = Origin {
+        let origin = StoreOrigin {
             journal: 0,
             entry: Position::NONE,
             checksum: 0,
             dispute: None,
         };
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         for (command, seq) in log.zip(1..) {
             let body = EntryBody {
                 producer,
@@ -310,7 +310,7 @@ impl Content {
                 state,
                 position,
                 &body,
-                &Staged {
+                &StagedValues {
                     store,
                     batch: &batch,
                 },
@@ -357,7 +357,7 @@ impl Content {
     /// it passes. Fails if they differ.
     pub async fn replay(
         config: &ReplicaConfig,
-        env: &Env,
+        env: &AdapterEnv,
         journal: Arc<dyn ReadJournal>,
         history: &JournalDescription,
     ) -> anyhow::Result<Content> {
@@ -384,18 +384,18 @@ impl Content {
 
     /// The partition table that adapters will put in force, with quotas only where the table itself
     /// sets them.
-    pub fn partitions(&self) -> anyhow::Result<Option<InForce>> {
-        let source = partitions::Source::at(&self.state, self.state.revision());
-        let rows = if let partitions::Source::Key(at) = source {
+    pub fn partitions(&self) -> anyhow::Result<Option<TableInForce>> {
+        let source = partitions::TableSource::at(&self.state, self.state.revision());
+        let rows = if let partitions::TableSource::Key(at) = source {
             self.store.rows(&[at])?
         } else {
             Vec::new()
         };
         let value = rows.first().map(|row| (row.at.main, &row.value[..]));
-        Ok(InForce::of_store(
+        Ok(TableInForce::of_store(
             value,
-            source == partitions::Source::Kubernetes,
-            Defaults::default(),
+            source == partitions::TableSource::Kubernetes,
+            TableDefaults::default(),
             None,
         ))
     }

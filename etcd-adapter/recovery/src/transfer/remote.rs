@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use etcd_file::CRC_METADATA;
-use etcd_replica::summary::{SUMMARY_METADATA, Summary};
+use etcd_replica::summary::{SUMMARY_METADATA, StoreSummary};
 use etcd_state::mvcc::Member;
 use journal_client::Connector;
 use journal_client::transport::{Channel, ChannelOptions};
@@ -64,7 +64,11 @@ impl Dialer {
     }
 
     /// Asks an adapter for its summary, for at most `max_wait`.
-    pub async fn summary(&self, address: &str, max_wait: Duration) -> Result<Summary, Unheard> {
+    pub async fn summary(
+        &self,
+        address: &str,
+        max_wait: Duration,
+    ) -> Result<StoreSummary, Unheard> {
         let asking = async {
             // Connect once by hand, because a failed call does not tell a wrong certificate from a
             // dead machine.
@@ -90,7 +94,7 @@ impl Dialer {
             .unwrap_or_else(|_| Err(Unheard::Silent("no answer".into())))
     }
 
-    async fn ask_summary(&self, address: &str) -> anyhow::Result<Summary> {
+    async fn ask_summary(&self, address: &str) -> anyhow::Result<StoreSummary> {
         let channel = self.channel(address)?;
         ask_summary(
             channel.clone(),
@@ -154,7 +158,7 @@ impl Dialer {
 pub async fn ask_summary(
     channel: Channel,
     token: &Option<AsciiMetadataValue>,
-) -> anyhow::Result<Summary> {
+) -> anyhow::Result<StoreSummary> {
     let mut request = request(SnapshotRequest {}, token);
     request
         .metadata_mut()

@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use etcd_replica::env::Change;
+use etcd_replica::env::KeyChange;
 use etcd_state::mvcc::Key;
 
 use super::history::{Kind, LONGEST_MS, QUIET_MS};
@@ -50,7 +50,7 @@ struct Suspect {
 impl Hidden {
     /// Takes each change of an encrypted key, also those before the moment. Returns whether it is a
     /// deletion that closely follows a change.
-    pub fn follows_change(&mut self, change: &Change<'_>) -> bool {
+    pub fn follows_change(&mut self, change: &KeyChange<'_>) -> bool {
         let key = &change.row.key;
         if !change.row.is_tombstone() {
             self.changed_ms.insert(key.clone(), change.time_ms);
@@ -64,7 +64,7 @@ impl Hidden {
     pub fn on_change(
         &mut self,
         selection: &Selection,
-        change: &Change<'_>,
+        change: &KeyChange<'_>,
         kind: Kind,
         item: &Item,
     ) -> Option<End> {
@@ -92,7 +92,7 @@ impl Hidden {
         }
     }
 
-    fn on_own_change(&mut self, change: &Change<'_>, is_container: bool) {
+    fn on_own_change(&mut self, change: &KeyChange<'_>, is_container: bool) {
         let time_ms = change.time_ms;
         let here = End {
             until: change.position,

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_replica::env::{Change, Env, Observer};
+use etcd_replica::env::{AdapterEnv, ChangeObserver, KeyChange};
 use etcd_state::mvcc::Key;
 use parking_lot::Mutex;
 use proto::Position;
@@ -61,7 +61,7 @@ pub enum Kind {
 
 /// One change of a selected key.
 pub struct Event<'a> {
-    pub change: &'a Change<'a>,
+    pub change: &'a KeyChange<'a>,
     pub kind: Kind,
     /// The new value, or the last value of a deleted key.
     pub value: &'a Bytes,
@@ -195,7 +195,7 @@ pub async fn replay(
     source: &Source,
     window: Window,
     selection: &Selection,
-    env: &Env,
+    env: &AdapterEnv,
     on_event: impl Fn(Event<'_>) + Send + Sync + 'static,
 ) -> anyhow::Result<(Content, Deletions)> {
     let start = Start::Window(window.start.until);
@@ -218,7 +218,7 @@ pub async fn replay_after(
     at: Position,
     until: Option<Position>,
     selection: &Selection,
-    env: &Env,
+    env: &AdapterEnv,
 ) -> anyhow::Result<(Content, Deletions)> {
     let end = match until {
         Some(until) => End {
@@ -268,8 +268,8 @@ fn with_inferred(groups: Vec<Group>, inferred: &BTreeMap<usize, End>) -> Vec<Gro
     all
 }
 
-fn observed(env: &Env, observer: Arc<dyn Observer>) -> Env {
-    Env {
+fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
+    AdapterEnv {
         observer: Some(observer),
         ..env.clone()
     }
@@ -378,7 +378,7 @@ impl<F: Fn(Event<'_>)> History<F> {
     }
 
     /// `item` is the new version, or the last one of a deleted key.
-    fn note(&self, change: &Change<'_>, kind: Kind, previous: Option<&Item>, item: &Item) {
+    fn note(&self, change: &KeyChange<'_>, kind: Kind, previous: Option<&Item>, item: &Item) {
         let key = &change.row.key[..];
         let mut seen = self.seen.lock();
         let counts = self.selection.transient_kind(key, item).is_none() && !item.is_of_pod();
@@ -421,7 +421,7 @@ impl<F: Fn(Event<'_>)> History<F> {
 }
 
 impl Seen {
-    fn trace(&mut self, change: &Change<'_>, previous: Option<&Item>, begins: bool) {
+    fn trace(&mut self, change: &KeyChange<'_>, previous: Option<&Item>, begins: bool) {
         let key = &change.row.key;
         if self.entry.0 != change.position {
             self.entry = (change.position, Traces::new());
@@ -454,7 +454,7 @@ impl Seen {
     }
 
     /// The group of a deletion that is no consequence.
-    fn join_or_begin(&mut self, change: &Change<'_>, start: Start) -> usize {
+    fn join_or_begin(&mut self, change: &KeyChange<'_>, start: Start) -> usize {
         let time_ms = change.time_ms;
         let count = self.groups.len();
         if let Some(newest) = self.groups.last_mut()
@@ -492,7 +492,7 @@ impl Seen {
         count
     }
 
-    fn note_younger(&mut self, change: &Change<'_>, previous: Option<&Item>, start: Start) {
+    fn note_younger(&mut self, change: &KeyChange<'_>, previous: Option<&Item>, start: Start) {
         // A window has a plan only for its first group.
         if let Start::Window(since) = start
             && let [.., earlier, _] = &self.groups[..]
@@ -530,12 +530,12 @@ impl Seen {
     }
 }
 
-impl<F: Fn(Event<'_>) + Send + Sync> Observer for History<F> {
+impl<F: Fn(Event<'_>) + Send + Sync> ChangeObserver for History<F> {
     fn wants(&self, key: &[u8]) -> bool {
         self.selection.contains(key)
     }
 
-    fn on_change(&self, change: Change<'_>) {
+    fn on_change(&self, change: KeyChange<'_>) {
         let mut previous = change.previous.as_ref().map(Item::of_row);
         if let Some(item) = previous.as_mut().filter(|it| it.is_encrypted()) {
             item.is_suspect = self.seen.lock().hidden.follows_change(&change);

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_replica::env::Env;
+use etcd_replica::env::AdapterEnv;
 use etcd_state::mvcc::Revision;
 use proto::tool::TOOL;
 use tokio::time::sleep;
@@ -99,7 +99,7 @@ impl Undelete {
         end: End,
         selection: Selection,
         mode: Mode,
-        env: &Env,
+        env: &AdapterEnv,
     ) -> anyhow::Result<Undelete> {
         Undelete::before(&source.state_at(end, env).await?, None, selection, mode)
     }

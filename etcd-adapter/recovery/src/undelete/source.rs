@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use etcd_replica::env::Env;
+use etcd_replica::env::AdapterEnv;
 use futures::StreamExt;
 use journal_client::{JournalDescription, ReadJournal, TailError};
 use proto::Position;
@@ -252,12 +252,16 @@ impl Source {
     }
 
     /// Replays up to a moment from its newest checkpoint.
-    pub(super) async fn state_at(&self, end: End, env: &Env) -> anyhow::Result<Content> {
+    pub(super) async fn state_at(&self, end: End, env: &AdapterEnv) -> anyhow::Result<Content> {
         self.replay(None, end.until, env).await
     }
 
     /// Replays a window, and returns the state at the source's end.
-    pub(super) async fn replay_window(&self, window: Window, env: &Env) -> anyhow::Result<Content> {
+    pub(super) async fn replay_window(
+        &self,
+        window: Window,
+        env: &AdapterEnv,
+    ) -> anyhow::Result<Content> {
         self.replay(Some(window.base), self.end.until, env).await
     }
 
@@ -267,7 +271,7 @@ impl Source {
         &self,
         at: Position,
         until: Position,
-        env: &Env,
+        env: &AdapterEnv,
     ) -> anyhow::Result<Content> {
         let (base, end) = self.stretch_around(at)?;
         ensure!(
@@ -329,7 +333,7 @@ impl Source {
         &self,
         base: Option<Position>,
         until: Position,
-        env: &Env,
+        env: &AdapterEnv,
     ) -> anyhow::Result<Content> {
         let replayed = restore(self.cut(base, until).await?, &self.description, env).await;
         if let (Err(_), Kept::Journal(journal)) = (&replayed, &self.kept)

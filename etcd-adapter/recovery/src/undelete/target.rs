@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use bytes::Bytes;
-use etcd_replica::summary::Summary;
+use etcd_replica::summary::StoreSummary;
 use etcd_state::mvcc::Revision;
 use journal_client::transport::Channel;
 use proto::etcd::kv_client::KvClient;
@@ -30,7 +30,7 @@ pub struct Target {
 impl Target {
     /// Identifies the adapter's journal. With authentication, this fails unless the caller has the
     /// role `root`.
-    pub async fn summary(&self) -> anyhow::Result<Summary> {
+    pub async fn summary(&self) -> anyhow::Result<StoreSummary> {
         ask_summary(self.channel.clone(), &self.token).await
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use etcd_replica::env::{Change, Observer};
+use etcd_replica::env::{ChangeObserver, KeyChange};
 use etcd_state::mvcc::{Row, VersionPlace};
 use futures::StreamExt;
 use journal_client::{
@@ -604,7 +604,7 @@ fn replayed(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> (Deletion
         items.extend(new.clone().map(|item| (key.clone(), item)));
         let position = Position(second);
         let time_ms = 1000 * second;
-        history.on_change(Change {
+        history.on_change(KeyChange {
             position,
             time_ms,
             user: "",

@@ -10,9 +10,9 @@ use proto::Trouble;
 
 /// The raised alarms, as they were logged last.
 #[derive(Default)]
-pub struct Alarms(BTreeSet<Alarm>);
+pub struct LoggedAlarms(BTreeSet<Alarm>);
 
-impl Alarms {
+impl LoggedAlarms {
     /// Logs what changed since the last call.
     pub fn log_changes(&mut self, state: &MvccState) {
         if state.alarms().eq(self.0.iter().copied()) {

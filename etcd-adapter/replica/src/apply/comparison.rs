@@ -5,11 +5,11 @@ use proto::{Position, Trouble};
 use tokio::time::Instant;
 
 use super::SharedApplyStatus;
-use crate::divergence::agreement::{Agreement, Verdict};
-use crate::divergence::history::{Dispute, Evidence, History};
-use crate::end::End;
-use crate::env::{Hashes, Replays};
-use crate::view::View;
+use crate::divergence::agreement::{AgreementVerdict, HashAgreement};
+use crate::divergence::history::{DisputeEvidence, ReplayDispute, ReplayVoteHistory};
+use crate::end::AdapterEndReason;
+use crate::env::{HashesAtPositions, ReplayCounter};
+use crate::view::ReadView;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{ApplyResult, CommandAnswer, CommandReply, EntryOutcome, Member};
 
@@ -18,24 +18,28 @@ use etcd_state::mvcc::{ApplyResult, CommandAnswer, CommandReply, EntryOutcome, M
 const REPLAYS_MAX: u32 = 2;
 
 /// This adapter's recent state hashes, and the results of comparing them with those of others.
-pub struct Comparison {
-    view: View,
+pub struct StateHashComparison {
+    view: ReadView,
     apply_status: SharedApplyStatus,
-    agreement: Agreement,
+    agreement: HashAgreement,
     /// Compares the replayed state with the hashes that adapters reported earlier. Used until the
     /// adapter serves clients.
-    history: History,
-    pub(super) replays: Replays,
-    hashes: Option<Hashes>,
+    history: ReplayVoteHistory,
+    pub(super) replays: ReplayCounter,
+    hashes: Option<HashesAtPositions>,
 }
 
-impl Comparison {
-    pub(super) fn new(view: View, apply_status: SharedApplyStatus, replays: Replays) -> Comparison {
-        view.with_state(|state| Comparison {
+impl StateHashComparison {
+    pub(super) fn new(
+        view: ReadView,
+        apply_status: SharedApplyStatus,
+        replays: ReplayCounter,
+    ) -> StateHashComparison {
+        view.with_state(|state| StateHashComparison {
             view: view.clone(),
             apply_status,
-            agreement: Agreement::new(state.applied(), state.hash()),
-            history: History::new(state.applied(), state.producers().keys().copied()),
+            agreement: HashAgreement::new(state.applied(), state.hash()),
+            history: ReplayVoteHistory::new(state.applied(), state.producers().keys().copied()),
             replays,
             hashes: None,
         })
@@ -43,11 +47,11 @@ impl Comparison {
 
     /// The dispute, if the replayed state differs from the state that adapters reported when they
     /// first applied the same entries.
-    pub fn dispute(&self) -> Option<Dispute> {
+    pub fn dispute(&self) -> Option<ReplayDispute> {
         self.history.dispute()
     }
 
-    pub fn evidence(&self) -> Evidence {
+    pub fn evidence(&self) -> DisputeEvidence {
         self.history.evidence()
     }
 
@@ -59,13 +63,13 @@ impl Comparison {
 
     /// Sets the dispute with which the replay continues. The caller passes the dispute that an
     /// earlier process found, or `None` if an operator has accepted the replayed state.
-    pub fn resume(&mut self, dispute: Option<Dispute>) {
+    pub fn resume(&mut self, dispute: Option<ReplayDispute>) {
         self.history.resume(dispute);
         self.apply_status.lock().dispute = dispute;
     }
 
     /// Makes the replay note its state hashes in `hashes`, from the present position on.
-    pub fn note_hashes(&mut self, hashes: Hashes) {
+    pub fn note_hashes(&mut self, hashes: HashesAtPositions) {
         self.view
             .with_state(|state| hashes.note(state.applied(), state.hash(), state.revision()));
         self.hashes = Some(hashes);
@@ -127,7 +131,7 @@ impl Comparison {
         own: Option<Position>,
         reporter: Position,
         status_report: StatusReport,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         // Compare only reports of other producers, and only once this process's `Hello` has set
         // `own`. Older reports are the job of `compare_with_history`.
         if own.is_none_or(|own| own == reporter) {
@@ -146,7 +150,7 @@ impl Comparison {
         reporter: Position,
         marker: Position,
         agrees: bool,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         let verdict = self
             .agreement
             .compare_content(own, reporter, agrees, Instant::now());
@@ -157,13 +161,13 @@ impl Comparison {
     /// `reporter`.
     fn act_on(
         &mut self,
-        verdict: Verdict,
+        verdict: AgreementVerdict,
         reporter: Position,
         position: Position,
-    ) -> Result<(), End> {
-        self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
+    ) -> Result<(), AdapterEndReason> {
+        self.apply_status.lock().compared += u64::from(verdict != AgreementVerdict::Unknown);
         let mut replay = false;
-        if let Verdict::Disagrees { rebuild } = verdict {
+        if let AgreementVerdict::Disagrees { rebuild } = verdict {
             // After `REPLAYS_MAX` replays that did not end the disagreement, do not replay again.
             // The adapter then keeps running but reports that it is not ready, because an operator
             // must investigate.
@@ -195,7 +199,7 @@ impl Comparison {
             self.replays.reset();
         }
         if replay {
-            Err(End::Diverged { position })
+            Err(AdapterEndReason::Diverged { position })
         } else {
             Ok(())
         }

@@ -23,13 +23,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Applier, ApplyOptions, STARVED_AFTER, SharedApplyStatus};
-use crate::end::End;
+use crate::end::AdapterEndReason;
 use crate::env::BlockingMode;
-use crate::metrics::Metrics;
+use crate::metrics::AdapterMetrics;
 use crate::process::store_space::StoreSpace;
-use crate::snapshot::Snapshots;
-use crate::store::{Depth, StoreError};
-use crate::view::{ReadError, View};
+use crate::snapshot::SnapshotRegistry;
+use crate::store::{StoreError, SweepDepth};
+use crate::view::{ReadError, ReadView};
 use etcd_state::mvcc::{MvccState, Revision};
 
 /// The store is flushed when more than this many bytes are unflushed.
@@ -74,10 +74,12 @@ impl Applier {
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.
-    pub(super) fn maintain(&mut self) -> Result<(), End> {
+    pub(super) fn maintain(&mut self) -> Result<(), AdapterEndReason> {
         if let Some(why) = self.view.broken() {
             // The store failed in another task: one that answers a client, flushes or sweeps.
-            return Err(End::Failed(anyhow::anyhow!("the store failed: {why}")));
+            return Err(AdapterEndReason::Failed(anyhow::anyhow!(
+                "the store failed: {why}"
+            )));
         }
         self.flusher
             .flush_if_due(&self.view, &self.apply_status, &self.metrics);
@@ -100,15 +102,15 @@ impl Applier {
 }
 
 /// Flushes the store in the background, one flush at a time, and merges small files after each.
-pub(super) struct Flusher {
+pub(super) struct StoreFlusher {
     blocking_mode: BlockingMode,
     last_flush: Instant,
     flushing: Arc<AtomicBool>,
 }
 
-impl Flusher {
-    pub(super) fn new(blocking_mode: BlockingMode) -> Flusher {
-        Flusher {
+impl StoreFlusher {
+    pub(super) fn new(blocking_mode: BlockingMode) -> StoreFlusher {
+        StoreFlusher {
             blocking_mode,
             last_flush: Instant::now(),
             flushing: Arc::default(),
@@ -117,9 +119,9 @@ impl Flusher {
 
     fn flush_if_due(
         &mut self,
-        view: &View,
+        view: &ReadView,
         apply_status: &SharedApplyStatus,
-        metrics: &Arc<Metrics>,
+        metrics: &Arc<AdapterMetrics>,
     ) {
         let due =
             view.store().unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
@@ -172,11 +174,11 @@ impl Compaction {
 }
 
 /// Garbage collection: drops the versions that compactions have made unreadable.
-pub struct Collector {
+pub struct GarbageCollector {
     state: Arc<RwLock<MvccState>>,
-    view: View,
+    view: ReadView,
     blocking_mode: BlockingMode,
-    metrics: Arc<Metrics>,
+    metrics: Arc<AdapterMetrics>,
     pub(super) forget_after: Duration,
     /// Compactions whose old versions are still in the index.
     compactions: VecDeque<Compaction>,
@@ -189,26 +191,26 @@ pub struct Collector {
     /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store
     /// open.
     sweep: Option<AbortOnDropHandle<()>>,
-    /// The floor of the last sweep that began with [`Depth::Full`].
+    /// The floor of the last sweep that began with [`SweepDepth::Full`].
     full_sweep_floor: Revision,
-    /// The state's logical size in bytes after the last [`Collector::clear`].
+    /// The state's logical size in bytes after the last [`GarbageCollector::clear`].
     cleared: u64,
     /// The disk space of the store. `None` if the store is not in a data directory.
     pub(super) store_space: Option<StoreSpace>,
 }
 
-impl Collector {
+impl GarbageCollector {
     pub(super) fn new(
         state: Arc<RwLock<MvccState>>,
-        view: View,
+        view: ReadView,
         blocking_mode: BlockingMode,
         options: &ApplyOptions,
-    ) -> Collector {
+    ) -> GarbageCollector {
         let mut compactions = VecDeque::new();
         if view.compact_revision() > 0 {
             compactions.push_back(Compaction::now(view.compact_revision()));
         }
-        Collector {
+        GarbageCollector {
             cleared: view.logical_bytes(),
             state,
             view,
@@ -232,7 +234,7 @@ impl Collector {
 
     /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before
     /// the adapter serves clients, because afterwards a client might still be reading that data.
-    pub async fn clear(&mut self) -> Result<(), End> {
+    pub async fn clear(&mut self) -> Result<(), AdapterEndReason> {
         debug_assert!(
             self.forgetting.is_none() && self.sweep.is_none(),
             "the adapter serves no clients yet"
@@ -244,9 +246,9 @@ impl Collector {
         let store = self.view.store().clone();
         let metrics = self.metrics.clone();
         let depth = if self.is_short_of_space() {
-            Depth::Full
+            SweepDepth::Full
         } else {
-            Depth::Normal
+            SweepDepth::Normal
         };
         self.view.will_forget(floor);
         let cleared = self.blocking_mode.run(move || {
@@ -264,7 +266,7 @@ impl Collector {
         Ok(())
     }
 
-    /// Whether a replay should call [`Collector::clear`] now. Nothing else drops compacted data
+    /// Whether a replay should call [`GarbageCollector::clear`] now. Nothing else drops compacted data
     /// until the adapter serves clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
@@ -291,7 +293,7 @@ impl Collector {
 
     /// Only one sweep runs at a time. Versions that the index forgets during a sweep wait for the
     /// next one.
-    fn sweep_if_due(&mut self, flusher: &Flusher, snapshots: &Snapshots) {
+    fn sweep_if_due(&mut self, flusher: &StoreFlusher, snapshots: &SnapshotRegistry) {
         if !self.is_sweeping()
             && let Some((compaction, depth)) = self.next_sweep(snapshots)
         {
@@ -308,7 +310,7 @@ impl Collector {
     }
 
     /// The sweep that should begin now, if any.
-    fn next_sweep(&mut self, snapshots: &Snapshots) -> Option<(Compaction, Depth)> {
+    fn next_sweep(&mut self, snapshots: &SnapshotRegistry) -> Option<(Compaction, SweepDepth)> {
         let floor = self
             .forgotten
             .map_or(self.view.store().swept(), |it| it.floor);
@@ -317,22 +319,22 @@ impl Collector {
             .as_ref()
             .is_some_and(|space| space.is_below_reserve());
         let depth = if snapshots.any_open() {
-            Depth::Shallow
+            SweepDepth::Shallow
         } else if is_short || self.view.store().is_full_sweep_requested(floor) {
-            Depth::Full
+            SweepDepth::Full
         } else {
-            Depth::Normal
+            SweepDepth::Normal
         };
         // A full sweep does not wait for the next compaction to drop the garbage that earlier
         // sweeps have skipped. It is tried once for each floor, because it may fail for lack of
         // space.
-        let repeats = depth == Depth::Full
+        let repeats = depth == SweepDepth::Full
             && floor > self.view.store().fully_swept().max(self.full_sweep_floor);
         let compaction = self
             .forgotten
             .take()
             .or_else(|| repeats.then(|| Compaction::now(floor)))?;
-        if depth == Depth::Full {
+        if depth == SweepDepth::Full {
             self.full_sweep_floor = floor;
         }
         Some((compaction, depth))
@@ -340,7 +342,11 @@ impl Collector {
 
     /// Lets the index forget some of the revisions that a compaction made unreadable.
     /// `is_quiet` says that no entries arrive.
-    fn forget(&mut self, flusher: &mut Flusher, is_quiet: bool) -> Result<(), End> {
+    fn forget(
+        &mut self,
+        flusher: &mut StoreFlusher,
+        is_quiet: bool,
+    ) -> Result<(), AdapterEndReason> {
         let after = self.forget_after;
         let requested = self.view.store().requested_sweep();
         let is_due = |it: &Compaction| it.since.elapsed() >= after || it.floor <= requested;
@@ -395,11 +401,11 @@ impl Collector {
 /// the piece took. It starts no piece during a flush, because the piece would slow the flush down,
 /// and writes may be waiting for the flush.
 async fn sweep(
-    view: View,
+    view: ReadView,
     Compaction { floor, since }: Compaction,
-    depth: Depth,
+    depth: SweepDepth,
     flushing: Arc<AtomicBool>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<AdapterMetrics>,
     blocking_mode: BlockingMode,
 ) {
     loop {

@@ -15,15 +15,15 @@ use proto::{JournalId, Position};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::STEP_KEYS;
-use super::comparison::Comparison;
-use crate::checkpoint::note::Note;
-use crate::checkpoint::votes::Votes;
-use crate::end::End;
+use super::comparison::StateHashComparison;
+use crate::checkpoint::note::CheckpointNote;
+use crate::checkpoint::votes::ContentHashVotes;
+use crate::end::AdapterEndReason;
 use crate::env::BlockingMode;
-use crate::process::liveness::Work;
+use crate::process::liveness::ApplyWorkTracker;
 use crate::proposal::Proposer;
 use crate::snapshot::IndexHold;
-use crate::view::View;
+use crate::view::ReadView;
 use etcd_state::command::EntryBody;
 use etcd_state::mvcc::{ApplyResult, ContentHasher, EntryOutcome};
 
@@ -34,18 +34,18 @@ pub(super) fn marker(body: &EntryBody, applied: &ApplyResult) -> Option<JournalI
     }
     body.commands
         .iter()
-        .find_map(|command| match Note::read(command)? {
-            Note::Marker { checkpoint } => Some(checkpoint),
-            Note::Content { .. } => None,
+        .find_map(|command| match CheckpointNote::read(command)? {
+            CheckpointNote::Marker { checkpoint } => Some(checkpoint),
+            CheckpointNote::Content { .. } => None,
         })
 }
 
 /// The content hashes at the markers of checkpoints.
-pub struct Markers {
-    view: View,
+pub struct MarkerHashes {
+    view: ReadView,
     blocking_mode: BlockingMode,
     /// The content hashes that adapters report after the markers of checkpoints.
-    pub votes: Arc<Mutex<Votes>>,
+    pub votes: Arc<Mutex<ContentHashVotes>>,
     /// The running computation of this adapter's own content hash. Dropping the guard cancels the
     /// computation.
     hashing: Option<DropGuard>,
@@ -54,9 +54,9 @@ pub struct Markers {
     registered: BTreeMap<Position, u128>,
 }
 
-impl Markers {
-    pub(super) fn new(view: View, blocking_mode: BlockingMode) -> Markers {
-        Markers {
+impl MarkerHashes {
+    pub(super) fn new(view: ReadView, blocking_mode: BlockingMode) -> MarkerHashes {
+        MarkerHashes {
             view,
             blocking_mode,
             votes: Arc::default(),
@@ -81,7 +81,11 @@ impl Markers {
     /// there is one. Called before the batch is written, so that a mismatch is stored as a dispute
     /// in the same batch. Hashing the content blocks this thread for long. That delays no client,
     /// because the comparison is skipped once the adapter serves clients (has subscribers).
-    pub(super) fn agrees_with_checkpoint(&self, marker: Position, work: &Work) -> Option<bool> {
+    pub(super) fn agrees_with_checkpoint(
+        &self,
+        marker: Position,
+        work: &ApplyWorkTracker,
+    ) -> Option<bool> {
         let registered = self.registered.get(&marker)?;
         let mut hash = self.view.with_state(ContentHasher::new);
         while let Ok(false) = self
@@ -122,7 +126,7 @@ impl Markers {
                     Ok(false) => {}
                     Ok(true) => {
                         return proposer.submit(
-                            Note::Content {
+                            CheckpointNote::Content {
                                 marker,
                                 hash: hash.finish(),
                             }
@@ -150,10 +154,10 @@ impl Markers {
         &self,
         body: &EntryBody,
         own: Option<Position>,
-        comparison: &mut Comparison,
-    ) -> Result<(), End> {
-        for note in body.commands.iter().filter_map(Note::read) {
-            let Note::Content { marker, hash } = note else {
+        comparison: &mut StateHashComparison,
+    ) -> Result<(), AdapterEndReason> {
+        for note in body.commands.iter().filter_map(CheckpointNote::read) {
+            let CheckpointNote::Content { marker, hash } = note else {
                 continue;
             };
             let compared = self

@@ -7,8 +7,8 @@
 //! process. If an entry needs a higher feature level than this program supports, apply stops before
 //! that entry.
 //!
-//! The [`Applier`] has a part for each of its other jobs. `Flusher` and `Collector` maintain the
-//! store, `Comparison` compares the state with that of other adapters, and `Markers` takes part in
+//! The [`Applier`] has a part for each of its other jobs. `StoreFlusher` and `GarbageCollector` maintain the
+//! store, `StateHashComparison` compares the state with that of other adapters, and `MarkerHashes` takes part in
 //! checkpoints.
 
 mod alarms;
@@ -29,26 +29,26 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::FORGET_AFTER;
-use crate::divergence::history::Dispute;
-use crate::end::End;
-use crate::env::{BlockingMode, DataDirectory, Observer, Replays};
+use crate::divergence::history::ReplayDispute;
+use crate::end::AdapterEndReason;
+use crate::env::{BlockingMode, ChangeObserver, DataDirectory, ReplayCounter};
 use crate::failover::served::ServedPosition;
 use crate::lease_clock::LeaseClock;
 use crate::linearizable::ReadConfirmation;
-use crate::metrics::Metrics;
-use crate::process::liveness::Work;
+use crate::metrics::AdapterMetrics;
+use crate::process::liveness::ApplyWorkTracker;
 use crate::process::store_space::StoreSpace;
 use crate::process::tasks::RETRY;
 use crate::proposal::{AppliedEntry, Proposer};
-use crate::record::Forked;
-use crate::snapshot::Snapshots;
-use crate::store::{Batch, Origin, Staged, Store, StoreError};
-use crate::view::{Published, View};
-use crate::watch::Hub;
-use alarms::Alarms;
-use comparison::Comparison;
-use maintenance::{Collector, Flusher};
-use markers::Markers;
+use crate::record::JournalForked;
+use crate::snapshot::SnapshotRegistry;
+use crate::store::{StagedValues, Store, StoreBatch, StoreError, StoreOrigin};
+use crate::view::{PublishedState, ReadView};
+use crate::watch::WatchHub;
+use alarms::LoggedAlarms;
+use comparison::StateHashComparison;
+use maintenance::{GarbageCollector, StoreFlusher};
+use markers::MarkerHashes;
 pub use source::JournalSource;
 
 use etcd_state::command::{self, Command, DecodeError, EntryBody};
@@ -88,7 +88,7 @@ pub struct ApplyStatus {
     pub stopped_by_level: Option<u32>,
     /// Set if the replayed state differs from the state that adapters reported when they first
     /// applied the same entries (a disputed replay). Updated only while the adapter catches up.
-    pub dispute: Option<Dispute>,
+    pub dispute: Option<ReplayDispute>,
     /// The last position at which another live adapter's state hash differed from ours.
     pub disagrees: Option<Position>,
     /// Whether our state lacks a majority among the compared adapters, counting this one.
@@ -125,12 +125,12 @@ pub type SharedApplyStatus = Arc<Mutex<ApplyStatus>>;
 
 /// The services that apply notifies once the adapter proposes commands and serves clients. While
 /// the adapter catches up at its start, apply has no subscribers.
-pub struct Subscribers {
+pub struct ApplySubscribers {
     pub name: String,
     pub node: Option<NodeId>,
     pub proposer: Proposer,
     pub reads: ReadConfirmation,
-    pub hub: Hub,
+    pub hub: WatchHub,
     pub leases: Arc<Mutex<LeaseClock>>,
     /// Called with this process's member ID when its `Hello` is applied. Returns `false` if this
     /// process has already served under a different member ID.
@@ -139,9 +139,9 @@ pub struct Subscribers {
 
 /// What an [`Applier`] shares with the rest of its adapter. The default shares nothing.
 pub struct ApplyOptions {
-    pub metrics: Arc<Metrics>,
-    pub work: Work,
-    pub replays: Replays,
+    pub metrics: Arc<AdapterMetrics>,
+    pub work: ApplyWorkTracker,
+    pub replays: ReplayCounter,
     /// How long the index keeps the versions that a compaction has made unreadable.
     pub forget_after: Duration,
     /// The disk space of the store. `None` if the store is not in a data directory.
@@ -153,8 +153,8 @@ impl Default for ApplyOptions {
     fn default() -> ApplyOptions {
         ApplyOptions {
             metrics: Arc::default(),
-            work: Work::default(),
-            replays: Replays::default(),
+            work: ApplyWorkTracker::default(),
+            replays: ReplayCounter::default(),
             forget_after: FORGET_AFTER,
             store_space: None,
             served: ServedRecord::default(),
@@ -195,25 +195,25 @@ impl ServedRecord {
 pub struct Applier {
     state: Arc<RwLock<MvccState>>,
     store: Store,
-    pub view: View,
+    pub view: ReadView,
     /// The hash that identifies the journal (see `boot::journal_key`).
     journal: u64,
     pub apply_status: SharedApplyStatus,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<AdapterMetrics>,
     /// Reports progress within a long entry, so that the supervisor does not mistake that entry for
     /// a hang.
-    work: Work,
-    pub snapshots: Snapshots,
-    subscribers: Option<Subscribers>,
+    work: ApplyWorkTracker,
+    pub snapshots: SnapshotRegistry,
+    subscribers: Option<ApplySubscribers>,
     /// This adapter's newest producer.
     own: Option<Position>,
     pub served: ServedRecord,
-    flusher: Flusher,
-    pub garbage: Collector,
-    pub comparison: Comparison,
-    pub markers: Markers,
-    alarms: Alarms,
-    observer: Option<Arc<dyn Observer>>,
+    flusher: StoreFlusher,
+    pub garbage: GarbageCollector,
+    pub comparison: StateHashComparison,
+    pub markers: MarkerHashes,
+    alarms: LoggedAlarms,
+    observer: Option<Arc<dyn ChangeObserver>>,
     /// The time and position of the replayed entry that took longest, without the write to the
     /// store.
     pub slowest: (Duration, Position),
@@ -262,12 +262,16 @@ impl Applier {
             last_term: 0,
         };
         let apply_status = Arc::new(Mutex::new(apply_status));
-        let view = View::new(state.clone(), store.clone());
+        let view = ReadView::new(state.clone(), store.clone());
         Applier {
-            flusher: Flusher::new(blocking_mode),
-            garbage: Collector::new(state.clone(), view.clone(), blocking_mode, &options),
-            comparison: Comparison::new(view.clone(), apply_status.clone(), options.replays),
-            markers: Markers::new(view.clone(), blocking_mode),
+            flusher: StoreFlusher::new(blocking_mode),
+            garbage: GarbageCollector::new(state.clone(), view.clone(), blocking_mode, &options),
+            comparison: StateHashComparison::new(
+                view.clone(),
+                apply_status.clone(),
+                options.replays,
+            ),
+            markers: MarkerHashes::new(view.clone(), blocking_mode),
             state,
             store,
             view,
@@ -275,18 +279,18 @@ impl Applier {
             apply_status,
             metrics: options.metrics,
             work: options.work,
-            snapshots: Snapshots::default(),
+            snapshots: SnapshotRegistry::default(),
             subscribers: None,
             own: None,
             served: options.served,
-            alarms: Alarms::default(),
+            alarms: LoggedAlarms::default(),
             observer: None,
             slowest: (Duration::ZERO, Position::NONE),
         }
     }
 
     /// Sets the services that apply notifies from now on.
-    pub fn notify(&mut self, subscribers: Subscribers) {
+    pub fn notify(&mut self, subscribers: ApplySubscribers) {
         {
             let now = Instant::now();
             let state = self.state.read();
@@ -310,7 +314,7 @@ impl Applier {
         &mut self,
         journal: &dyn ReadJournal,
         target: Position,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
@@ -328,7 +332,7 @@ impl Applier {
         mut self,
         journal: Arc<dyn ReadJournal>,
         stop: CancellationToken,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         let follow = async {
             loop {
                 self.follow(&*journal, None).await?;
@@ -344,7 +348,7 @@ impl Applier {
 
     /// Keeps the adapter running while apply is stopped at an entry that only a newer program can
     /// apply. Until the upgrade, the existing state stays readable and the store is maintained.
-    async fn wait_for_upgrade(&mut self) -> Result<(), End> {
+    async fn wait_for_upgrade(&mut self) -> Result<(), AdapterEndReason> {
         let requested = self.snapshots.requested();
         loop {
             self.maintain()?;
@@ -357,7 +361,7 @@ impl Applier {
         &mut self,
         journal: &dyn ReadJournal,
         target: Option<Position>,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         let applied = self.view.applied();
         let mut tail = match journal.tail(applied).await {
             Ok(tail) => tail,
@@ -392,13 +396,13 @@ impl Applier {
             match run {
                 Some(Ok(run)) => runs.push(run),
                 Some(Err(TailError::Gap { start })) => {
-                    return Err(End::Gap {
+                    return Err(AdapterEndReason::Gap {
                         start,
                         applied: self.view.applied(),
                     });
                 }
                 Some(Err(TailError::Failed(error))) if error.is_fork() => {
-                    return Err(End::Forked(Forked(error.to_string())));
+                    return Err(AdapterEndReason::Forked(JournalForked(error.to_string())));
                 }
                 Some(Err(error)) => {
                     tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail stream broke: {error}");
@@ -464,7 +468,7 @@ impl Applier {
     }
 
     /// Applies the runs and publishes them, in as many batches as needed.
-    fn apply(&mut self, runs: Vec<EntryRun>) -> Result<(), End> {
+    fn apply(&mut self, runs: Vec<EntryRun>) -> Result<(), AdapterEndReason> {
         let mut pending = PendingBatch::begin(self.view.applied());
         for run in runs {
             pending.term = pending.term.max(run.term);
@@ -522,7 +526,7 @@ impl Applier {
     }
 
     /// Writes what was applied, then publishes it and notifies the services.
-    fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), End> {
+    fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), AdapterEndReason> {
         let PendingBatch {
             began,
             batch,
@@ -544,10 +548,10 @@ impl Applier {
             let mut state = self.state.write();
             state.advance(applied);
             state.set_published(self.view.revision());
-            let published = Published::of(&state);
+            let published = PublishedState::of(&state);
             let hash = state.hash();
             if let Some((entry, checksum)) = origin {
-                let origin = Origin {
+                let origin = StoreOrigin {
                     journal: self.journal,
                     entry,
                     checksum,
@@ -618,7 +622,7 @@ impl Applier {
         all: &[(EntryBody, ApplyResult)],
         end: Position,
         hash: u128,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         self.comparison.record_hashes(all, end, hash);
         for (body, applied) in all {
             if applied.outcome != EntryOutcome::Taken {
@@ -642,7 +646,7 @@ impl Applier {
     fn apply_entry(
         &self,
         entry: &TailEntry,
-        batch: &mut Batch,
+        batch: &mut StoreBatch,
     ) -> Result<Option<(EntryBody, ApplyResult)>, Stop> {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
@@ -669,7 +673,7 @@ impl Applier {
             Err(error @ DecodeError::Damaged) => {
                 let what = format!("cannot apply position {}", entry.position);
                 let error = anyhow::Error::new(error).context(what);
-                return Err(Stop::Fatal(End::Failed(error)));
+                return Err(Stop::Fatal(AdapterEndReason::Failed(error)));
             }
             // Empty entries are expected after a restore, which puts one at each position where the
             // old journal had one of Raft's own records. So they get no warning.
@@ -698,9 +702,9 @@ impl Applier {
         &self,
         position: Position,
         body: &EntryBody,
-        batch: &Batch,
+        batch: &StoreBatch,
     ) -> Result<ApplyResult, ValueLost> {
-        let staged = Staged {
+        let staged = StagedValues {
             store: &self.store,
             batch,
         };
@@ -757,7 +761,7 @@ impl Applier {
         body: EntryBody,
         applied: ApplyResult,
         own_entries: &mut Vec<AppliedEntry>,
-    ) -> Result<(), End> {
+    ) -> Result<(), AdapterEndReason> {
         let Some(subscribers) = &self.subscribers else {
             return Ok(());
         };
@@ -780,7 +784,7 @@ impl Applier {
                         // member was added in its place, perhaps as a learner. Stop in that case,
                         // because a process must never become another member.
                         if !(subscribers.member)(*member) {
-                            return Err(End::Removed);
+                            return Err(AdapterEndReason::Removed);
                         }
                     }
                     own_entries.push(AppliedEntry::Started {
@@ -793,7 +797,7 @@ impl Applier {
                     | CommandRefusal::HelloLostData(_)
                     | CommandRefusal::HelloNotAdded),
                 )) if subscribers.proposer.has_sent_hello(hello.nonce) => {
-                    return Err(End::of_hello(refusal.clone()));
+                    return Err(AdapterEndReason::of_hello(refusal.clone()));
                 }
                 _ => {
                     let state = self.state.read();
@@ -838,7 +842,7 @@ impl Drop for Applier {
 /// Entries that were applied and are not published yet.
 struct PendingBatch {
     began: Instant,
-    batch: Batch,
+    batch: StoreBatch,
     all: Vec<(EntryBody, ApplyResult)>,
     decoded_bytes: usize,
     /// The position of the batch's last entry, and the checksum of that entry's payload.
@@ -852,7 +856,7 @@ impl PendingBatch {
     fn begin(applied: Position) -> PendingBatch {
         PendingBatch {
             began: Instant::now(),
-            batch: Batch::default(),
+            batch: StoreBatch::default(),
             all: Vec::new(),
             decoded_bytes: 0,
             origin: None,
@@ -869,7 +873,7 @@ impl PendingBatch {
 /// Why an entry was not applied.
 enum Stop {
     Level(u32),
-    Fatal(End),
+    Fatal(AdapterEndReason),
 }
 
 fn decoded_bytes(run: &EntryRun) -> usize {

@@ -7,11 +7,11 @@ use etcd_state::mvcc::{ApplyResult, Row, ValueLost, ValueReader, Version, Versio
 use journal_client::TailEntry;
 
 use super::Applier;
-use crate::env::{Change, Observer};
-use crate::store::{Batch, Staged};
+use crate::env::{ChangeObserver, KeyChange};
+use crate::store::{StagedValues, StoreBatch};
 
 impl Applier {
-    pub fn observe(&mut self, observer: Option<Arc<dyn Observer>>) {
+    pub fn observe(&mut self, observer: Option<Arc<dyn ChangeObserver>>) {
         self.observer = observer;
     }
 
@@ -21,7 +21,7 @@ impl Applier {
         entry: &TailEntry,
         body: &EntryBody,
         applied: &ApplyResult,
-        batch: &Batch,
+        batch: &StoreBatch,
     ) -> Result<(), ValueLost> {
         let Some(observer) = &self.observer else {
             return Ok(());
@@ -52,7 +52,7 @@ impl Applier {
                         }| {
                 let value = match applied.changes.binary_search_by_key(&at, |row| row.at) {
                     Ok(index) => applied.changes[index].value.clone(),
-                    Err(_) => Staged {
+                    Err(_) => StagedValues {
                         store: &self.store,
                         batch,
                     }
@@ -74,7 +74,7 @@ impl Applier {
                 .replies
                 .partition_point(|reply| reply.revision < row.at.main);
             let user = body.caller(command).map_or("", |caller| &caller.user);
-            observer.on_change(Change {
+            observer.on_change(KeyChange {
                 position: entry.position,
                 time_ms: entry.time_ms,
                 user,

@@ -7,13 +7,13 @@ use proto::JournalId;
 
 use super::maintenance::{FORGET_EVERY, FORGET_STEPS, REST_MIN};
 use super::*;
-use crate::checkpoint::note::Note;
-use crate::checkpoint::votes::Verdict;
+use crate::checkpoint::note::CheckpointNote;
+use crate::checkpoint::votes::ContentVerdict;
 use crate::lease_clock::{GRACE, TICK};
-use crate::process::store_space::{Measure, Space};
-use crate::proposal::{Proposals, ProposeError};
-use crate::snapshot::Closed;
-use crate::store::{Memory, RocksOptions};
+use crate::process::store_space::{FileSystemSpace, MeasureSpace};
+use crate::proposal::{ProposalTask, ProposeError};
+use crate::snapshot::SnapshotClosed;
+use crate::store::{MemoryEngine, RocksOptions};
 use etcd_state::command::{AlarmAction, AlarmKind, DeleteRange, Hello, Put, StatusReport};
 use etcd_state::mvcc::ContentHasher;
 use etcd_state::noise;
@@ -27,7 +27,7 @@ fn put(key: &'static str) -> Command {
     })
 }
 
-fn applier(memory: Arc<Memory>) -> Applier {
+fn applier(memory: Arc<MemoryEngine>) -> Applier {
     Applier::new(
         MvccState::new(1),
         Store::memory(memory),
@@ -37,19 +37,19 @@ fn applier(memory: Arc<Memory>) -> Applier {
 }
 
 /// The services of an adapter that begins with an empty store.
-fn subscribers(proposer: &Proposer) -> Subscribers {
+fn subscribers(proposer: &Proposer) -> ApplySubscribers {
     let answer = CheckedTail {
         start: Position(1),
         tail: Position(1),
         term: 1,
     };
-    Subscribers {
+    ApplySubscribers {
         name: "a".into(),
         node: None,
         proposer: proposer.clone(),
         reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
-        hub: Hub::new(
-            applier(Arc::new(Memory::new())).view.clone(),
+        hub: WatchHub::new(
+            applier(Arc::new(MemoryEngine::new())).view.clone(),
             etcd_memory::MemoryPool::new(usize::MAX),
         ),
         leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), TIMEOUT))),
@@ -135,7 +135,7 @@ async fn a_large_run_of_entries_is_written_in_parts() {
         .into_iter()
         .chain(vec![keep; 39])
         .map(|put| vec![Command::Put(put)]);
-    let memory = Arc::new(Memory::new());
+    let memory = Arc::new(MemoryEngine::new());
     let mut applier = applier(memory.clone());
     applier
         .apply(vec![run(Position(1), &payloads(puts))])
@@ -157,7 +157,7 @@ async fn a_run_that_expands_a_lot_is_written_in_parts() {
     });
     let payloads = payloads(vec![vec![delete]; 20]);
     assert!(payloads.iter().all(|payload| payload.len() < 10_000));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.apply(vec![run(Position(1), &payloads)]).unwrap();
     assert_eq!(applier.metrics.commit.count(), 3);
 }
@@ -167,7 +167,7 @@ async fn apply_skips_stray_bytes_and_stops_before_an_unknown_format() {
     let mut payloads = payloads([vec![put("before")], vec![put("after")]]);
     payloads.insert(2, Bytes::from_static(b"hello"));
     payloads.insert(3, Bytes::from_static(b"\xf5kv\x03"));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.apply(vec![run(Position(1), &payloads)]).unwrap();
     assert_eq!(applier.view.applied(), Position(4));
     assert_eq!(applier.view.revision(), 2);
@@ -180,7 +180,7 @@ async fn a_signed_entry_that_does_not_decompress_is_not_skipped() {
     for damaged in [&b"\xf5kv\x02\x19\x1fa"[..], b"\xf5kv\x02\x19", b"\xf5kv"] {
         let mut payloads = payloads([vec![put("before")], vec![put("after")]]);
         payloads.insert(2, Bytes::from_static(damaged));
-        let mut applier = applier(Arc::new(Memory::new()));
+        let mut applier = applier(Arc::new(MemoryEngine::new()));
         let end = applier
             .apply(vec![run(Position(1), &payloads)])
             .unwrap_err();
@@ -192,8 +192,8 @@ async fn a_signed_entry_that_does_not_decompress_is_not_skipped() {
 /// One sweep should cover all compactions that are due, because each sweep walks the whole index.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {
-    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("sweeping")));
-    let memory = Arc::new(Memory::new());
+    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("sweeping")));
+    let memory = Arc::new(MemoryEngine::new());
     let mut applier = applier(memory.clone());
     applier.notify(subscribers(&proposer));
     // Each entry compacts twice to the same revision, so its second compaction is refused.
@@ -208,7 +208,7 @@ async fn compactions_due_together_are_swept_once() {
         sleep(FORGET_EVERY).await;
     }
     assert_eq!((memory.len(), applier.view.store().swept()), (1, 101));
-    let Metrics {
+    let AdapterMetrics {
         compaction,
         compaction_pause,
         ..
@@ -220,8 +220,8 @@ async fn compactions_due_together_are_swept_once() {
 
 #[tokio::test(start_paused = true)]
 async fn maintenance_ticks_often_only_while_it_has_work() {
-    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("quiet")));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("quiet")));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let is_busy = |applier: &Applier| applier.next_round() == Instant::now() + FORGET_EVERY;
     assert!(!is_busy(&applier));
@@ -238,8 +238,8 @@ async fn maintenance_ticks_often_only_while_it_has_work() {
 
 #[tokio::test(start_paused = true)]
 async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
-    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("sweeping")));
-    let memory = Arc::new(Memory::new());
+    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("sweeping")));
+    let memory = Arc::new(MemoryEngine::new());
     let mut applier = applier(memory.clone());
     applier.notify(subscribers(&proposer));
     applier.garbage.forget_after = Duration::ZERO;
@@ -266,8 +266,9 @@ async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
 /// waiting for the space to be freed.
 #[tokio::test(start_paused = true)]
 async fn forgetting_pauses_while_entries_arrive() {
-    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("forgetting")));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, _proposals) =
+        ProposalTask::for_tests(Arc::new(MemoryJournal::new("forgetting")));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let keys = 10 * FORGET_STEPS as u64;
     let puts = (0..2 * keys).map(|n| {
@@ -320,7 +321,7 @@ async fn a_replay_drops_compacted_rows() {
     for payload in payloads(commands) {
         journal.append(Entry::new(payload)).await.unwrap();
     }
-    let memory = Arc::new(Memory::new());
+    let memory = Arc::new(MemoryEngine::new());
     let mut applier = applier(memory.clone());
     applier.catch_up(&journal, Position(102)).await.unwrap();
     assert_eq!(applier.view.revision(), 101);
@@ -337,20 +338,20 @@ async fn a_replay_drops_compacted_rows_when_space_is_short() {
     for payload in payloads([vec![put("k"); 10], vec![Command::Compact { revision: 11 }]]) {
         journal.append(Entry::new(payload)).await.unwrap();
     }
-    let plenty: Measure = |_| {
-        Ok(Space {
+    let plenty: MeasureSpace = |_| {
+        Ok(FileSystemSpace {
             total: 1000,
             free: 900,
         })
     };
-    let little: Measure = |_| {
-        Ok(Space {
+    let little: MeasureSpace = |_| {
+        Ok(FileSystemSpace {
             total: 1000,
             free: 100,
         })
     };
     for (measure, rows) in [(plenty, 10), (little, 1)] {
-        let memory = Arc::new(Memory::new());
+        let memory = Arc::new(MemoryEngine::new());
         let mut applier = applier(memory.clone());
         applier.garbage.store_space = Some(StoreSpace::begin(dir.path(), measure).unwrap());
         applier.catch_up(&journal, Position(4)).await.unwrap();
@@ -364,8 +365,9 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
     const KEYS: usize = 5000;
     let dir = tempfile::tempdir().unwrap();
     let rocks = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
-    for store in [Store::memory(Arc::new(Memory::new())), rocks] {
-        let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("holding")));
+    for store in [Store::memory(Arc::new(MemoryEngine::new())), rocks] {
+        let (proposer, _proposals) =
+            ProposalTask::for_tests(Arc::new(MemoryJournal::new("holding")));
         let mut applier = Applier::new(MvccState::new(1), store, 1, BlockingMode::Tasks);
         applier.notify(subscribers(&proposer));
         applier.garbage.forget_after = Duration::ZERO;
@@ -433,15 +435,16 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         assert!(!snapshot.records().unwrap().is_empty());
         assert!(applier.snapshots.any_open() && applier.snapshots.revoke_oldest());
         assert!(
-            matches!(snapshot.records(), Err(Closed::Revoked)) && !applier.snapshots.any_open()
+            matches!(snapshot.records(), Err(SnapshotClosed::Revoked))
+                && !applier.snapshots.any_open()
         );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
-    let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("applying")));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, _) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("applying")));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     let subscribers = subscribers(&proposer);
     let leases = subscribers.leases.clone();
     applier.notify(subscribers);
@@ -487,7 +490,7 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
 /// adapter would refuse clients until that adapter returned.
 #[tokio::test]
 async fn a_producer_that_left_no_longer_disputes() {
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     let producer = Position(1);
     let entry = |seq, status_report, commands| {
         command::encode(&EntryBody {
@@ -534,9 +537,9 @@ async fn a_producer_that_left_no_longer_disputes() {
 /// stores in turn for ever.
 #[tokio::test]
 async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
-    let replays = Replays::default();
+    let replays = ReplayCounter::default();
     let apply_report = |hash| {
-        let mut applier = applier(Arc::new(Memory::new()));
+        let mut applier = applier(Arc::new(MemoryEngine::new()));
         applier.comparison.replays = replays.clone();
         applier
             .apply(vec![run(Position(1), &payloads([]))])
@@ -590,7 +593,7 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
 /// reset the count, the adapters would replay for ever.
 #[tokio::test]
 async fn one_adapter_that_agrees_does_not_permit_further_replays() {
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     let hello = |name: &str, nonce| {
         let name = name.to_owned();
         let peer_urls = Vec::new();
@@ -673,7 +676,7 @@ async fn a_dispute_is_saved_in_the_store() {
         callers: vec![],
     };
     let status_reports: Vec<_> = (1..=2).map(|seq| command::encode(&body(seq))).collect();
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier
         .apply(vec![run(
             Position(1),
@@ -681,7 +684,7 @@ async fn a_dispute_is_saved_in_the_store() {
         )])
         .unwrap();
     applier.store.flush().unwrap();
-    let dispute = Some(Dispute {
+    let dispute = Some(ReplayDispute {
         agreed: Position(1),
         differs: Position(2),
         past: false,
@@ -695,7 +698,7 @@ async fn a_dispute_is_saved_in_the_store() {
 #[tokio::test]
 async fn a_replay_is_compared_with_registered_checkpoints() {
     let journal = MemoryJournal::new("proving");
-    let marker = Note::Marker {
+    let marker = CheckpointNote::Marker {
         checkpoint: JournalId(7),
     }
     .command();
@@ -704,7 +707,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
         journal.append(Entry::new(payload.clone())).await.unwrap();
     }
     let position = Position(3);
-    let mut before = applier(Arc::new(Memory::new()));
+    let mut before = applier(Arc::new(MemoryEngine::new()));
     before
         .apply(vec![run(Position(1), &payloads[..3])])
         .unwrap();
@@ -713,7 +716,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
         (right, None),
         (
             right + 1,
-            Some(Dispute {
+            Some(ReplayDispute {
                 agreed: Position::NONE,
                 differs: position,
                 past: true,
@@ -735,7 +738,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
             begun_ms: 0,
             registered: Some(registered),
         };
-        let mut replica = applier(Arc::new(Memory::new()));
+        let mut replica = applier(Arc::new(MemoryEngine::new()));
         let description = journal.describe().await.unwrap();
         replica.markers.check_against(&JournalDescription {
             checkpoints: vec![checkpoint],
@@ -757,16 +760,17 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
 /// be registered, and only a registered checkpoint frees space.
 #[tokio::test]
 async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
-    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("confirming")));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, _proposals) =
+        ProposalTask::for_tests(Arc::new(MemoryJournal::new("confirming")));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let marker = Position(2);
     let hash = 7;
     let notes = [
-        Note::Marker {
+        CheckpointNote::Marker {
             checkpoint: JournalId(7),
         },
-        Note::Content { marker, hash },
+        CheckpointNote::Content { marker, hash },
     ];
     let replaces = Position(1);
     let next = Position(4);
@@ -790,7 +794,7 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     assert_eq!(live, [next]);
     assert_eq!(
         applier.markers.votes.lock().verdict(marker, next, &live),
-        Verdict::Alone(hash)
+        ContentVerdict::Alone(hash)
     );
 }
 
@@ -802,7 +806,7 @@ async fn an_adapter_behind_the_trim_stops() {
     for payload in payloads([vec![put("a")], vec![put("b")]]) {
         journal.append(Entry::new(payload)).await.unwrap();
     }
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.catch_up(&journal, Position(2)).await.unwrap();
     let applied = applier.view.applied();
     journal.append(Entry::new("x")).await.unwrap();
@@ -811,7 +815,7 @@ async fn an_adapter_behind_the_trim_stops() {
         .run(Arc::new(journal), CancellationToken::new())
         .await;
     assert!(
-        matches!(ended, Err(End::Gap { start: Position(5), applied: at }) if at == applied),
+        matches!(ended, Err(AdapterEndReason::Gap { start: Position(5), applied: at }) if at == applied),
         "{ended:?}"
     );
 }
@@ -830,8 +834,8 @@ async fn sent(proposer: &Proposer, entries: usize) {
 #[tokio::test(start_paused = true)]
 async fn applied_entries_are_answered_when_their_producer_ends() {
     let journal = Arc::new(MemoryJournal::new("applying"));
-    let (proposer, proposals) = Proposals::for_tests(journal.clone());
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, proposals) = ProposalTask::for_tests(journal.clone());
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
     applier
@@ -869,8 +873,8 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
 async fn the_timeout_of_a_stalled_tail_doubles() {
     let journal = Arc::new(MemoryJournal::new("slow"));
     journal.append(Entry::new("large")).await.unwrap();
-    let (proposer, _proposals) = Proposals::for_tests(journal.clone());
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, _proposals) = ProposalTask::for_tests(journal.clone());
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     let subscribers = subscribers(&proposer);
     tokio::spawn(
         subscribers
@@ -895,8 +899,8 @@ async fn the_timeout_of_a_stalled_tail_doubles() {
 #[tokio::test(start_paused = true)]
 async fn a_command_too_large_for_the_leader_is_refused_alone() {
     let journal = Arc::new(MemoryJournal::with_entry_bytes_max("applying", 128 << 10));
-    let (proposer, proposals) = Proposals::for_tests(journal.clone());
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, proposals) = ProposalTask::for_tests(journal.clone());
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
     tokio::spawn(applier.run(journal, CancellationToken::new()));
@@ -921,8 +925,8 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     let journal = Arc::new(MemoryJournal::new("room"));
-    let (proposer, proposals) = Proposals::for_tests(journal.clone());
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, proposals) = ProposalTask::for_tests(journal.clone());
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
     tokio::spawn(applier.run(journal.clone(), CancellationToken::new()));
@@ -944,8 +948,8 @@ async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
 /// Each refused write raises the alarm again, but the alarm must be logged only once.
 #[tokio::test]
 async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
-    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("alarms")));
-    let mut applier = applier(Arc::new(Memory::new()));
+    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("alarms")));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let alarm = |action| {
         vec![Command::Alarm {
@@ -980,7 +984,7 @@ async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
 /// at each position where the old journal had one of Raft's own records.
 #[tokio::test]
 async fn only_entries_of_other_programs_are_logged() {
-    let mut applier = applier(Arc::new(Memory::new()));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
     let foreign = [
         Bytes::new(),
         Bytes::from_static(b"no adapter wrote this"),

@@ -30,14 +30,14 @@ use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
 use super::find::{is_unused, is_whole, recover_advice};
-use super::load::{self, CheckpointError, Mismatch};
+use super::load::{self, CheckpointError, JournalMismatch};
 use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
-use crate::boot::progress::{Loading, Progress, Step};
-use crate::end::{CannotContinue, End};
+use crate::boot::progress::{BootProgress, BootStep, CheckpointLoadProgress};
+use crate::end::{AdapterEndReason, CannotContinue};
 use crate::env::{BlockingMode, DataDirectory, OpenStore};
 use crate::process::store_space::StoreSpace;
-use crate::record::{Forked, Record};
-use crate::store::{Origin, Store, StoreError};
+use crate::record::{AdapterRecord, JournalForked};
+use crate::store::{Store, StoreError, StoreOrigin};
 
 /// Maximum attempts to find a source in the journal before the start fails, and the pause between
 /// attempts.
@@ -73,21 +73,21 @@ pub(super) fn registered(
 }
 
 /// What an adapter needs at a start to find and load its state.
-pub struct Sources<'a> {
+pub struct BootSources<'a> {
     pub journal: &'a Arc<dyn ReadJournal>,
     pub description: &'a JournalDescription,
     pub data_directory: Arc<dyn DataDirectory>,
     pub blocking_mode: BlockingMode,
-    pub progress: &'a Progress,
+    pub progress: &'a BootProgress,
     /// The position up to which clients of this adapter have seen this journal, as far as that is
     /// known.
     pub served: Position,
     pub store_space: Option<&'a StoreSpace>,
 }
 
-impl Sources<'_> {
+impl BootSources<'_> {
     /// Opens or fills a store. Returns it with the state that it holds.
-    pub async fn begin(&self) -> Result<(Store, MvccState), End> {
+    pub async fn begin(&self) -> Result<(Store, MvccState), AdapterEndReason> {
         let record = self
             .data_directory
             .record()
@@ -114,7 +114,7 @@ impl Sources<'_> {
 
     /// Begins with a store that is open already. If it does not fit the journal, it is closed, and
     /// treated like any store that a start finds.
-    pub async fn adopt(&self, open: OpenStore) -> Result<(Store, MvccState), End> {
+    pub async fn adopt(&self, open: OpenStore) -> Result<(Store, MvccState), AdapterEndReason> {
         if self.check(open.origin, &open.state).await.is_err() {
             drop(open);
             return self.begin().await;
@@ -127,11 +127,11 @@ impl Sources<'_> {
 
     /// Fills a new store. `has_old` says that there is an unusable store, which the new one
     /// replaces.
-    async fn fill(&self, mut has_old: bool) -> Result<(Store, MvccState), End> {
+    async fn fill(&self, mut has_old: bool) -> Result<(Store, MvccState), AdapterEndReason> {
         let place = self.data_directory.place();
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
-            self.progress.enter(Step::Finding);
+            self.progress.enter(BootStep::Finding);
             let description = ask("checkpoints", || self.journal.describe()).await;
             let usable = registered(description).filter(|(id, _)| !unusable.contains(id));
             let Some((id, checkpoint)) = usable.max_by_key(|(_, checkpoint)| checkpoint.position)
@@ -159,7 +159,7 @@ impl Sources<'_> {
                 }
                 Err(
                     why @ (CheckpointError::Deleted
-                    | CheckpointError::Mismatch(Mismatch::Behind { .. })),
+                    | CheckpointError::Mismatch(JournalMismatch::Behind { .. })),
                 ) => {
                     tracing::warn!(
                         "the checkpoint at {position} is too old, asking for a newer one: {why}"
@@ -213,14 +213,14 @@ impl Sources<'_> {
                 "{why}; wait for another adapter's checkpoint, or {recover}",
                 recover = recover_advice()
             );
-            return Err(End::CannotContinue(CannotContinue(why)));
+            return Err(AdapterEndReason::CannotContinue(CannotContinue(why)));
         }
-        Err(End::Failed(anyhow!(why)))
+        Err(AdapterEndReason::Failed(anyhow!(why)))
     }
 
     /// Opens the local store, and checks that the adapter can follow the journal from the store's
     /// state.
-    async fn reopen(&self, record: Option<Record>) -> Result<Local, End> {
+    async fn reopen(&self, record: Option<AdapterRecord>) -> Result<Local, AdapterEndReason> {
         let place = self.data_directory.place();
         let reading = self.open(|data_directory| {
             let store = data_directory.open()?;
@@ -235,16 +235,16 @@ impl Sources<'_> {
             Ok(None)
         });
         let was_ahead = record.as_ref().is_some_and(|record| record.is_ahead);
-        let refuse = |why: &dyn std::fmt::Display| -> Result<Local, End> {
+        let refuse = |why: &dyn std::fmt::Display| -> Result<Local, AdapterEndReason> {
             let why = format!(
                 "the store in {place} cannot be used, because {why}: {recover}",
                 recover = recover_advice()
             );
-            Err(End::CannotContinue(CannotContinue(why)))
+            Err(AdapterEndReason::CannotContinue(CannotContinue(why)))
         };
         let why = match self
             .progress
-            .follow(Step::Reading(place.clone()), reading)
+            .follow(BootStep::Reading(place.clone()), reading)
             .await
         {
             Ok(None) => return Ok(Local::Empty),
@@ -255,18 +255,18 @@ impl Sources<'_> {
                     tracing::info!(%applied, revision, "the store is reopened");
                     return Ok(Local::Usable(store, Box::new(state)));
                 }
-                Err(why @ Mismatch::Behind { .. }) if !was_ahead => why.to_string(),
-                Err(Mismatch::Behind { .. }) => {
+                Err(why @ JournalMismatch::Behind { .. }) if !was_ahead => why.to_string(),
+                Err(JournalMismatch::Behind { .. }) => {
                     return refuse(&"it holds entries that the journal has lost");
                 }
                 Err(why) => {
                     if let Some(record) = record {
                         let record = match why {
-                            Mismatch::Foreign => Record {
+                            JournalMismatch::Foreign => AdapterRecord {
                                 is_ahead: true,
                                 ..record
                             },
-                            _ => record.with_fork(Forked(format!(
+                            _ => record.with_fork(JournalForked(format!(
                                 "the journal contradicts the store: {why}"
                             ))),
                         };
@@ -280,7 +280,7 @@ impl Sources<'_> {
             Err(error) if error.is_damage() => {
                 // The store's position is unknown. The journal holds as much if it has all that
                 // clients have seen here.
-                self.progress.enter(Step::Finding);
+                self.progress.enter(BootStep::Finding);
                 let is_empty = record.is_none() && ask("tail", || is_unused(&**self.journal)).await;
                 if was_ahead || is_empty || self.served > tail_of(&**self.journal).await.tail {
                     return refuse(&format_args!(
@@ -299,7 +299,7 @@ impl Sources<'_> {
         Ok(Local::Unusable)
     }
 
-    async fn begin_at_the_first_entry(&self) -> Result<(Store, MvccState), End> {
+    async fn begin_at_the_first_entry(&self) -> Result<(Store, MvccState), AdapterEndReason> {
         tracing::info!("beginning with the first entry of the journal");
         let store = self.open(|data_directory| {
             data_directory.discard()?;
@@ -327,7 +327,7 @@ impl Sources<'_> {
         tracing::info!(%position, bytes, "loading a checkpoint");
         let journal = journal_key(self.description);
         let pieces = self.journal.read_checkpoint(id);
-        let loading = Arc::new(Loading::new(position, bytes));
+        let loading = Arc::new(CheckpointLoadProgress::new(position, bytes));
         let loaded = load::load(
             pieces,
             checkpoint,
@@ -338,7 +338,7 @@ impl Sources<'_> {
         );
         let (origin, state) = self
             .progress
-            .follow(Step::Loading(loading.clone()), loaded)
+            .follow(BootStep::Loading(loading.clone()), loaded)
             .await?;
         self.check(origin, &state).await?;
         tracing::info!(rows = loading.rows(), took = ?loading.took(), "the checkpoint is loaded");
@@ -347,20 +347,20 @@ impl Sources<'_> {
 
     /// Checks that a state belongs to this journal, and that the journal has the entries that come
     /// next.
-    async fn check(&self, origin: Origin, state: &MvccState) -> Result<(), Mismatch> {
-        self.progress.enter(Step::Finding);
+    async fn check(&self, origin: StoreOrigin, state: &MvccState) -> Result<(), JournalMismatch> {
+        self.progress.enter(BootStep::Finding);
         if origin.journal != journal_key(self.description)
             || state.cluster() != cluster_id(self.description)
         {
-            return Err(Mismatch::Foreign);
+            return Err(JournalMismatch::Foreign);
         }
         let applied = state.applied();
         let CheckedTail { start, tail, .. } = tail_of(&**self.journal).await;
         if applied < start {
-            return Err(Mismatch::Behind { applied, start });
+            return Err(JournalMismatch::Behind { applied, start });
         }
         if applied > tail {
-            return Err(Mismatch::Ahead { applied, tail });
+            return Err(JournalMismatch::Ahead { applied, tail });
         }
         if origin.entry < start {
             return Ok(());
@@ -380,20 +380,20 @@ impl Sources<'_> {
                     return if same {
                         Ok(())
                     } else {
-                        Err(Mismatch::Differs(origin.entry))
+                        Err(JournalMismatch::Differs(origin.entry))
                     };
                 }
                 // The entry was trimmed since the check above, so it cannot be compared. The state
                 // is still usable if the journal has the entries that come next.
                 Some(Err(TailError::Gap { start })) => {
                     return if applied < start {
-                        Err(Mismatch::Behind { applied, start })
+                        Err(JournalMismatch::Behind { applied, start })
                     } else {
                         Ok(())
                     };
                 }
                 Some(Err(TailError::Failed(error))) if error.is_fork() => {
-                    return Err(Mismatch::Differs(origin.entry));
+                    return Err(JournalMismatch::Differs(origin.entry));
                 }
                 Some(Err(error)) => {
                     tracing::warn!("the store's last entry cannot be compared yet: {error}");

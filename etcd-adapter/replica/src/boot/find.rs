@@ -1,7 +1,7 @@
 //! Finds the journal that an adapter may run on, and follows that journal's replacement.
 //!
 //! An adapter never creates its journal, because it cannot tell a first start from a start after
-//! the loss of all disks. An adapter with a [`Record`] runs only on the recorded journal or on a
+//! the loss of all disks. An adapter with a [`AdapterRecord`] runs only on the recorded journal or on a
 //! later replacement of it. So it never serves an empty cluster or a copy in the place of its own,
 //! and never goes back a generation. An adapter without a record joins any journal, but begins no
 //! empty cluster if it sees a sign that a cluster has existed.
@@ -24,15 +24,15 @@ use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{BranchMark, Position, Trouble};
 use tokio::time::sleep;
 
-use super::progress::{Progress, Step};
+use super::progress::{BootProgress, BootStep};
 use super::{LOOK_EVERY, data_directory, record_fork};
 use crate::Replica;
-use crate::config::{self, ReplicaConfig, Source};
-use crate::end::{CannotContinue, End};
-use crate::env::{Env, OwnCluster};
-use crate::metrics::Metrics;
+use crate::config::{self, EntrySource, ReplicaConfig};
+use crate::end::{AdapterEndReason, CannotContinue};
+use crate::env::{AdapterEnv, OwnClusterIdSource};
+use crate::metrics::AdapterMetrics;
 use crate::metrics::traffic::CountingConnector;
-use crate::record::{Forked, Record};
+use crate::record::{AdapterRecord, JournalForked};
 
 /// Time limit for reading a few entries of a journal.
 pub(super) const READ_MAX: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ fn import_advice() -> String {
 #[derive(Debug, Clone)]
 enum Past {
     Nothing,
-    Recorded(Record),
+    Recorded(AdapterRecord),
     /// The data directory holds the files of an etcd member.
     Etcd,
     /// The adapter was started with `--initial-cluster-state=existing`.
@@ -64,26 +64,30 @@ enum Past {
 
 /// Where an adapter looks for its journal.
 #[derive(Clone)]
-pub enum Finder {
+pub enum JournalFinder {
     /// A journal that is open already. It has no replacements.
     Given(Arc<dyn Journal>),
-    Cluster(Box<(Cluster, config::Journal, Option<OwnCluster>)>),
+    Cluster(Box<(Cluster, config::JournalConfig, Option<OwnClusterIdSource>)>),
 }
 
 /// A journal that the adapter may run on.
-pub struct Found {
+pub struct FoundJournal {
     pub journal: Arc<dyn Journal>,
     pub description: JournalDescription,
     /// The client that `journal` uses, unless the journal was given.
     pub cluster: Option<Cluster>,
 }
 
-impl Finder {
+impl JournalFinder {
     /// Nodes are reached through `env.connector`, or by TCP if there is none. The traffic to them
     /// is counted.
-    pub fn new(config: &ReplicaConfig, env: &Env, metrics: Arc<Metrics>) -> anyhow::Result<Finder> {
-        let Source::Cluster(source) = &config.source else {
-            return Ok(Finder::Given(Arc::new(
+    pub fn new(
+        config: &ReplicaConfig,
+        env: &AdapterEnv,
+        metrics: Arc<AdapterMetrics>,
+    ) -> anyhow::Result<JournalFinder> {
+        let EntrySource::Cluster(source) = &config.source else {
+            return Ok(JournalFinder::Given(Arc::new(
                 MemoryJournal::with_entry_bytes_max("ephemeral", EPHEMERAL_ENTRY_BYTES),
             )));
         };
@@ -113,7 +117,7 @@ impl Finder {
             ..ClientSettings::default()
         };
         let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
-        Ok(Finder::Cluster(Box::new((
+        Ok(JournalFinder::Cluster(Box::new((
             cluster,
             source.clone(),
             env.own_cluster.clone(),
@@ -125,8 +129,8 @@ impl Finder {
     pub async fn find(
         &self,
         config: &ReplicaConfig,
-        env: &Env,
-    ) -> anyhow::Result<Result<Found, Step>> {
+        env: &AdapterEnv,
+    ) -> anyhow::Result<Result<FoundJournal, BootStep>> {
         let past = Past::read(config, env)?;
         let mark = past
             .own()
@@ -138,17 +142,17 @@ impl Finder {
                     (fork_of_replaced(found, record, mark).await, true)
                 }
                 Ok(_) => (None, false),
-                Err(error) => (Forked::of(error), false),
+                Err(error) => (JournalForked::of(error), false),
             };
             if let (Some(fork), None) = (&fork, &record.fork) {
                 record_fork(config, env, fork);
             }
             if let Some(fork) = record.fork.clone().or(fork).filter(|_| !is_replaced) {
-                return Ok(Err(Step::Forked(fork)));
+                return Ok(Err(BootStep::Forked(fork)));
             }
         }
         match searched {
-            Ok(found) => Ok(found.map_err(|why| Step::Refused(why.0))),
+            Ok(found) => Ok(found.map_err(|why| BootStep::Refused(why.0))),
             // An adapter with a record stays up even then, because it can still hand out its store.
             Err(Error::Refused(refusal))
                 if !refusal.reason.is_transient()
@@ -168,7 +172,7 @@ impl Finder {
         &self,
         past: &Past,
         mark: Option<BranchMark>,
-    ) -> Result<Result<Found, CannotContinue>, Error> {
+    ) -> Result<Result<FoundJournal, CannotContinue>, Error> {
         let found = self.latest(past.own()).await?;
         if let Err(why) = past.admits(&found.description, self.kind()) {
             return Ok(Err(why));
@@ -177,7 +181,7 @@ impl Finder {
             found.journal.remember(mark);
         }
         // Any node describes a journal, but only a majority confirms its tail.
-        if let Finder::Cluster(_) = self {
+        if let JournalFinder::Cluster(_) = self {
             found.journal.check_tail().await?;
         }
         let (sign, advice) = match past {
@@ -197,20 +201,20 @@ impl Finder {
         ))))
     }
 
-    async fn latest(&self, own: Option<&JournalIdentity>) -> Result<Found, Error> {
+    async fn latest(&self, own: Option<&JournalIdentity>) -> Result<FoundJournal, Error> {
         match self {
-            Finder::Given(journal) => Ok(Found {
+            JournalFinder::Given(journal) => Ok(FoundJournal {
                 journal: journal.clone(),
                 description: journal.describe().await?,
                 cluster: None,
             }),
-            Finder::Cluster(nodes) => {
+            JournalFinder::Cluster(nodes) => {
                 let (cluster, source, own_cluster) = &**nodes;
                 let own_cluster = own_cluster.as_ref().and_then(|id| id());
                 let (journal, description) = cluster
                     .latest_in(own_cluster.as_deref(), &source.name, own)
                     .await?;
-                Ok(Found {
+                Ok(FoundJournal {
                     cluster: Some(journal.cluster()),
                     journal: Arc::new(journal),
                     description,
@@ -221,20 +225,20 @@ impl Finder {
 
     fn name(&self) -> &str {
         match self {
-            Finder::Given(_) => "given",
-            Finder::Cluster(nodes) => nodes.1.name.as_str(),
+            JournalFinder::Given(_) => "given",
+            JournalFinder::Cluster(nodes) => nodes.1.name.as_str(),
         }
     }
 
     fn kind(&self) -> Option<ObjectKind> {
         match self {
-            Finder::Given(_) => None,
-            Finder::Cluster(nodes) => nodes.1.kind,
+            JournalFinder::Given(_) => None,
+            JournalFinder::Cluster(nodes) => nodes.1.kind,
         }
     }
 
     /// The step in which the adapter waits after the nodes gave this answer.
-    fn step_after(&self, past: &Past, error: &Error) -> Step {
+    fn step_after(&self, past: &Past, error: &Error) -> BootStep {
         let name = self.name();
         if matches!(error, Error::Refused(refusal) if refusal.reason == RefusalReason::NoSuchJournal)
         {
@@ -242,25 +246,25 @@ impl Finder {
             // Only the marker in the main store shows whether the journal has existed. The split
             // reads it, and never replaces a lost journal by an empty one.
             if let (Past::Nothing, Some(kind)) = (past, self.kind()) {
-                return Step::Waiting(format!(
+                return BootStep::Waiting(format!(
                     "{missing}: run `{TOOL} split {kind}`; if {kind} were moved before, their \
                      journal is lost: run `{TOOL} recover`"
                 ));
             }
             return match past {
-                Past::Nothing => Step::Waiting(format!(
+                Past::Nothing => BootStep::Waiting(format!(
                     "{missing}: for a new cluster, run `{JOURNAL_TOOL} create {name} --policy checkpointed`; for one that has \
                      existed, `{TOOL} recover`"
                 )),
-                Past::Recorded(_) => Step::Refused(format!(
+                Past::Recorded(_) => BootStep::Refused(format!(
                     "{missing}, but this adapter has run on one: {recover}",
                     recover = recover_advice()
                 )),
-                Past::Etcd => Step::Refused(format!(
+                Past::Etcd => BootStep::Refused(format!(
                     "{missing}, but the data directory holds etcd's `member`: {}",
                     import_advice()
                 )),
-                Past::Existing => Step::Refused(format!(
+                Past::Existing => BootStep::Refused(format!(
                     "{missing}, but --initial-cluster-state is `existing`: bring the cluster back with \
                      `{TOOL} recover`"
                 )),
@@ -270,7 +274,7 @@ impl Finder {
         // arrives, and then looks unreachable. So add a hint about the TLS flags that may be
         // missing.
         let tls_hint = match (self, error) {
-            (Finder::Cluster(nodes), Error::Unavailable(_)) => match &nodes.1.tls {
+            (JournalFinder::Cluster(nodes), Error::Unavailable(_)) => match &nodes.1.tls {
                 None if nodes.1.allow_plaintext => "",
                 None => "; this adapter connects without TLS (--journal-ca-file)",
                 Some(tls) if tls.identity.is_none() => {
@@ -280,14 +284,14 @@ impl Finder {
             },
             _ => "",
         };
-        Step::Waiting(format!("{error}{tls_hint}"))
+        BootStep::Waiting(format!("{error}{tls_hint}"))
     }
 
     /// Returns once the journal of a start has been closed or has lost its quorum. The caller
     /// then gives up that start, which would otherwise wait for ever, and looks for the journal
     /// again.
-    pub async fn lost(&self, journal: &dyn Journal, progress: &Progress) {
-        if let Finder::Given(_) = self {
+    pub async fn lost(&self, journal: &dyn Journal, progress: &BootProgress) {
+        if let JournalFinder::Given(_) = self {
             return std::future::pending().await;
         }
         loop {
@@ -297,7 +301,7 @@ impl Finder {
                 journal.check_tail().await.is_err() && journal.check_leader().await.is_err();
             // Reading the store cannot be cancelled, so it would keep the store locked for the next
             // start.
-            if is_lost && !matches!(progress.step(), Step::Reading(_)) {
+            if is_lost && !matches!(progress.step(), BootStep::Reading(_)) {
                 return;
             }
         }
@@ -310,10 +314,10 @@ impl Finder {
         self,
         replica: Arc<Replica>,
         journal: Arc<dyn Journal>,
-        record: Record,
-        progress: Arc<Progress>,
-    ) -> End {
-        if let Finder::Given(_) = self {
+        record: AdapterRecord,
+        progress: Arc<BootProgress>,
+    ) -> AdapterEndReason {
+        if let JournalFinder::Given(_) = self {
             return std::future::pending().await;
         }
         let own = record.identity;
@@ -321,7 +325,7 @@ impl Finder {
         loop {
             sleep(LOOK_EVERY).await;
             if !replica.has_lost_journal() {
-                progress.enter(Step::Finding);
+                progress.enter(BootStep::Finding);
                 continue;
             }
             // A look opens new connections, whose handshakes would slow starved machines further.
@@ -333,17 +337,17 @@ impl Finder {
                 continue;
             }
             let step = match self.latest(Some(&own)).await {
-                Ok(Found { description, .. }) if description.is_replacement_of(&own) => {
-                    return End::Replaced {
+                Ok(FoundJournal { description, .. }) if description.is_replacement_of(&own) => {
+                    return AdapterEndReason::Replaced {
                         generation: description.generation,
                     };
                 }
                 Ok(found) => past
                     .admits(&found.description, self.kind())
-                    .map_or_else(|why| Step::Refused(why.0), |()| Step::Finding),
+                    .map_or_else(|why| BootStep::Refused(why.0), |()| BootStep::Finding),
                 Err(error) => self.step_after(&past, &error),
             };
-            if let Step::Refused(why) = &step {
+            if let BootStep::Refused(why) = &step {
                 log_refusal(&progress, why);
             }
             progress.enter(step);
@@ -355,30 +359,30 @@ impl Finder {
 /// still on the same nodes. Otherwise the adapter would delete a forked store, taking the
 /// replacement for a copy of it.
 async fn fork_of_replaced(
-    found: &Found,
-    record: &Record,
+    found: &FoundJournal,
+    record: &AdapterRecord,
     mark: Option<BranchMark>,
-) -> Option<Forked> {
+) -> Option<JournalForked> {
     let mark = mark
         .filter(|_| record.fork.is_none() && record.cluster_id == found.description.cluster_id)?;
     let replaced = found.cluster.as_ref()?.journal_with_id(record.id);
     replaced.remember(mark);
     let first = async { replaced.tail(mark.position).await.ok()?.next().await };
     match tokio::time::timeout(READ_MAX, first).await {
-        Ok(Some(Err(TailError::Failed(error)))) => Forked::of(&error),
+        Ok(Some(Err(TailError::Failed(error)))) => JournalForked::of(&error),
         _ => None,
     }
 }
 
 /// Logs why the adapter cannot continue its cluster, unless `progress` shows that reason already.
-pub fn log_refusal(progress: &Progress, why: &str) {
-    if !matches!(progress.step(), Step::Refused(shown) if shown == why) {
+pub fn log_refusal(progress: &BootProgress, why: &str) {
+    if !matches!(progress.step(), BootStep::Refused(shown) if shown == why) {
         tracing::error!(trouble = %Trouble::CANNOT_CONTINUE, "cannot continue the cluster: {why}");
     }
 }
 
 impl Past {
-    fn read(config: &ReplicaConfig, env: &Env) -> anyhow::Result<Past> {
+    fn read(config: &ReplicaConfig, env: &AdapterEnv) -> anyhow::Result<Past> {
         let data_directory = data_directory(config, env);
         Ok(
             match data_directory
@@ -386,7 +390,7 @@ impl Past {
                 .context("cannot read the record in the data directory")?
             {
                 Some(record) => Past::Recorded(record),
-                None if matches!(config.source, Source::Ephemeral) => Past::Nothing,
+                None if matches!(config.source, EntrySource::Ephemeral) => Past::Nothing,
                 None if data_directory.has_etcd_files() => Past::Etcd,
                 // A kind's adapter shares this flag with the main adapter, and its journal may be
                 // yet to come. It never begins an empty journal anyway.
@@ -433,7 +437,7 @@ impl Past {
 
 /// Checks that a journal is the recorded one, or a later replacement of it.
 pub(super) fn check_continues(
-    record: &Record,
+    record: &AdapterRecord,
     description: &JournalDescription,
 ) -> Result<(), CannotContinue> {
     let name = &description.name;
@@ -496,7 +500,7 @@ mod tests {
     use journal_client::Refusal;
 
     use super::*;
-    use crate::env::InMemory;
+    use crate::env::InMemoryDirectory;
 
     #[tokio::test]
     async fn a_kind_without_a_journal_is_never_told_to_create_one() {
@@ -504,17 +508,17 @@ mod tests {
             joins_existing: true,
             ..ReplicaConfig::on_journal("kubernetes-pods", Some(ObjectKind::Pods))
         };
-        let env = Env {
-            data_directory: Some(Arc::new(InMemory::default())),
-            ..Env::default()
+        let env = AdapterEnv {
+            data_directory: Some(Arc::new(InMemoryDirectory::default())),
+            ..AdapterEnv::default()
         };
-        let finder = Finder::new(&config, &env, Arc::default()).unwrap();
+        let finder = JournalFinder::new(&config, &env, Arc::default()).unwrap();
         let missing = Error::Refused(Refusal::new(
             RefusalReason::NoSuchJournal,
             "no such journal",
         ));
         let past = Past::read(&config, &env).unwrap();
-        let Step::Waiting(why) = finder.step_after(&past, &missing) else {
+        let BootStep::Waiting(why) = finder.step_after(&past, &missing) else {
             panic!("the adapter does not wait for the split");
         };
         assert!(why.contains("`etcd-adapter split pods`"), "{why}");

@@ -11,18 +11,18 @@ use futures::StreamExt;
 use proto::tool::TOOL;
 use tokio::time::timeout;
 
-use super::begin::{Sources, registered};
+use super::begin::{BootSources, registered};
 use super::find::{READ_MAX, check_continues};
-use super::progress::Step;
-use crate::end::End;
-use crate::record::Record;
-use crate::store::Origin;
+use super::progress::BootStep;
+use crate::end::AdapterEndReason;
+use crate::record::AdapterRecord;
+use crate::store::StoreOrigin;
 
-impl Sources<'_> {
+impl BootSources<'_> {
     /// Sets aside the store of the journal in `earlier`, if it holds anything, and records the
     /// replacement.
-    pub(super) async fn follow(&self, earlier: &Record) -> Result<(), End> {
-        check_continues(earlier, self.description).map_err(End::CannotContinue)?;
+    pub(super) async fn follow(&self, earlier: &AdapterRecord) -> Result<(), AdapterEndReason> {
+        check_continues(earlier, self.description).map_err(AdapterEndReason::CannotContinue)?;
         self.keep_earlier_stores()?;
         let place = self.data_directory.place();
         let origin = self.open(|data_directory| {
@@ -80,12 +80,12 @@ impl Sources<'_> {
             "following the replacement of the journal"
         );
         self.data_directory
-            .keep_record(&Record::of(self.description))
+            .keep_record(&AdapterRecord::of(self.description))
             .context("cannot write the record")
     }
 
     /// Whether the old store may be deleted once space is short.
-    async fn is_redundant(&self, old: &Record, origin: Origin) -> bool {
+    async fn is_redundant(&self, old: &AdapterRecord, origin: StoreOrigin) -> bool {
         if self.store_space.is_none() || old.is_ahead || origin.journal != old.identity.key {
             return false;
         }
@@ -94,7 +94,7 @@ impl Sources<'_> {
     }
 
     /// The checksum that the closed journal has at the position of the store's last entry.
-    async fn checksum_in_closed(&self, old: &Record, origin: Origin) -> Option<u32> {
+    async fn checksum_in_closed(&self, old: &AdapterRecord, origin: StoreOrigin) -> Option<u32> {
         if old.cluster_id != self.description.cluster_id {
             return None;
         }
@@ -111,7 +111,7 @@ impl Sources<'_> {
     }
 
     /// Whether the replacement has a checkpoint with exactly the store's keys and values.
-    async fn replacement_holds(&self, origin: Origin) -> bool {
+    async fn replacement_holds(&self, origin: StoreOrigin) -> bool {
         let source = self.description.filled_from.as_ref();
         if !source.is_some_and(|it| it.key == origin.journal && origin.entry < it.position) {
             return false;
@@ -120,7 +120,7 @@ impl Sources<'_> {
             let loaded = data_directory.open()?.load()?;
             Ok(loaded.map(|(_, state)| ContentHasher::of(&state)))
         });
-        let step = Step::Reading(self.data_directory.place());
+        let step = BootStep::Reading(self.data_directory.place());
         let Ok(Some(hash)) = self.progress.follow(step, hashing).await else {
             return false;
         };

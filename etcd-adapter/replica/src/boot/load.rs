@@ -30,9 +30,9 @@ use proto::Position;
 use tokio::time::{sleep, timeout};
 
 use crate::apply::JournalSource;
-use crate::boot::progress::Loading;
+use crate::boot::progress::CheckpointLoadProgress;
 use crate::env::BlockingMode;
-use crate::store::{Batch, Origin, Store, StoreError};
+use crate::store::{Store, StoreBatch, StoreError, StoreOrigin};
 
 /// Bytes of keys and values that are written at once.
 const PART_BYTES: usize = 32 << 20;
@@ -57,7 +57,7 @@ pub enum CheckpointError {
     #[error("its {0} is not the one that was recorded")]
     Differs(&'static str),
     #[error(transparent)]
-    Mismatch(#[from] Mismatch),
+    Mismatch(#[from] JournalMismatch),
     #[error("it was not loaded to its end")]
     Interrupted,
     /// The checkpoint was read to its end and is whole, but writing it to the store failed.
@@ -67,7 +67,7 @@ pub enum CheckpointError {
 
 /// Why an adapter cannot follow the journal from a given state.
 #[derive(Debug, thiserror::Error)]
-pub enum Mismatch {
+pub enum JournalMismatch {
     #[error("it belongs to another journal")]
     Foreign,
     #[error("it ends at {applied}, and the journal begins at {start}")]
@@ -87,8 +87,8 @@ pub async fn load(
     store: Store,
     journal: u64,
     blocking_mode: BlockingMode,
-    loading: &Loading,
-) -> Result<(Origin, MvccState), CheckpointError> {
+    loading: &CheckpointLoadProgress,
+) -> Result<(StoreOrigin, MvccState), CheckpointError> {
     let mut pieces = Pieces {
         journal: JournalSource::new(pieces),
         stream: None,
@@ -261,7 +261,7 @@ impl NewStore {
         journal: u64,
         checkpoint: RegisteredCheckpoint,
         manifest: CheckpointManifest,
-    ) -> Result<(Origin, MvccState), CheckpointError> {
+    ) -> Result<(StoreOrigin, MvccState), CheckpointError> {
         let NewStore {
             restore,
             records,
@@ -287,14 +287,14 @@ impl NewStore {
                 return Err(CheckpointError::Differs(what));
             }
         }
-        let origin = Origin {
+        let origin = StoreOrigin {
             journal,
             entry: manifest.position,
             checksum: manifest.checksum,
             dispute: None,
         };
         let store = writer.finish()?;
-        store.write(&Batch::of_records(records).seal(&state, origin))?;
+        store.write(&StoreBatch::of_records(records).seal(&state, origin))?;
         store.flush()?;
         Ok((origin, state))
     }

@@ -20,17 +20,17 @@ use journal_client::{JournalDescription, ReadJournal, TrimPolicy};
 use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
-use crate::boot::progress::Progress;
-use crate::config::{ReplicaConfig, Source, request_bytes_max};
-use crate::directory::{self, Directory};
-use crate::end::{CannotContinue, End};
-use crate::env::{DataDirectory, Env, InMemory};
-use crate::failover::served::{self, ServedPosition, Writer};
-use crate::name::Identity;
-use crate::process::store_space::{FileSystem, StoreSpace};
-use crate::record::{Forked, Record};
+use crate::boot::progress::BootProgress;
+use crate::config::{EntrySource, ReplicaConfig, request_bytes_max};
+use crate::directory::{self, StoreDirectory};
+use crate::end::{AdapterEndReason, CannotContinue};
+use crate::env::{AdapterEnv, DataDirectory, InMemoryDirectory};
+use crate::failover::served::{self, PositionWriter, ServedPosition};
+use crate::name::DirectoryIdentity;
+use crate::process::store_space::{FileSystemSharing, StoreSpace};
+use crate::record::{AdapterRecord, JournalForked};
 use crate::store::Store;
-use begin::Sources;
+use begin::BootSources;
 pub use begin::{newest, tail_of};
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::MvccState;
@@ -48,7 +48,7 @@ const RELEASE_RETRY: Duration = Duration::from_millis(100);
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// The result of the bootstrap: the adapter's store, and the state that the store holds.
-pub struct Boot {
+pub struct BootedStore {
     pub cluster_id: u64,
     pub store: Store,
     pub state: MvccState,
@@ -77,7 +77,7 @@ pub fn check_policy(description: &JournalDescription) -> anyhow::Result<()> {
 /// else a main store. Any other would lack their objects.
 pub fn check_kind(config: &ReplicaConfig, state: &MvccState) -> Result<(), CannotContinue> {
     // An ephemeral adapter shows any archived state.
-    let Source::Cluster(journal) = &config.source else {
+    let EntrySource::Cluster(journal) = &config.source else {
         return Ok(());
     };
     let name = &journal.name;
@@ -113,11 +113,11 @@ pub fn check_kind(config: &ReplicaConfig, state: &MvccState) -> Result<(), Canno
 /// otherwise the configured data directory.
 pub async fn boot(
     config: &ReplicaConfig,
-    env: &Env,
+    env: &AdapterEnv,
     journal: &Arc<dyn ReadJournal>,
     description: &JournalDescription,
-    progress: &Progress,
-) -> Result<Boot, End> {
+    progress: &BootProgress,
+) -> Result<BootedStore, AdapterEndReason> {
     let bytes = config.limits.request_bytes;
     let most = request_bytes_max(description.entry_bytes_max);
     if bytes as u64 > most {
@@ -129,11 +129,11 @@ pub async fn boot(
         );
     }
     let store_space = match (&config.source, &env.data_directory) {
-        (Source::Ephemeral, _) | (_, Some(_)) => None,
-        (Source::Cluster(_), None) => {
+        (EntrySource::Ephemeral, _) | (_, Some(_)) => None,
+        (EntrySource::Cluster(_), None) => {
             std::fs::create_dir_all(&config.data_dir)
                 .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
-            if config.file_system == FileSystem::Own {
+            if config.file_system == FileSystemSharing::Own {
                 directory::warn_if_not_in_memory(&config.data_dir);
             }
             Some(StoreSpace::begin(&config.data_dir, config.space)?.on(config.file_system))
@@ -148,11 +148,15 @@ pub async fn boot(
     let served_position = match store_space {
         None => None,
         Some(_) => Some(
-            ServedPosition::open(&config.data_dir, journal_key(description), Writer::Adapter)
-                .with_context(|| format!("cannot write to {}", config.data_dir.display()))?,
+            ServedPosition::open(
+                &config.data_dir,
+                journal_key(description),
+                PositionWriter::Adapter,
+            )
+            .with_context(|| format!("cannot write to {}", config.data_dir.display()))?,
         ),
     };
-    let sources = Sources {
+    let sources = BootSources {
         journal,
         description,
         data_directory: data_directory(config, env),
@@ -166,7 +170,7 @@ pub async fn boot(
         Some(open_store) => sources.adopt(open_store).await?,
         None => sources.begin().await?,
     };
-    Ok(Boot {
+    Ok(BootedStore {
         cluster_id: cluster_id(description),
         store,
         state,
@@ -202,7 +206,7 @@ pub fn journal_key(description: &JournalDescription) -> u64 {
 /// does not confirm this, returns an error and keeps the store.
 pub async fn drop_store(
     config: &ReplicaConfig,
-    env: &Env,
+    env: &AdapterEnv,
     journal: &dyn ReadJournal,
 ) -> anyhow::Result<()> {
     check_refills(journal).await?;
@@ -216,7 +220,7 @@ pub async fn drop_store(
 /// Empties the data directory of a member that was removed, because kubeadm needs an empty
 /// directory to add the machine again. Keeps everything unless the journal confirms that it can
 /// fill a store, because the store might otherwise be the last copy.
-pub async fn leave(config: &ReplicaConfig, env: &Env, journal: &dyn ReadJournal) {
+pub async fn leave(config: &ReplicaConfig, env: &AdapterEnv, journal: &dyn ReadJournal) {
     let left = async {
         check_refills(journal).await?;
         delete(&*data_directory(config, env), |data_directory| {
@@ -263,16 +267,16 @@ async fn delete(
 /// anything.
 pub fn record(
     config: &ReplicaConfig,
-    env: &Env,
+    env: &AdapterEnv,
     description: &JournalDescription,
 ) -> anyhow::Result<()> {
     data_directory(config, env)
-        .keep_record(&Record::of(description))
+        .keep_record(&AdapterRecord::of(description))
         .context("cannot write the record")
 }
 
 /// Records that the recorded journal has another branch than this adapter has served.
-pub fn record_fork(config: &ReplicaConfig, env: &Env, fork: &Forked) {
+pub fn record_fork(config: &ReplicaConfig, env: &AdapterEnv, fork: &JournalForked) {
     let data_directory = data_directory(config, env);
     let recorded = data_directory.record().and_then(|record| match record {
         Some(record) => data_directory.keep_record(&record.with_fork(fork.clone())),
@@ -288,7 +292,7 @@ pub fn record_fork(config: &ReplicaConfig, env: &Env, fork: &Forked) {
 
 /// Whether the adapter with this data directory has recorded a fork.
 pub fn is_forked(data_dir: &std::path::Path) -> bool {
-    Directory::below(data_dir)
+    StoreDirectory::below(data_dir)
         .record()
         .is_ok_and(|record| record.is_some_and(|record| record.fork.is_some()))
 }
@@ -297,8 +301,8 @@ pub fn is_forked(data_dir: &std::path::Path) -> bool {
 /// journal.
 pub async fn open_offline(
     config: &ReplicaConfig,
-    env: &Env,
-) -> anyhow::Result<Option<(Record, Store, MvccState)>> {
+    env: &AdapterEnv,
+) -> anyhow::Result<Option<(AdapterRecord, Store, MvccState)>> {
     let data_directory = data_directory(config, env);
     let Some(record) = data_directory.record()? else {
         return Ok(None);
@@ -315,25 +319,25 @@ pub async fn open_offline(
 
 /// The identity, which distinguishes this adapter after a restart from a different adapter with the
 /// same name.
-pub fn identity(config: &ReplicaConfig, env: &Env) -> std::io::Result<Identity> {
+pub fn identity(config: &ReplicaConfig, env: &AdapterEnv) -> std::io::Result<DirectoryIdentity> {
     // The node's directory is locked, and outlasts a store on a tmpfs.
     if let Some(node) = config.node {
-        return Ok(Identity(node.id.0 as u32));
+        return Ok(DirectoryIdentity(node.id.0 as u32));
     }
-    let drawn = Identity(env.random.next() as u32);
+    let drawn = DirectoryIdentity(env.random.next() as u32);
     match &config.source {
-        Source::Ephemeral => Ok(drawn),
-        Source::Cluster(_) => data_directory(config, env).identity(drawn),
+        EntrySource::Ephemeral => Ok(drawn),
+        EntrySource::Cluster(_) => data_directory(config, env).identity(drawn),
     }
 }
 
-pub fn data_directory(config: &ReplicaConfig, env: &Env) -> Arc<dyn DataDirectory> {
+pub fn data_directory(config: &ReplicaConfig, env: &AdapterEnv) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
-        (None, Source::Ephemeral) => Arc::new(InMemory::default()),
-        (None, Source::Cluster(_)) => {
-            Arc::new(Directory::below(&config.data_dir).with_record_dir(config.record_dir.clone()))
-        }
+        (None, EntrySource::Ephemeral) => Arc::new(InMemoryDirectory::default()),
+        (None, EntrySource::Cluster(_)) => Arc::new(
+            StoreDirectory::below(&config.data_dir).with_record_dir(config.record_dir.clone()),
+        ),
     }
 }
 

@@ -14,19 +14,19 @@ use proto::{Position, Trouble};
 use tokio::time::{Instant, timeout};
 
 use crate::apply::{Applier, SharedApplyStatus};
-use crate::metrics::Metrics;
+use crate::metrics::AdapterMetrics;
 use crate::process::progress_bar::{self, ProgressBar, UPDATE_EVERY, write_left};
-use crate::record::Forked;
+use crate::record::JournalForked;
 
 /// Interval between two progress lines in the log.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// The step that a start is in.
 #[derive(Default)]
-pub struct Progress(Mutex<Step>);
+pub struct BootProgress(Mutex<BootStep>);
 
 #[derive(Clone, Default)]
-pub enum Step {
+pub enum BootStep {
     /// Finding the journal and the state to start from.
     #[default]
     Finding,
@@ -35,27 +35,27 @@ pub enum Step {
     /// The adapter cannot continue its cluster, for this reason.
     Refused(String),
     /// The journal has another branch than this adapter has served.
-    Forked(Forked),
+    Forked(JournalForked),
     /// Reading the store that an earlier process left. The string says where the store is.
     Reading(String),
-    Loading(Arc<Loading>),
-    Replaying(Arc<Replay>),
+    Loading(Arc<CheckpointLoadProgress>),
+    Replaying(Arc<ReplayProgress>),
     /// A learner, or a member that joins, waits for its node.
     CatchingUp,
 }
 
-impl Progress {
-    pub fn step(&self) -> Step {
+impl BootProgress {
+    pub fn step(&self) -> BootStep {
         self.0.lock().clone()
     }
 
-    pub fn enter(&self, step: Step) {
+    pub fn enter(&self, step: BootStep) {
         *self.0.lock() = step;
     }
 
     /// Enters `step`, and runs `work` to its end. Meanwhile logs the progress, or draws a progress
     /// bar if the log goes to a terminal.
-    pub async fn follow<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
+    pub async fn follow<T>(&self, step: BootStep, work: impl Future<Output = T>) -> T {
         self.enter(step);
         let mut work = pin!(work);
         let mut bar = stderr::terminal().map(ProgressBar);
@@ -74,30 +74,30 @@ impl Progress {
     }
 }
 
-impl Step {
+impl BootStep {
     /// This step as a line of a progress bar.
     fn drawn(&self) -> progress_bar::ProgressLine {
         let (step, done, total, took, unit) = match self {
-            Step::Finding => (
+            BootStep::Finding => (
                 "finding the journal and the store",
                 0,
                 0,
                 Duration::ZERO,
                 ("", 1),
             ),
-            Step::Waiting(_) | Step::Refused(_) | Step::Forked(_) => {
+            BootStep::Waiting(_) | BootStep::Refused(_) | BootStep::Forked(_) => {
                 ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1))
             }
-            Step::CatchingUp => ("waiting for the node", 0, 0, Duration::ZERO, ("", 1)),
-            Step::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
-            Step::Loading(it) => (
+            BootStep::CatchingUp => ("waiting for the node", 0, 0, Duration::ZERO, ("", 1)),
+            BootStep::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
+            BootStep::Loading(it) => (
                 "loading the checkpoint",
                 it.loaded(),
                 it.bytes,
                 it.took(),
                 ("MB", 1_000_000),
             ),
-            Step::Replaying(it) => {
+            BootStep::Replaying(it) => {
                 let done = it.applied().0 - it.from.0;
                 (
                     "replaying the journal",
@@ -121,26 +121,26 @@ impl Step {
     /// this step.
     pub fn trouble(&self) -> Trouble {
         match self {
-            Step::Waiting(_) => Trouble::NO_JOURNAL,
-            Step::Refused(_) => Trouble::CANNOT_CONTINUE,
-            Step::Forked(_) => Trouble::FORKED,
-            Step::Replaying(replay) if replay.is_disputed() => Trouble::DISAGREES,
+            BootStep::Waiting(_) => Trouble::NO_JOURNAL,
+            BootStep::Refused(_) => Trouble::CANNOT_CONTINUE,
+            BootStep::Forked(_) => Trouble::FORKED,
+            BootStep::Replaying(replay) if replay.is_disputed() => Trouble::DISAGREES,
             _ => Trouble::STARTING,
         }
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for BootStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Step::Finding => write!(f, "finding the journal and the store"),
-            Step::Waiting(why) => write!(f, "waiting for the journal: {why}"),
-            Step::Refused(why) => f.write_str(why),
-            Step::Forked(fork) => f.write_str(&fork.advice()),
-            Step::Reading(place) => write!(f, "reading the store in {place}"),
-            Step::Loading(loading) => loading.fmt(f),
-            Step::Replaying(replay) => replay.fmt(f),
-            Step::CatchingUp => f.write_str(
+            BootStep::Finding => write!(f, "finding the journal and the store"),
+            BootStep::Waiting(why) => write!(f, "waiting for the journal: {why}"),
+            BootStep::Refused(why) => f.write_str(why),
+            BootStep::Forked(fork) => f.write_str(&fork.advice()),
+            BootStep::Reading(place) => write!(f, "reading the store in {place}"),
+            BootStep::Loading(loading) => loading.fmt(f),
+            BootStep::Replaying(replay) => replay.fmt(f),
+            BootStep::CatchingUp => f.write_str(
                 "waiting until this new member's node has caught up through its peer URL",
             ),
         }
@@ -148,7 +148,7 @@ impl fmt::Display for Step {
 }
 
 /// A checkpoint that is being loaded.
-pub struct Loading {
+pub struct CheckpointLoadProgress {
     position: Position,
     began: Instant,
     /// Total size of the checkpoint's pieces.
@@ -158,10 +158,10 @@ pub struct Loading {
     rows: AtomicU64,
 }
 
-impl Loading {
+impl CheckpointLoadProgress {
     /// `position` and `bytes` come from the checkpoint's registration.
-    pub fn new(position: Position, bytes: u64) -> Loading {
-        Loading {
+    pub fn new(position: Position, bytes: u64) -> CheckpointLoadProgress {
+        CheckpointLoadProgress {
             position,
             began: Instant::now(),
             bytes,
@@ -189,9 +189,9 @@ impl Loading {
     }
 }
 
-impl fmt::Display for Loading {
+impl fmt::Display for CheckpointLoadProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Loading {
+        let CheckpointLoadProgress {
             position, bytes, ..
         } = self;
         let loaded = self.loaded();
@@ -210,23 +210,23 @@ impl fmt::Display for Loading {
 }
 
 /// A replay of the journal.
-pub struct Replay {
+pub struct ReplayProgress {
     from: Position,
     target: Position,
     began: Instant,
     apply_status: SharedApplyStatus,
-    metrics: Arc<Metrics>,
+    metrics: Arc<AdapterMetrics>,
     /// Number of entries that this process had applied before this replay began.
     before: u64,
 }
 
-impl Replay {
-    pub fn new(applier: &Applier, target: Position) -> Replay {
+impl ReplayProgress {
+    pub fn new(applier: &Applier, target: Position) -> ReplayProgress {
         let apply_status = applier.apply_status.clone();
         let metrics = applier.metrics.clone();
         let from = apply_status.lock().applied;
         let before = metrics.entries.get();
-        Replay {
+        ReplayProgress {
             from,
             target,
             began: Instant::now(),
@@ -269,7 +269,7 @@ impl Replay {
     }
 }
 
-impl fmt::Display for Replay {
+impl fmt::Display for ReplayProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let dispute = self.apply_status.lock().dispute;
         if let Some(dispute) = dispute.filter(|_| self.left() == 0) {
@@ -293,18 +293,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn progress_of_a_load_has_rate_and_remaining_time() {
-        let progress = Progress::default();
+        let progress = BootProgress::default();
         assert_eq!(
             progress.step().to_string(),
             "finding the journal and the store"
         );
-        let loading = Arc::new(Loading::new(Position(4711), 900_000_000));
+        let loading = Arc::new(CheckpointLoadProgress::new(Position(4711), 900_000_000));
         let work = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             loading.advance(300_000_000, 1000);
             progress.step().to_string()
         };
-        let shown = progress.follow(Step::Loading(loading.clone()), work).await;
+        let shown = progress
+            .follow(BootStep::Loading(loading.clone()), work)
+            .await;
         let expected =
             "loading the checkpoint at 4711: 300 of 900 MB, 1000 rows, 150 MB/s, about 4 s left";
         assert_eq!(shown, expected);

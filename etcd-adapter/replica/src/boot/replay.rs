@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::apply::{Applier, ApplyOptions, JournalSource, ServedRecord};
 use crate::boot::generation;
-use crate::boot::progress::{Progress, Replay, Step};
-use crate::boot::{self, Boot, LOOK_EVERY, tail_of};
+use crate::boot::progress::{BootProgress, BootStep, ReplayProgress};
+use crate::boot::{self, BootedStore, LOOK_EVERY, tail_of};
 use crate::config::ReplicaConfig;
-use crate::divergence::history::{Dispute, Evidence};
-use crate::end::End;
-use crate::env::{BlockingMode, Env, WallClock, Worker};
-use crate::metrics::Metrics;
+use crate::divergence::history::{DisputeEvidence, ReplayDispute};
+use crate::end::AdapterEndReason;
+use crate::env::{AdapterEnv, BlockingMode, WallClock, WorkerThread};
+use crate::metrics::AdapterMetrics;
 use crate::process::store_space::StoreSpace;
 use crate::store::Store;
 use etcd_state::mvcc::MvccState;
@@ -55,13 +55,13 @@ pub struct ReplayedReplica {
 /// history.
 pub async fn replay(
     config: &ReplicaConfig,
-    env: &Env,
+    env: &AdapterEnv,
     journal: Arc<dyn Journal>,
     description: JournalDescription,
-    metrics: Arc<Metrics>,
-    progress: &Progress,
-    worker: &Worker,
-) -> Result<ReplayedReplica, End> {
+    metrics: Arc<AdapterMetrics>,
+    progress: &BootProgress,
+    worker: &WorkerThread,
+) -> Result<ReplayedReplica, AdapterEndReason> {
     let entries: Arc<dyn ReadJournal> = match env.blocking_mode {
         BlockingMode::Threads => Arc::new(JournalSource::new(journal.clone())),
         BlockingMode::Tasks => journal.clone(),
@@ -69,7 +69,7 @@ pub async fn replay(
     let reader: Arc<dyn ReadJournal> = journal.clone();
     let mut gaps = 0;
     loop {
-        let Boot {
+        let BootedStore {
             cluster_id,
             store,
             state,
@@ -126,7 +126,7 @@ pub async fn replay(
                 boot::drop_store(config, env, &*journal).await?;
             }
             // The journal was trimmed up to a newer checkpoint, which the next attempt loads.
-            Err(error @ End::Gap { .. }) if gaps < GAPS_MAX => {
+            Err(error @ AdapterEndReason::Gap { .. }) if gaps < GAPS_MAX => {
                 tracing::warn!("the replay begins anew: {error}");
                 gaps += 1;
             }
@@ -137,12 +137,12 @@ pub async fn replay(
 
 /// What [`replay_once`] has observed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Findings {
+pub struct ReplayFindings {
     /// The first replayed position.
     pub from: Position,
     /// The position after the last replayed one.
     pub to: Position,
-    pub evidence: Evidence,
+    pub evidence: DisputeEvidence,
     /// The time and position of the entry that took longest.
     pub slowest: (Duration, Position),
 }
@@ -151,13 +151,20 @@ pub struct Findings {
 /// history, or from a checkpoint that `history` lists at one of the replayed positions.
 pub async fn replay_once(
     config: &ReplicaConfig,
-    env: &Env,
+    env: &AdapterEnv,
     journal: Arc<dyn ReadJournal>,
     history: &JournalDescription,
-) -> anyhow::Result<(Store, MvccState, Findings)> {
+) -> anyhow::Result<(Store, MvccState, ReplayFindings)> {
     let description = journal.describe().await?;
-    let booted = boot::boot(config, env, &journal, &description, &Progress::default()).await;
-    let Boot { store, state, .. } = booted.map_err(End::into_error)?;
+    let booted = boot::boot(
+        config,
+        env,
+        &journal,
+        &description,
+        &BootProgress::default(),
+    )
+    .await;
+    let BootedStore { store, state, .. } = booted.map_err(AdapterEndReason::into_error)?;
     let from = state.applied();
     let mut applier = Applier::new(
         state,
@@ -170,12 +177,12 @@ pub async fn replay_once(
     applier.observe(env.observer.clone());
     let target = journal.check_tail().await?.tail;
     let entries: Arc<dyn ReadJournal> = Arc::new(JournalSource::new(journal));
-    let worker = Worker::begin(env.blocking_mode, "apply")?;
-    let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
-    let applier = Progress::default()
+    let worker = WorkerThread::begin(env.blocking_mode, "apply")?;
+    let step = BootStep::Replaying(Arc::new(ReplayProgress::new(&applier, target)));
+    let applier = BootProgress::default()
         .follow(step, catch_up(applier, &entries, target, &worker))
         .await;
-    let applier = applier.map_err(End::into_error)?;
+    let applier = applier.map_err(AdapterEndReason::into_error)?;
     check_level(&applier)?;
     if let Some(position) = applier.comparison.foreign_entry() {
         bail!(
@@ -185,7 +192,7 @@ pub async fn replay_once(
     if let Some(dispute) = applier.comparison.dispute() {
         bail!("{dispute}");
     }
-    let findings = Findings {
+    let findings = ReplayFindings {
         from,
         to: target,
         evidence: applier.comparison.evidence(),
@@ -204,8 +211,8 @@ async fn enter_generation(
     (mut applier, mut tail): (Applier, CheckedTail),
     journal: &Arc<dyn Journal>,
     entries: &Arc<dyn ReadJournal>,
-    worker: &Worker,
-) -> Result<(Applier, CheckedTail), End> {
+    worker: &WorkerThread,
+) -> Result<(Applier, CheckedTail), AdapterEndReason> {
     while applier.view.with_state(MvccState::generation) < generation {
         tracing::info!(
             generation,
@@ -233,28 +240,28 @@ enum Replayed {
     Undisputed(Box<Applier>, CheckedTail),
     /// The caller should drop the store and replay again, because that may lead to a different
     /// state.
-    Disputed(Dispute),
+    Disputed(ReplayDispute),
 }
 
 /// Applies the journal up to its tail, and keeps applying new entries while the result is disputed.
 async fn catch_up_until_undisputed(
     applier: Applier,
     config: &ReplicaConfig,
-    env: &Env,
+    env: &AdapterEnv,
     journal: &Arc<dyn Journal>,
     entries: &Arc<dyn ReadJournal>,
-    progress: &Progress,
-    worker: &Worker,
-) -> Result<Replayed, End> {
+    progress: &BootProgress,
+    worker: &WorkerThread,
+) -> Result<Replayed, AdapterEndReason> {
     let mut tail = tail_of(&**journal).await;
-    let replay = Arc::new(Replay::new(&applier, tail.tail));
+    let replay = Arc::new(ReplayProgress::new(&applier, tail.tail));
     let is_behind = replay.left() > 0;
     if is_behind {
         tracing::info!(from = %replay.applied(), target = %tail.tail, "replaying the journal");
     }
     let caught_up = catch_up(applier, entries, tail.tail, worker);
     let mut applier = progress
-        .follow(Step::Replaying(replay.clone()), caught_up)
+        .follow(BootStep::Replaying(replay.clone()), caught_up)
         .await?;
     check_level(&applier)?;
     if is_behind {
@@ -308,8 +315,8 @@ async fn catch_up(
     mut applier: Applier,
     entries: &Arc<dyn ReadJournal>,
     target: Position,
-    worker: &Worker,
-) -> Result<Applier, End> {
+    worker: &WorkerThread,
+) -> Result<Applier, AdapterEndReason> {
     let entries = entries.clone();
     let caught_up =
         worker.spawn(async move { applier.catch_up(&*entries, target).await.map(|()| applier) });

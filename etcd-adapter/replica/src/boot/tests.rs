@@ -25,7 +25,7 @@ type Event = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 /// A data directory in memory, with faults and events to inject.
 #[derive(Default)]
 struct FaultyMemory {
-    store: InMemory,
+    store: InMemoryDirectory,
     /// An error that is returned once instead of opening the store.
     trouble: Mutex<Option<StoreError>>,
     /// Runs once, when a checkpoint is about to be loaded.
@@ -94,13 +94,13 @@ async fn begin(
     data_directory: Arc<dyn DataDirectory>,
     journal: &MemoryJournal,
     description: &JournalDescription,
-) -> Result<(Store, MvccState), End> {
+) -> Result<(Store, MvccState), AdapterEndReason> {
     let journal: Arc<dyn ReadJournal> = Arc::new(journal.clone());
-    let progress = Progress::default();
+    let progress = BootProgress::default();
     let blocking_mode = BlockingMode::Tasks;
     let served = Position::NONE;
     let store_space = None;
-    Sources {
+    BootSources {
         journal: &journal,
         description,
         data_directory,
@@ -238,7 +238,7 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
 #[tokio::test]
 async fn a_half_deleted_store_counts_as_empty() {
     let dir = tempfile::tempdir().unwrap();
-    let data_directory = || Directory::below(dir.path());
+    let data_directory = || StoreDirectory::below(dir.path());
     let journal = journal("a", 9).await;
     fill(Arc::new(data_directory()), &journal)
         .await
@@ -420,7 +420,7 @@ async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
 /// A data directory on disk that simulates, at one step, the death of the process or a full file
 /// system.
 struct Failing {
-    directory: Directory,
+    directory: StoreDirectory,
     /// Runs once, after a new store was opened.
     on_new: Event,
     dies: bool,
@@ -461,7 +461,7 @@ impl DataDirectory for Failing {
 async fn a_crash_while_a_store_is_replaced_keeps_the_new_one() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    fill(Arc::new(Directory::below(dir.path())), &journal)
+    fill(Arc::new(StoreDirectory::below(dir.path())), &journal)
         .await
         .flush()
         .unwrap();
@@ -469,14 +469,14 @@ async fn a_crash_while_a_store_is_replaced_keeps_the_new_one() {
     append_and_register(&journal, &mut checkpoints, "b").await;
     let loaded = append_and_register(&journal, &mut checkpoints, "c").await;
     let dying = Failing {
-        directory: Directory::below(dir.path()),
+        directory: StoreDirectory::below(dir.path()),
         on_new: Event::default(),
         dies: true,
     };
     begins(Arc::new(dying), &journal).await.unwrap_err();
     append_and_register(&journal, &mut checkpoints, "d").await;
     assert_eq!(
-        begins(Arc::new(Directory::below(dir.path())), &journal).await,
+        begins(Arc::new(StoreDirectory::below(dir.path())), &journal).await,
         Ok(loaded)
     );
 }
@@ -485,13 +485,13 @@ async fn a_crash_while_a_store_is_replaced_keeps_the_new_one() {
 async fn a_crash_while_a_store_is_filled_keeps_the_old_one() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    fill(Arc::new(Directory::below(dir.path())), &journal)
+    fill(Arc::new(StoreDirectory::below(dir.path())), &journal)
         .await
         .flush()
         .unwrap();
-    drop(Directory::below(dir.path()).open_new().unwrap());
+    drop(StoreDirectory::below(dir.path()).open_new().unwrap());
     assert_eq!(
-        begins(Arc::new(Directory::below(dir.path())), &journal).await,
+        begins(Arc::new(StoreDirectory::below(dir.path())), &journal).await,
         Ok(4)
     );
     assert!(!dir.path().join("store.new").exists());
@@ -501,7 +501,7 @@ async fn a_crash_while_a_store_is_filled_keeps_the_old_one() {
 async fn a_start_waits_until_the_previous_user_closes_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    let data_directory = Arc::new(Directory::below(dir.path()));
+    let data_directory = Arc::new(StoreDirectory::below(dir.path()));
     let held = data_directory.open().unwrap();
     let close = async move {
         tokio::time::sleep(3 * RELEASE_RETRY).await;
@@ -518,7 +518,7 @@ async fn a_start_waits_until_the_previous_user_closes_the_store() {
 async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
-    fill(Arc::new(Directory::below(dir.path())), &journal)
+    fill(Arc::new(StoreDirectory::below(dir.path())), &journal)
         .await
         .flush()
         .unwrap();
@@ -527,7 +527,7 @@ async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let newest = append_and_register(&journal, &mut checkpoints, "c").await;
     let new = dir.path().join("store.new");
     let full = Failing {
-        directory: Directory::below(dir.path()),
+        directory: StoreDirectory::below(dir.path()),
         // Simulate a full disk: with its directory removed, the new store cannot write its files.
         on_new: Mutex::new(Some(Box::new(move || {
             std::fs::remove_dir_all(new).unwrap()
@@ -547,10 +547,10 @@ async fn the_rows_of_an_interrupted_load_are_deleted_before_the_next() {
     let mut checkpoints = Checkpoints::of(&journal).await;
     append_and_register(&journal, &mut checkpoints, "b").await;
     let newest = append_and_register(&journal, &mut checkpoints, "c").await;
-    drop(Directory::below(dir.path()).open_new().unwrap());
+    drop(StoreDirectory::below(dir.path()).open_new().unwrap());
     let store = dir.path().join("store");
     let watched = Failing {
-        directory: Directory::below(dir.path()),
+        directory: StoreDirectory::below(dir.path()),
         on_new: Mutex::new(Some(Box::new(move || assert!(!store.exists())))),
         dies: false,
     };
@@ -578,7 +578,7 @@ fn a_member_refuses_a_state_with_a_marker_or_a_label() {
     use etcd_state::mvcc::{ImportedState, StateRestorer, VersionPlace};
 
     let adapter = ReplicaConfig::on_journal("kubernetes", None);
-    let node = crate::config::OwnNode {
+    let node = crate::config::OwnNodeConfig {
         id: proto::NodeId(1),
         is_retiring: false,
     };

@@ -146,7 +146,7 @@ impl SinceCheckpoint {
 
 /// The state that this adapter keeps between two checks of the journal.
 #[derive(Debug)]
-pub struct Schedule {
+pub struct CheckpointSchedule {
     /// Minimum bytes of entries after the last checkpoint that make the next one due. With fewer
     /// bytes, a checkpoint is due only if their replay would take long.
     bytes_min: u64,
@@ -180,9 +180,9 @@ pub struct Schedule {
     attempt_bytes: u64,
 }
 
-impl Schedule {
-    pub fn new(bytes_min: u64, entries_per_second: f64, idle_max: Duration) -> Schedule {
-        Schedule {
+impl CheckpointSchedule {
+    pub fn new(bytes_min: u64, entries_per_second: f64, idle_max: Duration) -> CheckpointSchedule {
+        CheckpointSchedule {
             bytes_min,
             entries_per_second,
             idle_max,
@@ -200,8 +200,8 @@ impl Schedule {
         }
     }
 
-    pub fn with_age_max(self, age_max: Duration) -> Schedule {
-        Schedule { age_max, ..self }
+    pub fn with_age_max(self, age_max: Duration) -> CheckpointSchedule {
+        CheckpointSchedule { age_max, ..self }
     }
 
     /// Whether a checkpoint is due. Call this at each check of the journal, because it measures how
@@ -359,7 +359,8 @@ mod tests {
                 next_bytes,
                 ..SinceCheckpoint::default()
             };
-            let mut schedule = Schedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
+            let mut schedule =
+                CheckpointSchedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
             assert_eq!(
                 schedule.is_due(&since, true, Instant::now()),
                 due,
@@ -372,8 +373,8 @@ mod tests {
     fn an_idle_journal_gets_a_checkpoint_every_six_hours() {
         const HOUR: Duration = Duration::from_secs(3600);
         let began = Instant::now();
-        let new = || Schedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
-        let due_hours = |mut schedule: Schedule, since: SinceCheckpoint| {
+        let new = || CheckpointSchedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let due_hours = |mut schedule: CheckpointSchedule, since: SinceCheckpoint| {
             (0..).find(|hour| *hour == 24 || schedule.is_due(&since, false, began + HOUR * *hour))
         };
         assert_eq!(due_hours(new(), SinceCheckpoint::default()), Some(6));
@@ -389,7 +390,7 @@ mod tests {
     /// entries after it are trimmed.
     #[tokio::test(start_paused = true)]
     async fn uploads_take_at_most_a_quarter_of_the_time() {
-        let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let mut schedule = CheckpointSchedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let tail = |id, seconds| SinceCheckpoint {
             newest: Some(JournalId(id)),
             upload: Duration::from_secs(seconds),
@@ -416,7 +417,7 @@ mod tests {
     /// too long.
     #[tokio::test(start_paused = true)]
     async fn wrong_clocks_do_not_delay_the_next_checkpoint() {
-        let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let mut schedule = CheckpointSchedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let began = Instant::now();
         let mut is_due = |newest: u64, unfinished: Option<u64>, seconds| {
             let newest = Some(JournalId(newest));
@@ -445,7 +446,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_checkpoint_without_progress_is_replaced_after_a_minute() {
-        let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let mut schedule = CheckpointSchedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let began = Instant::now();
         let mut is_abandoned = |id, tail: Option<u64>, seconds| {
             schedule.is_abandoned(
@@ -473,7 +474,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_attempt_is_replaced_after_a_pause() {
-        let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let mut schedule = CheckpointSchedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let now = Instant::now();
         let mut pauses = Vec::new();
         for (id, took) in [(1, 1), (2, 1), (3, 100)] {
@@ -502,7 +503,7 @@ mod tests {
             bytes: 9,
             ..Default::default()
         };
-        let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let mut schedule = CheckpointSchedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let now = Instant::now();
         assert!(
             !schedule.is_due(&since, false, now)

@@ -32,13 +32,13 @@ use std::io;
 use journal_client::{Error, PieceError, TailError};
 
 use crate::proposal;
-use crate::snapshot::Closed;
+use crate::snapshot::SnapshotClosed;
 use etcd_state::checkpoint::UnreadableCheckpoint;
 
 /// Counters of this adapter's work on checkpoints, for metrics. Metrics about the checkpoints
 /// themselves come from the journal's nodes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Progress {
+pub struct CheckpointCounters {
     /// How many bytes this adapter has written of the checkpoint that it is writing now.
     pub written_bytes: u64,
     /// Number of this adapter's attempts that ended with a registered checkpoint.
@@ -51,11 +51,11 @@ pub struct Progress {
 
 /// Why an attempt was given up.
 #[derive(Debug, thiserror::Error)]
-enum GivenUp {
+enum GiveUpReason {
     #[error("its marker was not applied in time: {0:?}")]
     Marker(proposal::ProposeError),
     #[error(transparent)]
-    Snapshot(#[from] Closed),
+    Snapshot(#[from] SnapshotClosed),
     #[error("it cannot be compressed: {0}")]
     Compression(#[from] io::Error),
     #[error(transparent)]

@@ -10,7 +10,7 @@ const MARKER: u8 = 64;
 const CONTENT: u8 = 65;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Note {
+pub enum CheckpointNote {
     /// The checkpoint holds the state after the entry with this note.
     Marker { checkpoint: JournalId },
     /// The adapter's content hash after the marker at this position. The note names the marker by
@@ -19,15 +19,15 @@ pub enum Note {
     Content { marker: Position, hash: u128 },
 }
 
-impl Note {
+impl CheckpointNote {
     pub fn command(self) -> Command {
         let mut body = Vec::new();
         let tag = match self {
-            Note::Marker { checkpoint } => {
+            CheckpointNote::Marker { checkpoint } => {
                 put_uint(&mut body, checkpoint.0);
                 MARKER
             }
-            Note::Content { marker, hash } => {
+            CheckpointNote::Content { marker, hash } => {
                 put_uint(&mut body, marker.0);
                 body.extend_from_slice(&hash.to_be_bytes());
                 CONTENT
@@ -41,19 +41,19 @@ impl Note {
 
     /// The note in a command. `None` if it is another command, or a note that this program does not
     /// know.
-    pub fn read(command: &Command) -> Option<Note> {
+    pub fn read(command: &Command) -> Option<CheckpointNote> {
         let Command::Note { tag, body } = command else {
             return None;
         };
         // Ignore bytes after the known fields, because later versions may add fields.
         let mut reader = FieldReader::new(body.clone());
         let note = match *tag {
-            MARKER => reader.uint().map(|id| Note::Marker {
+            MARKER => reader.uint().map(|id| CheckpointNote::Marker {
                 checkpoint: JournalId(id),
             }),
             CONTENT => reader.uint().and_then(|marker| {
                 let hash = reader.u128()?;
-                Ok(Note::Content {
+                Ok(CheckpointNote::Content {
                     marker: Position(marker),
                     hash,
                 })
@@ -71,10 +71,10 @@ mod tests {
     #[test]
     fn a_note_reads_back_as_it_was_written_and_ignores_what_follows() {
         for note in [
-            Note::Marker {
+            CheckpointNote::Marker {
                 checkpoint: JournalId(300),
             },
-            Note::Content {
+            CheckpointNote::Content {
                 marker: Position(u64::MAX),
                 hash: u128::MAX - 1,
             },
@@ -87,17 +87,20 @@ mod tests {
                 body: [&body[..], b"more"].concat().into(),
             };
             assert_eq!(
-                [Note::read(&note.command()), Note::read(&longer)],
+                [
+                    CheckpointNote::read(&note.command()),
+                    CheckpointNote::read(&longer)
+                ],
                 [Some(note); 2]
             );
             let shorter = Command::Note {
                 tag,
                 body: body.slice(..1),
             };
-            assert_eq!(Note::read(&shorter), None);
+            assert_eq!(CheckpointNote::read(&shorter), None);
         }
         assert_eq!(
-            Note::read(&Command::Note {
+            CheckpointNote::read(&Command::Note {
                 tag: 99,
                 body: "x".into()
             }),

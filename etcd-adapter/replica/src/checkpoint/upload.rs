@@ -23,9 +23,9 @@ use parking_lot::Mutex;
 use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{GivenUp, Progress};
+use super::{CheckpointCounters, GiveUpReason};
 use crate::env::BlockingMode;
-use crate::snapshot::{Closed, Snapshot};
+use crate::snapshot::{Snapshot, SnapshotClosed};
 use crate::store::read_records;
 use etcd_state::checkpoint::{
     CheckpointDecoder, CheckpointEncoder, CheckpointItem, CheckpointManifest, UnreadableCheckpoint,
@@ -55,15 +55,18 @@ pub struct SnapshotPieces {
 impl SnapshotPieces {
     /// Reads, checks and encodes the records (all state other than rows). Blocks for as long as
     /// that takes.
-    pub fn open(snapshot: Snapshot, piece_bytes_max: usize) -> Result<SnapshotPieces, GivenUp> {
-        let (origin, records) = read_records(snapshot.records()?).map_err(Closed::from)?;
+    pub fn open(
+        snapshot: Snapshot,
+        piece_bytes_max: usize,
+    ) -> Result<SnapshotPieces, GiveUpReason> {
+        let (origin, records) = read_records(snapshot.records()?).map_err(SnapshotClosed::from)?;
         let mut encoder = CheckpointEncoder::with_pieces_of(piece_bytes_max)?;
         let mut restore = StateRestorer::new();
         for (key, record) in records {
             encoder.record(key, &record)?;
             restore
                 .record(key, record)
-                .map_err(|why| Closed::Store(why.into()))?;
+                .map_err(|why| SnapshotClosed::Store(why.into()))?;
         }
         // Check the stored records against the hash that the state in memory had. The content hash
         // would not reveal a damaged record, because it covers only the rows. One such record would
@@ -71,7 +74,9 @@ impl SnapshotPieces {
         let found = restore.without_rows().records_hash();
         let expected = snapshot.records_hash;
         if found != expected {
-            return Err(Closed::Store(UnusableState::Hash { found, expected }.into()).into());
+            return Err(
+                SnapshotClosed::Store(UnusableState::Hash { found, expected }.into()).into(),
+            );
         }
         let manifest = CheckpointManifest {
             position: origin.entry,
@@ -94,7 +99,7 @@ impl SnapshotPieces {
 
     /// Encodes the next rows, and returns the pieces that they complete, which may be none. Returns
     /// `None` after the last row. Blocks.
-    fn next(&mut self) -> Result<Option<Vec<Bytes>>, GivenUp> {
+    fn next(&mut self) -> Result<Option<Vec<Bytes>>, GiveUpReason> {
         let rows = self.snapshot.rows()?;
         if rows.is_empty() {
             return Ok(None);
@@ -116,10 +121,10 @@ impl SnapshotPieces {
 }
 
 /// The journal of one checkpoint, and what was written to it.
-pub struct Upload {
+pub struct CheckpointUpload {
     journal: Arc<dyn Journal>,
     blocking_mode: BlockingMode,
-    progress: Arc<Mutex<Progress>>,
+    progress: Arc<Mutex<CheckpointCounters>>,
     writer: CheckpointWriter,
     /// Bytes of the acknowledged pieces.
     pub bytes: u64,
@@ -129,15 +134,15 @@ pub struct Upload {
     logged: Instant,
 }
 
-impl Upload {
+impl CheckpointUpload {
     pub fn new(
         journal: Arc<dyn Journal>,
         blocking_mode: BlockingMode,
-        progress: Arc<Mutex<Progress>>,
-    ) -> Upload {
+        progress: Arc<Mutex<CheckpointCounters>>,
+    ) -> CheckpointUpload {
         let writer = CheckpointWriter::new(journal.clone());
         let logged = Instant::now();
-        Upload {
+        CheckpointUpload {
             journal,
             blocking_mode,
             progress,
@@ -150,7 +155,7 @@ impl Upload {
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
-    pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
+    pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GiveUpReason> {
         loop {
             let began = Instant::now();
             let next = self.blocking_mode.run(move || {
@@ -158,7 +163,7 @@ impl Upload {
                 (source, encoded)
             });
             let encoded;
-            (source, encoded) = next.await.ok_or(Closed::Stopped)?;
+            (source, encoded) = next.await.ok_or(SnapshotClosed::Stopped)?;
             let took = began.elapsed();
             let Some(pieces) = encoded? else { break };
             self.send(pieces).await?;
@@ -174,7 +179,7 @@ impl Upload {
     }
 
     /// Sends pieces. Waits for answers only if the pipeline is full.
-    async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
+    async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), GiveUpReason> {
         for piece in pieces {
             self.writer.take_answers().await?;
             self.note_progress();
@@ -187,7 +192,7 @@ impl Upload {
     }
 
     /// Waits until all pieces are acknowledged, and then rests.
-    async fn drain(&mut self) -> Result<(), GivenUp> {
+    async fn drain(&mut self) -> Result<(), GiveUpReason> {
         let began = Instant::now();
         self.writer.flush().await?;
         self.note_progress();
@@ -212,7 +217,7 @@ impl Upload {
     }
 
     /// Reads all pieces from the journal, and checks that they hold rows of this content hash.
-    pub async fn read_back(&mut self, content_hash: u128) -> Result<(), GivenUp> {
+    pub async fn read_back(&mut self, content_hash: u128) -> Result<(), GiveUpReason> {
         let start = self.journal.check_tail().await?.start;
         let mut tail = self.journal.tail(start).await?;
         let mut reading = PieceReader {
@@ -224,20 +229,20 @@ impl Upload {
                 .await
                 .ok()
                 .flatten()
-                .ok_or(GivenUp::Silent)??;
+                .ok_or(GiveUpReason::Silent)??;
             let began = Instant::now();
             let next = self.blocking_mode.run(move || {
                 let manifest = reading.read(&run.entries);
                 (reading, manifest)
             });
             let manifest;
-            (reading, manifest) = next.await.ok_or(Closed::Stopped)?;
+            (reading, manifest) = next.await.ok_or(SnapshotClosed::Stopped)?;
             if let Some(manifest) = manifest? {
                 let is_right = [manifest.content_hash, reading.content_hash] == [content_hash; 2];
                 return if is_right {
                     Ok(())
                 } else {
-                    Err(GivenUp::Different)
+                    Err(GiveUpReason::Different)
                 };
             }
             self.rest_after(began.elapsed()).await;
@@ -284,9 +289,9 @@ mod tests {
     use proto::JournalId;
 
     use super::*;
-    use crate::snapshot::Snapshots;
-    use crate::store::{Batch, Memory, Origin, Store};
-    use crate::view::View;
+    use crate::snapshot::SnapshotRegistry;
+    use crate::store::{MemoryEngine, Store, StoreBatch, StoreOrigin};
+    use crate::view::ReadView;
 
     #[test]
     fn no_checkpoint_is_made_of_a_damaged_record() {
@@ -301,18 +306,18 @@ mod tests {
             };
             StateRestorer::import(imported).finish().unwrap()
         };
-        let store = Store::memory(Arc::new(Memory::new()));
-        let view = View::new(Arc::new(RwLock::new(with_lease(60))), store.clone());
+        let store = Store::memory(Arc::new(MemoryEngine::new()));
+        let view = ReadView::new(Arc::new(RwLock::new(with_lease(60))), store.clone());
         let open_after_write = |written: &MvccState| {
-            let records = Batch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
-            let origin = Origin {
+            let records = StoreBatch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
+            let origin = StoreOrigin {
                 journal: 1,
                 entry: Position(1),
                 checksum: 0,
                 dispute: None,
             };
             store.write(&records.seal(written, origin)).unwrap();
-            let snapshots = Snapshots::default();
+            let snapshots = SnapshotRegistry::default();
             let checkpoint = JournalId(1);
             let opening = snapshots.open_after_marker(checkpoint);
             snapshots.serve(Some(checkpoint), &view).unwrap();
@@ -321,7 +326,10 @@ mod tests {
         assert!(open_after_write(&with_lease(60)).is_ok());
         let refused = open_after_write(&with_lease(61));
         assert!(
-            matches!(refused, Err(GivenUp::Snapshot(Closed::Store(_)))),
+            matches!(
+                refused,
+                Err(GiveUpReason::Snapshot(SnapshotClosed::Store(_)))
+            ),
             "{refused:?}"
         );
     }

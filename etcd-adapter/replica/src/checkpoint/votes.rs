@@ -14,7 +14,7 @@ const MARKERS_MAX: usize = 4;
 
 /// The reported content hashes by marker.
 #[derive(Debug, Default)]
-pub struct Votes(BTreeMap<Position, Reports>);
+pub struct ContentHashVotes(BTreeMap<Position, Reports>);
 
 /// The content hashes at one marker.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl Reports {
 
 /// Whether the adapters agree about the content at a marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ContentVerdict {
     /// Too few adapters have reported their hashes.
     Open,
     /// Two adapters differ.
@@ -48,7 +48,7 @@ pub enum Verdict {
     Alone(u128),
 }
 
-impl Votes {
+impl ContentHashVotes {
     /// Begins to collect reports for the marker at this position. Reports about any position that
     /// is not a remembered marker are ignored.
     pub fn begin(&mut self, marker: Position) {
@@ -100,9 +100,9 @@ impl Votes {
     }
 
     /// `own` is this adapter's producer, and `live` lists all producers that are live now.
-    pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> Verdict {
+    pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> ContentVerdict {
         let Some(reports) = self.0.get(&marker) else {
-            return Verdict::Open;
+            return ContentVerdict::Open;
         };
         // Look for a difference in all reports, including those of ended producers. An adapter
         // whose hash is in the minority ends its producer in order to replay the journal, but its
@@ -110,19 +110,19 @@ impl Votes {
         let mut hashes = reports.reported.values();
         let first = hashes.next();
         if hashes.any(|other| Some(other) != first) {
-            return Verdict::Disputed;
+            return ContentVerdict::Disputed;
         }
         let Some(hash) = reports.of(own) else {
-            return Verdict::Open;
+            return ContentVerdict::Open;
         };
         let confirm = live
             .iter()
             .filter(|producer| reports.of(**producer).is_some())
             .count();
         match live {
-            [only] if *only == own => Verdict::Alone(hash),
-            _ if 2 * confirm > live.len() => Verdict::Confirmed(hash),
-            _ => Verdict::Open,
+            [only] if *only == own => ContentVerdict::Alone(hash),
+            _ if 2 * confirm > live.len() => ContentVerdict::Confirmed(hash),
+            _ => ContentVerdict::Open,
         }
     }
 }
@@ -138,8 +138,8 @@ mod tests {
     const D: Position = Position(4);
     const E: Position = Position(5);
 
-    fn votes(reports: &[(Position, u128)]) -> Votes {
-        let mut votes = Votes::default();
+    fn votes(reports: &[(Position, u128)]) -> ContentHashVotes {
+        let mut votes = ContentHashVotes::default();
         votes.begin(MARKER);
         for (producer, hash) in reports {
             votes.on_report(MARKER, *producer, *hash, Some(OWN));
@@ -149,20 +149,32 @@ mod tests {
 
     #[test]
     fn a_checkpoint_needs_an_undisputed_majority() {
-        type Case<'a> = (&'a [(Position, u128)], &'a [Position], Verdict);
+        type Case<'a> = (&'a [(Position, u128)], &'a [Position], ContentVerdict);
         let cases: &[Case<'_>] = &[
-            (&[], &[OWN], Verdict::Open),
-            (&[(B, 7)], &[OWN, B], Verdict::Open),
-            (&[(OWN, 7)], &[OWN], Verdict::Alone(7)),
-            (&[(OWN, 7)], &[B], Verdict::Open),
-            (&[(OWN, 7)], &[OWN, B], Verdict::Open),
-            (&[(OWN, 7), (B, 7)], &[OWN, B], Verdict::Confirmed(7)),
-            (&[(OWN, 7), (B, 7)], &[OWN, B, C], Verdict::Confirmed(7)),
-            (&[(OWN, 7), (B, 7)], &[OWN, B, C, D], Verdict::Open),
-            (&[(OWN, 7), (B, 7)], &[OWN, C, D], Verdict::Open),
-            (&[(OWN, 7), (B, 7), (C, 8)], &[OWN, B, C], Verdict::Disputed),
-            (&[(OWN, 7), (B, 8), (C, 8)], &[OWN], Verdict::Disputed),
-            (&[(B, 7), (C, 8)], &[OWN, B, C], Verdict::Disputed),
+            (&[], &[OWN], ContentVerdict::Open),
+            (&[(B, 7)], &[OWN, B], ContentVerdict::Open),
+            (&[(OWN, 7)], &[OWN], ContentVerdict::Alone(7)),
+            (&[(OWN, 7)], &[B], ContentVerdict::Open),
+            (&[(OWN, 7)], &[OWN, B], ContentVerdict::Open),
+            (&[(OWN, 7), (B, 7)], &[OWN, B], ContentVerdict::Confirmed(7)),
+            (
+                &[(OWN, 7), (B, 7)],
+                &[OWN, B, C],
+                ContentVerdict::Confirmed(7),
+            ),
+            (&[(OWN, 7), (B, 7)], &[OWN, B, C, D], ContentVerdict::Open),
+            (&[(OWN, 7), (B, 7)], &[OWN, C, D], ContentVerdict::Open),
+            (
+                &[(OWN, 7), (B, 7), (C, 8)],
+                &[OWN, B, C],
+                ContentVerdict::Disputed,
+            ),
+            (
+                &[(OWN, 7), (B, 8), (C, 8)],
+                &[OWN],
+                ContentVerdict::Disputed,
+            ),
+            (&[(B, 7), (C, 8)], &[OWN, B, C], ContentVerdict::Disputed),
         ];
         for (reports, live, verdict) in cases {
             assert_eq!(
@@ -194,9 +206,15 @@ mod tests {
         let mut votes = votes(&[(OWN, 7), (B, 7)]);
         votes.replace_producer(OWN, C);
         votes.replace_producer(B, D);
-        assert_eq!(votes.verdict(MARKER, C, &[C, D]), Verdict::Confirmed(7));
+        assert_eq!(
+            votes.verdict(MARKER, C, &[C, D]),
+            ContentVerdict::Confirmed(7)
+        );
         assert_eq!(votes.on_report(MARKER, E, 8, Some(C)), [(E, false)]);
-        assert_eq!(votes.verdict(MARKER, C, &[C, D, E]), Verdict::Disputed);
+        assert_eq!(
+            votes.verdict(MARKER, C, &[C, D, E]),
+            ContentVerdict::Disputed
+        );
     }
 
     /// A differing report counts only against the producer that sent it (`B`), because that adapter

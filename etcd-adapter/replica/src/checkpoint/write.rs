@@ -15,16 +15,16 @@ use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::due::{Schedule, SinceCheckpoint};
-use super::note::Note;
-use super::upload::{SnapshotPieces, Upload};
-use super::votes::{Verdict, Votes};
-use super::{GivenUp, Progress};
-use crate::env::{BlockingMode, Random, WallClock};
+use super::due::{CheckpointSchedule, SinceCheckpoint};
+use super::note::CheckpointNote;
+use super::upload::{CheckpointUpload, SnapshotPieces};
+use super::votes::{ContentHashVotes, ContentVerdict};
+use super::{CheckpointCounters, GiveUpReason};
+use crate::env::{BlockingMode, RandomSource, WallClock};
 use crate::proposal::Proposer;
-use crate::snapshot::{Closed, Snapshots};
+use crate::snapshot::{SnapshotClosed, SnapshotRegistry};
 use crate::store::StoreError;
-use crate::view::{ReadError, View};
+use crate::view::{ReadError, ReadView};
 use etcd_state::checkpoint::CheckpointManifest;
 use etcd_state::mvcc::MvccState;
 
@@ -59,21 +59,21 @@ fn plain_bytes(state: &MvccState) -> u64 {
 }
 
 /// Everything that the task works with.
-pub struct Writer {
+pub struct CheckpointTask {
     pub journal: Arc<dyn Journal>,
-    pub view: View,
-    pub snapshots: Snapshots,
+    pub view: ReadView,
+    pub snapshots: SnapshotRegistry,
     pub proposer: Proposer,
     /// The content hashes that apply has received.
-    pub votes: Arc<Mutex<Votes>>,
-    pub progress: Arc<Mutex<Progress>>,
+    pub votes: Arc<Mutex<ContentHashVotes>>,
+    pub progress: Arc<Mutex<CheckpointCounters>>,
     /// Whether the store has enough free disk space. A checkpoint needs extra space, because its
     /// snapshot keeps the store from dropping old rows.
     pub has_space: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns false if another adapter is known to have a different state.
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,
     pub blocking_mode: BlockingMode,
-    pub random: Random,
+    pub random: RandomSource,
     pub wall_clock: WallClock,
     /// Length of the longest entry that the journal takes.
     pub piece_bytes_max: usize,
@@ -81,9 +81,9 @@ pub struct Writer {
     pub every: Duration,
 }
 
-impl Writer {
+impl CheckpointTask {
     /// Makes checkpoints for as long as the adapter runs.
-    pub async fn run(self, mut schedule: Schedule) {
+    pub async fn run(self, mut schedule: CheckpointSchedule) {
         loop {
             // Adapters check at random times, so that two rarely begin at once.
             let below = u64::try_from(self.every.as_millis()).unwrap_or(u64::MAX);
@@ -108,7 +108,7 @@ impl Writer {
             progress.given_up += 1;
             schedule.failed(id, began.elapsed(), Instant::now());
             tracing::info!(%id, "checkpoint given up, another one follows: {why}");
-            if let GivenUp::Snapshot(Closed::Store(error)) = why {
+            if let GiveUpReason::Snapshot(SnapshotClosed::Store(error)) = why {
                 // Mark the store as broken. This ends the process, as every error of the store
                 // does.
                 let _ = self.view.record_failure::<()>(Err(ReadError::Store(error)));
@@ -117,7 +117,7 @@ impl Writer {
     }
 
     /// Begins a checkpoint if one is due and no other adapter is writing one. Returns its id.
-    async fn begin(&self, schedule: &mut Schedule) -> Result<Option<JournalId>, Error> {
+    async fn begin(&self, schedule: &mut CheckpointSchedule) -> Result<Option<JournalId>, Error> {
         let description = self.journal.describe().await?;
         let mut since = SinceCheckpoint::of(&description, self.wall_clock.now_ms());
         let is_full = self.proposer.is_out_of_space();
@@ -197,23 +197,23 @@ impl Writer {
     }
 
     /// Writes and registers the checkpoint that this adapter has begun.
-    async fn make(&self, id: JournalId) -> Result<(), GivenUp> {
+    async fn make(&self, id: JournalId) -> Result<(), GiveUpReason> {
         let began = Instant::now();
         let opening = self.snapshots.open_after_marker(id);
-        let marker = Note::Marker { checkpoint: id }.command();
+        let marker = CheckpointNote::Marker { checkpoint: id }.command();
         self.proposer
             .propose_here(marker)
             .await
-            .map_err(GivenUp::Marker)?;
+            .map_err(GiveUpReason::Marker)?;
         let snapshot = opening.await?;
         let piece_bytes_max = self.piece_bytes_max;
         let source = self
             .blocking_mode
             .run(move || SnapshotPieces::open(snapshot, piece_bytes_max));
-        let source = source.await.ok_or(Closed::Stopped)??;
+        let source = source.await.ok_or(SnapshotClosed::Stopped)??;
         let position = source.manifest.position;
         tracing::info!(%id, %position, rows = source.rows(), "checkpoint begun");
-        let mut upload = Upload::new(
+        let mut upload = CheckpointUpload::new(
             self.journal.checkpoint(id),
             self.blocking_mode,
             self.progress.clone(),
@@ -223,32 +223,34 @@ impl Writer {
         let written = upload.write(source);
         let (verdict, hash) = tokio::try_join!(self.confirmed(position), written)?;
         match verdict {
-            Verdict::Confirmed(expected) | Verdict::Alone(expected) if hash != expected => {
+            ContentVerdict::Confirmed(expected) | ContentVerdict::Alone(expected)
+                if hash != expected =>
+            {
                 let why = format!(
                     "the rows up to position {position} do not have the expected content hash"
                 );
-                return Err(Closed::Store(StoreError::Damaged(why)).into());
+                return Err(SnapshotClosed::Store(StoreError::Damaged(why)).into());
             }
-            Verdict::Alone(_) => upload.read_back(hash).await?,
+            ContentVerdict::Alone(_) => upload.read_back(hash).await?,
             _ => {}
         }
         // Check again, because a differing hash may have been reported after the majority confirmed
         // the content.
-        if self.verdict(position) == Verdict::Disputed {
-            return Err(GivenUp::Disputed);
+        if self.verdict(position) == ContentVerdict::Disputed {
+            return Err(GiveUpReason::Disputed);
         }
         // Also require equal state hashes, because content hashes do not cover leases, users and
         // members. If adapters differ in those, this adapter may be the wrong one. An adapter that
         // then rebuilds its store would load the wrong state from this checkpoint.
         if !(self.agrees)() {
-            return Err(GivenUp::Disagrees);
+            return Err(GiveUpReason::Disagrees);
         }
         // The journal will be trimmed up to this checkpoint, which is then the only copy of writes.
         assert_promise!(
-            verdict == Verdict::Confirmed(hash) || verdict == Verdict::Alone(hash),
+            verdict == ContentVerdict::Confirmed(hash) || verdict == ContentVerdict::Alone(hash),
             "the checkpoint at {position} is not confirmed: {verdict:?}"
         );
-        let Upload {
+        let CheckpointUpload {
             bytes, end, rested, ..
         } = upload;
         let hash = journal_client::ContentHash(hash);
@@ -271,9 +273,9 @@ impl Writer {
         Ok(())
     }
 
-    fn verdict(&self, marker: Position) -> Verdict {
+    fn verdict(&self, marker: Position) -> ContentVerdict {
         let Some(own) = self.proposer.producer() else {
-            return Verdict::Open;
+            return ContentVerdict::Open;
         };
         let live: Vec<Position> = self
             .view
@@ -283,13 +285,15 @@ impl Writer {
 
     /// Waits until the adapters have confirmed the content, or until this adapter turns out to be
     /// the only live one.
-    async fn confirmed(&self, marker: Position) -> Result<Verdict, GivenUp> {
+    async fn confirmed(&self, marker: Position) -> Result<ContentVerdict, GiveUpReason> {
         let began = Instant::now();
         loop {
             match self.verdict(marker) {
-                Verdict::Open if began.elapsed() > REPORTS_MAX => return Err(GivenUp::Unconfirmed),
-                Verdict::Open => sleep(REPORTS_EVERY).await,
-                Verdict::Disputed => return Err(GivenUp::Disputed),
+                ContentVerdict::Open if began.elapsed() > REPORTS_MAX => {
+                    return Err(GiveUpReason::Unconfirmed);
+                }
+                ContentVerdict::Open => sleep(REPORTS_EVERY).await,
+                ContentVerdict::Disputed => return Err(GiveUpReason::Disputed),
                 confirmed => return Ok(confirmed),
             }
         }

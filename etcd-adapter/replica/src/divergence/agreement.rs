@@ -33,7 +33,7 @@ const TIE_WAIT: Duration = Duration::from_secs(30);
 
 /// The result of comparing another adapter's report with this adapter's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AgreementVerdict {
     /// The report is about a position whose hash is not remembered.
     Unknown,
     /// The other adapter has the same state.
@@ -45,7 +45,7 @@ pub enum Verdict {
 
 /// This adapter's recent state hashes, and the last comparisons with each other live adapter.
 /// Another adapter is identified by its producer, which is the position of its `Hello`.
-pub struct Agreement {
+pub struct HashAgreement {
     hashes: VecDeque<(Position, u128)>,
     compared: BTreeMap<Position, LastComparison>,
 }
@@ -64,10 +64,10 @@ impl LastComparison {
     }
 }
 
-impl Agreement {
+impl HashAgreement {
     /// `applied` is the next position to apply, and `hash` is the state hash before that position.
-    pub fn new(applied: Position, hash: u128) -> Agreement {
-        Agreement {
+    pub fn new(applied: Position, hash: u128) -> HashAgreement {
+        HashAgreement {
             hashes: VecDeque::from([(applied, hash)]),
             compared: BTreeMap::new(),
         }
@@ -109,9 +109,9 @@ impl Agreement {
         reporter: Position,
         status_report: StatusReport,
         now: Instant,
-    ) -> Verdict {
+    ) -> AgreementVerdict {
         let Some(agrees) = self.agrees(status_report) else {
-            return Verdict::Unknown;
+            return AgreementVerdict::Unknown;
         };
         self.classify(own, reporter, now, |compared| compared.state = agrees)
     }
@@ -124,7 +124,7 @@ impl Agreement {
         reporter: Position,
         agrees: bool,
         now: Instant,
-    ) -> Verdict {
+    ) -> AgreementVerdict {
         self.classify(own, reporter, now, |compared| compared.content = agrees)
     }
 
@@ -134,7 +134,7 @@ impl Agreement {
         reporter: Position,
         now: Instant,
         update: impl FnOnce(&mut LastComparison),
-    ) -> Verdict {
+    ) -> AgreementVerdict {
         let compared = self.compared.entry(reporter).or_insert(LastComparison {
             state: true,
             content: true,
@@ -147,13 +147,13 @@ impl Agreement {
         }
         let since = compared.since;
         if compared.agrees() {
-            return Verdict::Agrees;
+            return AgreementVerdict::Agrees;
         }
         let (with_us, against) = self.votes();
         // A producer is the position of its `Hello`, so the oldest adapter has the lowest producer.
         let first = own.is_some_and(|own| self.compared.keys().all(|other| own < *other));
         let our_turn = first || now.saturating_duration_since(since) > TIE_WAIT;
-        Verdict::Disagrees {
+        AgreementVerdict::Disagrees {
             rebuild: against > with_us || (against == with_us && our_turn),
         }
     }
@@ -210,8 +210,8 @@ mod tests {
     }
 
     /// An adapter whose state hash was 100 at position 10, and is 200 at its current position, 20.
-    fn replica() -> Agreement {
-        let mut agreement = Agreement::new(Position(10), 100);
+    fn replica() -> HashAgreement {
+        let mut agreement = HashAgreement::new(Position(10), 100);
         agreement.record_hash(Position(20), 200);
         agreement
     }
@@ -226,15 +226,15 @@ mod tests {
         let now = Instant::now();
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(10, 100), now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(19, 100), now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(25, 200), now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
     }
 
@@ -244,18 +244,18 @@ mod tests {
         let now = Instant::now();
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(9, 1), now),
-            Verdict::Unknown
+            AgreementVerdict::Unknown
         );
         for position in 21..=20 + HASHES_MAX as u64 {
             replica.record_hash(Position(position), 1);
         }
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(20, 5), now),
-            Verdict::Unknown
+            AgreementVerdict::Unknown
         );
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(21, 1), now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
     }
 
@@ -265,12 +265,12 @@ mod tests {
         let mut alone = replica();
         alone.compare(Some(YOUNGEST), OLDER, status_report(20, 7), now);
         let verdict = alone.compare(Some(YOUNGEST), YOUNGER, status_report(20, 7), now);
-        assert_eq!(verdict, Verdict::Disagrees { rebuild: true });
+        assert_eq!(verdict, AgreementVerdict::Disagrees { rebuild: true });
         assert!(alone.is_doubtful());
         let mut among_two = replica();
         among_two.compare(Some(OLDER), YOUNGER, status_report(20, 200), now);
         let verdict = among_two.compare(Some(OLDER), YOUNGEST, status_report(20, 7), at(90, now));
-        assert_eq!(verdict, Verdict::Disagrees { rebuild: false });
+        assert_eq!(verdict, AgreementVerdict::Disagrees { rebuild: false });
         assert!(!among_two.is_doubtful());
     }
 
@@ -280,19 +280,19 @@ mod tests {
         let mut older = replica();
         assert_eq!(
             older.compare(Some(OWN), YOUNGER, status_report(20, 7), now),
-            Verdict::Disagrees { rebuild: true }
+            AgreementVerdict::Disagrees { rebuild: true }
         );
         let mut younger = replica();
         assert_eq!(
             younger.compare(Some(OWN), OLDER, status_report(20, 7), now),
-            Verdict::Disagrees { rebuild: false }
+            AgreementVerdict::Disagrees { rebuild: false }
         );
         assert!(
             younger.is_doubtful(),
             "with two adapters, either may be the wrong one"
         );
         let still = younger.compare(Some(OWN), OLDER, status_report(20, 7), at(31, now));
-        assert_eq!(still, Verdict::Disagrees { rebuild: true });
+        assert_eq!(still, AgreementVerdict::Disagrees { rebuild: true });
     }
 
     #[test]
@@ -301,13 +301,13 @@ mod tests {
         let mut corrupt = replica();
         assert_eq!(
             corrupt.compare(Some(OWN), OLDER, status_report(20, 7), now),
-            Verdict::Disagrees { rebuild: false }
+            AgreementVerdict::Disagrees { rebuild: false }
         );
         // The other adapter has rebuilt its store and come back with a new producer. So `corrupt`
         // is now the older of the two, and must rebuild in the tie.
         corrupt.retain(|producer| producer != OLDER);
         let verdict = corrupt.compare(Some(OWN), YOUNGER, status_report(20, 7), at(3, now));
-        assert_eq!(verdict, Verdict::Disagrees { rebuild: true });
+        assert_eq!(verdict, AgreementVerdict::Disagrees { rebuild: true });
     }
 
     #[test]
@@ -317,12 +317,12 @@ mod tests {
         replica.compare(Some(OWN), OLDER, status_report(20, 7), now);
         assert_eq!(
             replica.compare(Some(OWN), YOUNGER, status_report(20, 200), now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
         assert!(!replica.is_unanimous());
         assert_eq!(
             replica.compare(Some(OWN), OLDER, status_report(20, 200), now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
         assert!(replica.is_unanimous());
     }
@@ -332,14 +332,14 @@ mod tests {
         let now = Instant::now();
         let mut replica = replica();
         let differs = replica.compare_content(Some(OWN), OLDER, false, now);
-        assert_eq!(differs, Verdict::Disagrees { rebuild: false });
+        assert_eq!(differs, AgreementVerdict::Disagrees { rebuild: false });
         assert_eq!(
             replica.compare(Some(OWN), OLDER, status_report(20, 200), now),
             differs
         );
         assert_eq!(
             replica.compare_content(Some(OWN), OLDER, true, now),
-            Verdict::Agrees
+            AgreementVerdict::Agrees
         );
         assert!(replica.is_unanimous());
     }

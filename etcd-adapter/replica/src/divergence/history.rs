@@ -30,7 +30,7 @@ const IN_A_ROW: u32 = 2;
 
 /// Where the state of a replay begins to differ from the state that adapters had at the time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Dispute {
+pub struct ReplayDispute {
     /// The last position with the same state, according to the status reports.
     pub agreed: Position,
     /// The first known position with different states.
@@ -41,15 +41,15 @@ pub struct Dispute {
     pub past: bool,
 }
 
-impl Dispute {
+impl ReplayDispute {
     pub fn contains(&self, position: Position) -> bool {
         self.agreed < position && position <= self.differs
     }
 }
 
-impl fmt::Display for Dispute {
+impl fmt::Display for ReplayDispute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Dispute {
+        let ReplayDispute {
             agreed, differs, ..
         } = self;
         write!(
@@ -73,43 +73,43 @@ struct Vote {
 
 /// All evidence that a replay has met, including disputes that have ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Evidence {
+pub struct DisputeEvidence {
     /// Status reports with the replay's state hash.
     pub agreed: u64,
     /// Status reports with another state hash.
     pub differed: u64,
-    pub first_dispute: Option<Dispute>,
+    pub first_dispute: Option<ReplayDispute>,
 }
 
 /// The live producers at some moment of a replay, and their votes.
 #[derive(Debug)]
-pub struct History {
+pub struct ReplayVoteHistory {
     began: Position,
     live: BTreeMap<Position, Option<Vote>>,
     /// The position of the last registered checkpoint whose content hash the replay matched.
     confirmed: Position,
-    dispute: Option<Dispute>,
+    dispute: Option<ReplayDispute>,
     /// The positions of the replayed entries that could begin a producer: about one for each start
     /// of an adapter.
     hellos: BTreeSet<Position>,
     /// The first replayed entry whose producer never existed.
     foreign: Option<Position>,
-    evidence: Evidence,
+    evidence: DisputeEvidence,
 }
 
-impl History {
+impl ReplayVoteHistory {
     /// `began` is where the replay begins, and `live` are the producers that are live at that
     /// position.
-    pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
+    pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> ReplayVoteHistory {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
-        History {
+        ReplayVoteHistory {
             began,
             live,
             confirmed: Position::NONE,
             dispute: None,
             hellos: BTreeSet::new(),
             foreign: None,
-            evidence: Evidence::default(),
+            evidence: DisputeEvidence::default(),
         }
     }
 
@@ -180,7 +180,7 @@ impl History {
                 .min()
                 .unwrap_or(position);
             let agreed = agreed.min(Position(differs.0.saturating_sub(1)));
-            self.begin(Dispute {
+            self.begin(ReplayDispute {
                 agreed,
                 differs,
                 past: false,
@@ -195,7 +195,7 @@ impl History {
             self.confirmed = position;
             self.dispute = self.dispute.filter(|dispute| !dispute.past);
         } else if self.dispute.is_none() {
-            self.begin(Dispute {
+            self.begin(ReplayDispute {
                 agreed: self.confirmed,
                 differs: position,
                 past: true,
@@ -203,23 +203,23 @@ impl History {
         }
     }
 
-    fn begin(&mut self, dispute: Dispute) {
+    fn begin(&mut self, dispute: ReplayDispute) {
         self.dispute = Some(dispute);
         self.evidence.first_dispute.get_or_insert(dispute);
     }
 
-    pub fn evidence(&self) -> Evidence {
+    pub fn evidence(&self) -> DisputeEvidence {
         self.evidence
     }
 
     /// The evidence against the replay so far.
-    pub fn dispute(&self) -> Option<Dispute> {
+    pub fn dispute(&self) -> Option<ReplayDispute> {
         self.dispute
     }
 
     /// Sets the dispute. The caller passes the dispute that was saved in the store when it
     /// continues a replay, or `None` when an operator has accepted the replay.
-    pub fn resume(&mut self, dispute: Option<Dispute>) {
+    pub fn resume(&mut self, dispute: Option<ReplayDispute>) {
         self.dispute = dispute;
     }
 }
@@ -232,11 +232,14 @@ mod tests {
     const TWO: Position = Position(2);
     const THREE: Position = Position(3);
 
-    fn of_three() -> History {
-        History::new(ONE, [ONE, TWO, THREE])
+    fn of_three() -> ReplayVoteHistory {
+        ReplayVoteHistory::new(ONE, [ONE, TWO, THREE])
     }
 
-    fn report(history: &mut History, status_reports: &[(Position, u64, bool)]) -> Option<Dispute> {
+    fn report(
+        history: &mut ReplayVoteHistory,
+        status_reports: &[(Position, u64, bool)],
+    ) -> Option<ReplayDispute> {
         status_reports.iter().for_each(|(producer, at, agrees)| {
             history.on_report(*producer, Position(*at), *agrees)
         });
@@ -254,7 +257,7 @@ mod tests {
             (ONE, 30, false),
         ];
         assert_eq!(report(&mut history, &first), None);
-        let dispute = Dispute {
+        let dispute = ReplayDispute {
             agreed: Position(11),
             differs: Position(20),
             past: false,
@@ -277,15 +280,15 @@ mod tests {
         };
         assert_eq!(report(&mut of_three(), &against(TWO)), None);
         assert_eq!(
-            report(&mut History::new(ONE, [ONE, TWO]), &against(TWO)),
+            report(&mut ReplayVoteHistory::new(ONE, [ONE, TWO]), &against(TWO)),
             None
         );
-        assert!(report(&mut History::new(ONE, [TWO]), &against(TWO)).is_some());
+        assert!(report(&mut ReplayVoteHistory::new(ONE, [TWO]), &against(TWO)).is_some());
     }
 
     #[test]
     fn the_evidence_keeps_a_dispute_that_has_ended() {
-        let mut history = History::new(ONE, [ONE]);
+        let mut history = ReplayVoteHistory::new(ONE, [ONE]);
         let first_dispute = report(&mut history, &[(ONE, 10, false), (ONE, 20, false)]);
         assert_eq!(
             report(
@@ -297,7 +300,7 @@ mod tests {
         assert!(first_dispute.is_some());
         assert_eq!(
             history.evidence(),
-            Evidence {
+            DisputeEvidence {
                 agreed: 3,
                 differed: 2,
                 first_dispute
@@ -308,7 +311,10 @@ mod tests {
     #[test]
     fn one_status_report_that_agrees_resets_the_count() {
         let status_reports = [(TWO, 10, false), (TWO, 20, true), (TWO, 30, false)];
-        assert_eq!(report(&mut History::new(ONE, [TWO]), &status_reports), None);
+        assert_eq!(
+            report(&mut ReplayVoteHistory::new(ONE, [TWO]), &status_reports),
+            None
+        );
     }
 
     #[test]
@@ -331,12 +337,12 @@ mod tests {
     /// has accepted the same result on another adapter.
     #[test]
     fn a_dispute_ends_once_a_majority_agrees_in_two_reports_in_a_row() {
-        let dispute = Some(Dispute {
+        let dispute = Some(ReplayDispute {
             agreed: ONE,
             differs: TWO,
             past: false,
         });
-        let mut history = History::new(ONE, [ONE]);
+        let mut history = ReplayVoteHistory::new(ONE, [ONE]);
         history.resume(dispute);
         history.remove_producer(ONE);
         history.add_producer(TWO);
@@ -348,10 +354,10 @@ mod tests {
     /// difference may be in past versions, which state hashes do not cover.
     #[test]
     fn a_checkpoint_dispute_ends_with_the_next_agreement() {
-        let mut history = History::new(ONE, [ONE]);
+        let mut history = ReplayVoteHistory::new(ONE, [ONE]);
         history.on_checkpoint(Position(5), true);
         history.on_checkpoint(Position(9), false);
-        let dispute = Some(Dispute {
+        let dispute = Some(ReplayDispute {
             agreed: Position(5),
             differs: Position(9),
             past: true,

@@ -38,12 +38,12 @@ const EARLIER: u64 = 2 * RECORD_BYTES as u64;
 
 /// The process that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Writer {
+pub enum PositionWriter {
     Adapter = 0,
     Supervisor = 1,
 }
 
-impl Writer {
+impl PositionWriter {
     /// The offset of this writer's record in the file. A record begins with two fields of 8 bytes:
     /// the journal's key (a hash that identifies the journal) and the position.
     fn place(self) -> u64 {
@@ -54,7 +54,7 @@ impl Writer {
 /// The write handle for one of the two records. Each record has only one writer.
 pub struct ServedPosition {
     file: Arc<File>,
-    writer: Writer,
+    writer: PositionWriter,
     pub journal: u64,
     position: Position,
     /// The last mark of each term, in ascending order.
@@ -66,13 +66,13 @@ pub struct ServedPosition {
 impl ServedPosition {
     /// Opens the record of `writer`. Keeps the position that an earlier process recorded there,
     /// unless that position belongs to a different journal.
-    pub fn open(dir: &Path, journal: u64, writer: Writer) -> io::Result<ServedPosition> {
+    pub fn open(dir: &Path, journal: u64, writer: PositionWriter) -> io::Result<ServedPosition> {
         let file = open(dir, File::options().create(true).write(true))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
         let position = left.map_or(Position::NONE, |(_, position)| position);
         let marks = match writer {
-            Writer::Adapter => marks_in(&file, journal),
-            Writer::Supervisor => Vec::new(),
+            PositionWriter::Adapter => marks_in(&file, journal),
+            PositionWriter::Supervisor => Vec::new(),
         };
         let mut last = ServedPosition {
             file: Arc::new(file),
@@ -159,8 +159,8 @@ pub struct ForwardedPosition {
 
 impl ForwardedPosition {
     pub fn get(&self) -> Position {
-        let own =
-            record(&self.file, Writer::Supervisor).filter(|(whose, _)| *whose == self.journal);
+        let own = record(&self.file, PositionWriter::Supervisor)
+            .filter(|(whose, _)| *whose == self.journal);
         own.map_or(Position::NONE, |(_, served)| served)
     }
 
@@ -175,7 +175,7 @@ fn words(file: &File, offset: u64) -> Option<[u64; RECORD_BYTES / 8]> {
     Some(words.map(u64::from_le_bytes))
 }
 
-fn record(file: &File, writer: Writer) -> Option<(u64, Position)> {
+fn record(file: &File, writer: PositionWriter) -> Option<(u64, Position)> {
     words(file, writer.place()).map(|[journal, position, ..]| (journal, Position(position)))
 }
 
@@ -191,7 +191,7 @@ fn mark_in(file: &File, offset: u64, journal: u64) -> Option<BranchMark> {
 }
 
 fn marks_in(file: &File, journal: u64) -> Vec<BranchMark> {
-    let Some(last) = mark_in(file, Writer::Adapter.place(), journal) else {
+    let Some(last) = mark_in(file, PositionWriter::Adapter.place(), journal) else {
         return Vec::new();
     };
     let offsets = (EARLIER..)
@@ -209,7 +209,7 @@ fn marks_in(file: &File, journal: u64) -> Vec<BranchMark> {
 /// Reads the mark up to which the adapter with this data directory has applied that journal.
 pub fn mark(dir: &Path, journal: u64) -> Option<BranchMark> {
     let file = open(dir, &mut File::options()).ok()?;
-    mark_in(&file, Writer::Adapter.place(), journal)
+    mark_in(&file, PositionWriter::Adapter.place(), journal)
 }
 
 /// Reads the last mark of each of the latest terms of that journal that the adapter with this data
@@ -224,8 +224,9 @@ pub fn marks(dir: &Path, journal: u64) -> Vec<BranchMark> {
 /// adapter has never found a journal.
 pub fn read(dir: &Path) -> Option<(u64, Position)> {
     let file = open(dir, &mut File::options()).ok()?;
-    let (journal, here) = record(&file, Writer::Adapter)?;
-    let elsewhere = record(&file, Writer::Supervisor).filter(|(whose, _)| *whose == journal);
+    let (journal, here) = record(&file, PositionWriter::Adapter)?;
+    let elsewhere =
+        record(&file, PositionWriter::Supervisor).filter(|(whose, _)| *whose == journal);
     Some((
         journal,
         elsewhere.map_or(here, |(_, elsewhere)| elsewhere.max(here)),
@@ -239,7 +240,7 @@ mod tests {
     #[test]
     fn a_position_that_was_not_written_is_not_taken_for_recorded() {
         let dir = tempfile::tempdir().unwrap();
-        let mut served = ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap();
+        let mut served = ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
         served.file = File::open(dir.path().join(FILE)).unwrap().into();
         assert!(
             served.advance(Position(500)).is_err(),
@@ -259,7 +260,8 @@ mod tests {
         };
         // Each call stands for a process.
         let read_up_to = |journal, read: &[BranchMark]| {
-            let mut served = ServedPosition::open(dir.path(), journal, Writer::Adapter).unwrap();
+            let mut served =
+                ServedPosition::open(dir.path(), journal, PositionWriter::Adapter).unwrap();
             for mark in read {
                 served.set_mark(*mark);
                 served.advance(mark.position.next()).unwrap();
@@ -283,13 +285,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = |journal, writer| ServedPosition::open(dir.path(), journal, writer).unwrap();
         assert_eq!(read(dir.path()), None);
-        let mut here = open(7, Writer::Adapter);
+        let mut here = open(7, PositionWriter::Adapter);
         assert_eq!(read(dir.path()), Some((7, Position::NONE)));
         here.advance(Position(500)).unwrap();
-        let mut here = open(7, Writer::Adapter);
+        let mut here = open(7, PositionWriter::Adapter);
         here.advance(Position(3)).unwrap();
         assert_eq!(read(dir.path()), Some((7, Position(500))));
-        let mut elsewhere = open(7, Writer::Supervisor);
+        let mut elsewhere = open(7, PositionWriter::Supervisor);
         elsewhere.advance(Position(900)).unwrap();
         here.advance(Position(600)).unwrap();
         assert_eq!(
@@ -297,7 +299,7 @@ mod tests {
             Some((7, Position(900))),
             "neither writer undoes what the other one wrote"
         );
-        open(8, Writer::Adapter);
+        open(8, PositionWriter::Adapter);
         assert_eq!(read(dir.path()), Some((8, Position::NONE)));
     }
 }

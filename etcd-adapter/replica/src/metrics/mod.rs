@@ -13,10 +13,10 @@ pub mod writers;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use crate::metrics::certificates::Certificates;
-use crate::metrics::recent::Recent;
-use crate::metrics::slow_requests::Slow;
-use crate::metrics::writers::Writers;
+use crate::metrics::certificates::PresentedCertificates;
+use crate::metrics::recent::RecentRates;
+use crate::metrics::slow_requests::SlowRequestLog;
+use crate::metrics::writers::WritesByClient;
 use etcd_state::command::Command;
 use etcd_state::mvcc::{ApplyResult, CommandAnswer, OpAnswer, OpResult};
 use proto::Trouble;
@@ -67,14 +67,14 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// Byte counters for a set of connections.
 #[derive(Default)]
-pub struct Traffic {
+pub struct TrafficCounters {
     pub received: AtomicCount,
     pub sent: AtomicCount,
 }
 
 /// The kinds of proposals and reads whose duration is measured. The names are etcd's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RequestKind {
     Range,
     ReadonlyTxn,
     Put,
@@ -86,43 +86,43 @@ pub enum Kind {
     Alarm,
 }
 
-impl Kind {
-    pub const ALL: [Kind; 9] = [
-        Kind::Range,
-        Kind::ReadonlyTxn,
-        Kind::Put,
-        Kind::DeleteRange,
-        Kind::Txn,
-        Kind::Compaction,
-        Kind::LeaseGrant,
-        Kind::LeaseRevoke,
-        Kind::Alarm,
+impl RequestKind {
+    pub const ALL: [RequestKind; 9] = [
+        RequestKind::Range,
+        RequestKind::ReadonlyTxn,
+        RequestKind::Put,
+        RequestKind::DeleteRange,
+        RequestKind::Txn,
+        RequestKind::Compaction,
+        RequestKind::LeaseGrant,
+        RequestKind::LeaseRevoke,
+        RequestKind::Alarm,
     ];
 
-    pub fn of(command: &Command) -> Option<Kind> {
+    pub fn of(command: &Command) -> Option<RequestKind> {
         Some(match command {
-            Command::Put(_) => Kind::Put,
-            Command::DeleteRange(_) => Kind::DeleteRange,
-            Command::Txn(_) => Kind::Txn,
-            Command::Compact { .. } => Kind::Compaction,
-            Command::LeaseGrant { .. } => Kind::LeaseGrant,
-            Command::LeaseRevoke { .. } => Kind::LeaseRevoke,
-            Command::Alarm { .. } => Kind::Alarm,
+            Command::Put(_) => RequestKind::Put,
+            Command::DeleteRange(_) => RequestKind::DeleteRange,
+            Command::Txn(_) => RequestKind::Txn,
+            Command::Compact { .. } => RequestKind::Compaction,
+            Command::LeaseGrant { .. } => RequestKind::LeaseGrant,
+            Command::LeaseRevoke { .. } => RequestKind::LeaseRevoke,
+            Command::Alarm { .. } => RequestKind::Alarm,
             _ => return None,
         })
     }
 }
 
 /// How long requests of one kind took, separately for success and failure.
-pub struct Requests {
+pub struct RequestDurations {
     pub done: Histogram,
     pub failed: Histogram,
 }
 
 /// All metrics of an adapter.
-pub struct Metrics {
-    pub writers: Writers,
-    pub recent: Recent,
+pub struct AdapterMetrics {
+    pub writers: WritesByClient,
+    pub recent: RecentRates,
     /// Time from first sending an entry until the journal acknowledges it as durable.
     pub append: Histogram,
     /// Duration of one write batch of the local store.
@@ -137,9 +137,9 @@ pub struct Metrics {
     /// read is linearizable.
     pub ranges_done: Histogram,
     pub ranges_failed: Histogram,
-    /// Request durations, indexed by [`Kind`].
-    requests: [Requests; Kind::ALL.len()],
-    slow: Slow,
+    /// Request durations, indexed by [`RequestKind`].
+    requests: [RequestDurations; RequestKind::ALL.len()],
+    slow: SlowRequestLog,
     pub hash: Histogram,
     pub hash_kv: Histogram,
     /// Snapshots that were sent to clients.
@@ -186,25 +186,25 @@ pub struct Metrics {
     pub commands: AtomicCount,
     pub panics: AtomicCount,
     pub forgotten: AtomicCount,
-    pub certificates: Certificates,
+    pub certificates: PresentedCertificates,
     /// Connections that ended during the TLS handshake.
     pub tls_failures: AtomicCount,
     /// Traffic with clients.
-    pub clients: Traffic,
+    pub clients: TrafficCounters,
     /// Traffic with the journal's nodes.
-    pub journal: Traffic,
+    pub journal: TrafficCounters,
     pub promotions: AtomicCount,
     /// Learners that were not promoted, by reason.
     pub promotions_refused: [AtomicCount; 4],
 }
 
-impl Default for Metrics {
+impl Default for AdapterMetrics {
     fn default() -> Self {
         let disk = || Histogram::new(DISK);
         let quick = || Histogram::new(QUICK);
-        Metrics {
-            writers: Writers::default(),
-            recent: Recent::default(),
+        AdapterMetrics {
+            writers: WritesByClient::default(),
+            recent: RecentRates::default(),
             append: disk(),
             commit: disk(),
             flush: disk(),
@@ -212,11 +212,11 @@ impl Default for Metrics {
             apply: quick(),
             ranges_done: quick(),
             ranges_failed: quick(),
-            requests: Kind::ALL.map(|_| Requests {
+            requests: RequestKind::ALL.map(|_| RequestDurations {
                 done: Histogram::new(REQUESTS),
                 failed: Histogram::new(REQUESTS),
             }),
-            slow: Slow::new(slow_requests::TOO_LONG),
+            slow: SlowRequestLog::new(slow_requests::TOO_LONG),
             hash: Histogram::new(HASHES),
             hash_kv: Histogram::new(HASHES),
             snapshots: Histogram::new(SNAPSHOTS),
@@ -252,22 +252,22 @@ impl Default for Metrics {
             commands: AtomicCount::default(),
             panics: AtomicCount::default(),
             forgotten: AtomicCount::default(),
-            certificates: Certificates::default(),
+            certificates: PresentedCertificates::default(),
             tls_failures: AtomicCount::default(),
-            clients: Traffic::default(),
-            journal: Traffic::default(),
+            clients: TrafficCounters::default(),
+            journal: TrafficCounters::default(),
             promotions: AtomicCount::default(),
             promotions_refused: Default::default(),
         }
     }
 }
 
-impl Metrics {
+impl AdapterMetrics {
     /// Creates the metrics. Requests that take at least `slow` are logged.
-    pub fn with_slow_from(slow: Duration) -> Metrics {
-        Metrics {
-            slow: Slow::new(slow),
-            ..Metrics::default()
+    pub fn with_slow_from(slow: Duration) -> AdapterMetrics {
+        AdapterMetrics {
+            slow: SlowRequestLog::new(slow),
+            ..AdapterMetrics::default()
         }
     }
 
@@ -278,7 +278,7 @@ impl Metrics {
     }
 
     /// Records a finished request. `key` is the first key in the request.
-    pub fn request(&self, kind: Kind, done: bool, took: Duration, key: &[u8]) {
+    pub fn request(&self, kind: RequestKind, done: bool, took: Duration, key: &[u8]) {
         self.slow.ended(kind, done, took, key);
         let requests = &self.requests[kind as usize];
         if done {
@@ -288,7 +288,7 @@ impl Metrics {
         }
     }
 
-    pub fn requests(&self, kind: Kind) -> &Requests {
+    pub fn requests(&self, kind: RequestKind) -> &RequestDurations {
         &self.requests[kind as usize]
     }
 

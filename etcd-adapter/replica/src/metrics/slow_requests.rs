@@ -19,7 +19,7 @@ const LOG_EVERY: Duration = Duration::from_secs(1);
 /// Bytes of a key that a log line shows.
 const KEY_BYTES: usize = 256;
 
-pub struct Slow {
+pub struct SlowRequestLog {
     from: Duration,
     limit: Mutex<LogLimit>,
 }
@@ -32,10 +32,10 @@ pub struct LogLimit {
     unlogged: u64,
 }
 
-impl Slow {
+impl SlowRequestLog {
     /// Creates a log for the requests that take at least the time `from`.
-    pub fn new(from: Duration) -> Slow {
-        Slow {
+    pub fn new(from: Duration) -> SlowRequestLog {
+        SlowRequestLog {
             from,
             limit: Mutex::default(),
         }

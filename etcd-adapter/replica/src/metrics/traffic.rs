@@ -10,18 +10,22 @@ use journal_client::Connector;
 use journal_client::transport::Io;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::metrics::{Metrics, Traffic};
+use crate::metrics::{AdapterMetrics, TrafficCounters};
 
 pub struct CountingIo<I> {
     io: I,
-    metrics: Arc<Metrics>,
-    traffic: fn(&Metrics) -> &Traffic,
+    metrics: Arc<AdapterMetrics>,
+    traffic: fn(&AdapterMetrics) -> &TrafficCounters,
 }
 
 impl<I> CountingIo<I> {
     /// `traffic` selects which counters of `metrics` this connection adds to: those for clients, or
     /// those for the journal.
-    pub fn new(io: I, metrics: Arc<Metrics>, traffic: fn(&Metrics) -> &Traffic) -> Self {
+    pub fn new(
+        io: I,
+        metrics: Arc<AdapterMetrics>,
+        traffic: fn(&AdapterMetrics) -> &TrafficCounters,
+    ) -> Self {
         CountingIo {
             io,
             metrics,
@@ -29,7 +33,7 @@ impl<I> CountingIo<I> {
         }
     }
 
-    fn traffic(&self) -> &Traffic {
+    fn traffic(&self) -> &TrafficCounters {
         (self.traffic)(&self.metrics)
     }
 }
@@ -37,7 +41,7 @@ impl<I> CountingIo<I> {
 /// Counts the traffic with the journal's nodes, before encryption.
 pub struct CountingConnector {
     pub connector: Arc<dyn Connector>,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<AdapterMetrics>,
 }
 
 #[async_trait]
@@ -123,7 +127,7 @@ mod tests {
 
     #[tokio::test]
     async fn journal_traffic_is_counted_apart_from_client_traffic() {
-        let metrics: Arc<Metrics> = Arc::default();
+        let metrics: Arc<AdapterMetrics> = Arc::default();
         let connector = CountingConnector {
             connector: Arc::new(Echo),
             metrics: metrics.clone(),

@@ -20,9 +20,9 @@ pub struct WriteCounts {
 }
 
 #[derive(Default)]
-pub struct Writers(Mutex<BTreeMap<Box<str>, WriteCounts>>);
+pub struct WritesByClient(Mutex<BTreeMap<Box<str>, WriteCounts>>);
 
-impl Writers {
+impl WritesByClient {
     pub fn count(&self, client: &str, bytes: usize) {
         let mut writers = self.0.lock();
         let may_begin = writers.len() < CLIENTS_MAX && client.len() <= NAME_BYTES_MAX;
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn clients_beyond_the_limit_are_summed_as_other() {
-        let writers = Writers::default();
+        let writers = WritesByClient::default();
         let known = || (0..CLIENTS_MAX).map(|client| client.to_string());
         known()
             .chain(known())

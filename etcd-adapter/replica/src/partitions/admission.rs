@@ -32,10 +32,12 @@ use etcd_state::command::{Caller, Command, DeleteRange, LEASE_BYTES, Put};
 use etcd_state::mvcc::{KeyRange, VERSION_BYTES};
 
 use super::deletion;
-use super::in_force::{Counters, InForce, Partition, Partitions, Size, Write, writes};
-use super::table::{COMPACTOR_KEY, TABLE_KEY, Table};
+use super::in_force::{
+    Partition, PartitionCounters, PartitionSize, PartitionsHandle, TableInForce, WriteOp, writes,
+};
+use super::table::{COMPACTOR_KEY, PartitionTable, TABLE_KEY};
 use crate::proposal::PARTITION_BYTES_MAX;
-use crate::view::View;
+use crate::view::ReadView;
 
 /// Maximum number of keys that one command may delete by ranges, because apply serves no other
 /// partition meanwhile. This many take a few tenths of a second.
@@ -46,9 +48,9 @@ const REVISION_BYTES_MAX: usize = 19;
 
 /// Decides whether the commands of clients fit into the quotas. Cheap to clone.
 #[derive(Clone)]
-pub struct Quotas {
-    pub view: View,
-    pub partitions: Partitions,
+pub struct QuotaAdmission {
+    pub view: ReadView,
+    pub partitions: PartitionsHandle,
     /// `--quota-backend-bytes`, of which tenants get their shares of leases while there are no
     /// partitions.
     pub quota_bytes: Option<u64>,
@@ -58,9 +60,9 @@ pub struct Quotas {
 /// this is dropped, which must not happen before the entry is applied or given up. If callers held
 /// it, they could free it by canceling.
 #[derive(Default)]
-pub struct Growth(Vec<(Arc<Counters>, u64)>);
+pub struct PendingGrowth(Vec<(Arc<PartitionCounters>, u64)>);
 
-impl Growth {
+impl PendingGrowth {
     fn add(&mut self, partition: &Partition, bytes: u64) {
         partition
             .counters
@@ -73,7 +75,7 @@ impl Growth {
     }
 }
 
-impl Drop for Growth {
+impl Drop for PendingGrowth {
     fn drop(&mut self) {
         for (counters, bytes) in &self.0 {
             counters.in_flight.fetch_sub(*bytes, Ordering::AcqRel);
@@ -81,11 +83,11 @@ impl Drop for Growth {
     }
 }
 
-impl Quotas {
+impl QuotaAdmission {
     /// The check on arrival. Counts a refusal.
     pub fn may_queue(
         &self,
-        in_force: Option<&InForce>,
+        in_force: Option<&TableInForce>,
         command: &Command,
         caller: &Caller,
     ) -> bool {
@@ -98,10 +100,10 @@ impl Quotas {
     /// its entry.
     pub fn may_send(
         &self,
-        in_force: Option<&InForce>,
+        in_force: Option<&TableInForce>,
         command: &Command,
         caller: &Caller,
-        growth: &mut Growth,
+        growth: &mut PendingGrowth,
     ) -> bool {
         if !self.admits(in_force, command, caller, &|partition, room| {
             self.expected_bytes(partition, room)
@@ -110,7 +112,7 @@ impl Quotas {
         }
         if let Some(in_force) = in_force {
             writes(command, &mut |write| {
-                if let Write::Put(put) = write {
+                if let WriteOp::Put(put) = write {
                     growth.add(
                         in_force.of_key(&put.key),
                         sent_bytes(put) + self.kept_bytes(put),
@@ -126,13 +128,13 @@ impl Quotas {
     /// argument.
     fn admits(
         &self,
-        in_force: Option<&InForce>,
+        in_force: Option<&TableInForce>,
         command: &Command,
         caller: &Caller,
         size_of: &dyn Fn(&Partition, u64) -> u64,
     ) -> bool {
         if let Command::LeaseGrant { .. } = command {
-            return self.admits_lease(in_force.map(InForce::system), caller);
+            return self.admits_lease(in_force.map(TableInForce::system), caller);
         }
         let Some(in_force) = in_force else {
             return true;
@@ -143,7 +145,7 @@ impl Quotas {
         let mut sent = 0;
         let mut kept = 0;
         writes(command, &mut |write| {
-            if let Write::Put(put) = write
+            if let WriteOp::Put(put) = write
                 && is_admitted
                 && !frees_space(put)
             {
@@ -209,7 +211,9 @@ impl Quotas {
         if bytes < room || unmeasured == 0 {
             return bytes;
         }
-        let size = self.view.with_state(|state| Size::of(partition, state));
+        let size = self
+            .view
+            .with_state(|state| PartitionSize::of(partition, state));
         partition.set_size(size);
         size.bytes + in_flight
     }
@@ -272,7 +276,7 @@ pub fn only_frees_space(command: &Command) -> bool {
     let mut any = false;
     let mut all = true;
     writes(command, &mut |write| {
-        if let Write::Put(put) = write {
+        if let WriteOp::Put(put) = write {
             (any, all) = (true, all && frees_space(put));
         }
     });
@@ -284,7 +288,9 @@ pub fn only_frees_space(command: &Command) -> bool {
 pub fn deleted_keys(command: &Command, keys_in: impl Fn(&KeyRange) -> u64) -> u64 {
     let mut keys = 0;
     writes(command, &mut |write| match write {
-        Write::Delete(delete) if !delete.range_end.is_empty() => keys += keys_in(&range_of(delete)),
+        WriteOp::Delete(delete) if !delete.range_end.is_empty() => {
+            keys += keys_in(&range_of(delete))
+        }
         _ => {}
     });
     keys
@@ -307,9 +313,9 @@ impl<'a> TableWrites<'a> {
     pub fn of(command: &'a Command) -> TableWrites<'a> {
         let mut found = TableWrites::default();
         writes(command, &mut |write| match write {
-            Write::Put(put) if put.key == TABLE_KEY => found.puts.push(put),
-            Write::Put(_) => found.has_others = true,
-            Write::Delete(delete) => {
+            WriteOp::Put(put) if put.key == TABLE_KEY => found.puts.push(put),
+            WriteOp::Put(_) => found.has_others = true,
+            WriteOp::Delete(delete) => {
                 found.has_others |= delete.key != TABLE_KEY || !delete.range_end.is_empty();
                 found.deletes |= range_of(delete).contains(TABLE_KEY.as_bytes());
             }
@@ -324,7 +330,7 @@ impl<'a> TableWrites<'a> {
             if put.lease != 0 || put.ignore_lease {
                 return Err("the partition table cannot have a lease".into());
             }
-            Table::parse(&put.value).map_err(|invalid| invalid.to_string())?;
+            PartitionTable::parse(&put.value).map_err(|invalid| invalid.to_string())?;
         }
         Ok(())
     }

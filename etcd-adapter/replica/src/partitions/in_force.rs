@@ -8,10 +8,10 @@ use etcd_state::command::{Command, DeleteRange, LEASE_BYTES, Op, Put, Txn};
 use etcd_state::mvcc::{MvccState, Revision, VersionPlace};
 use parking_lot::{Mutex, RwLock};
 
-use super::lookup::{Lookup, Span};
+use super::lookup::{KeySpan, PartitionLookup};
 use super::table::{
-    COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, Quota, SYSTEM,
-    TABLE_KEY, Table,
+    COMPACTOR_KEY, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, PartitionDefinition,
+    PartitionQuota, PartitionTable, SYSTEM, TABLE_KEY,
 };
 
 /// The least quota of `system`, in bytes: 200,000 leases. A small default quota must not keep an
@@ -23,26 +23,26 @@ const KEY_BYTES: u64 = 256;
 
 /// The handle to the table in force. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Partitions(Arc<RwLock<Loaded>>);
+pub struct PartitionsHandle(Arc<RwLock<Loaded>>);
 
 #[derive(Default)]
 struct Loaded {
-    source: Source,
-    in_force: Option<Arc<InForce>>,
+    source: TableSource,
+    in_force: Option<Arc<TableInForce>>,
 }
 
-impl Partitions {
+impl PartitionsHandle {
     /// `None` if the store has no partitions, and so behaves as etcd does.
-    pub fn in_force(&self) -> Option<Arc<InForce>> {
+    pub fn in_force(&self) -> Option<Arc<TableInForce>> {
         self.0.read().in_force.clone()
     }
 
     /// What the store held when the table in force was read.
-    pub fn source(&self) -> Source {
+    pub fn source(&self) -> TableSource {
         self.0.read().source
     }
 
-    pub fn set(&self, source: Source, in_force: Option<Arc<InForce>>) {
+    pub fn set(&self, source: TableSource, in_force: Option<Arc<TableInForce>>) {
         *self.0.write() = Loaded { source, in_force };
     }
 }
@@ -50,7 +50,7 @@ impl Partitions {
 /// The part of a store that decides its table. It is cheap to find, and changes whenever the table
 /// does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Source {
+pub enum TableSource {
     #[default]
     Nothing,
     /// The table's key is absent, and the store holds a Kubernetes cluster, or one of its kinds.
@@ -59,8 +59,8 @@ pub enum Source {
     Key(VersionPlace),
 }
 
-impl Source {
-    pub fn at(state: &MvccState, revision: Revision) -> Source {
+impl TableSource {
+    pub fn at(state: &MvccState, revision: Revision) -> TableSource {
         let live = |key: &str| {
             state
                 .index()
@@ -68,16 +68,18 @@ impl Source {
                 .filter(|it| !it.is_tombstone())
         };
         match live(TABLE_KEY) {
-            Some(version) => Source::Key(version.at),
-            None if live(KUBERNETES_KEY).is_some() || state.label().is_some() => Source::Kubernetes,
-            None => Source::Nothing,
+            Some(version) => TableSource::Key(version.at),
+            None if live(KUBERNETES_KEY).is_some() || state.label().is_some() => {
+                TableSource::Kubernetes
+            }
+            None => TableSource::Nothing,
         }
     }
 }
 
 /// Where the table in force comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum TableOrigin {
     /// The table's key is absent, and the store holds a Kubernetes cluster.
     BuiltIn,
     /// The table's key, as this revision wrote it.
@@ -89,7 +91,7 @@ pub enum Origin {
 
 /// What a table leaves to the adapter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Defaults {
+pub struct TableDefaults {
     /// `--quota-backend-bytes`. `None`: no limit.
     pub quota: Option<u64>,
     /// The size of the store's file system, if the store has a directory.
@@ -97,15 +99,15 @@ pub struct Defaults {
 }
 
 /// A table, ready for lookups. A change of the table makes a new one.
-pub struct InForce {
+pub struct TableInForce {
     /// If the table's key names only a tier, this has the built-in partitions filled in.
-    pub table: Table,
-    pub origin: Origin,
+    pub table: PartitionTable,
+    pub origin: TableOrigin,
     /// The quota that `default` means. `None`: no limit.
     pub default_quota: Option<u64>,
     /// `system`, the table's partitions in its order, and `other`.
     partitions: Vec<Partition>,
-    lookup: Lookup,
+    lookup: PartitionLookup,
 }
 
 pub struct Partition {
@@ -116,15 +118,15 @@ pub struct Partition {
     /// Empty for `system` and `other`.
     pub prefixes: Vec<String>,
     /// The keys that belong to it.
-    pub(super) spans: Vec<Span>,
-    size: Mutex<Size>,
+    pub(super) spans: Vec<KeySpan>,
+    size: Mutex<PartitionSize>,
     /// Shared with the partition of the same name in earlier tables, so that a change of the table
     /// resets no counter.
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<PartitionCounters>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Size {
+pub struct PartitionSize {
     /// The logical size of all versions, which the quota limits.
     pub bytes: u64,
     /// Live keys.
@@ -135,10 +137,10 @@ pub struct Size {
     pub written_bytes: u64,
 }
 
-impl Size {
+impl PartitionSize {
     /// Measures a partition in one step.
-    pub(super) fn of(partition: &Partition, state: &MvccState) -> Size {
-        let mut size = Size::begin(partition, state);
+    pub(super) fn of(partition: &Partition, state: &MvccState) -> PartitionSize {
+        let mut size = PartitionSize::begin(partition, state);
         for span in &partition.spans {
             size.add(span, state);
         }
@@ -146,21 +148,21 @@ impl Size {
     }
 
     /// The size before any span is added. Leases have no key, so they count for `system`.
-    pub(super) fn begin(partition: &Partition, state: &MvccState) -> Size {
+    pub(super) fn begin(partition: &Partition, state: &MvccState) -> PartitionSize {
         let leases = if &*partition.name == SYSTEM {
             state.leases().len() as u64
         } else {
             0
         };
-        Size {
+        PartitionSize {
             bytes: LEASE_BYTES * leases,
             written_bytes: state.index().written_bytes(),
-            ..Size::default()
+            ..PartitionSize::default()
         }
     }
 
     /// Returns the work that it took, as a number of ranges.
-    pub(super) fn add(&mut self, span: &Span, state: &MvccState) -> usize {
+    pub(super) fn add(&mut self, span: &KeySpan, state: &MvccState) -> usize {
         let (live, ranges) = span.measure(state.index());
         self.bytes += live.logical_bytes;
         self.keys += live.keys;
@@ -174,7 +176,7 @@ impl Size {
 }
 
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct PartitionCounters {
     writes: AtomicU64,
     refusals: AtomicU64,
     overloads: AtomicU64,
@@ -182,53 +184,57 @@ pub(super) struct Counters {
     pub in_flight: AtomicU64,
 }
 
-impl InForce {
+impl TableInForce {
     /// The table of a store. `value` is that of the table's key, with the revision that wrote it.
     pub fn of_store(
         value: Option<(Revision, &[u8])>,
         is_kubernetes: bool,
-        defaults: Defaults,
-        earlier: Option<&InForce>,
-    ) -> Option<InForce> {
-        let (table, origin) = match value.map(|(revision, text)| (revision, Table::parse(text))) {
-            Some((revision, Ok(table))) => (table, Origin::Key(revision)),
-            Some((_, Err(invalid))) => (Table::built_in(), Origin::Invalid(invalid)),
-            None if is_kubernetes => (Table::built_in(), Origin::BuiltIn),
+        defaults: TableDefaults,
+        earlier: Option<&TableInForce>,
+    ) -> Option<TableInForce> {
+        let (table, origin) = match value
+            .map(|(revision, text)| (revision, PartitionTable::parse(text)))
+        {
+            Some((revision, Ok(table))) => (table, TableOrigin::Key(revision)),
+            Some((_, Err(invalid))) => (PartitionTable::built_in(), TableOrigin::Invalid(invalid)),
+            None if is_kubernetes => (PartitionTable::built_in(), TableOrigin::BuiltIn),
             None => return None,
         };
-        InForce::new(table, origin, defaults, earlier)
+        TableInForce::new(table, origin, defaults, earlier)
     }
 
     /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is
     /// the table that this one replaces.
     pub fn new(
-        mut table: Table,
-        origin: Origin,
-        defaults: Defaults,
-        earlier: Option<&InForce>,
-    ) -> Option<InForce> {
+        mut table: PartitionTable,
+        origin: TableOrigin,
+        defaults: TableDefaults,
+        earlier: Option<&TableInForce>,
+    ) -> Option<TableInForce> {
         if table.partitions.is_empty() {
-            table = Table {
+            table = PartitionTable {
                 tier: Some(table.tier?),
-                ..Table::built_in()
+                ..PartitionTable::built_in()
             };
         }
         let default_quota = table.tier.map(|tier| tier.bytes).or(defaults.quota);
-        let quota = |definition: &Definition| match (definition.quota, defaults.file_system_bytes) {
-            (Quota::Bytes(bytes), _) => Some(bytes),
-            _ if definition.name == SYSTEM => {
-                default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN))
-            }
-            // The store is often on a tmpfs that is smaller than the quota, and events must not be
-            // able to fill it.
-            (_, Some(total)) if definition.name == EVENTS => {
-                Some(default_quota.unwrap_or(u64::MAX).min(total / 4))
-            }
-            _ => default_quota,
-        };
-        let fixed = |name: &str, is_essential| Definition {
+        let quota =
+            |definition: &PartitionDefinition| match (definition.quota, defaults.file_system_bytes)
+            {
+                (PartitionQuota::Bytes(bytes), _) => Some(bytes),
+                _ if definition.name == SYSTEM => {
+                    default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN))
+                }
+                // The store is often on a tmpfs that is smaller than the quota, and events must not be
+                // able to fill it.
+                (_, Some(total)) if definition.name == EVENTS => {
+                    Some(default_quota.unwrap_or(u64::MAX).min(total / 4))
+                }
+                _ => default_quota,
+            };
+        let fixed = |name: &str, is_essential| PartitionDefinition {
             name: name.into(),
-            quota: Quota::Default,
+            quota: PartitionQuota::Default,
             is_essential,
             prefixes: Vec::new(),
         };
@@ -240,23 +246,23 @@ impl InForce {
             .find(|it| it.name == OTHER)
             .unwrap_or(&other);
         let named = table.partitions.iter().filter(|it| it.name != OTHER);
-        let definitions: Vec<&Definition> =
+        let definitions: Vec<&PartitionDefinition> =
             [&system].into_iter().chain(named).chain([other]).collect();
 
         let prefixes = (0..)
             .zip(&definitions)
             .flat_map(|(i, it)| it.prefixes.iter().map(move |it| (it.as_str(), i)));
-        let lookup = Lookup::new(
+        let lookup = PartitionLookup::new(
             prefixes.collect(),
             &[(TABLE_KEY, 0), (COMPACTOR_KEY, 0)],
             definitions.len() - 1,
         );
-        let counters: BTreeMap<&str, &Arc<Counters>> = earlier
+        let counters: BTreeMap<&str, &Arc<PartitionCounters>> = earlier
             .into_iter()
-            .flat_map(InForce::all)
+            .flat_map(TableInForce::all)
             .map(|it| (&*it.name, &it.counters))
             .collect();
-        let partition = |definition: &Definition| Partition {
+        let partition = |definition: &PartitionDefinition| Partition {
             name: definition.name.as_str().into(),
             quota: quota(definition),
             is_essential: definition.is_essential,
@@ -273,7 +279,7 @@ impl InForce {
         lookup
             .spans()
             .for_each(|(span, owner)| partitions[owner].spans.push(span));
-        Some(InForce {
+        Some(TableInForce {
             table,
             origin,
             default_quota,
@@ -340,11 +346,11 @@ impl InForce {
 }
 
 impl Partition {
-    pub fn size(&self) -> Size {
+    pub fn size(&self) -> PartitionSize {
         *self.size.lock()
     }
 
-    pub fn set_size(&self, size: Size) {
+    pub fn set_size(&self, size: PartitionSize) {
         *self.size.lock() = size;
     }
 
@@ -390,36 +396,36 @@ impl Partition {
 
 /// An operation that changes keys.
 #[derive(Clone, Copy)]
-pub enum Write<'a> {
+pub enum WriteOp<'a> {
     Put(&'a Put),
     Delete(&'a DeleteRange),
 }
 
-impl<'a> Write<'a> {
+impl<'a> WriteOp<'a> {
     /// The key, or the first key of the range.
     pub fn key(self) -> &'a [u8] {
         match self {
-            Write::Put(put) => &put.key,
-            Write::Delete(delete) => &delete.key,
+            WriteOp::Put(put) => &put.key,
+            WriteOp::Delete(delete) => &delete.key,
         }
     }
 }
 
 /// Visits every write that a command may make: those of both branches of a Txn, and of nested Txns.
-pub fn writes<'a>(command: &'a Command, visitor: &mut dyn FnMut(Write<'a>)) {
-    fn of_txn<'a>(txn: &'a Txn, visitor: &mut dyn FnMut(Write<'a>)) {
+pub fn writes<'a>(command: &'a Command, visitor: &mut dyn FnMut(WriteOp<'a>)) {
+    fn of_txn<'a>(txn: &'a Txn, visitor: &mut dyn FnMut(WriteOp<'a>)) {
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                Op::Put(put) => visitor(Write::Put(put)),
-                Op::DeleteRange(delete) => visitor(Write::Delete(delete)),
+                Op::Put(put) => visitor(WriteOp::Put(put)),
+                Op::DeleteRange(delete) => visitor(WriteOp::Delete(delete)),
                 Op::Txn(txn) => of_txn(txn, visitor),
                 Op::Range(_) | Op::Empty => {}
             }
         }
     }
     match command {
-        Command::Put(put) => visitor(Write::Put(put)),
-        Command::DeleteRange(delete) => visitor(Write::Delete(delete)),
+        Command::Put(put) => visitor(WriteOp::Put(put)),
+        Command::DeleteRange(delete) => visitor(WriteOp::Delete(delete)),
         Command::Txn(txn) => of_txn(txn, visitor),
         _ => {}
     }

@@ -39,7 +39,7 @@ impl Owner {
 }
 
 /// A range of keys, or the part of it that belongs to one of its two owners.
-pub(super) struct Span {
+pub(super) struct KeySpan {
     from: Bytes,
     end: Bytes,
     /// The place in a key at which a group's name begins, and whether this span has the names with
@@ -49,12 +49,16 @@ pub(super) struct Span {
 
 /// The first key of each range with the range's owner, in key order. The first range begins with
 /// the empty key.
-pub(super) struct Lookup(Vec<(Bytes, Owner)>);
+pub(super) struct PartitionLookup(Vec<(Bytes, Owner)>);
 
-impl Lookup {
+impl PartitionLookup {
     /// A key belongs to its owner in `keys`, or else to the owner of its longest prefix, or else to
     /// `rest`.
-    pub fn new(prefixes: Vec<(&str, usize)>, keys: &[(&str, usize)], rest: usize) -> Lookup {
+    pub fn new(
+        prefixes: Vec<(&str, usize)>,
+        keys: &[(&str, usize)],
+        rest: usize,
+    ) -> PartitionLookup {
         let mut prefixes: Vec<_> = prefixes
             .into_iter()
             .map(|(prefix, owner)| {
@@ -70,7 +74,7 @@ impl Lookup {
         // In this order a prefix comes before all prefixes that extend it, so these are cut out of
         // its range.
         prefixes.sort_unstable();
-        let mut lookup = Lookup(vec![(Bytes::new(), Owner::only(rest))]);
+        let mut lookup = PartitionLookup(vec![(Bytes::new(), Owner::only(rest))]);
         for (prefix, has_groups, owner) in prefixes {
             if has_groups {
                 let partition = lookup.owner(prefix.as_bytes());
@@ -134,7 +138,7 @@ impl Lookup {
     }
 
     /// All spans with their owners. Each key is in exactly one.
-    pub fn spans(&self) -> impl Iterator<Item = (Span, usize)> + '_ {
+    pub fn spans(&self) -> impl Iterator<Item = (KeySpan, usize)> + '_ {
         let ends = self
             .0
             .iter()
@@ -145,7 +149,7 @@ impl Lookup {
             .iter()
             .zip(ends)
             .flat_map(|((from, Owner { partition, groups }), end)| {
-                let span = |groups| Span {
+                let span = |groups| KeySpan {
                     from: from.clone(),
                     end: end.clone(),
                     groups,
@@ -158,7 +162,7 @@ impl Lookup {
     }
 }
 
-impl Span {
+impl KeySpan {
     /// The totals of the span's keys, and the work that they took, as a number of ranges.
     pub fn measure(&self, index: &KeyIndex) -> (LiveTotals, usize) {
         let mut sum = LiveTotals::default();

@@ -1,13 +1,13 @@
 //! Partitions: named sets of key prefixes, each with its own quota, inside the one journal and
 //! revision order.
 //!
-//! The [`Table`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never
+//! The [`PartitionTable`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never
 //! reads it. Only admission does, before a command is proposed, so the rules can change without
 //! changing a replay (ADR 33). A store without that key has the built-in table if it holds a
 //! Kubernetes cluster or has a kind's label, and otherwise no partitions.
 //!
-//! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota,
-//! size and counters. [`Refresh`] keeps it up to date. [`Quotas`] has the rules, which
+//! [`PartitionsHandle`] is the handle. It gives the table [`TableInForce`], with each [`Partition`]'s quota,
+//! size and counters. [`PartitionRefresher`] keeps it up to date. [`QuotaAdmission`] has the rules, which
 //! `api/quota.rs` and the proposal task apply.
 
 mod admission;
@@ -22,12 +22,15 @@ mod tests;
 mod tier;
 
 pub use admission::{
-    DELETED_KEYS_MAX, Growth, Quotas, TableWrites, deleted_keys, only_frees_space,
+    DELETED_KEYS_MAX, PendingGrowth, QuotaAdmission, TableWrites, deleted_keys, only_frees_space,
 };
-pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source, Write, writes};
-pub use refresh::{Refresh, source};
+pub use in_force::{
+    Partition, PartitionSize, PartitionsHandle, TableDefaults, TableInForce, TableOrigin,
+    TableSource, WriteOp, writes,
+};
+pub use refresh::{PartitionRefresher, source};
 pub use table::{
-    COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX,
-    PREFIXES_MAX, Quota, SYSTEM, TABLE_BYTES_MAX, TABLE_KEY, Table,
+    COMPACTOR_KEY, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX,
+    PartitionDefinition, PartitionQuota, PartitionTable, SYSTEM, TABLE_BYTES_MAX, TABLE_KEY,
 };
-pub use tier::{TIERS, Tier, Usage};
+pub use tier::{SizeTier, TIERS, TierUsage};

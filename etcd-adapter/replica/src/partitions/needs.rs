@@ -1,9 +1,9 @@
 //! What a tier needs of a machine, and sizes as people read them.
 
-use super::{TIERS, Tier};
+use super::{SizeTier, TIERS};
 
 /// Parses the name of a tier on the command line.
-pub fn tier_named(name: &str) -> Result<&'static Tier, String> {
+pub fn tier_named(name: &str) -> Result<&'static SizeTier, String> {
     let names = || {
         TIERS
             .iter()
@@ -11,12 +11,16 @@ pub fn tier_named(name: &str) -> Result<&'static Tier, String> {
             .collect::<Vec<_>>()
             .join(", ")
     };
-    Tier::named(name).ok_or_else(|| format!("write one of: {}", names()))
+    SizeTier::named(name).ok_or_else(|| format!("write one of: {}", names()))
 }
 
 /// What an adapter's machine lacks for a tier. `store_bytes` is `None` for a store without a
 /// directory.
-pub fn of_adapter(tier: &Tier, memory_bytes: Option<u64>, store_bytes: Option<u64>) -> Vec<String> {
+pub fn of_adapter(
+    tier: &SizeTier,
+    memory_bytes: Option<u64>,
+    store_bytes: Option<u64>,
+) -> Vec<String> {
     let memory = match memory_bytes {
         Some(bytes) => lack("memory", bytes, tier.memory_bytes),
         None => Some("the size of the memory cannot be read".into()),
@@ -52,7 +56,7 @@ mod tests {
 
     #[test]
     fn each_lack_of_a_machine_is_named() {
-        let tier = Tier {
+        let tier = SizeTier {
             memory_bytes: 3 << 30,
             store_bytes: 2 << 30,
             ..TIERS[0]

@@ -12,9 +12,12 @@ use etcd_memory::MemoryClaim;
 use etcd_state::command::Range;
 use proto::Trouble;
 
-use super::in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source};
+use super::in_force::{
+    Partition, PartitionSize, PartitionsHandle, TableDefaults, TableInForce, TableOrigin,
+    TableSource,
+};
 use super::table::TABLE_KEY;
-use crate::view::{ReadError, View};
+use crate::view::{ReadError, ReadView};
 
 /// Time between two looks at the table's key, and between two measurements of a table with few
 /// prefixes, while the state changes.
@@ -26,10 +29,10 @@ const RANGES_PER_TICK: usize = 512;
 /// run.
 const RANGES_PER_STEP: usize = 32;
 
-pub struct Refresh {
-    view: View,
-    partitions: Partitions,
-    defaults: Defaults,
+pub struct PartitionRefresher {
+    view: ReadView,
+    partitions: PartitionsHandle,
+    defaults: TableDefaults,
     /// Ranges measured since this task last yielded.
     ranges: usize,
     /// The partitions that the log has reported as full.
@@ -38,9 +41,13 @@ pub struct Refresh {
     full_of_history: BTreeSet<Arc<str>>,
 }
 
-impl Refresh {
-    pub fn new(view: View, partitions: Partitions, defaults: Defaults) -> Refresh {
-        Refresh {
+impl PartitionRefresher {
+    pub fn new(
+        view: ReadView,
+        partitions: PartitionsHandle,
+        defaults: TableDefaults,
+    ) -> PartitionRefresher {
+        PartitionRefresher {
             view,
             partitions,
             defaults,
@@ -68,14 +75,14 @@ impl Refresh {
             .await?;
         let value = page.kvs.first().map(|kv| (kv.mod_revision, &kv.value[..]));
         let earlier = self.partitions.in_force();
-        let in_force = InForce::of_store(
+        let in_force = TableInForce::of_store(
             value,
-            source == Source::Kubernetes,
+            source == TableSource::Kubernetes,
             self.defaults,
             earlier.as_deref(),
         );
         if let Some(in_force) = &in_force {
-            if let Origin::Invalid(why) = &in_force.origin {
+            if let TableOrigin::Invalid(why) = &in_force.origin {
                 tracing::error!(trouble = %Trouble::PARTITION_TABLE, "using the built-in partitions: {why}");
             }
             let partitions = in_force.all().len();
@@ -138,7 +145,9 @@ impl Refresh {
 
     /// Returns the number of ranges that it measured.
     async fn measure(&mut self, partition: &Partition) -> usize {
-        let mut size = self.view.with_state(|state| Size::begin(partition, state));
+        let mut size = self
+            .view
+            .with_state(|state| PartitionSize::begin(partition, state));
         let mut all_ranges = 0;
         for span in &partition.spans {
             if self.ranges >= RANGES_PER_STEP {
@@ -185,7 +194,7 @@ impl Refresh {
 }
 
 /// What decides the table at the published revision.
-pub fn source(view: &View) -> Source {
+pub fn source(view: &ReadView) -> TableSource {
     let revision = view.revision();
-    view.with_state(|state| Source::at(state, revision))
+    view.with_state(|state| TableSource::at(state, revision))
 }

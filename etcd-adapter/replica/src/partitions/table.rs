@@ -17,7 +17,7 @@ use std::fmt;
 
 use journal_service::values;
 
-use super::tier::{TIERS, Tier};
+use super::tier::{SizeTier, TIERS};
 
 /// The key whose value is the table.
 pub const TABLE_KEY: &str = "/etcd-adapter/partitions";
@@ -51,25 +51,25 @@ const NAME_BYTES_MAX: usize = 63;
 pub const EVENTS: &str = "events";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Table {
-    pub tier: Option<&'static Tier>,
+pub struct PartitionTable {
+    pub tier: Option<&'static SizeTier>,
     /// In the order of their lines. If there are none, a table with a tier has the built-in
     /// partitions, and a table without one turns partitions off.
-    pub partitions: Vec<Definition>,
+    pub partitions: Vec<PartitionDefinition>,
 }
 
 /// One partition, as the table defines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Definition {
+pub struct PartitionDefinition {
     pub name: String,
-    pub quota: Quota,
+    pub quota: PartitionQuota,
     /// Its writes pass the NOSPACE alarm, and may use half of the store's reserve of disk space.
     pub is_essential: bool,
     pub prefixes: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Quota {
+pub enum PartitionQuota {
     /// The tier's bytes, or without a tier `--quota-backend-bytes`.
     Default,
     Bytes(u64),
@@ -84,12 +84,12 @@ pub struct InvalidTable {
     pub reason: String,
 }
 
-impl Table {
+impl PartitionTable {
     /// The table of a Kubernetes cluster that has set none.
-    pub fn built_in() -> Table {
-        let partition = |name: &str, is_essential, kinds: &[&str]| Definition {
+    pub fn built_in() -> PartitionTable {
+        let partition = |name: &str, is_essential, kinds: &[&str]| PartitionDefinition {
             name: name.into(),
-            quota: Quota::Default,
+            quota: PartitionQuota::Default,
             is_essential,
             prefixes: kinds
                 .iter()
@@ -109,13 +109,13 @@ impl Table {
             partition(EVENTS, false, &["events"]),
             partition("custom", false, &["*.*"]),
         ];
-        Table {
+        PartitionTable {
             tier: None,
             partitions,
         }
     }
 
-    pub fn parse(text: &[u8]) -> Result<Table, InvalidTable> {
+    pub fn parse(text: &[u8]) -> Result<PartitionTable, InvalidTable> {
         let mut parser = Parser::default();
         let mut bytes = 0;
         for (line, text) in (1..).zip(text.split_inclusive(|byte| *byte == b'\n')) {
@@ -135,7 +135,7 @@ impl Table {
             .iter()
             .find(|it| it.prefixes.is_empty() && it.name != OTHER)
         {
-            Some(Definition { name, .. }) => Err(InvalidTable {
+            Some(PartitionDefinition { name, .. }) => Err(InvalidTable {
                 line: names[name.as_str()],
                 reason: format!("`{name}` has no prefix"),
             }),
@@ -146,7 +146,7 @@ impl Table {
 
 #[derive(Default)]
 struct Parser<'a> {
-    table: Table,
+    table: PartitionTable,
     /// The line of each name.
     names: BTreeMap<&'a str, usize>,
     /// The line of each prefix.
@@ -164,12 +164,12 @@ impl<'a> Parser<'a> {
                 return self.tier(words.next().filter(|_| words.peek().is_none()));
             }
             self.name(line, name)?;
-            let quota: Quota = words
+            let quota: PartitionQuota = words
                 .next()
                 .ok_or("write NAME QUOTA [essential] PREFIX...")?
                 .parse()?;
             let is_essential = words.next_if_eq(&"essential").is_some();
-            self.table.partitions.push(Definition {
+            self.table.partitions.push(PartitionDefinition {
                 name: name.into(),
                 quota,
                 is_essential,
@@ -188,7 +188,7 @@ impl<'a> Parser<'a> {
                 .join(", ")
         };
         let tier = name
-            .and_then(Tier::named)
+            .and_then(SizeTier::named)
             .ok_or_else(|| format!("write `tier` and one of: {}", names()))?;
         if self.table.tier.replace(tier).is_some() {
             Err("the table has a tier already".into())
@@ -253,8 +253,8 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// The text, without comments, that [`Table::parse`] reads as this table.
-impl fmt::Display for Table {
+/// The text, without comments, that [`PartitionTable::parse`] reads as this table.
+impl fmt::Display for PartitionTable {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(tier) = self.tier {
             writeln!(out, "tier {}", tier.name)?;
@@ -265,7 +265,7 @@ impl fmt::Display for Table {
             .map(|partition| partition.name.len())
             .max()
             .unwrap_or(0);
-        for Definition {
+        for PartitionDefinition {
             name,
             quota,
             is_essential,
@@ -284,26 +284,26 @@ impl fmt::Display for Table {
     }
 }
 
-impl std::str::FromStr for Quota {
+impl std::str::FromStr for PartitionQuota {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Quota, String> {
+    fn from_str(text: &str) -> Result<PartitionQuota, String> {
         match values::size::<u64>(text) {
-            _ if text == "default" => Ok(Quota::Default),
+            _ if text == "default" => Ok(PartitionQuota::Default),
             // In `--quota-backend-bytes`, 0 means the default. Here it would refuse every put.
             Ok(0) | Err(_) => {
                 Err("write the quota as `default`, or as a size above 0 such as 512MiB".into())
             }
-            Ok(bytes) => Ok(Quota::Bytes(bytes)),
+            Ok(bytes) => Ok(PartitionQuota::Bytes(bytes)),
         }
     }
 }
 
-impl fmt::Display for Quota {
+impl fmt::Display for PartitionQuota {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Quota::Default => out.write_str("default"),
-            Quota::Bytes(bytes) => out.write_str(&values::size_text(*bytes)),
+            PartitionQuota::Default => out.write_str("default"),
+            PartitionQuota::Bytes(bytes) => out.write_str(&values::size_text(*bytes)),
         }
     }
 }

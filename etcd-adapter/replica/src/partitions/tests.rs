@@ -13,19 +13,19 @@ use proptest::prelude::*;
 use proto::Position;
 
 use super::*;
-use crate::store::{Memory, Store};
-use crate::view::{Published, View};
+use crate::store::{MemoryEngine, Store};
+use crate::view::{PublishedState, ReadView};
 
-const DEFAULTS: Defaults = Defaults {
+const DEFAULTS: TableDefaults = TableDefaults {
     quota: Some(1 << 30),
     file_system_bytes: Some(400 << 20),
 };
 
-fn of(text: &str) -> Option<InForce> {
-    InForce::of_store(Some((2, text.as_bytes())), false, DEFAULTS, None)
+fn of(text: &str) -> Option<TableInForce> {
+    TableInForce::of_store(Some((2, text.as_bytes())), false, DEFAULTS, None)
 }
 
-fn quota(in_force: &InForce, key: &str) -> u64 {
+fn quota(in_force: &TableInForce, key: &str) -> u64 {
     in_force.of_key(key.as_bytes()).quota.unwrap()
 }
 
@@ -37,9 +37,9 @@ fn put(key: &str) -> Put {
 }
 
 fn fill(partition: &Partition, bytes: u64) {
-    partition.set_size(Size {
+    partition.set_size(PartitionSize {
         bytes,
-        ..Size::default()
+        ..PartitionSize::default()
     });
 }
 
@@ -59,11 +59,14 @@ fn the_reported_quota_follows_the_fullest_partition() {
 #[test]
 fn a_printed_table_is_read_again() {
     let text = "# tenants\r\n tier small\n a 1536 essential /a/ a # two\n   /b/\n\nother 4GiB\nb default /a/b";
-    let table = Table::parse(text.as_bytes()).unwrap();
+    let table = PartitionTable::parse(text.as_bytes()).unwrap();
     assert_eq!(table.partitions[0].prefixes, ["/a/", "a", "/b/"]);
-    assert_eq!(table.partitions[1].quota, Quota::Bytes(4 << 30));
-    for table in [table, Table::built_in(), Table::default()] {
-        assert_eq!(Table::parse(table.to_string().as_bytes()), Ok(table));
+    assert_eq!(table.partitions[1].quota, PartitionQuota::Bytes(4 << 30));
+    for table in [table, PartitionTable::built_in(), PartitionTable::default()] {
+        assert_eq!(
+            PartitionTable::parse(table.to_string().as_bytes()),
+            Ok(table)
+        );
     }
 }
 
@@ -101,20 +104,20 @@ fn a_wrong_table_gets_its_line_and_the_reason() {
         ),
         ("#".repeat(TABLE_BYTES_MAX + 1).as_str(), 1, "longer than"),
     ] {
-        let invalid = Table::parse(text.as_bytes()).unwrap_err();
+        let invalid = PartitionTable::parse(text.as_bytes()).unwrap_err();
         assert!(
             invalid.line == line && invalid.reason.contains(reason),
             "{invalid}, instead of: {reason}"
         );
     }
-    assert_eq!(Table::parse(b"\n\xff").unwrap_err().line, 2);
+    assert_eq!(PartitionTable::parse(b"\n\xff").unwrap_err().line, 2);
 }
 
 #[test]
 fn the_store_decides_which_table_is_in_force() {
-    assert!(InForce::of_store(None, false, DEFAULTS, None).is_none());
+    assert!(TableInForce::of_store(None, false, DEFAULTS, None).is_none());
     assert!(of("# none").is_none());
-    let built_in = InForce::of_store(None, true, DEFAULTS, None).unwrap();
+    let built_in = TableInForce::of_store(None, true, DEFAULTS, None).unwrap();
     assert_eq!(
         (
             quota(&built_in, "/registry/pods/a"),
@@ -124,11 +127,17 @@ fn the_store_decides_which_table_is_in_force() {
     );
 
     let invalid = of("nonsense").unwrap();
-    assert!(matches!(invalid.origin, Origin::Invalid(_)) && invalid.table == Table::built_in());
+    assert!(
+        matches!(invalid.origin, TableOrigin::Invalid(_))
+            && invalid.table == PartitionTable::built_in()
+    );
 
     let tier = &TIERS[1];
     let only_tier = of(&format!("tier {}", tier.name)).unwrap();
-    assert_eq!(only_tier.table.partitions, Table::built_in().partitions);
+    assert_eq!(
+        only_tier.table.partitions,
+        PartitionTable::built_in().partitions
+    );
     assert_eq!(
         (
             quota(&only_tier, "/registry/pods/a"),
@@ -146,7 +155,7 @@ fn the_store_decides_which_table_is_in_force() {
 
 #[test]
 fn custom_resources_have_a_built_in_partition() {
-    let in_force = InForce::of_store(None, true, DEFAULTS, None).unwrap();
+    let in_force = TableInForce::of_store(None, true, DEFAULTS, None).unwrap();
     for (key, name) in [
         ("/registry/example.com/widgets/default/w", "custom"),
         (
@@ -173,7 +182,7 @@ fn custom_resources_have_a_built_in_partition() {
 /// A state with one adapter, and that adapter's admission.
 struct World {
     state: Arc<RwLock<MvccState>>,
-    quotas: Quotas,
+    quotas: QuotaAdmission,
 }
 
 impl World {
@@ -197,12 +206,12 @@ impl World {
             &NoValues,
         )
         .unwrap();
-        let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
+        let view = ReadView::new(state.clone(), Store::memory(Arc::new(MemoryEngine::new())));
         World {
             state,
-            quotas: Quotas {
+            quotas: QuotaAdmission {
                 view,
-                partitions: Partitions::default(),
+                partitions: PartitionsHandle::default(),
                 quota_bytes: Some(320_000),
             },
         }
@@ -226,11 +235,11 @@ impl World {
         };
         let applied = mvcc::apply(&mut state, position, &body, &NoValues).unwrap();
         assert_eq!(applied.replies.len(), 1);
-        self.quotas.view.publish(Published::of(&state));
+        self.quotas.view.publish(PublishedState::of(&state));
         applied
     }
 
-    fn may_queue(&self, in_force: &InForce, command: Command) -> bool {
+    fn may_queue(&self, in_force: &TableInForce, command: Command) -> bool {
         self.quotas
             .may_queue(Some(in_force), &command, &Caller::default())
     }
@@ -281,13 +290,13 @@ fn a_full_partition_refuses_creations_first_and_deletions_last() {
 fn puts_in_flight_and_unmeasured_ones_count_before_sending() {
     let world = World::new();
     let in_force = of("a 1000 /a/").unwrap();
-    let may_send = |command, growth: &mut Growth| {
+    let may_send = |command, growth: &mut PendingGrowth| {
         world
             .quotas
             .may_send(Some(&in_force), &command, &Caller::default(), growth)
     };
-    let may_create = || may_send(put_of("/a/new", ""), &mut Growth::default());
-    let mut entry = Growth::default();
+    let may_create = || may_send(put_of("/a/new", ""), &mut PendingGrowth::default());
+    let mut entry = PendingGrowth::default();
     let large = put_of("/a/large", vec![0; 2000]);
     assert!(may_send(large.clone(), &mut entry) && !may_create());
     drop(entry);
@@ -462,8 +471,8 @@ proptest! {
             state.forget(floor, forgets);
             let mut total = 0;
             for partition in in_force.all() {
-                let size = Size::of(partition, &state);
-                let mut expected = Size::begin(partition, &state).bytes;
+                let size = PartitionSize::of(partition, &state);
+                let mut expected = PartitionSize::begin(partition, &state).bytes;
                 for row in rows.iter().filter(|row| owner(&row.key) == *partition.name) {
                     prop_assert_eq!(&in_force.of_key(&row.key).name, &partition.name);
                     if state.index().knows(&row.key, row.at) {

@@ -2,7 +2,7 @@
 //!
 //! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the
 //! thread reports progress ([`advanced`]). The apply task, which executes the journal's entries, is
-//! alive as long as it keeps processing the keys of its current entry ([`Work`]). An entry has no
+//! alive as long as it keeps processing the keys of its current entry ([`ApplyWorkTracker`]). An entry has no
 //! time limit, because a restart would not help: the new process would have to apply the same entry
 //! again. But apply counts as stuck if it finishes no key of the entry for 300 s (`HUNG` in
 //! `replica/src/readiness.rs`). A journal outage affects none of these signals.
@@ -26,9 +26,9 @@ const STUCK_CHECKS: u32 = 10;
 
 /// The watched loops of a process, and the progress of apply. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Liveness {
+pub struct LivenessMonitor {
     loops: Arc<Mutex<Vec<WatchedTask>>>,
-    pub work: Work,
+    pub work: ApplyWorkTracker,
 }
 
 struct WatchedTask {
@@ -54,8 +54,8 @@ pub fn advanced() {
     }
 }
 
-impl Liveness {
-    /// Registers the calling thread's loop for the checks of [`Liveness::find_stuck`]. The future
+impl LivenessMonitor {
+    /// Registers the calling thread's loop for the checks of [`LivenessMonitor::find_stuck`]. The future
     /// never completes. It reports progress each time that the loop polls it, and the checks end
     /// when it is dropped. `name` is for logs.
     pub async fn watch(self, name: String) {
@@ -98,7 +98,7 @@ impl Liveness {
 
 /// The entry that apply is working on. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Work(Arc<Mutex<Option<Progress>>>);
+pub struct ApplyWorkTracker(Arc<Mutex<Option<Progress>>>);
 
 /// The progress of apply within an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub struct Progress {
     pub advanced: Instant,
 }
 
-impl Work {
+impl ApplyWorkTracker {
     /// Records that apply has started the entry at this position.
     pub fn enter(&self, position: Position) {
         let now = Instant::now();
@@ -150,7 +150,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stuck_loop_is_reported_by_name() {
-        let liveness = Liveness::default();
+        let liveness = LivenessMonitor::default();
         let moving = tokio::spawn(liveness.clone().watch("moving".into()));
         for _ in 0..3 * STUCK_CHECKS {
             tokio::time::sleep(EVERY).await;
@@ -186,7 +186,7 @@ mod tests {
     /// Only the calls of `advanced` show that the loop is alive.
     #[tokio::test(start_paused = true)]
     async fn long_work_that_reports_progress_is_alive() {
-        let liveness = Liveness::default();
+        let liveness = LivenessMonitor::default();
         let _moving = tokio::spawn(liveness.clone().watch("reading".into()));
         tokio::task::yield_now().await;
         for _ in 0..3 * STUCK_CHECKS {

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use proto::Trouble;
 
-use crate::directory::{BALLAST, Directory};
+use crate::directory::{BALLAST, StoreDirectory};
 use crate::env::DataDirectory;
 
 /// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction
@@ -43,7 +43,7 @@ const FILE_BYTES: u64 = 64 << 20;
 
 /// Which programs write to the store's file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileSystem {
+pub enum FileSystemSharing {
     /// Only the adapter does.
     Own,
     /// Other programs may fill it and free it again, so its reserve is smaller.
@@ -52,16 +52,16 @@ pub enum FileSystem {
 
 /// Size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Space {
+pub struct FileSystemSpace {
     pub total: u64,
     pub free: u64,
 }
 
-impl Space {
+impl FileSystemSpace {
     /// The reserve once the store's files have their full size. Warnings use it instead of the
     /// present reserve, because that jumps when files are merged, and writes would then stop
     /// without a warning.
-    pub fn full_reserve(self, file_system: FileSystem) -> u64 {
+    pub fn full_reserve(self, file_system: FileSystemSharing) -> u64 {
         reserve(self, file_system, FILE_BYTES)
     }
 
@@ -72,19 +72,19 @@ impl Space {
 
     /// The bytes by which the store can still grow before writes stop, if the ballast is yet to be
     /// created.
-    pub fn room(self, file_system: FileSystem) -> u64 {
+    pub fn room(self, file_system: FileSystemSharing) -> u64 {
         self.free
             .saturating_sub(self.full_reserve(file_system) + self.ballast())
     }
 }
 
 /// Measures the file system at a path.
-pub type Measure = fn(&Path) -> io::Result<Space>;
+pub type MeasureSpace = fn(&Path) -> io::Result<FileSystemSpace>;
 
 /// Measures with `statvfs`.
-pub fn measure(path: &Path) -> io::Result<Space> {
+pub fn measure(path: &Path) -> io::Result<FileSystemSpace> {
     let stats = rustix::fs::statvfs(path)?;
-    Ok(Space {
+    Ok(FileSystemSpace {
         total: stats.f_blocks * stats.f_frsize,
         free: stats.f_bavail * stats.f_frsize,
     })
@@ -94,15 +94,15 @@ pub fn measure(path: &Path) -> io::Result<Space> {
 #[derive(Clone)]
 pub struct StoreSpace {
     dir: PathBuf,
-    measure: Measure,
-    file_system: FileSystem,
+    measure: MeasureSpace,
+    file_system: FileSystemSharing,
     below_reserve: Arc<AtomicBool>,
     below_half_reserve: Arc<AtomicBool>,
 }
 
 impl StoreSpace {
     /// Deletes the ballast, because opening the store may need its space.
-    pub fn begin(dir: &Path, measure: Measure) -> io::Result<StoreSpace> {
+    pub fn begin(dir: &Path, measure: MeasureSpace) -> io::Result<StoreSpace> {
         match fs::remove_file(dir.join(BALLAST)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -110,15 +110,15 @@ impl StoreSpace {
         Ok(StoreSpace {
             dir: dir.to_owned(),
             measure,
-            file_system: FileSystem::Own,
+            file_system: FileSystemSharing::Own,
             below_reserve: Arc::default(),
             below_half_reserve: Arc::default(),
         })
     }
 
-    /// Keeps the reserve of this kind of file system, instead of that of [`FileSystem::Own`].
+    /// Keeps the reserve of this kind of file system, instead of that of [`FileSystemSharing::Own`].
     #[must_use]
-    pub fn on(self, file_system: FileSystem) -> StoreSpace {
+    pub fn on(self, file_system: FileSystemSharing) -> StoreSpace {
         StoreSpace {
             file_system,
             ..self
@@ -141,7 +141,7 @@ impl StoreSpace {
     }
 
     /// The file system as it is now, and the bytes of it that will stay free at least.
-    pub fn with_reserve(&self) -> io::Result<(Space, u64)> {
+    pub fn with_reserve(&self) -> io::Result<(FileSystemSpace, u64)> {
         let space = (self.measure)(&self.dir)?;
         let full_reserve = space.full_reserve(self.file_system);
         Ok((space, self.reserve(space)?.max(full_reserve)))
@@ -174,7 +174,7 @@ impl StoreSpace {
 
     /// Withdraws all marks of [`StoreSpace::mark_redundant`].
     pub(crate) fn unmark_redundant(&self) -> io::Result<()> {
-        for place in Directory::below(&self.dir).kept() {
+        for place in StoreDirectory::below(&self.dir).kept() {
             match fs::remove_file(Path::new(&place).join(REDUNDANT)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -186,7 +186,7 @@ impl StoreSpace {
     /// Deletes one kept store that is marked as redundant. Call this only if space is short.
     /// Returns whether a store was deleted.
     pub(crate) fn delete_redundant(&self) -> bool {
-        let directory = Directory::below(&self.dir);
+        let directory = StoreDirectory::below(&self.dir);
         // The mark goes first, so that a store that cannot be deleted is tried only once.
         let take_mark = |place: &String| fs::remove_file(Path::new(place).join(REDUNDANT)).is_ok();
         let Some(place) = directory.kept().into_iter().find(take_mark) else {
@@ -244,7 +244,7 @@ impl StoreSpace {
     }
 
     /// The reserve for the files that the store has now, in bytes.
-    fn reserve(&self, space: Space) -> io::Result<u64> {
+    fn reserve(&self, space: FileSystemSpace) -> io::Result<u64> {
         let biggest_file = file_sizes(&self.dir)?.into_iter().max().unwrap_or(0);
         Ok(reserve(space, self.file_system, biggest_file))
     }
@@ -268,10 +268,10 @@ pub fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// The bytes that must stay free. The reserve is at least four times the store's largest file,
 /// because a RocksDB compaction writes its output files before it deletes its input files.
-fn reserve(space: Space, file_system: FileSystem, biggest_file: u64) -> u64 {
+fn reserve(space: FileSystemSpace, file_system: FileSystemSharing, biggest_file: u64) -> u64 {
     let bytes_max = match file_system {
-        FileSystem::Own => RESERVE_MAX,
-        FileSystem::Shared => SHARED_RESERVE_MAX,
+        FileSystemSharing::Own => RESERVE_MAX,
+        FileSystemSharing::Shared => SHARED_RESERVE_MAX,
     };
     (space.total / 100 * RESERVE_PERCENT)
         .min(bytes_max)
@@ -282,16 +282,16 @@ fn reserve(space: Space, file_system: FileSystem, biggest_file: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn plenty(_: &Path) -> io::Result<Space> {
-        Ok(Space {
+    fn plenty(_: &Path) -> io::Result<FileSystemSpace> {
+        Ok(FileSystemSpace {
             total: 1_000_000,
             free: 900_000,
         })
     }
 
     /// The free space covers the reserve, but not the reserve plus the ballast.
-    fn little(_: &Path) -> io::Result<Space> {
-        Ok(Space {
+    fn little(_: &Path) -> io::Result<FileSystemSpace> {
+        Ok(FileSystemSpace {
             total: 1_000_000,
             free: 160_000,
         })
@@ -299,22 +299,22 @@ mod tests {
 
     #[test]
     fn the_reserve_covers_the_largest_files() {
-        let space = Space {
+        let space = FileSystemSpace {
             total: 1_000_000,
             free: 0,
         };
-        assert_eq!(reserve(space, FileSystem::Own, 0), 150_000);
-        assert_eq!(reserve(space, FileSystem::Own, 100_000), 400_000);
+        assert_eq!(reserve(space, FileSystemSharing::Own, 0), 150_000);
+        assert_eq!(reserve(space, FileSystemSharing::Own, 100_000), 400_000);
     }
 
     #[test]
     fn the_reserve_of_a_large_disk_is_bounded() {
-        let space = Space {
+        let space = FileSystemSpace {
             total: 1 << 40,
             free: 0,
         };
-        assert_eq!(reserve(space, FileSystem::Own, 0), RESERVE_MAX);
-        assert_eq!(reserve(space, FileSystem::Own, 2 << 30), 8 << 30);
+        assert_eq!(reserve(space, FileSystemSharing::Own, 0), RESERVE_MAX);
+        assert_eq!(reserve(space, FileSystemSharing::Own, 2 << 30), 8 << 30);
     }
 
     #[test]
@@ -365,19 +365,19 @@ mod tests {
             for size in text.split(before).skip(1) {
                 let total = size.split_once('G').unwrap().0.parse::<u64>().unwrap() << 30;
                 assert!(
-                    Space { total, free: total }.room(FileSystem::Own)
+                    FileSystemSpace { total, free: total }.room(FileSystemSharing::Own)
                         >= crate::config::QUOTA_DEFAULT,
                     "{file}"
                 );
             }
         }
         for tier in crate::partitions::TIERS {
-            let space = Space {
+            let space = FileSystemSpace {
                 total: tier.store_bytes,
                 free: tier.store_bytes,
             };
             assert!(
-                space.room(FileSystem::Own) >= tier.compressed_bytes(),
+                space.room(FileSystemSharing::Own) >= tier.compressed_bytes(),
                 "{}",
                 tier.name
             );

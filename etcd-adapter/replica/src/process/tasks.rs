@@ -5,28 +5,31 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::end::End;
+use crate::end::AdapterEndReason;
 
 /// Pause between a task's attempts to read the journal's tail.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
 
 /// Dropping the set aborts its tasks.
-pub struct Tasks {
-    set: JoinSet<Result<(), End>>,
+pub struct TaskSet {
+    set: JoinSet<Result<(), AdapterEndReason>>,
     /// Cancelled when the tasks must end.
     stop: CancellationToken,
 }
 
-impl Tasks {
-    pub fn new(stop: CancellationToken) -> Tasks {
-        Tasks {
+impl TaskSet {
+    pub fn new(stop: CancellationToken) -> TaskSet {
+        TaskSet {
             set: JoinSet::new(),
             stop,
         }
     }
 
     /// Runs a task that ends by itself at shutdown.
-    pub fn spawn(&mut self, task: impl Future<Output = Result<(), End>> + Send + 'static) {
+    pub fn spawn(
+        &mut self,
+        task: impl Future<Output = Result<(), AdapterEndReason>> + Send + 'static,
+    ) {
         self.set.spawn(task);
     }
 
@@ -40,13 +43,13 @@ impl Tasks {
     }
 
     /// Waits until a task fails. Ignores tasks that end without an error.
-    pub async fn first_failure(&mut self) -> End {
+    pub async fn first_failure(&mut self) -> AdapterEndReason {
         loop {
             match self.set.join_next().await {
                 Some(Ok(Ok(()))) => {}
                 Some(Ok(Err(error))) => return error,
                 Some(Err(error)) => {
-                    return End::Failed(
+                    return AdapterEndReason::Failed(
                         anyhow::Error::new(error).context("a task ended unexpectedly"),
                     );
                 }

@@ -2,7 +2,7 @@
 //! apply computes.
 //!
 //! [`Proposer`] is the handle: it takes commands and waits for their replies. One task
-//! ([`Proposals`]) packs waiting commands into entries and sends them; the applier reports their
+//! ([`ProposalTask`]) packs waiting commands into entries and sends them; the applier reports their
 //! outcomes. A command gets its reply only when this adapter applies it, and not when the journal
 //! acknowledges the append. A command takes effect at most once, whatever happens to connections,
 //! leaders and processes.
@@ -30,17 +30,17 @@ use proto::Position;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use latency::Latency;
+use latency::ApplyLatency;
 pub use outbox::AppliedEntry;
-use outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
-use queues::{Offered, Queues};
+use outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, SentEntry};
+use queues::{PartitionQueues, QueueAdmission};
 pub(crate) use shares::PARTITION_BYTES_MAX;
-pub use shares::Share;
+pub use shares::WriteShare;
 use task::BATCH_BYTES_MAX;
-pub use task::{Proposals, SelfDescription};
-use users::Users;
+pub use task::{ProposalTask, SelfDescription};
+use users::UserWriteLimits;
 
-use crate::partitions::{Write, writes};
+use crate::partitions::{WriteOp, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::CommandReply;
 
@@ -90,24 +90,24 @@ pub type ProposeResult = Result<CommandReply, ProposeError>;
 /// Takes commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
-    shared: Arc<Shared>,
+    shared: Arc<ProposerShared>,
 }
 
-struct Shared {
-    inbox: Mutex<Inbox>,
-    outbox: Mutex<Outbox>,
+struct ProposerShared {
+    inbox: Mutex<ProposalInbox>,
+    outbox: Mutex<ProposalOutbox>,
     /// Wakes the task.
     wake: Arc<Notify>,
-    users: Users,
+    users: UserWriteLimits,
     /// Commands enter and are admitted only under the lock of `inbox`, so none slips past a stop or
     /// a failover.
-    partitions: Queues<PendingCommand>,
+    partitions: PartitionQueues<PendingCommand>,
     /// Length of the longest command that fits into an entry.
     command_bytes_max: AtomicUsize,
     timeout: Duration,
 }
 
-impl Shared {
+impl ProposerShared {
     /// Whether an entry can hold a command whose size was estimated as `bytes`. The estimate is
     /// never too low, so the exact size is computed only if the estimate exceeds the limit.
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
@@ -117,7 +117,7 @@ impl Shared {
 }
 
 #[derive(Default)]
-struct Inbox {
+struct ProposalInbox {
     waiting: VecDeque<PendingCommand>,
     /// Reads that the next entry will confirm.
     readers: Vec<oneshot::Sender<()>>,
@@ -125,7 +125,7 @@ struct Inbox {
     report_due: bool,
     /// What the task must do next because of entries that were applied, such as sending a new
     /// `Hello`.
-    action: Option<Action>,
+    action: Option<SenderAction>,
     /// Until this time, the adapter itself refuses ordinary commands, because the journal has just
     /// reported a lack of space.
     out_of_space_until: Option<Instant>,
@@ -133,7 +133,7 @@ struct Inbox {
     /// applies an ordinary command that it sent after the refusal.
     out_of_space: Option<Instant>,
     last_applied: Option<Instant>,
-    latency: Latency,
+    latency: ApplyLatency,
     stopped: bool,
     /// Clients are served by another adapter.
     failed_over: bool,
@@ -141,7 +141,7 @@ struct Inbox {
     leaving: bool,
 }
 
-impl Inbox {
+impl ProposalInbox {
     fn lacks_space_for(&self, command: &Command) -> bool {
         self.out_of_space_until
             .is_some_and(|until| until > Instant::now())
@@ -153,7 +153,8 @@ impl Proposer {
     /// Proposes a command, and waits until this adapter has applied it, for at most the request
     /// timeout. `caller` is the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
-        self.propose_for(command, caller, false, Share::Store).await
+        self.propose_for(command, caller, false, WriteShare::Store)
+            .await
     }
 
     /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has
@@ -164,17 +165,23 @@ impl Proposer {
         command: Command,
         caller: Option<Caller>,
         is_limited: bool,
-        share: Share,
+        share: WriteShare,
     ) -> ProposeResult {
-        self.ask(command, caller, is_limited, Some(share), Waiter::WaitsUntil)
-            .await
+        self.ask(
+            command,
+            caller,
+            is_limited,
+            Some(share),
+            ReplyWaiter::WaitsUntil,
+        )
+        .await
     }
 
     /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even
     /// during a failover, when another adapter serves the clients and this one refuses their
     /// commands. It needs no share, because such commands are few.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
-        self.ask(command, None, false, None, Waiter::StaysUntil)
+        self.ask(command, None, false, None, ReplyWaiter::StaysUntil)
             .await
     }
 
@@ -183,8 +190,8 @@ impl Proposer {
         command: Command,
         caller: Option<Caller>,
         is_limited: bool,
-        share: Option<Share>,
-        waiter: fn(Instant, oneshot::Sender<ProposeResult>) -> Waiter,
+        share: Option<WriteShare>,
+        waiter: fn(Instant, oneshot::Sender<ProposeResult>) -> ReplyWaiter,
     ) -> ProposeResult {
         let deadline = Instant::now() + self.shared.timeout;
         let bytes = size_of(&command) + caller.as_ref().map_or(0, of_caller);
@@ -208,7 +215,7 @@ impl Proposer {
             if inbox.stopped {
                 return Err(ProposeError::Stopped);
             }
-            if inbox.failed_over && matches!(waiter, Waiter::WaitsUntil(..)) {
+            if inbox.failed_over && matches!(waiter, ReplyWaiter::WaitsUntil(..)) {
                 return Err(ProposeError::FailedOver);
             }
             if inbox.lacks_space_for(&command) {
@@ -225,14 +232,14 @@ impl Proposer {
             match share {
                 None => inbox.waiting.push_back(pending),
                 Some(share) => match self.shared.partitions.offer(share, bytes, pending) {
-                    Offered::Admitted(pending, permit) => {
+                    QueueAdmission::Admitted(pending, permit) => {
                         inbox.waiting.push_back(PendingCommand {
                             share_permit: Some(permit),
                             ..pending
                         });
                     }
-                    Offered::Queued(queued) => place = Some(queued),
-                    Offered::Refused => return Err(ProposeError::TooMany),
+                    QueueAdmission::Queued(queued) => place = Some(queued),
+                    QueueAdmission::Refused => return Err(ProposeError::TooMany),
                 },
             }
         }
@@ -257,7 +264,7 @@ impl Proposer {
     /// take effect right after the outage, before the lease's owner could renew it.
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
-        let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
+        let waiter = ReplyWaiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
         let pending = PendingCommand {
             command,
             caller: None,
@@ -316,19 +323,19 @@ impl Proposer {
     /// reads can see the entries' effects. Answers the callers that wait for them.
     pub fn on_applied(&self, reports: Vec<AppliedEntry>) {
         let mut answered = Vec::new();
-        let mut action = Action::None;
+        let mut action = SenderAction::None;
         {
             let mut outbox = self.shared.outbox.lock();
             for report in reports {
                 match outbox.on_applied(report, &mut answered) {
-                    Action::None => {}
+                    SenderAction::None => {}
                     // A later action replaces an earlier one, unless the earlier one is final.
                     next if !is_final(action) => action = next,
                     _ => {}
                 }
             }
         }
-        if !answered.is_empty() || action != Action::None {
+        if !answered.is_empty() || action != SenderAction::None {
             let mut inbox = self.shared.inbox.lock();
             if let Some((sent, _)) = answered.last() {
                 inbox.last_applied = Some(sent.first_sent);
@@ -344,7 +351,8 @@ impl Proposer {
                     inbox.out_of_space = None;
                 }
             }
-            if action != Action::None && !inbox.leaving && !inbox.action.is_some_and(is_final) {
+            if action != SenderAction::None && !inbox.leaving && !inbox.action.is_some_and(is_final)
+            {
                 inbox.action = Some(action);
             }
         }
@@ -352,7 +360,7 @@ impl Proposer {
             // Before the replies, so that a client's next put does not count this one twice.
             drop(sent.growth);
             for (pending, reply) in sent.commands.into_iter().zip(replies) {
-                if let Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer) =
+                if let ReplyWaiter::WaitsUntil(_, answer) | ReplyWaiter::StaysUntil(_, answer) =
                     pending.waiter
                 {
                     let _ = answer.send(Ok(reply));
@@ -432,7 +440,9 @@ impl Proposer {
             .chain(self.shared.partitions.withdraw_all())
         {
             match pending.waiter {
-                Waiter::WaitsUntil(_, answer) => drop(answer.send(Err(ProposeError::FailedOver))),
+                ReplyWaiter::WaitsUntil(_, answer) => {
+                    drop(answer.send(Err(ProposeError::FailedOver)))
+                }
                 waiter => inbox
                     .waiting
                     .push_back(PendingCommand { waiter, ..pending }),
@@ -452,8 +462,11 @@ impl Proposer {
 }
 
 /// Whether the action is final: no later report replaces it.
-fn is_final(action: Action) -> bool {
-    matches!(action, Action::Replaced | Action::Contradiction { .. })
+fn is_final(action: SenderAction) -> bool {
+    matches!(
+        action,
+        SenderAction::Replaced | SenderAction::Contradiction { .. }
+    )
 }
 
 /// Whether a command is admitted when space is short. This is true of all commands that use no
@@ -467,7 +480,7 @@ fn is_urgent(command: &Command) -> bool {
 fn keeps_a_value(command: &Command) -> bool {
     let mut any = false;
     writes(command, &mut |write| {
-        any |= matches!(write, Write::Put(put) if put.ignore_value)
+        any |= matches!(write, WriteOp::Put(put) if put.ignore_value)
     });
     any
 }
@@ -580,13 +593,13 @@ mod tests {
             ProposeError::Stopped,
         ] {
             let (proposer, _proposals) =
-                Proposals::for_tests(Arc::new(journal_client::MemoryJournal::new("shares")));
+                ProposalTask::for_tests(Arc::new(journal_client::MemoryJournal::new("shares")));
             let put = || {
                 let put = Command::Put(Put {
                     value: vec![7; 1 << 20].into(),
                     ..Default::default()
                 });
-                let share = Share::Partition {
+                let share = WriteShare::Partition {
                     name: "events".into(),
                     is_essential: false,
                 };

@@ -1,7 +1,7 @@
 //! Entries that this adapter has sent and not seen applied: the producer's side of at-most-once
 //! delivery (idempotent producer).
 //!
-//! The [`Outbox`] only keeps state: it runs no task and does no I/O. The sending task adds entries
+//! The [`ProposalOutbox`] only keeps state: it runs no task and does no I/O. The sending task adds entries
 //! to it, and the applier reports their outcomes. Each of the two holds its lock only for a moment.
 //!
 //! - A sequence number belongs to one entry, for ever. An entry is sent again with the same bytes.
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 use super::queues::SharePermit;
 use super::{ProposeError, ProposeResult};
-use crate::name::Identity;
-use crate::partitions::Growth;
+use crate::name::DirectoryIdentity;
+use crate::partitions::PendingGrowth;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::CommandReply;
 
@@ -34,14 +34,14 @@ pub struct PendingCommand {
     /// The client that sent the command, if it is not the adapter's own.
     pub caller: Option<Caller>,
     pub bytes: usize,
-    pub waiter: Waiter,
+    pub waiter: ReplyWaiter,
     /// Counts the command against its user's limit, until the command is applied or dropped.
     pub user_permit: Option<OwnedSemaphorePermit>,
     /// The same for its partition's share. `None` while the command waits in the partition's queue.
     pub share_permit: Option<SharePermit<PendingCommand>>,
 }
 
-pub enum Waiter {
+pub enum ReplyWaiter {
     WaitsUntil(Instant, oneshot::Sender<ProposeResult>),
     /// Like `WaitsUntil`, but the command is sent even while another adapter serves the clients (a
     /// failover). Its caller is a part of this adapter, and so cannot move to the other one.
@@ -55,21 +55,22 @@ impl PendingCommand {
     /// before the caller has noticed its timeout.
     pub fn wanted(&self) -> bool {
         match &self.waiter {
-            Waiter::WaitsUntil(until, answer) | Waiter::StaysUntil(until, answer) => {
+            ReplyWaiter::WaitsUntil(until, answer) | ReplyWaiter::StaysUntil(until, answer) => {
                 Instant::now() < *until && !answer.is_closed()
             }
-            Waiter::DropAfter(until) => Instant::now() < *until,
+            ReplyWaiter::DropAfter(until) => Instant::now() < *until,
         }
     }
 
     /// Whether this is a client's command, and its caller gives up before `answered`.
     pub fn is_late(&self, answered: Instant) -> bool {
-        matches!(self.waiter, Waiter::WaitsUntil(until, _) if until < answered)
+        matches!(self.waiter, ReplyWaiter::WaitsUntil(until, _) if until < answered)
     }
 
     /// Drops the command, and tells its caller why.
     pub fn refuse(self, why: ProposeError) {
-        if let Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer) = self.waiter {
+        if let ReplyWaiter::WaitsUntil(_, answer) | ReplyWaiter::StaysUntil(_, answer) = self.waiter
+        {
             let _ = answer.send(Err(why));
         }
     }
@@ -85,7 +86,7 @@ pub struct SentEntry {
     pub readers: Vec<oneshot::Sender<()>>,
     pub first_sent: Instant,
     /// Counts the commands against their partitions' quotas.
-    pub growth: Growth,
+    pub growth: PendingGrowth,
 }
 
 impl SentEntry {
@@ -127,7 +128,7 @@ pub enum AppliedEntry {
 
 /// What the sending task must do because of an [`AppliedEntry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
+pub enum SenderAction {
     None,
     /// This process's `Hello` was applied: no unresolved entry ever took effect.
     Started,
@@ -144,8 +145,8 @@ pub enum Action {
 }
 
 /// The state of the producer's side.
-pub struct Outbox {
-    identity: Identity,
+pub struct ProposalOutbox {
+    identity: DirectoryIdentity,
     /// This process's producer, once its `Hello` was applied and as long as it lives.
     producer: Option<Position>,
     /// The producer that the store has for this adapter's name.
@@ -159,7 +160,7 @@ pub struct Outbox {
     /// Bytes of the unresolved entries.
     bytes: usize,
     /// The sequence number and position of each entry of this adapter that apply skipped. No entry
-    /// may be both here and in `acknowledged`: that would be an [`Action::Contradiction`]. Both
+    /// may be both here and in `acknowledged`: that would be an [`SenderAction::Contradiction`]. Both
     /// lists are kept, because either the skip or the acknowledgement may be reported first.
     skipped: VecDeque<(u64, Position)>,
     /// This adapter's entries that were acknowledged when they were first sent. All earlier entries
@@ -174,9 +175,9 @@ pub struct Outbox {
 /// checked for a contradiction.
 const SKIPPED_MAX: usize = 1024;
 
-impl Outbox {
-    pub fn new(current: Position, identity: Identity) -> Self {
-        Outbox {
+impl ProposalOutbox {
+    pub fn new(current: Position, identity: DirectoryIdentity) -> Self {
+        ProposalOutbox {
             identity,
             producer: None,
             current,
@@ -258,7 +259,7 @@ impl Outbox {
 
     /// Takes the unresolved entries, unless they belong to the present producer and so may still
     /// take effect. That happens if a second `Hello` is applied while the sending task acts on the
-    /// first, because the task then gets another [`Action::Started`] after it has sent entries.
+    /// first, because the task then gets another [`SenderAction::Started`] after it has sent entries.
     pub fn take_of_ended_producer(&mut self) -> VecDeque<SentEntry> {
         if self.unsettled {
             self.take_unresolved()
@@ -272,7 +273,7 @@ impl Outbox {
         &mut self,
         report: AppliedEntry,
         answered: &mut Vec<(SentEntry, Vec<CommandReply>)>,
-    ) -> Action {
+    ) -> SenderAction {
         match report {
             AppliedEntry::Applied {
                 producer,
@@ -292,7 +293,7 @@ impl Outbox {
                     debug_assert_eq!(self.bytes == 0, self.unresolved.is_empty());
                     answered.push((sent, replies));
                 }
-                Action::None
+                SenderAction::None
             }
             AppliedEntry::Skipped {
                 producer,
@@ -300,13 +301,13 @@ impl Outbox {
                 position,
             } => {
                 if self.producer != Some(producer) {
-                    return Action::None;
+                    return SenderAction::None;
                 }
                 remember(&mut self.skipped, (seq, position));
                 if self.acknowledged.contains(&(seq, position)) {
-                    Action::Contradiction { seq, position }
+                    SenderAction::Contradiction { seq, position }
                 } else {
-                    Action::None
+                    SenderAction::None
                 }
             }
             AppliedEntry::Started { nonce, position } => {
@@ -320,23 +321,23 @@ impl Outbox {
                     if self.pending_hello == Some(nonce) {
                         self.pending_hello = None;
                     }
-                    return Action::Started;
+                    return SenderAction::Started;
                 }
                 match self.producer.take() {
                     // The nonce has this data directory's identity, so this is a delayed `Hello` of
                     // the process that ran before the restart. That process is dead, so take the
                     // name from it.
-                    None if self.identity.drew(nonce) => Action::NeedsHello,
-                    _ => Action::Replaced,
+                    None if self.identity.drew(nonce) => SenderAction::NeedsHello,
+                    _ => SenderAction::Replaced,
                 }
             }
             AppliedEntry::Refused { nonce, current } => {
                 self.current = current;
                 if self.pending_hello == Some(nonce) && self.producer != Some(current) {
                     self.pending_hello = None;
-                    Action::NeedsHello
+                    SenderAction::NeedsHello
                 } else {
-                    Action::None
+                    SenderAction::None
                 }
             }
             AppliedEntry::Gone { producer } => {
@@ -345,9 +346,9 @@ impl Outbox {
                 }
                 if self.producer == Some(producer) {
                     self.producer = None;
-                    Action::NeedsHello
+                    SenderAction::NeedsHello
                 } else {
-                    Action::None
+                    SenderAction::None
                 }
             }
         }
@@ -356,12 +357,12 @@ impl Outbox {
     /// Records that this entry was acknowledged when it was first sent, as were all earlier entries
     /// of its stream. So no sequence number is missing before this entry, and apply must execute it
     /// as long as its producer lives. Returns a contradiction if apply has skipped it.
-    pub fn acknowledge(&mut self, seq: u64, position: Position) -> Action {
+    pub fn acknowledge(&mut self, seq: u64, position: Position) -> SenderAction {
         remember(&mut self.acknowledged, (seq, position));
         if self.skipped.contains(&(seq, position)) {
-            Action::Contradiction { seq, position }
+            SenderAction::Contradiction { seq, position }
         } else {
-            Action::None
+            SenderAction::None
         }
     }
 }
@@ -379,7 +380,7 @@ mod tests {
 
     fn sent(seq: u64) -> SentEntry {
         SentEntry {
-            growth: Growth::default(),
+            growth: PendingGrowth::default(),
             seq,
             entry: journal_client::Entry::new("x"),
             commands: Vec::new(),
@@ -388,11 +389,11 @@ mod tests {
         }
     }
 
-    fn not_started() -> Outbox {
-        Outbox::new(Position::NONE, Identity::default())
+    fn not_started() -> ProposalOutbox {
+        ProposalOutbox::new(Position::NONE, DirectoryIdentity::default())
     }
 
-    fn started() -> Outbox {
+    fn started() -> ProposalOutbox {
         let mut outbox = not_started();
         outbox.begin_hello(7);
         assert_eq!(
@@ -403,7 +404,7 @@ mod tests {
                 },
                 &mut Vec::new()
             ),
-            Action::Started
+            SenderAction::Started
         );
         outbox
     }
@@ -462,13 +463,18 @@ mod tests {
                 producer: Position(3),
             },
         ];
-        let actions: Vec<Action> = reports
+        let actions: Vec<SenderAction> = reports
             .into_iter()
             .map(|report| outbox.on_applied(report, &mut answered))
             .collect();
         assert_eq!(
             actions,
-            [Action::None, Action::None, Action::Started, Action::None]
+            [
+                SenderAction::None,
+                SenderAction::None,
+                SenderAction::Started,
+                SenderAction::None
+            ]
         );
         assert_eq!(answered.len(), 2);
         assert!(outbox.take_unresolved().is_empty());
@@ -480,8 +486,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_newer_hello_of_the_same_name_ends_this_process() {
-        let theirs = Identity(5).nonce(99);
-        let action_of = |mut outbox: Outbox, nonce| {
+        let theirs = DirectoryIdentity(5).nonce(99);
+        let action_of = |mut outbox: ProposalOutbox, nonce| {
             outbox.on_applied(
                 AppliedEntry::Started {
                     nonce,
@@ -492,14 +498,14 @@ mod tests {
         };
         assert_eq!(
             [action_of(started(), 99), action_of(started(), theirs)],
-            [Action::Replaced; 2]
+            [SenderAction::Replaced; 2]
         );
         assert_eq!(
             [
                 action_of(not_started(), 99),
                 action_of(not_started(), theirs)
             ],
-            [Action::NeedsHello, Action::Replaced]
+            [SenderAction::NeedsHello, SenderAction::Replaced]
         );
     }
 
@@ -513,7 +519,7 @@ mod tests {
         };
         assert_eq!(
             outbox.on_applied(refused(), &mut Vec::new()),
-            Action::NeedsHello
+            SenderAction::NeedsHello
         );
         assert_eq!(outbox.current(), Position(5));
         // If a `Hello` is in the journal twice, apply accepts the first copy and refuses the
@@ -523,7 +529,10 @@ mod tests {
             nonce: 7,
             current: Position(3),
         };
-        assert_eq!(outbox.on_applied(duplicate, &mut Vec::new()), Action::None);
+        assert_eq!(
+            outbox.on_applied(duplicate, &mut Vec::new()),
+            SenderAction::None
+        );
     }
 
     #[tokio::test]
@@ -541,15 +550,18 @@ mod tests {
             seq: 1,
             position: Position(5),
         };
-        let contradiction = Action::Contradiction {
+        let contradiction = SenderAction::Contradiction {
             seq: 1,
             position: Position(5),
         };
         let mut outbox = started();
-        assert_eq!(outbox.on_applied(skipped(), &mut Vec::new()), Action::None);
+        assert_eq!(
+            outbox.on_applied(skipped(), &mut Vec::new()),
+            SenderAction::None
+        );
         assert_eq!(outbox.acknowledge(1, Position(5)), contradiction);
         let mut outbox = started();
-        assert_eq!(outbox.acknowledge(1, Position(5)), Action::None);
+        assert_eq!(outbox.acknowledge(1, Position(5)), SenderAction::None);
         assert_eq!(outbox.on_applied(skipped(), &mut Vec::new()), contradiction);
         // A duplicate of the entry at another position must be skipped, so that skip is no
         // contradiction.
@@ -560,7 +572,7 @@ mod tests {
             seq: 1,
             position: Position(6),
         };
-        assert_eq!(outbox.on_applied(copy, &mut Vec::new()), Action::None);
+        assert_eq!(outbox.on_applied(copy, &mut Vec::new()), SenderAction::None);
     }
 
     #[tokio::test]
@@ -574,7 +586,7 @@ mod tests {
                 },
                 &mut Vec::new()
             ),
-            Action::NeedsHello
+            SenderAction::NeedsHello
         );
         assert_eq!(
             (outbox.producer(), outbox.current()),
@@ -589,7 +601,7 @@ mod tests {
                 },
                 &mut Vec::new()
             ),
-            Action::Started
+            SenderAction::Started
         );
         assert_eq!(outbox.number(), 1);
     }

@@ -1,4 +1,4 @@
-//! The partitions' queues, as callers and the sending task share them. [`Shares`] decides; this
+//! The partitions' queues, as callers and the sending task share them. [`WriteShares`] decides; this
 //! module adds the lock, and guards that give back a place or a permit however a call or a command
 //! ends.
 //!
@@ -11,13 +11,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::shares::{Offer, Share, Shares};
+use super::shares::{ShareAdmission, WriteShare, WriteShares};
 
 /// No other lock is taken under its lock, so a [`SharePermit`] may be dropped anywhere else.
-pub struct Queues<T>(Arc<Locked<T>>);
+pub struct PartitionQueues<T>(Arc<Locked<T>>);
 
 struct Locked<T> {
-    shares: Mutex<Shares<T>>,
+    shares: Mutex<WriteShares<T>>,
     /// Wakes the sending task.
     wake: Arc<Notify>,
 }
@@ -26,7 +26,7 @@ struct Locked<T> {
 /// applied or dropped. If the caller held it, a client could free it early by canceling its call.
 pub struct SharePermit<T> {
     queues: Arc<Locked<T>>,
-    share: Share,
+    share: WriteShare,
     bytes: usize,
 }
 
@@ -34,11 +34,11 @@ pub struct SharePermit<T> {
 /// admitted.
 pub struct Place<T> {
     queues: Arc<Locked<T>>,
-    share: Share,
+    share: WriteShare,
     ticket: u64,
 }
 
-pub enum Offered<T> {
+pub enum QueueAdmission<T> {
     Admitted(T, SharePermit<T>),
     Queued(Place<T>),
     Refused,
@@ -46,7 +46,7 @@ pub enum Offered<T> {
 
 impl<T> Locked<T> {
     /// Changes the shares, and wakes the sending task if it can admit commands then.
-    fn change<R>(&self, change: impl FnOnce(&mut Shares<T>) -> R) -> R {
+    fn change<R>(&self, change: impl FnOnce(&mut WriteShares<T>) -> R) -> R {
         let mut shares = self.shares.lock();
         let result = change(&mut shares);
         let is_due = shares.is_due();
@@ -58,17 +58,17 @@ impl<T> Locked<T> {
     }
 }
 
-impl<T> Queues<T> {
+impl<T> PartitionQueues<T> {
     pub fn new(queued_bytes_max: usize, wake: Arc<Notify>) -> Self {
-        Queues(Arc::new(Locked {
-            shares: Mutex::new(Shares::new(queued_bytes_max)),
+        PartitionQueues(Arc::new(Locked {
+            shares: Mutex::new(WriteShares::new(queued_bytes_max)),
             wake,
         }))
     }
 
-    pub fn offer(&self, share: Share, bytes: usize, command: T) -> Offered<T> {
+    pub fn offer(&self, share: WriteShare, bytes: usize, command: T) -> QueueAdmission<T> {
         match self.0.change(|shares| shares.offer(&share, bytes, command)) {
-            Offer::Admitted(command) => Offered::Admitted(
+            ShareAdmission::Admitted(command) => QueueAdmission::Admitted(
                 command,
                 SharePermit {
                     queues: self.0.clone(),
@@ -76,12 +76,12 @@ impl<T> Queues<T> {
                     bytes,
                 },
             ),
-            Offer::Queued(ticket) => Offered::Queued(Place {
+            ShareAdmission::Queued(ticket) => QueueAdmission::Queued(Place {
                 queues: self.0.clone(),
                 share,
                 ticket,
             }),
-            Offer::Refused(_) => Offered::Refused,
+            ShareAdmission::Refused(_) => QueueAdmission::Refused,
         }
     }
 

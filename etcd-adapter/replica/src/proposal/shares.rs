@@ -1,7 +1,7 @@
 //! Fair queuing between partitions: each partition's share of the write path.
 //!
 //! Commands are sent and applied in order, so a command waits for all bytes that are in flight
-//! (admitted, and not yet applied or dropped). [`Shares`] keeps those few. A partition's further
+//! (admitted, and not yet applied or dropped). [`WriteShares`] keeps those few. A partition's further
 //! commands wait in its own queue, where they delay no other partition, and are refused if that
 //! queue is full (backpressure).
 //!
@@ -12,8 +12,8 @@
 //! for bytes in flight and in queues, so no flood of ordinary commands can use the reserve of the
 //! essential ones. Within a class, partitions take turns (round robin).
 //!
-//! A store without partitions has two shares: [`Share::Renewals`] is essential, and
-//! [`Share::Store`] is ordinary. Below, each [`Share`] counts as a partition.
+//! A store without partitions has two shares: [`WriteShare::Renewals`] is essential, and
+//! [`WriteShare::Store`] is ordinary. Below, each [`WriteShare`] counts as a partition.
 //!
 //! This module does no I/O, reads no clock, and does not know the table. A partition has state only
 //! while it has commands. So a change of the table needs no step here: each command returns its
@@ -42,7 +42,7 @@ const SMALL_COMMAND_BYTES: usize = 4 << 10;
 
 /// The share of the write path that a command uses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Share {
+pub enum WriteShare {
     /// The lease renewals of a store without partitions.
     Renewals,
     /// All other commands of a store without partitions.
@@ -54,18 +54,18 @@ pub enum Share {
     TenantLeases { user: Arc<str> },
 }
 
-impl Share {
+impl WriteShare {
     fn is_essential(&self) -> bool {
         match self {
-            Share::Renewals => true,
-            Share::Store | Share::TenantLeases { .. } => false,
-            Share::Partition { is_essential, .. } => *is_essential,
+            WriteShare::Renewals => true,
+            WriteShare::Store | WriteShare::TenantLeases { .. } => false,
+            WriteShare::Partition { is_essential, .. } => *is_essential,
         }
     }
 
     /// Whether this is one of the two shares of a store without partitions.
     pub(super) fn is_of_store(&self) -> bool {
-        matches!(self, Share::Renewals | Share::Store)
+        matches!(self, WriteShare::Renewals | WriteShare::Store)
     }
 
     /// Bytes that a command of `bytes` counts in a queue. The queues are small, so that a flood
@@ -94,9 +94,9 @@ impl Share {
     /// yields, because only the renewals of etcd's own leases are essential there.
     fn yields(&self) -> bool {
         match self {
-            Share::Store => true,
-            Share::Partition { name, is_essential } => !is_essential && &**name == EVENTS,
-            Share::Renewals | Share::TenantLeases { .. } => false,
+            WriteShare::Store => true,
+            WriteShare::Partition { name, is_essential } => !is_essential && &**name == EVENTS,
+            WriteShare::Renewals | WriteShare::TenantLeases { .. } => false,
         }
     }
 
@@ -105,30 +105,30 @@ impl Share {
     }
 }
 
-/// The outcome of [`Shares::offer`].
+/// The outcome of [`WriteShares::offer`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Offer<T> {
-    /// The command is in flight until [`Shares::release`].
+pub enum ShareAdmission<T> {
+    /// The command is in flight until [`WriteShares::release`].
     Admitted(T),
-    /// The command waits for [`Shares::admit`]. The number is its ticket, for [`Shares::withdraw`].
+    /// The command waits for [`WriteShares::admit`]. The number is its ticket, for [`WriteShares::withdraw`].
     Queued(u64),
     Refused(T),
 }
 
 /// The bytes in flight and the queued commands of all partitions. `T` is a command.
-pub struct Shares<T> {
+pub struct WriteShares<T> {
     /// Bytes that the queues of one class may hold together.
     queued_bytes_max: usize,
-    /// Indexed by [`Share::is_essential`].
+    /// Indexed by [`WriteShare::is_essential`].
     classes: [Class<T>; 2],
     tickets: u64,
 }
 
 struct Class<T> {
-    partitions: BTreeMap<Share, Partition<T>>,
+    partitions: BTreeMap<WriteShare, Partition<T>>,
     /// The partitions that wait for a turn. A partition with queued commands is here, unless it is
     /// at its own limit. It then has bytes in flight, and their release brings it back.
-    turns: VecDeque<Share>,
+    turns: VecDeque<WriteShare>,
     in_flight: usize,
     queued: usize,
 }
@@ -146,7 +146,7 @@ struct Partition<T> {
 struct Queue<T> {
     /// The waiting commands and their bytes, by ticket.
     commands: BTreeMap<u64, (usize, T)>,
-    /// The sum of [`Share::held_bytes`] over the commands.
+    /// The sum of [`WriteShare::held_bytes`] over the commands.
     held: usize,
 }
 
@@ -164,7 +164,7 @@ impl<T> Queue<T> {
         Some((*ticket, *bytes))
     }
 
-    fn remove(&mut self, share: &Share, ticket: u64) -> Option<(usize, T)> {
+    fn remove(&mut self, share: &WriteShare, ticket: u64) -> Option<(usize, T)> {
         let (bytes, command) = self.commands.remove(&ticket)?;
         self.held -= share.held_bytes(bytes);
         Some((bytes, command))
@@ -206,14 +206,14 @@ impl<T> Partition<T> {
         }
     }
 
-    fn remove(&mut self, share: &Share, ticket: u64) -> Option<(usize, T)> {
+    fn remove(&mut self, share: &WriteShare, ticket: u64) -> Option<(usize, T)> {
         let small = self.small.remove(share, ticket);
         small.or_else(|| self.large.remove(share, ticket))
     }
 
     /// Puts the next command in flight, if there is room for it. That is the oldest command, unless
     /// a small one may overtake it.
-    fn admit_next(&mut self, share: &Share, limit: usize) -> Option<(usize, T)> {
+    fn admit_next(&mut self, share: &WriteShare, limit: usize) -> Option<(usize, T)> {
         let small = self.small.first();
         let oldest = small.into_iter().chain(self.large.first()).min();
         let overtaking = small.filter(|(_, bytes)| *bytes <= self.may_overtake);
@@ -272,7 +272,7 @@ impl<T> Class<T> {
     /// it is idle.
     fn change<R>(
         &mut self,
-        share: &Share,
+        share: &WriteShare,
         change: impl FnOnce(&mut Partition<T>) -> R,
     ) -> Option<R> {
         let partition = self.partitions.get_mut(share)?;
@@ -287,9 +287,9 @@ impl<T> Class<T> {
     }
 }
 
-impl<T> Shares<T> {
+impl<T> WriteShares<T> {
     pub fn new(queued_bytes_max: usize) -> Self {
-        Shares {
+        WriteShares {
             queued_bytes_max,
             classes: [Class::new(), Class::new()],
             tickets: 0,
@@ -306,7 +306,7 @@ impl<T> Shares<T> {
     /// A queue may hold as many bytes as its class has left (a dynamic threshold). So one
     /// flood takes half of the space, and any number of floods leave a newcomer as much as each of
     /// them has. An empty queue takes any command.
-    pub fn offer(&mut self, share: &Share, bytes: usize, command: T) -> Offer<T> {
+    pub fn offer(&mut self, share: &WriteShare, bytes: usize, command: T) -> ShareAdmission<T> {
         debug_assert!(
             bytes > 0,
             "a command of no bytes would leave its partition idle"
@@ -322,14 +322,14 @@ impl<T> Shares<T> {
         if has_turn && is_first && partition.has_room(bytes, limit) {
             partition.in_flight += bytes;
             class.in_flight += bytes;
-            return Offer::Admitted(command);
+            return ShareAdmission::Admitted(command);
         }
         let held = share.held_bytes(bytes);
         let queue = partition.queue_for(bytes);
         if !queue.commands.is_empty()
             && queue.held + held > self.queued_bytes_max.saturating_sub(class.queued)
         {
-            return Offer::Refused(command);
+            return ShareAdmission::Refused(command);
         }
         self.tickets += 1;
         queue.commands.insert(self.tickets, (bytes, command));
@@ -339,10 +339,10 @@ impl<T> Shares<T> {
             class.turns.push_back(share.clone());
         }
         class.queued += held;
-        Offer::Queued(self.tickets)
+        ShareAdmission::Queued(self.tickets)
     }
 
-    /// Whether [`Shares::admit`] has a turn to give.
+    /// Whether [`WriteShares::admit`] has a turn to give.
     pub fn is_due(&self) -> bool {
         self.classes
             .iter()
@@ -352,7 +352,7 @@ impl<T> Shares<T> {
     /// Gives partitions their turns, the essential ones first. Returns the commands that are now in
     /// flight, with their bytes. In its turn, a partition fills its whole limit, so that small
     /// commands get as many bytes as large ones.
-    pub fn admit(&mut self) -> Vec<(Share, usize, T)> {
+    pub fn admit(&mut self) -> Vec<(WriteShare, usize, T)> {
         let mut admitted = Vec::new();
         for is_essential in [true, false] {
             let has_essential_in_flight = self.has_essential_in_flight();
@@ -383,7 +383,7 @@ impl<T> Shares<T> {
     }
 
     /// Returns the bytes of an admitted command, because it was applied or dropped.
-    pub fn release(&mut self, share: &Share, bytes: usize) {
+    pub fn release(&mut self, share: &WriteShare, bytes: usize) {
         let class = &mut self.classes[usize::from(share.is_essential())];
         class.in_flight -= bytes;
         class
@@ -392,7 +392,7 @@ impl<T> Shares<T> {
     }
 
     /// Takes a command out of its queue. Returns `None` if it is no longer there.
-    pub fn withdraw(&mut self, share: &Share, ticket: u64) -> Option<T> {
+    pub fn withdraw(&mut self, share: &WriteShare, ticket: u64) -> Option<T> {
         let class = &mut self.classes[usize::from(share.is_essential())];
         let take = |partition: &mut Partition<T>| partition.remove(share, ticket);
         let (bytes, command) = class.change(share, take)??;
@@ -439,36 +439,36 @@ mod tests {
     const MIB: usize = 1 << 20;
     const PARTITIONS_AT_ONCE: usize = CLASS_BYTES_MAX / PARTITION_BYTES_MAX;
 
-    fn ordinary(name: impl ToString) -> Share {
-        Share::Partition {
+    fn ordinary(name: impl ToString) -> WriteShare {
+        WriteShare::Partition {
             name: name.to_string().into(),
             is_essential: false,
         }
     }
 
-    fn essential(name: impl ToString) -> Share {
-        Share::Partition {
+    fn essential(name: impl ToString) -> WriteShare {
+        WriteShare::Partition {
             name: name.to_string().into(),
             is_essential: true,
         }
     }
 
     /// Offers commands until one is refused. Returns how many were admitted, and how many queued.
-    fn flood(shares: &mut Shares<()>, share: &Share, bytes: usize) -> (usize, usize) {
+    fn flood(shares: &mut WriteShares<()>, share: &WriteShare, bytes: usize) -> (usize, usize) {
         let mut admitted = 0;
         let mut queued = 0;
         loop {
             match shares.offer(share, bytes, ()) {
-                Offer::Admitted(()) => admitted += 1,
-                Offer::Queued(_) => queued += 1,
-                Offer::Refused(()) => return (admitted, queued),
+                ShareAdmission::Admitted(()) => admitted += 1,
+                ShareAdmission::Queued(_) => queued += 1,
+                ShareAdmission::Refused(()) => return (admitted, queued),
             }
         }
     }
 
     #[test]
     fn a_flood_gets_one_mebibyte_and_half_of_the_queue() {
-        let mut shares = Shares::new(36 * MIB);
+        let mut shares = WriteShares::new(36 * MIB);
         assert_eq!(
             flood(&mut shares, &ordinary("events"), 16 * KIB),
             (64, 1024)
@@ -476,7 +476,7 @@ mod tests {
         assert!(shares.admit().is_empty() && !shares.is_due());
         assert_eq!(
             shares.offer(&ordinary("pods"), KIB, ()),
-            Offer::Admitted(())
+            ShareAdmission::Admitted(())
         );
         shares.release(&ordinary("events"), 16 * KIB);
         assert!(shares.is_due());
@@ -485,30 +485,30 @@ mod tests {
 
     #[test]
     fn without_partitions_a_burst_of_large_commands_waits() {
-        let mut shares = Shares::new(4 * MIB);
+        let mut shares = WriteShares::new(4 * MIB);
         for _ in 0..100 {
-            let offer = shares.offer(&Share::Store, MIB, ());
-            assert_ne!(offer, Offer::Refused(()));
+            let offer = shares.offer(&WriteShare::Store, MIB, ());
+            assert_ne!(offer, ShareAdmission::Refused(()));
         }
     }
 
     #[test]
     fn events_yield_to_essential_commands_but_pods_do_not() {
-        let admitted_beside_a_lease = |share: Share| {
-            let mut shares = Shares::new(MIB);
+        let admitted_beside_a_lease = |share: WriteShare| {
+            let mut shares = WriteShares::new(MIB);
             let lease = shares.offer(&essential("leases"), KIB, ());
-            assert_eq!(lease, Offer::Admitted(()));
+            assert_eq!(lease, ShareAdmission::Admitted(()));
             flood(&mut shares, &share, 16 * KIB).0
         };
         assert_eq!(admitted_beside_a_lease(ordinary("events")), 16);
-        assert_eq!(admitted_beside_a_lease(Share::Store), 16);
+        assert_eq!(admitted_beside_a_lease(WriteShare::Store), 16);
         assert_eq!(admitted_beside_a_lease(ordinary("pods")), 64);
         assert_eq!(admitted_beside_a_lease(essential("nodes")), 64);
     }
 
     #[test]
     fn a_thousand_floods_leave_the_essential_reserve() {
-        let mut shares = Shares::new(32 * MIB);
+        let mut shares = WriteShares::new(32 * MIB);
         let admitted: usize = (0..1000)
             .map(|name| flood(&mut shares, &ordinary(name), 64 * KIB).0)
             .sum();
@@ -521,13 +521,16 @@ mod tests {
 
     #[test]
     fn each_of_a_thousand_partitions_gets_a_largest_request_in_turn() {
-        let mut shares = Shares::new(MIB);
+        let mut shares = WriteShares::new(MIB);
         let mut in_flight = VecDeque::new();
-        let mut offer =
-            |shares: &mut Shares<()>, share: Share| match shares.offer(&share, 2 * MIB, ()) {
-                Offer::Admitted(()) => in_flight.push_back(share),
-                offer => assert!(matches!(offer, Offer::Queued(_))),
-            };
+        let mut offer = |shares: &mut WriteShares<()>, share: WriteShare| match shares.offer(
+            &share,
+            2 * MIB,
+            (),
+        ) {
+            ShareAdmission::Admitted(()) => in_flight.push_back(share),
+            offer => assert!(matches!(offer, ShareAdmission::Queued(_))),
+        };
         (0..1000).for_each(|name| offer(&mut shares, ordinary(name)));
         // Every partition offers its next command at once, and yet no partition overtakes another.
         for applied in 0..3000 {
@@ -536,7 +539,7 @@ mod tests {
             shares.release(&share, 2 * MIB);
             assert!(matches!(
                 shares.offer(&share, 2 * MIB, ()),
-                Offer::Queued(_)
+                ShareAdmission::Queued(_)
             ));
             in_flight.extend(shares.admit().into_iter().map(|(share, ..)| share));
             assert_eq!(in_flight.len(), 2);
@@ -545,9 +548,12 @@ mod tests {
 
     #[test]
     fn a_turn_gives_small_commands_as_many_bytes_as_large_ones() {
-        let mut shares = Shares::new(64 * MIB);
+        let mut shares = WriteShares::new(64 * MIB);
         (0..PARTITIONS_AT_ONCE).for_each(|name| {
-            assert_eq!(shares.offer(&ordinary(name), MIB, ()), Offer::Admitted(()))
+            assert_eq!(
+                shares.offer(&ordinary(name), MIB, ()),
+                ShareAdmission::Admitted(())
+            )
         });
         assert_eq!(flood(&mut shares, &ordinary("small"), KIB).0, 0);
         shares.release(&ordinary(0), MIB);
@@ -556,23 +562,29 @@ mod tests {
 
     #[test]
     fn small_commands_do_not_overtake_a_large_one() {
-        let mut shares = Shares::new(64 * MIB);
+        let mut shares = WriteShares::new(64 * MIB);
         let pods = ordinary("pods");
-        assert_eq!(shares.offer(&pods, KIB, "first"), Offer::Admitted("first"));
-        assert_eq!(shares.offer(&pods, 2 * MIB, "large"), Offer::Queued(1));
+        assert_eq!(
+            shares.offer(&pods, KIB, "first"),
+            ShareAdmission::Admitted("first")
+        );
+        assert_eq!(
+            shares.offer(&pods, 2 * MIB, "large"),
+            ShareAdmission::Queued(1)
+        );
         assert!(shares.admit().is_empty());
-        assert_eq!(shares.offer(&pods, KIB, "small"), Offer::Queued(2));
+        assert_eq!(shares.offer(&pods, KIB, "small"), ShareAdmission::Queued(2));
         assert_eq!(shares.withdraw(&pods, 1), Some("large"));
         assert_eq!(shares.admit(), [(pods, KIB, "small")]);
     }
 
     #[test]
     fn a_flood_of_large_commands_lets_small_ones_pass() {
-        for share in [Share::Store, ordinary("other")] {
-            let mut shares = Shares::new(32 * MIB);
+        for share in [WriteShare::Store, ordinary("other")] {
+            let mut shares = WriteShares::new(32 * MIB);
             flood(&mut shares, &share, 20 * KIB);
             for _ in 0..100 {
-                assert_ne!(shares.offer(&share, KIB, ()), Offer::Refused(()));
+                assert_ne!(shares.offer(&share, KIB, ()), ShareAdmission::Refused(()));
             }
             shares.release(&share, 120 * KIB);
             let admitted = shares.admit();
@@ -587,7 +599,7 @@ mod tests {
     fn no_order_of_steps_loses_bytes_or_strands_a_command() {
         for seed in 0..200 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut shares = Shares::new(8 * MIB);
+            let mut shares = WriteShares::new(8 * MIB);
             let mut in_flight = Vec::new();
             let mut tickets = Vec::new();
             let mut queued = 0;
@@ -597,20 +609,20 @@ mod tests {
                     0..50 => {
                         let is_essential = rng.random_bool(0.3);
                         let share = match rng.random_range(0..8) {
-                            0 if is_essential => Share::Renewals,
-                            0 => Share::Store,
-                            1 => Share::TenantLeases { user: "a".into() },
+                            0 if is_essential => WriteShare::Renewals,
+                            0 => WriteShare::Store,
+                            1 => WriteShare::TenantLeases { user: "a".into() },
                             name if is_essential => essential(name),
                             name => ordinary(name),
                         };
                         let bytes = 1usize << rng.random_range(7..22);
                         match shares.offer(&share, bytes, ()) {
-                            Offer::Admitted(()) => in_flight.push((share, bytes, ())),
-                            Offer::Queued(ticket) => {
+                            ShareAdmission::Admitted(()) => in_flight.push((share, bytes, ())),
+                            ShareAdmission::Queued(ticket) => {
                                 tickets.push((share, ticket));
                                 queued += 1;
                             }
-                            Offer::Refused(()) => {}
+                            ShareAdmission::Refused(()) => {}
                         }
                     }
                     50..75 if !in_flight.is_empty() => {

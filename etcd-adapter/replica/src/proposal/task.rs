@@ -14,17 +14,17 @@ use proto::{Position, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
-use super::queues::Queues;
-use super::users::Users;
+use super::outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, SentEntry};
+use super::queues::PartitionQueues;
+use super::users::UserWriteLimits;
 use super::{
-    Inbox, PARTITION_BYTES_MAX, ProposeError, Proposer, REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX,
-    Shared, is_urgent,
+    PARTITION_BYTES_MAX, ProposalInbox, ProposeError, Proposer, ProposerShared,
+    REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX, is_urgent,
 };
-use crate::end::End;
-use crate::metrics::Metrics;
-use crate::name::Identity;
-use crate::partitions::{Growth, Quotas};
+use crate::end::AdapterEndReason;
+use crate::metrics::AdapterMetrics;
+use crate::name::DirectoryIdentity;
+use crate::partitions::{PendingGrowth, QuotaAdmission};
 use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on
@@ -52,7 +52,7 @@ const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
 /// Shortest interval between two log lines about a lack of space. The lines are limited because the
 /// lack may last for days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
-/// Bytes of memory for requests in [`Proposals::for_tests`].
+/// Bytes of memory for requests in [`ProposalTask::for_tests`].
 #[cfg(test)]
 const REQUEST_MEMORY_OF_TESTS: usize = 1 << 30;
 
@@ -60,7 +60,7 @@ const REQUEST_MEMORY_OF_TESTS: usize = 1 << 30;
 #[derive(Debug, Clone)]
 pub struct SelfDescription {
     pub name: String,
-    pub identity: Identity,
+    pub identity: DirectoryIdentity,
     pub node: Option<HelloNode>,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
@@ -86,15 +86,15 @@ struct InFlight {
 type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
 type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
 
-/// The state of the task that [`Proposals::run`] runs.
-pub struct Proposals {
-    shared: Arc<Shared>,
+/// The state of the task that [`ProposalTask::run`] runs.
+pub struct ProposalTask {
+    shared: Arc<ProposerShared>,
     journal: Arc<dyn Journal>,
     description: SelfDescription,
     status_report: StatusReports,
     nonce: Nonces,
-    metrics: Arc<Metrics>,
-    quotas: Option<Quotas>,
+    metrics: Arc<AdapterMetrics>,
+    quotas: Option<QuotaAdmission>,
     hello: Option<Entry>,
     batch_bytes_max: usize,
     /// Whether the journal has acknowledged an entry on the present append stream.
@@ -111,16 +111,16 @@ enum Break {
     OutOfSpace,
     /// Send a new `Hello` first.
     NeedsHello,
-    Fatal(End),
+    Fatal(AdapterEndReason),
 }
 
-fn contradiction(seq: u64, position: Position) -> End {
-    End::Failed(anyhow::anyhow!(
+fn contradiction(seq: u64, position: Position) -> AdapterEndReason {
+    AdapterEndReason::Failed(anyhow::anyhow!(
         "this adapter's entry {seq} at position {position} was skipped, although no earlier one is missing"
     ))
 }
 
-impl Proposals {
+impl ProposalTask {
     /// `current` is the producer that the store has for this name. `status_report` makes a status
     /// report, and `nonce` draws a random number. `request_memory_bytes` is the memory for all
     /// requests of clients.
@@ -132,22 +132,22 @@ impl Proposals {
         request_memory_bytes: usize,
         status_report: impl Fn() -> StatusReport + Send + Sync + 'static,
         nonce: impl FnMut() -> u64 + Send + Sync + 'static,
-    ) -> (Proposer, Proposals) {
+    ) -> (Proposer, ProposalTask) {
         let wake = Arc::new(tokio::sync::Notify::new());
         let queued_bytes_max = request_memory_bytes / REQUEST_MEMORY_PER_QUEUES;
-        let shared = Arc::new(Shared {
-            inbox: parking_lot::Mutex::new(Inbox {
+        let shared = Arc::new(ProposerShared {
+            inbox: parking_lot::Mutex::new(ProposalInbox {
                 report_due: true,
-                ..Inbox::default()
+                ..ProposalInbox::default()
             }),
-            outbox: parking_lot::Mutex::new(Outbox::new(current, description.identity)),
-            partitions: Queues::new(queued_bytes_max, wake.clone()),
+            outbox: parking_lot::Mutex::new(ProposalOutbox::new(current, description.identity)),
+            partitions: PartitionQueues::new(queued_bytes_max, wake.clone()),
             wake,
-            users: Users::new(queued_bytes_max / 2),
+            users: UserWriteLimits::new(queued_bytes_max / 2),
             command_bytes_max: AtomicUsize::new(usize::MAX),
             timeout,
         });
-        let proposals = Proposals {
+        let proposals = ProposalTask {
             shared: shared.clone(),
             journal,
             description,
@@ -165,10 +165,10 @@ impl Proposals {
 
     /// The proposals of an adapter `a` that has never sent an entry, with nonces from 1 on.
     #[cfg(test)]
-    pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, Proposals) {
+    pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, ProposalTask) {
         let description = SelfDescription {
             name: "a".into(),
-            identity: Identity::default(),
+            identity: DirectoryIdentity::default(),
             node: None,
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
@@ -188,7 +188,7 @@ impl Proposals {
             nonces += 1;
             nonces
         };
-        Proposals::new(
+        ProposalTask::new(
             journal,
             description,
             Position::NONE,
@@ -229,19 +229,19 @@ impl Proposals {
     }
 
     /// Records measurements in `metrics`.
-    pub fn measured_by(mut self, metrics: Arc<Metrics>) -> Proposals {
+    pub fn measured_by(mut self, metrics: Arc<AdapterMetrics>) -> ProposalTask {
         self.metrics = metrics;
         self
     }
 
     /// Checks each command of a client against `quotas` before it is sent.
-    pub fn limited_by(mut self, quotas: Quotas) -> Proposals {
+    pub fn limited_by(mut self, quotas: QuotaAdmission) -> ProposalTask {
         self.quotas = Some(quotas);
         self
     }
 
     /// Sends entries until `stop` is cancelled, or until this process must not send any more.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<(), End> {
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), AdapterEndReason> {
         let ended = stop.clone().run_until_cancelled(self.run_stream()).await;
         Proposer {
             shared: self.shared,
@@ -253,7 +253,7 @@ impl Proposals {
         }
     }
 
-    async fn run_stream(&mut self) -> End {
+    async fn run_stream(&mut self) -> AdapterEndReason {
         let mut backoff = Backoff::CALL;
         loop {
             let appender = match self.journal.appender().await {
@@ -380,7 +380,7 @@ impl Proposals {
             return None;
         };
         match self.shared.outbox.lock().acknowledge(seq, position) {
-            Action::Contradiction { .. } => Some(Break::Fatal(contradiction(seq, position))),
+            SenderAction::Contradiction { .. } => Some(Break::Fatal(contradiction(seq, position))),
             _ => None,
         }
     }
@@ -452,13 +452,13 @@ impl Proposals {
     fn take_action(&mut self) -> Option<Break> {
         let action = self.shared.inbox.lock().action.take()?;
         match action {
-            Action::None => None,
-            Action::Replaced => Some(Break::Fatal(End::NameTaken)),
-            Action::Contradiction { seq, position } => {
+            SenderAction::None => None,
+            SenderAction::Replaced => Some(Break::Fatal(AdapterEndReason::NameTaken)),
+            SenderAction::Contradiction { seq, position } => {
                 Some(Break::Fatal(contradiction(seq, position)))
             }
-            Action::NeedsHello => Some(Break::NeedsHello),
-            Action::Started => {
+            SenderAction::NeedsHello => Some(Break::NeedsHello),
+            SenderAction::Started => {
                 self.hello = None;
                 self.shared.inbox.lock().report_due = true;
                 self.propose_again();
@@ -534,7 +534,9 @@ impl Proposals {
             if !pending.wanted() || inbox.stopped {
                 continue;
             }
-            let refusal = if inbox.failed_over && matches!(pending.waiter, Waiter::WaitsUntil(..)) {
+            let refusal = if inbox.failed_over
+                && matches!(pending.waiter, ReplyWaiter::WaitsUntil(..))
+            {
                 Some(ProposeError::FailedOver)
             } else if self
                 .shared
@@ -545,7 +547,10 @@ impl Proposals {
                 Some(ProposeError::TooLarge)
             };
             match (refusal, pending.waiter) {
-                (Some(why), Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer)) => {
+                (
+                    Some(why),
+                    ReplyWaiter::WaitsUntil(_, answer) | ReplyWaiter::StaysUntil(_, answer),
+                ) => {
                     let _ = answer.send(Err(why));
                 }
                 (_, waiter) => inbox
@@ -556,7 +561,7 @@ impl Proposals {
     }
 
     /// Moves the commands whose partitions have their turn to those that wait to be sent.
-    fn admit_queued(&self, inbox: &mut Inbox) {
+    fn admit_queued(&self, inbox: &mut ProposalInbox) {
         let needed = inbox
             .latency
             .of_entries(ENTRIES_AFTER_QUEUE, self.shared.timeout);
@@ -585,7 +590,7 @@ impl Proposals {
     }
 
     /// Takes as many of the commands that can still be answered as fit into one entry.
-    fn take_batch(&self, inbox: &mut Inbox) -> Vec<PendingCommand> {
+    fn take_batch(&self, inbox: &mut ProposalInbox) -> Vec<PendingCommand> {
         let answered = Instant::now() + inbox.latency.of_entries(1, self.shared.timeout);
         let mut batch: Vec<PendingCommand> = Vec::new();
         let mut bytes = 0;
@@ -609,8 +614,8 @@ impl Proposals {
     /// Refuses the commands that exceed a quota, and returns the growth of the others. This may
     /// wait for the state's lock while the outbox is locked, so no holder of the state's lock may
     /// call the [`Proposer`].
-    fn enforce_quotas(&self, batch: &mut Vec<PendingCommand>) -> Growth {
-        let mut growth = Growth::default();
+    fn enforce_quotas(&self, batch: &mut Vec<PendingCommand>) -> PendingGrowth {
+        let mut growth = PendingGrowth::default();
         let Some(quotas) = &self.quotas else {
             return growth;
         };
@@ -768,19 +773,19 @@ mod tests {
     use journal_client::MemoryJournal;
 
     use super::*;
-    use crate::proposal::{AppliedEntry, SUBMIT_TIMEOUT, Share};
+    use crate::proposal::{AppliedEntry, SUBMIT_TIMEOUT, WriteShare};
     use etcd_state::command::{Command, Compare, CompareResult, CompareTarget, Op, Put, Txn};
 
-    fn alone() -> (Proposer, Proposals) {
-        Proposals::for_tests(Arc::new(MemoryJournal::new("saying")))
+    fn alone() -> (Proposer, ProposalTask) {
+        ProposalTask::for_tests(Arc::new(MemoryJournal::new("saying")))
     }
 
-    fn next_batch(proposals: &Proposals) -> Vec<PendingCommand> {
+    fn next_batch(proposals: &ProposalTask) -> Vec<PendingCommand> {
         proposals.take_batch(&mut proposals.shared.inbox.lock())
     }
 
     /// A proposer whose `Hello` was applied at position 1.
-    fn started() -> (Proposer, Proposals) {
+    fn started() -> (Proposer, ProposalTask) {
         let (proposer, mut proposals) = alone();
         proposals.shared.outbox.lock().begin_hello(1);
         proposer.on_applied(vec![AppliedEntry::Started {
@@ -1032,7 +1037,7 @@ mod tests {
                     ..Default::default()
                 })
             };
-            let share = Share::Store;
+            let share = WriteShare::Store;
             let ahead = put(if is_queued { PARTITION_BYTES_MAX } else { 0 });
             let mut ahead = Box::pin(proposer.propose_for(ahead, None, false, share));
             assert!(futures::poll!(&mut ahead).is_pending());
@@ -1074,7 +1079,7 @@ mod tests {
                 ..Default::default()
             }));
         }
-        let next = |proposals: &mut Proposals| {
+        let next = |proposals: &mut ProposalTask| {
             let entry = proposals
                 .next_entry()
                 .map(|(_, entry)| command::decode(entry.payload).unwrap());

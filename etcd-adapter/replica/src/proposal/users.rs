@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::ProposeError;
-use super::shares::Share;
+use super::shares::WriteShare;
 use crate::process::per_client::PerClient;
 
 /// Bytes of one user's commands that may be proposed and not yet applied. Enough for two requests
@@ -33,20 +33,20 @@ const GRANT_BYTES: usize = USER_BYTES_MAX / 1024;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     User(String),
-    UserInShare(String, Share),
+    UserInShare(String, WriteShare),
 }
 
-pub struct Users {
+pub struct UserWriteLimits {
     /// One permit stands for one byte of [`USER_BYTES_MAX`].
     proposed: PerClient<Scope>,
     /// Limits the bytes of the commands that wait for `proposed`.
     queued: PerClient<Scope>,
 }
 
-impl Users {
+impl UserWriteLimits {
     /// `partition_queue_bytes_max` is what the queue of one partition can hold.
-    pub fn new(partition_queue_bytes_max: usize) -> Users {
-        Users {
+    pub fn new(partition_queue_bytes_max: usize) -> UserWriteLimits {
+        UserWriteLimits {
             proposed: PerClient::new(USER_BYTES_MAX),
             queued: PerClient::new(partition_queue_bytes_max.max(USER_BYTES_MAX)),
         }
@@ -58,7 +58,7 @@ impl Users {
     pub async fn admit(
         &self,
         user: &str,
-        share: &Share,
+        share: &WriteShare,
         command: &Command,
         bytes: usize,
         deadline: Instant,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::regions::row_bytes;
-use super::sweep::{KnownRows, Sweeps};
+use super::sweep::{KnownRows, SweepState};
 use etcd_state::command::wire::MalformedBytes;
 use etcd_state::mvcc::{Key, MvccState, Revision, Row, RowRef, UnusableState, VersionPlace};
 
@@ -89,12 +89,12 @@ pub trait EngineSnapshot: Send {
 
 /// A change to `meta`, the table of records: the key of a record, and its new content. `None`
 /// deletes the record.
-pub type Record = (Vec<u8>, Option<Vec<u8>>);
+pub type MetaChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// One storage engine. All methods may be called from any thread, but only one thread writes at a
 /// time.
-pub(super) trait Engine: Send + Sync {
-    fn write(&self, rows: &[Row], records: &[Record]) -> Result<(), StoreError>;
+pub(super) trait StorageEngine: Send + Sync {
+    fn write(&self, rows: &[Row], records: &[MetaChange]) -> Result<(), StoreError>;
     /// Bulk load: writes `rows`, which must be sorted by place and come after all stored rows.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         self.write(&rows, &[])
@@ -146,6 +146,6 @@ pub(super) trait Engine: Send + Sync {
         &self,
         from: VersionPlace,
         to: VersionPlace,
-        sweeps: &Sweeps,
+        sweeps: &SweepState,
     ) -> Result<bool, StoreError>;
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::mpsc;
 use std::thread;
 
-use super::engine::{Engine, StoreError};
+use super::engine::{StorageEngine, StoreError};
 use etcd_state::mvcc::{Key, Revision, Version, VersionPlace};
 
 /// Limits on the rows that are read at once.
@@ -24,7 +24,7 @@ const BATCHES_AHEAD: usize = 256;
 type Batch = Result<Vec<(Key, Version)>, StoreError>;
 
 /// Divides the revisions up to and including `last` into pieces of about the same number of bytes.
-pub(super) fn pieces(engine: &dyn Engine, last: Revision) -> Vec<Range<Revision>> {
+pub(super) fn pieces(engine: &dyn StorageEngine, last: Revision) -> Vec<Range<Revision>> {
     let end = last.saturating_add(1);
     let piece = |from: Revision| (from < end).then(|| from..engine.piece_end(from, end));
     std::iter::successors(piece(0), |before| piece(before.end)).collect()
@@ -32,7 +32,7 @@ pub(super) fn pieces(engine: &dyn Engine, last: Revision) -> Vec<Range<Revision>
 
 /// Calls `take` with each version in `pieces`, in order. Stops at the first error.
 pub(super) fn each_version(
-    engine: &dyn Engine,
+    engine: &dyn StorageEngine,
     pieces: &[Range<Revision>],
     threads: usize,
     mut take: impl FnMut(&Key, Version) -> Result<(), StoreError>,
@@ -82,7 +82,7 @@ pub(super) fn each_version(
 }
 
 /// The batches of one piece. The last one is empty, or an error.
-fn batches(engine: &dyn Engine, piece: &Range<Revision>) -> impl Iterator<Item = Batch> {
+fn batches(engine: &dyn StorageEngine, piece: &Range<Revision>) -> impl Iterator<Item = Batch> {
     let mut from = Some(VersionPlace::start_of(piece.start));
     let end = VersionPlace::start_of(piece.end);
     std::iter::from_fn(move || {
@@ -104,10 +104,10 @@ mod tests {
     use etcd_state::mvcc::Row;
 
     use super::*;
-    use crate::store::Memory;
+    use crate::store::MemoryEngine;
 
     /// Revision 3 has more rows than a batch, and the revisions from 4 to 8 have none.
-    fn filled() -> (Memory, Vec<Row>) {
+    fn filled() -> (MemoryEngine, Vec<Row>) {
         let places = [(1, 1), (2, 5), (3, 2500), (9, 1), (10, 7)].into_iter();
         let places =
             places.flat_map(|(main, rows)| (0..rows).map(move |sub| VersionPlace { main, sub }));
@@ -123,7 +123,7 @@ mod tests {
                 lease: 0,
             }
         };
-        let engine = Memory::new();
+        let engine = MemoryEngine::new();
         let rows = places.map(row).collect::<Vec<_>>();
         engine.write(&rows, &[]).unwrap();
         (engine, rows)

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::engine::{Engine, EngineSnapshot, Record, StoreError};
-use super::sweep::Sweeps;
+use super::engine::{EngineSnapshot, MetaChange, StorageEngine, StoreError};
+use super::sweep::SweepState;
 use etcd_state::mvcc::{Revision, Row, RowRef, VersionPlace};
 
 /// A sweep drops obsolete rows one piece at a time. A piece has at most this many rows, because all
@@ -17,7 +17,7 @@ const PIECE_ROWS: usize = 1 << 16;
 
 /// A store's content in memory.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct MemoryEngine {
     content: RwLock<Content>,
 }
 
@@ -36,9 +36,9 @@ enum Undo {
     Record(Vec<u8>, Option<Bytes>),
 }
 
-impl Memory {
-    pub fn new() -> Memory {
-        Memory::default()
+impl MemoryEngine {
+    pub fn new() -> MemoryEngine {
+        MemoryEngine::default()
     }
 
     /// Simulates a crash of the process: undoes what was not flushed.
@@ -55,7 +55,7 @@ impl Memory {
     }
 
     /// An independent copy of the content.
-    pub fn copy(&self) -> Memory {
+    pub fn copy(&self) -> MemoryEngine {
         let content = self.content.read();
         let content = Content {
             log: content.log.clone(),
@@ -63,7 +63,7 @@ impl Memory {
             undo: content.undo.clone(),
             unflushed_bytes: content.unflushed_bytes,
         };
-        Memory {
+        MemoryEngine {
             content: RwLock::new(content),
         }
     }
@@ -88,8 +88,8 @@ impl Memory {
     }
 }
 
-impl Engine for Memory {
-    fn write(&self, rows: &[Row], records: &[Record]) -> Result<(), StoreError> {
+impl StorageEngine for MemoryEngine {
+    fn write(&self, rows: &[Row], records: &[MetaChange]) -> Result<(), StoreError> {
         let mut content = self.content.write();
         for row in rows {
             content.unflushed_bytes += (row.key.len() + row.value.len()) as u64;
@@ -214,7 +214,7 @@ impl Engine for Memory {
         &self,
         from: VersionPlace,
         to: VersionPlace,
-        sweeps: &Sweeps,
+        sweeps: &SweepState,
     ) -> Result<bool, StoreError> {
         let mut content = self.content.write();
         let rows = content.log.range(from..to);

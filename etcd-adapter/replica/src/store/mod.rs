@@ -40,24 +40,24 @@ use bytes::Bytes;
 use proto::Position;
 
 pub use engine::{EngineSnapshot, StoreError};
-pub use memory::Memory;
-pub use regions::{Depth, row_bytes};
-pub use rocks::{Rocks, RocksOptions};
+pub use memory::MemoryEngine;
+pub use regions::{SweepDepth, row_bytes};
+pub use rocks::{RocksEngine, RocksOptions};
 pub use sweep::KnownRows;
 
-use crate::divergence::history::Dispute;
-use engine::{Engine, Record};
+use crate::divergence::history::ReplayDispute;
+use engine::{MetaChange, StorageEngine};
 use etcd_state::command::wire::{FieldReader, MalformedBytes, put_uint};
 use etcd_state::mvcc::{
     MetaKey, MvccState, Revision, Row, RowRef, StateRestorer, ValueLost, ValueReader, VersionPlace,
 };
-use regions::Regions;
-use sweep::Sweeps;
+use regions::GarbageRegions;
+use sweep::SweepState;
 
 /// Which journal a store was filled from, and up to which entry. Both are checked when the store is
 /// reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct StoreOrigin {
     /// The hash that identifies the journal: [`crate::boot::journal_key`].
     pub journal: u64,
     /// The position of the last entry applied.
@@ -67,7 +67,7 @@ pub struct Origin {
     /// Set if the store was filled by a disputed replay: one whose state differs from the state
     /// that most adapters reported for the same entries. Holds the positions between which the
     /// difference began.
-    pub dispute: Option<Dispute>,
+    pub dispute: Option<ReplayDispute>,
 }
 
 /// The position and compact revision that the store would have after a crash of the process.
@@ -81,20 +81,20 @@ pub struct Flushed {
 /// Maximum number of rows in one write. Limited because readers may have to wait for a write.
 const PART_ROWS: usize = 10_000;
 
-/// Key of the record in `meta` that holds the [`Origin`]. All other records belong to the
+/// Key of the record in `meta` that holds the [`StoreOrigin`]. All other records belong to the
 /// replicated [`MvccState`].
 const ORIGIN: &[u8] = b"j";
 
 /// The store of one adapter, on either engine. Clones share it.
 #[derive(Clone)]
 pub struct Store {
-    engine: Arc<dyn Engine>,
-    sweeps: Arc<Sweeps>,
+    engine: Arc<dyn StorageEngine>,
+    sweeps: Arc<SweepState>,
 }
 
 /// The changes of some entries that are not written yet (a write batch).
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct StoreBatch {
     rows: Vec<Row>,
     /// Total length of keys and values.
     bytes: usize,
@@ -106,23 +106,23 @@ pub struct Batch {
 #[derive(Debug)]
 pub struct EncodedBatch {
     rows: Vec<Row>,
-    records: Vec<Record>,
+    records: Vec<MetaChange>,
 }
 
 /// The part of a batch that goes into one write to the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct Part<'a> {
     pub rows: &'a [Row],
-    records: &'a [Record],
+    records: &'a [MetaChange],
 }
 
-impl Batch {
+impl StoreBatch {
     /// A batch that has no rows and only writes these records. Their content is taken from the
-    /// state in [`Batch::seal`].
-    pub fn of_records(records: BTreeSet<MetaKey>) -> Batch {
-        Batch {
+    /// state in [`StoreBatch::seal`].
+    pub fn of_records(records: BTreeSet<MetaKey>) -> StoreBatch {
+        StoreBatch {
             dirty: records,
-            ..Batch::default()
+            ..StoreBatch::default()
         }
     }
 
@@ -154,7 +154,7 @@ impl Batch {
     }
 
     /// Encodes the batch. `state` must be the state right after the batch's last entry.
-    pub fn seal(self, state: &MvccState, origin: Origin) -> EncodedBatch {
+    pub fn seal(self, state: &MvccState, origin: StoreOrigin) -> EncodedBatch {
         debug_assert!(state.is_whole(), "a batch ends between two entries");
         let keys = self.dirty.into_iter().chain([MetaKey::Scalars]);
         let mut records: Vec<_> = keys
@@ -189,18 +189,18 @@ impl EncodedBatch {
 
 impl Store {
     /// A store in memory: for simulation, tests and ephemeral adapters.
-    pub fn memory(engine: Arc<Memory>) -> Store {
+    pub fn memory(engine: Arc<MemoryEngine>) -> Store {
         Store {
-            sweeps: Arc::new(Sweeps::default()),
+            sweeps: Arc::new(SweepState::default()),
             engine,
         }
     }
 
     /// A store in a directory, which should be on tmpfs.
     pub fn rocks(dir: &std::path::Path, options: &RocksOptions) -> Result<Store, StoreError> {
-        let sweeps = Arc::new(Sweeps::default());
+        let sweeps = Arc::new(SweepState::default());
         Ok(Store {
-            engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?),
+            engine: Arc::new(RocksEngine::open(dir, options, sweeps.clone())?),
             sweeps,
         })
     }
@@ -208,14 +208,14 @@ impl Store {
     /// A store in a directory that no adapter uses. Nothing there is changed.
     pub fn rocks_read_only(dir: &std::path::Path) -> Result<Store, StoreError> {
         Ok(Store {
-            engine: Arc::new(Rocks::open_read_only(dir)?),
-            sweeps: Arc::new(Sweeps::default()),
+            engine: Arc::new(RocksEngine::open_read_only(dir)?),
+            sweeps: Arc::new(SweepState::default()),
         })
     }
 
     /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None`
     /// if the store is empty.
-    pub fn load(&self) -> Result<Option<(Origin, MvccState)>, StoreError> {
+    pub fn load(&self) -> Result<Option<(StoreOrigin, MvccState)>, StoreError> {
         let records = self.engine.records()?;
         if records.is_empty() {
             return Ok(None);
@@ -228,7 +228,7 @@ impl Store {
         // Skip the rows above the revision that the records name. They belong to a batch whose
         // records were lost, so that batch never took effect.
         let pieces = load::pieces(&*self.engine, restore.revision());
-        let mut regions = Regions::default();
+        let mut regions = GarbageRegions::default();
         load::each_version(
             &*self.engine,
             &pieces,
@@ -348,8 +348,8 @@ impl Store {
         }))
     }
 
-    /// The [`Origin`] that would be found if the process died now.
-    pub fn origin(&self) -> Result<Option<Origin>, StoreError> {
+    /// The [`StoreOrigin`] that would be found if the process died now.
+    pub fn origin(&self) -> Result<Option<StoreOrigin>, StoreError> {
         let record = self.engine.flushed_record(ORIGIN)?;
         record
             .map(read_origin)
@@ -380,7 +380,7 @@ impl Store {
     /// `floor`. Another floor or depth that is passed during a sweep takes effect only in the next
     /// sweep. If a piece cannot be compacted, the sweep stops there, and a later call tries that
     /// piece again.
-    pub fn sweep(&self, floor: Revision, depth: Depth) -> Result<bool, StoreError> {
+    pub fn sweep(&self, floor: Revision, depth: SweepDepth) -> Result<bool, StoreError> {
         let Some(piece) = self
             .sweeps
             .next(floor, depth, |from, end| self.engine.piece_end(from, end))
@@ -396,7 +396,7 @@ impl Store {
     }
 
     /// The floor of the last sweep that has ended. That sweep may have left some garbage: see
-    /// [`Depth`].
+    /// [`SweepDepth`].
     pub fn swept(&self) -> Revision {
         self.sweeps.swept()
     }
@@ -432,12 +432,12 @@ impl Store {
 
 /// The written rows together with those of a batch that is not written yet. Apply reads these
 /// values to compute the outcome of a command.
-pub struct Staged<'a> {
+pub struct StagedValues<'a> {
     pub store: &'a Store,
-    pub batch: &'a Batch,
+    pub batch: &'a StoreBatch,
 }
 
-impl Staged<'_> {
+impl StagedValues<'_> {
     fn staged(&self, at: VersionPlace) -> Option<&Bytes> {
         let i = self
             .batch
@@ -448,7 +448,7 @@ impl Staged<'_> {
     }
 }
 
-impl ValueReader for Staged<'_> {
+impl ValueReader for StagedValues<'_> {
     fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
         let value = |at: &VersionPlace| {
             self.staged(*at)
@@ -512,7 +512,7 @@ fn lost(places: &[VersionPlace]) -> impl FnOnce(StoreError) -> ValueLost {
 /// Separates the store's own record in `meta` from those of the state.
 pub fn read_records(
     records: Vec<(Vec<u8>, Bytes)>,
-) -> Result<(Origin, Vec<(MetaKey, Bytes)>), StoreError> {
+) -> Result<(StoreOrigin, Vec<(MetaKey, Bytes)>), StoreError> {
     let mut origin = None;
     let mut of_state = Vec::with_capacity(records.len());
     for (key, value) in records {
@@ -530,18 +530,18 @@ pub fn read_records(
     ))
 }
 
-/// The [`Origin`] among the records of a store. `None` if it is missing or malformed.
-pub fn origin_among(records: &[(Vec<u8>, Bytes)]) -> Option<Origin> {
+/// The [`StoreOrigin`] among the records of a store. `None` if it is missing or malformed.
+pub fn origin_among(records: &[(Vec<u8>, Bytes)]) -> Option<StoreOrigin> {
     let (_, record) = records.iter().find(|(key, _)| key == ORIGIN)?;
     read_origin(record.clone()).ok()
 }
 
-fn origin_record(origin: Origin) -> Vec<u8> {
+fn origin_record(origin: StoreOrigin) -> Vec<u8> {
     let mut out = vec![1];
     put_uint(&mut out, origin.journal);
     put_uint(&mut out, origin.entry.0);
     put_uint(&mut out, origin.checksum.into());
-    let Dispute {
+    let ReplayDispute {
         agreed,
         differs,
         past,
@@ -552,21 +552,21 @@ fn origin_record(origin: Origin) -> Vec<u8> {
     out
 }
 
-fn read_origin(record: Bytes) -> Result<Origin, MalformedBytes> {
+fn read_origin(record: Bytes) -> Result<StoreOrigin, MalformedBytes> {
     let mut reader = FieldReader::new(record);
     if reader.byte()? != 1 {
         return Err(MalformedBytes::Unknown("format"));
     }
-    let origin = Origin {
+    let origin = StoreOrigin {
         journal: reader.uint()?,
         entry: Position(reader.uint()?),
         checksum: reader.u32()?,
-        dispute: Some(Dispute {
+        dispute: Some(ReplayDispute {
             agreed: Position(reader.uint()?),
             differs: Position(reader.uint()?),
             past: reader.bool()?,
         })
-        .filter(|dispute| *dispute != Dispute::default()),
+        .filter(|dispute| *dispute != ReplayDispute::default()),
     };
     reader.end()?;
     Ok(origin)

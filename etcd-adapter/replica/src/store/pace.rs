@@ -24,7 +24,7 @@ const LOAD_FACTOR: f64 = 3.0;
 /// when two such parts are written.
 const SAMPLES_PER_MEMTABLE: usize = 16;
 
-pub(super) struct Pace {
+pub(super) struct FlushPace {
     limiter: RateLimiter,
     sample_bytes: usize,
     demand: Mutex<Demand>,
@@ -50,16 +50,16 @@ impl Demand {
     }
 }
 
-impl Pace {
+impl FlushPace {
     /// Paces the database that is opened with these options.
-    pub fn attach(options: &mut Options, memtable_bytes: usize) -> Pace {
+    pub fn attach(options: &mut Options, memtable_bytes: usize) -> FlushPace {
         let demand = Demand {
             load: 0.0,
             bytes: 0,
             since: Instant::now(),
             waiting: 0,
         };
-        Pace {
+        FlushPace {
             limiter: RateLimiter::attach(options, demand.pace()),
             sample_bytes: memtable_bytes / SAMPLES_PER_MEMTABLE,
             demand: Mutex::new(demand),
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn the_pace_follows_the_load_within_a_quarter_of_a_memtable() {
-        let pace = Pace::attach(&mut Options::default(), MEMTABLE_BYTES);
+        let pace = FlushPace::attach(&mut Options::default(), MEMTABLE_BYTES);
         let mut now = Instant::now() + Duration::from_secs(3600);
         for (load, expected) in [(500, 1500), (1, 25), (20, 60)] {
             for _ in 0..MEMTABLE_BYTES / 4 / 1_000_000 {
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn the_limit_is_lifted_until_the_last_caller_has_its_files() {
-        let pace = Pace::attach(&mut Options::default(), MEMTABLE_BYTES);
+        let pace = FlushPace::attach(&mut Options::default(), MEMTABLE_BYTES);
         pace.at_full_speed(|| {
             pace.at_full_speed(|| ());
             assert_eq!(pace.demand.lock().pace(), FULL_SPEED);

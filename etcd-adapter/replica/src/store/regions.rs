@@ -19,13 +19,13 @@ const ROW_BYTES: u64 = 32;
 /// bytes for each byte that it frees, and leaves less than a fifth of the store as garbage.
 /// Tombstones have the same limit.
 const GARBAGE_PERCENT: u64 = 20;
-/// Replaces [`GARBAGE_PERCENT`] for [`Depth::Shallow`]. The copies then take at most a third of the
+/// Replaces [`GARBAGE_PERCENT`] for [`SweepDepth::Shallow`]. The copies then take at most a third of the
 /// garbage's space.
 const SHALLOW_PERCENT: u64 = 75;
 
 /// How much of `log` a sweep rewrites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Depth {
+pub enum SweepDepth {
     /// Only the regions that are mostly garbage. For sweeps beside an open snapshot: the snapshot
     /// keeps the old files, so every live row that is copied takes its space twice.
     Shallow,
@@ -53,7 +53,7 @@ struct Region {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Regions {
+pub(super) struct GarbageRegions {
     /// In the order of revisions. The first one begins at revision 0.
     all: Vec<Region>,
     /// The revision after the newest row.
@@ -64,7 +64,7 @@ pub(super) struct Regions {
 
 /// What one sweep rewrites.
 #[derive(Debug, Default)]
-pub(super) struct Selection {
+pub(super) struct SweepSelection {
     /// Sorted, not adjacent, and not above the floor.
     pub ranges: Vec<Range<Revision>>,
     /// The first revision and the garbage of each selected region that lies wholly at or below the
@@ -72,7 +72,7 @@ pub(super) struct Selection {
     garbage: Vec<(Revision, u64)>,
 }
 
-impl Regions {
+impl GarbageRegions {
     /// Counts rows that were written. They must not be older than those counted before.
     pub fn add(&mut self, rows: &[Row]) {
         for row in rows {
@@ -104,7 +104,7 @@ impl Regions {
     }
 
     /// Ends the last region, and returns a copy that later writes do not change.
-    pub fn seal(&mut self) -> Regions {
+    pub fn seal(&mut self) -> GarbageRegions {
         self.is_sealed = true;
         self.clone()
     }
@@ -125,7 +125,7 @@ impl Regions {
 
     /// Chooses what a sweep up to `floor` rewrites. `known` has, for each region, the bytes that
     /// the index knows.
-    pub fn select(&self, known: &[u64], floor: Revision, depth: Depth) -> Selection {
+    pub fn select(&self, known: &[u64], floor: Revision, depth: SweepDepth) -> SweepSelection {
         let is_below = |number: usize| self.end_of(number) <= floor + 1;
         let tombstones: u64 = (0..self.count())
             .filter(|n| is_below(*n))
@@ -138,13 +138,13 @@ impl Regions {
             tombstones + known.iter().sum::<u64>(),
             GARBAGE_PERCENT,
         );
-        let is_full = depth == Depth::Full || (depth == Depth::Normal && many_tombstones);
-        let percent = if depth == Depth::Shallow {
+        let is_full = depth == SweepDepth::Full || (depth == SweepDepth::Normal && many_tombstones);
+        let percent = if depth == SweepDepth::Shallow {
             SHALLOW_PERCENT
         } else {
             GARBAGE_PERCENT
         };
-        let mut selection = Selection::default();
+        let mut selection = SweepSelection::default();
         for (number, (region, known)) in self.all.iter().zip(known).enumerate() {
             let garbage = region.bytes.saturating_sub(*known);
             // Tombstones that an earlier sweep had to keep no longer count in `bytes`, but would be
@@ -182,7 +182,7 @@ impl Regions {
 
     /// Records that a sweep up to `floor` has rewritten `selection`, and could drop tombstones up
     /// to `tombstones_to`.
-    pub fn swept(&mut self, selection: &Selection, floor: Revision, tombstones_to: Revision) {
+    pub fn swept(&mut self, selection: &SweepSelection, floor: Revision, tombstones_to: Revision) {
         for (first, garbage) in &selection.garbage {
             let Some(number) = self.number_of(*first) else {
                 continue;
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn the_depth_decides_which_regions_are_rewritten() {
         let value = Bytes::from(vec![0; (REGION_BYTES / 16 - ROW_BYTES) as usize]);
-        let mut regions = Regions::default();
+        let mut regions = GarbageRegions::default();
         regions.add(&(1..=80).map(|main| row(main, &value)).collect::<Vec<_>>());
         let known = [16, 12, 2, 15, 0].map(|rows| rows * REGION_BYTES / 16);
         let ranges = |depth| {
@@ -245,19 +245,20 @@ mod tests {
                 .map(|range| (range.start, range.end))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(ranges(Depth::Shallow), [(33, 49), (65, 71)]);
-        assert_eq!(ranges(Depth::Normal), [(17, 49), (65, 71)]);
-        assert_eq!(ranges(Depth::Full), [(0, 71)]);
+        assert_eq!(ranges(SweepDepth::Shallow), [(33, 49), (65, 71)]);
+        assert_eq!(ranges(SweepDepth::Normal), [(17, 49), (65, 71)]);
+        assert_eq!(ranges(SweepDepth::Full), [(0, 71)]);
     }
 
     #[test]
     fn regions_do_not_pile_up_with_the_number_of_sweeps() {
-        let mut regions = Regions::default();
+        let mut regions = GarbageRegions::default();
         for main in 1..1000 {
             regions.add(&[row(main, &Bytes::new())]);
-            let selection = regions
-                .seal()
-                .select(&vec![0; regions.count()], main, Depth::Normal);
+            let selection =
+                regions
+                    .seal()
+                    .select(&vec![0; regions.count()], main, SweepDepth::Normal);
             regions.swept(&selection, main, 0);
         }
         assert_eq!(regions.count(), 1);

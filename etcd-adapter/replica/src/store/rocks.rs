@@ -8,7 +8,7 @@
 //! mmap avoids a copy.
 //!
 //! RocksDB's own snapshots are never used. Ordinary reads need none, because rows do not change.
-//! [`Engine::hold`] cannot use one, because the compaction filter drops rows even if a snapshot
+//! [`StorageEngine::hold`] cannot use one, because the compaction filter drops rows even if a snapshot
 //! includes them. It uses iterators instead, because RocksDB keeps the files that an open iterator
 //! reads.
 
@@ -30,11 +30,11 @@ use rocksdb::{
 use rustix::fs::{FlockOperation, fcntl_lock, statvfs};
 use rustix::process::{Resource, getrlimit};
 
-use super::engine::{Engine, EngineSnapshot, Record, StoreError};
+use super::engine::{EngineSnapshot, MetaChange, StorageEngine, StoreError};
 use super::merge::neighbours_to_merge;
-use super::pace::Pace;
+use super::pace::FlushPace;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
-use super::sweep::Sweeps;
+use super::sweep::SweepState;
 use etcd_state::mvcc::{Revision, Row, RowRef, VersionPlace};
 
 /// Settings for operators.
@@ -94,9 +94,9 @@ const BOOKKEEPING_BYTES: usize = 1 << 20;
 /// largest file free, so the merged file stops no writes.
 const MERGE_SHARE: u64 = 8;
 
-pub struct Rocks {
+pub struct RocksEngine {
     db: DB,
-    pace: Pace,
+    pace: FlushPace,
     /// Held during a sweep's piece and during a merge. A merge moves files to lower levels, where a
     /// piece that has begun already would not look for them.
     compacting: Mutex<()>,
@@ -104,28 +104,28 @@ pub struct Rocks {
     _lock: Option<File>,
 }
 
-impl Drop for Rocks {
+impl Drop for RocksEngine {
     /// The database flushes when it closes.
     fn drop(&mut self) {
         self.pace.lift();
     }
 }
 
-impl Rocks {
+impl RocksEngine {
     pub(super) fn open(
         dir: &Path,
         options: &RocksOptions,
-        sweeps: Arc<Sweeps>,
-    ) -> Result<Rocks, StoreError> {
+        sweeps: Arc<SweepState>,
+    ) -> Result<RocksEngine, StoreError> {
         let families = [
             ColumnFamilyDescriptor::new(LOG, log_options(options, sweeps)),
             ColumnFamilyDescriptor::new(META, meta_options()),
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
         let mut db_options = db_options(options)?;
-        let pace = Pace::attach(&mut db_options, options.memtable_bytes);
+        let pace = FlushPace::attach(&mut db_options, options.memtable_bytes);
         match DB::open_cf_descriptors(&db_options, dir, families) {
-            Ok(db) => Ok(Rocks {
+            Ok(db) => Ok(RocksEngine {
                 db,
                 pace,
                 compacting: Mutex::default(),
@@ -138,7 +138,7 @@ impl Rocks {
         }
     }
 
-    pub(super) fn open_read_only(dir: &Path) -> Result<Rocks, StoreError> {
+    pub(super) fn open_read_only(dir: &Path) -> Result<RocksEngine, StoreError> {
         // RocksDB takes no lock for reading. So take a shared one on the file that it locks for
         // writing.
         let lock = File::open(dir.join("LOCK")).ok();
@@ -157,10 +157,10 @@ impl Rocks {
         ];
         let mut options = db_options(&RocksOptions::default())?;
         options.create_if_missing(false);
-        let pace = Pace::attach(&mut options, RocksOptions::default().memtable_bytes);
+        let pace = FlushPace::attach(&mut options, RocksOptions::default().memtable_bytes);
         let db =
             DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
-        Ok(Rocks {
+        Ok(RocksEngine {
             db,
             pace,
             compacting: Mutex::default(),
@@ -315,12 +315,12 @@ fn table() -> BlockBasedOptions {
     table
 }
 
-fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
+fn log_options(options: &RocksOptions, sweeps: Arc<SweepState>) -> Options {
     let mut log = log_files();
     log.set_write_buffer_size(options.memtable_bytes);
     log.set_max_write_buffer_number(4);
     // No compaction before the index is rebuilt, because the compaction filter needs the index.
-    // [`Engine::attached`] turns compactions on.
+    // [`StorageEngine::attached`] turns compactions on.
     log.set_disable_auto_compactions(true);
     log.set_compaction_filter("what-the-index-forgot", move |_level, place, value| {
         let (Ok(at), Ok(row)) = (read_place(place), read_row(value)) else {
@@ -364,11 +364,11 @@ fn engine(error: rocksdb::Error) -> StoreError {
     }
 }
 
-impl Engine for Rocks {
-    fn write(&self, rows: &[Row], records: &[Record]) -> Result<(), StoreError> {
+impl StorageEngine for RocksEngine {
+    fn write(&self, rows: &[Row], records: &[MetaChange]) -> Result<(), StoreError> {
         // A batch that grew with each row would copy the values once more.
         let row_bytes = |row: &Row| FRAMING_BYTES + row.key.len() + row.value.len();
-        let record_bytes = |(key, record): &Record| {
+        let record_bytes = |(key, record): &MetaChange| {
             FRAMING_BYTES + key.len() + record.as_ref().map_or(0, |it| it.len())
         };
         let sizes = rows
@@ -573,7 +573,7 @@ impl Engine for Rocks {
         &self,
         from: VersionPlace,
         to: VersionPlace,
-        _sweeps: &Sweeps,
+        _sweeps: &SweepState,
     ) -> Result<bool, StoreError> {
         // `compact_range` does not report failures, so compare RocksDB's count of background errors
         // before and after it. An unrelated error in that time also makes the compaction count as
@@ -628,7 +628,7 @@ impl EngineSnapshot for Iterators {
     }
 }
 
-impl Rocks {
+impl RocksEngine {
     fn serve_held(&self, opened: &SyncSender<()>, requests: &Receiver<IteratorRequest>) {
         let mut records = self.db.raw_iterator_cf(self.meta());
         let mut log = self.cursor(VersionPlace::default(), VersionPlace::end_of(Revision::MAX));
@@ -684,7 +684,8 @@ mod tests {
     #[test]
     fn a_sparse_range_is_one_piece_of_a_sweep() {
         let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
+        let rocks =
+            RocksEngine::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let row = |main: Revision, bytes| Row {
             at: VersionPlace::start_of(main),
             key: "k".as_bytes().into(),
@@ -716,7 +717,8 @@ mod tests {
     fn a_piece_of_a_sweep_is_limited_in_bytes() {
         const VALUE_BYTES: u64 = 4 << 20;
         let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
+        let rocks =
+            RocksEngine::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let noise = (0..VALUE_BYTES / 8)
             .flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
         let value: Bytes = noise.collect();
@@ -748,7 +750,7 @@ mod tests {
     }
 
     /// Writes one row, and flushes it into a file of its own.
-    fn pass_minute(rocks: &Rocks, main: Revision) {
+    fn pass_minute(rocks: &RocksEngine, main: Revision) {
         let row = Row {
             at: VersionPlace::start_of(main),
             key: "k".as_bytes().into(),
@@ -763,7 +765,7 @@ mod tests {
     }
 
     /// The files of `log`, after a check that they hold one row for each of these minutes.
-    fn files_after(rocks: &Rocks, minutes: Revision) -> usize {
+    fn files_after(rocks: &RocksEngine, minutes: Revision) -> usize {
         let rows = rocks.scan(
             VersionPlace::default(),
             VersionPlace::end_of(minutes),
@@ -776,8 +778,8 @@ mod tests {
         files.filter(|file| file.column_family_name == LOG).count()
     }
 
-    fn open_attached(dir: &Path) -> Rocks {
-        let rocks = Rocks::open(dir, &RocksOptions::default(), Arc::default()).unwrap();
+    fn open_attached(dir: &Path) -> RocksEngine {
+        let rocks = RocksEngine::open(dir, &RocksOptions::default(), Arc::default()).unwrap();
         rocks.attached();
         rocks
     }
@@ -812,7 +814,8 @@ mod tests {
     #[test]
     fn damage_is_reported_with_its_file() {
         let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
+        let rocks =
+            RocksEngine::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let torn = put_place(VersionPlace { main: 7, sub: 9 });
         let mut options = WriteOptions::default();
         options.disable_wal(true);

@@ -32,7 +32,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use journal_client::assert_promise;
 use parking_lot::{Mutex, RwLock};
 
-use super::regions::{Depth, Regions, Selection};
+use super::regions::{GarbageRegions, SweepDepth, SweepSelection};
 use etcd_state::mvcc::{Revision, Row, VersionPlace};
 
 /// The store's view of the index, which lists the versions of each key. The store must keep every
@@ -45,11 +45,11 @@ pub trait KnownRows: Send + Sync {
 }
 
 #[derive(Default)]
-pub(super) struct Sweeps {
+pub(super) struct SweepState {
     index: RwLock<Option<Arc<dyn KnownRows>>>,
     /// Every write locks this, so it is never held for long.
-    regions: Mutex<Regions>,
-    /// Set by [`Sweeps::forgot`], and cleared at the end of a sweep.
+    regions: Mutex<GarbageRegions>,
+    /// Set by [`SweepState::forgot`], and cleared at the end of a sweep.
     known: RwLock<Option<Known>>,
     /// The floor of the last sweep that has ended.
     swept: AtomicI64,
@@ -74,7 +74,7 @@ struct Known {
 struct Sweep {
     number: u64,
     floor: Revision,
-    selection: Selection,
+    selection: SweepSelection,
     /// The first revision that is not swept yet.
     next: Revision,
     /// End of the piece that begins at `next`. Equal to `next` until a caller asks for that piece.
@@ -116,7 +116,7 @@ fn contains(ranges: &[Range<Revision>], revision: Revision) -> bool {
         .is_some_and(|range| range.start <= revision)
 }
 
-impl Sweeps {
+impl SweepState {
     pub fn attach(&self, index: Arc<dyn KnownRows>) {
         *self.index.write() = Some(index);
     }
@@ -127,7 +127,7 @@ impl Sweeps {
     }
 
     /// Replaces the counts with those of all rows in the store.
-    pub fn loaded(&self, regions: Regions) {
+    pub fn loaded(&self, regions: GarbageRegions) {
         *self.regions.lock() = regions;
     }
 
@@ -162,9 +162,9 @@ impl Sweeps {
     }
 
     /// Whether a sweep with this floor and depth is still to be done.
-    pub fn is_due(&self, floor: Revision, depth: Depth) -> bool {
+    pub fn is_due(&self, floor: Revision, depth: SweepDepth) -> bool {
         floor
-            > if depth == Depth::Full {
+            > if depth == SweepDepth::Full {
                 self.fully_swept()
             } else {
                 self.swept()
@@ -180,7 +180,7 @@ impl Sweeps {
     pub fn next(
         &self,
         floor: Revision,
-        depth: Depth,
+        depth: SweepDepth,
         piece_end: impl Fn(Revision, Revision) -> Revision,
     ) -> Option<Piece> {
         let mut running = self.running.lock();
@@ -200,7 +200,7 @@ impl Sweeps {
     }
 
     /// Chooses the ranges of a new sweep. `None` if no index is attached.
-    fn begin(&self, floor: Revision, depth: Depth) -> Option<Sweep> {
+    fn begin(&self, floor: Revision, depth: SweepDepth) -> Option<Sweep> {
         let index = self.index.read().clone()?;
         let regions = self.regions.lock().seal();
         let mut known = vec![0; regions.count()];
@@ -303,10 +303,10 @@ mod tests {
     /// hides remain in the skipped piece.
     #[test]
     fn a_late_piece_counts_once_and_only_for_its_sweep() {
-        let sweeps = Sweeps::default();
+        let sweeps = SweepState::default();
         sweeps.attach(Arc::new(Nothing));
         let piece_end = |from: Revision, end: Revision| (from + 100).min(end);
-        let next = |floor| sweeps.next(floor, Depth::Full, piece_end);
+        let next = |floor| sweeps.next(floor, SweepDepth::Full, piece_end);
         let floor = 200;
         let higher = 400;
         let first = next(floor).unwrap();

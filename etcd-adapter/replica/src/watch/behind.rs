@@ -20,10 +20,10 @@ const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX
 /// the session's number. The second is the ID of the session's watcher that is receiving a large
 /// revision in parts, if there is one. Until that watcher has all parts, no other watcher of the
 /// session may be served.
-pub type Ready = (u64, Option<i64>);
+pub type ReadySession = (u64, Option<i64>);
 
 #[derive(Debug, Default)]
-pub struct Behind {
+pub struct WatchersBehind {
     /// For each session, its watchers that are behind: the place that each needs next, and its ID.
     sessions: BTreeMap<u64, BTreeSet<(VersionPlace, i64)>>,
     count: usize,
@@ -31,7 +31,7 @@ pub struct Behind {
     turn: usize,
 }
 
-impl Behind {
+impl WatchersBehind {
     pub fn insert(&mut self, key: WatcherKey, from: VersionPlace) {
         let places = self.sessions.entry(key.session).or_default();
         let is_new = places.insert((from, key.id));
@@ -63,7 +63,7 @@ impl Behind {
     /// The watchers of these sessions that need a place in `[from, to)` next.
     pub fn within(
         &self,
-        ready: &[Ready],
+        ready: &[ReadySession],
         from: VersionPlace,
         to: VersionPlace,
     ) -> impl Iterator<Item = (WatcherKey, VersionPlace)> {
@@ -91,7 +91,7 @@ impl Behind {
     /// count.
     pub fn next(
         &mut self,
-        ready: &[Ready],
+        ready: &[ReadySession],
         newest: Revision,
         end: VersionPlace,
     ) -> Option<VersionPlace> {
@@ -122,12 +122,12 @@ mod tests {
     #[test]
     fn the_furthest_behind_hold_up_no_others() {
         let newest = 100_000_000;
-        let mut behind = Behind::default();
+        let mut behind = WatchersBehind::default();
         let places = [5, 9, newest - 2_000_000, newest - 20, newest - 10];
         for (from, session) in places.into_iter().zip(1..) {
             behind.insert(WatcherKey { session, id: 0 }, VersionPlace::start_of(from));
         }
-        let ready: Vec<Ready> = behind.sessions().map(|session| (session, None)).collect();
+        let ready: Vec<ReadySession> = behind.sessions().map(|session| (session, None)).collect();
         let end = VersionPlace::start_of(newest);
         let turns: Vec<_> = (0..6)
             .map(|_| behind.next(&ready, newest, end).unwrap().main)

@@ -3,7 +3,7 @@
 //! The reader has a thread of its own, and reads the store's log in pieces. It reads each row, and
 //! the previous version of the row's key, only once for all watchers that need the row. It puts the
 //! events into the queues of the sessions. A session whose queue is full is skipped until its
-//! client has read more, so a slow client holds up only itself. [`Rotation`] ensures that every
+//! client has read more, so a slow client holds up only itself. [`CatchUpRotation`] ensures that every
 //! other session gets its turn.
 //!
 //! # Why there is no gap and no repetition
@@ -37,13 +37,13 @@ use journal_client::assert_promise;
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
-use super::behind::Ready;
-use super::queue::{Item, Queue};
-use super::rotation::Rotation;
-use super::staging::{ITEM_BYTES, PLACE_BYTES, Staging};
-use super::{Event, Hub, HubState, Intervals, SyncState, WatchOptions, WatcherKey};
+use super::behind::ReadySession;
+use super::queue::{WatchQueue, WatchQueueItem};
+use super::rotation::CatchUpRotation;
+use super::staging::{EventStaging, ITEM_BYTES, PLACE_BYTES};
+use super::{HubState, IntervalMap, SyncState, WatchEvent, WatchHub, WatchOptions, WatcherKey};
 use crate::view::ReadError;
-use crate::watch::past::History;
+use crate::watch::past::PastEvents;
 use etcd_state::mvcc::{Revision, Row, VersionPlace};
 
 /// Maximum number of watchers that are served at once, as members of one [`Group`]. Limited because
@@ -69,13 +69,13 @@ const MEMORY_EVERY: Duration = Duration::from_millis(100);
 
 /// The catch-up reader.
 pub struct CatchUpReader {
-    hub: Hub,
+    hub: WatchHub,
     /// When the reader began to wait for memory for another piece.
     full_since: Option<Instant>,
     /// Whose turn it is to be served from the ring.
-    ring_turns: Rotation,
+    ring_turns: CatchUpRotation,
     /// Whose turn it is to be served from the log.
-    log_turns: Rotation,
+    log_turns: CatchUpRotation,
     /// Least and most bytes of one piece.
     pub(super) piece_bytes: RangeInclusive<usize>,
 }
@@ -91,9 +91,9 @@ struct Member {
 struct Group {
     members: Vec<Member>,
     /// `found[i]` holds the events for `members[i]`.
-    found: Vec<Vec<Arc<Event>>>,
+    found: Vec<Vec<Arc<WatchEvent>>>,
     /// Maps the key range of each member to its index in `members`.
-    wanting: Intervals<usize>,
+    wanting: IntervalMap<usize>,
     /// `visits[i]` counts the rows in the key range of `members[i]`.
     visits: Vec<usize>,
     all_visits: usize,
@@ -108,7 +108,7 @@ fn visits_max(memory: &MemoryPool) -> usize {
 
 impl Group {
     fn new(members: Vec<Member>, visits_max: usize) -> Group {
-        let mut wanting = Intervals::default();
+        let mut wanting = IntervalMap::default();
         members
             .iter()
             .enumerate()
@@ -152,7 +152,7 @@ impl Group {
         with_prev
     }
 
-    fn add(&mut self, event: &Arc<Event>, takers: &[usize]) {
+    fn add(&mut self, event: &Arc<WatchEvent>, takers: &[usize]) {
         let staying = takers.iter().filter(|place| **place < self.members.len());
         staying.for_each(|place| self.found[*place].push(event.clone()));
     }
@@ -169,12 +169,12 @@ pub enum ReadRound {
 }
 
 impl CatchUpReader {
-    pub fn new(hub: Hub) -> CatchUpReader {
+    pub fn new(hub: WatchHub) -> CatchUpReader {
         CatchUpReader {
             hub,
             full_since: None,
-            ring_turns: Rotation::default(),
-            log_turns: Rotation::default(),
+            ring_turns: CatchUpRotation::default(),
+            log_turns: CatchUpRotation::default(),
             piece_bytes: PIECE_BYTES,
         }
     }
@@ -296,7 +296,7 @@ impl CatchUpReader {
         let bytes_max = memory
             .share()
             .clamp(*self.piece_bytes.start(), *self.piece_bytes.end());
-        let History { rows, mut next } = self.hub.view.history(from, upto, bytes_max)?;
+        let PastEvents { rows, mut next } = self.hub.view.history(from, upto, bytes_max)?;
         let members = {
             let state = self.hub.state.lock();
             // The session whose turn it is comes first, because the number of members is limited.
@@ -333,7 +333,7 @@ impl CatchUpReader {
         let mut previous = previous.into_iter();
         for (row, takers, with_prev) in deliveries.into_iter().take_while(|(row, ..)| row.at < next)
         {
-            let event = Event::new(row, &memory);
+            let event = WatchEvent::new(row, &memory);
             if with_prev {
                 event.keep_prev(|_| Ok::<_, ReadError>(previous.next().flatten()))?;
             }
@@ -347,11 +347,11 @@ impl CatchUpReader {
     }
 }
 
-impl Hub {
+impl WatchHub {
     /// Ends the watchers that still need a revision below the compact revision `compacted`.
     fn end_compacted(&self, compacted: Revision) {
         let mut state = self.state.lock();
-        let all: Vec<Ready> = state
+        let all: Vec<ReadySession> = state
             .behind
             .sessions()
             .map(|session| (session, None))
@@ -372,7 +372,7 @@ impl Hub {
 
 impl HubState {
     /// The sessions that have a watcher that is behind, and space in their queue.
-    fn ready(&self) -> Vec<Ready> {
+    fn ready(&self) -> Vec<ReadySession> {
         let sessions = self
             .behind
             .sessions()
@@ -396,11 +396,11 @@ impl HubState {
     /// one session, returns that session and the lowest such place that it needs.
     fn next_turn(
         &self,
-        rotation: &mut Rotation,
+        rotation: &mut CatchUpRotation,
         from: VersionPlace,
         to: VersionPlace,
-    ) -> Option<(Ready, VersionPlace)> {
-        let lowest = |one: Ready| {
+    ) -> Option<(ReadySession, VersionPlace)> {
+        let lowest = |one: ReadySession| {
             self.behind
                 .within(&[one], from, to)
                 .next()
@@ -417,7 +417,7 @@ impl HubState {
     }
 
     /// The watchers of the `ready` sessions whose next place is in `[from, to)`.
-    fn members(&self, ready: &[Ready], from: VersionPlace, to: VersionPlace) -> Vec<Member> {
+    fn members(&self, ready: &[ReadySession], from: VersionPlace, to: VersionPlace) -> Vec<Member> {
         let places = self.behind.within(ready, from, to).take(MEMBERS_MAX);
         places
             .map(|(key, from)| Member {
@@ -436,14 +436,14 @@ impl HubState {
         group: Group,
         complete: VersionPlace,
         next: VersionPlace,
-    ) -> Vec<Arc<Queue>> {
+    ) -> Vec<Arc<WatchQueue>> {
         assert_promise!(
             next <= VersionPlace::start_of(self.revision + 1),
             "the catch-up reader at {next} has passed the hub's revision {}",
             self.revision
         );
         debug_assert_eq!(group.members.len(), group.found.len());
-        let mut staging = Staging::new(&self.memory);
+        let mut staging = EventStaging::new(&self.memory);
         let mut finished = Vec::new();
         for (Member { key, from, options }, mut events) in
             group.members.into_iter().zip(group.found)
@@ -475,7 +475,7 @@ impl HubState {
                 .last()
                 .map_or(watcher.handed, |event| event.row.at.main);
             let caught_up = Some(self.revision);
-            let item = |events, unfinished| Item::Events {
+            let item = |events, unfinished| WatchQueueItem::Events {
                 watcher: key.id,
                 options: options.clone(),
                 events,

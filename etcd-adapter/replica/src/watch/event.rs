@@ -25,7 +25,7 @@ const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// A row, and the version that it replaced. While the event exists, its bytes count against the
 /// memory budget of watches. They count only once, however many queues hold the event.
-pub struct Event {
+pub struct WatchEvent {
     pub row: Row,
     share: PoolShare,
     without_prev: OnceLock<Encoded>,
@@ -34,10 +34,10 @@ pub struct Event {
     with_prev: OnceLock<Encoded>,
 }
 
-impl Event {
-    pub fn new(row: Row, memory: &Arc<MemoryPool>) -> Arc<Event> {
+impl WatchEvent {
+    pub fn new(row: Row, memory: &Arc<MemoryPool>) -> Arc<WatchEvent> {
         let share = memory.count(size_of_row(&row));
-        Arc::new(Event {
+        Arc::new(WatchEvent {
             row,
             share,
             without_prev: OnceLock::new(),
@@ -52,7 +52,7 @@ impl Event {
     }
 
     /// The event as a field of a watch response, in pieces. It includes the previous version only
-    /// after [`Event::keep_prev`].
+    /// after [`WatchEvent::keep_prev`].
     pub fn encoded(&self, with_prev: bool) -> &[Bytes] {
         if with_prev && let Some(encoded) = self.with_prev.get() {
             return encoded.pieces();
@@ -81,7 +81,7 @@ impl Event {
     }
 }
 
-impl std::fmt::Debug for Event {
+impl std::fmt::Debug for WatchEvent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.row.fmt(f)
     }
@@ -169,14 +169,14 @@ fn begin_field(number: u32, len: usize, out: &mut BytesMut) {
 
 /// A watch response whose events are already encoded.
 #[derive(Debug, Clone, Default)]
-pub struct Frame {
+pub struct WatchResponseFrame {
     /// Everything but the events.
     pub head: WatchResponse,
     /// The pieces of all events.
     pub events: Vec<Bytes>,
 }
 
-impl Message for Frame {
+impl Message for WatchResponseFrame {
     fn encode_raw(&self, out: &mut impl bytes::BufMut) {
         self.head.encode_raw(out);
         self.events.iter().for_each(|event| out.put_slice(event));
@@ -197,7 +197,7 @@ impl Message for Frame {
     }
 
     fn clear(&mut self) {
-        *self = Frame::default();
+        *self = WatchResponseFrame::default();
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
     }
 
     fn decode(events: Vec<Bytes>) -> WatchResponse {
-        let frame = Frame {
+        let frame = WatchResponseFrame {
             head: WatchResponse {
                 watch_id: 5,
                 ..Default::default()
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_pre_encoded_event_decodes_as_an_etcd_event() {
-        let event = Event::new(row(3, "new", 2), &MemoryPool::new(0));
+        let event = WatchEvent::new(row(3, "new", 2), &MemoryPool::new(0));
         assert!(
             event
                 .keep_prev(|_| Ok::<_, ()>(Some(row(2, "old", 1))))
@@ -287,7 +287,7 @@ mod tests {
             ..row(4, "", 0)
         };
         let response = decode(
-            Event::new(gone, &MemoryPool::new(0))
+            WatchEvent::new(gone, &MemoryPool::new(0))
                 .encoded(false)
                 .to_vec(),
         );

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 /// A range of keys, as watchers ask for it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Keys {
+pub struct WatchedKeys {
     pub start: Bytes,
     pub end: End,
 }
@@ -23,9 +23,9 @@ pub enum End {
     Never,
 }
 
-impl Keys {
+impl WatchedKeys {
     /// Builds the range from the two fields of a request. `None` if the range is empty.
-    pub fn of_request(key: Bytes, range_end: Bytes) -> Option<Keys> {
+    pub fn of_request(key: Bytes, range_end: Bytes) -> Option<WatchedKeys> {
         let zero: &[u8] = &[0];
         let start = if key.is_empty() {
             Bytes::from_static(&[0])
@@ -38,7 +38,7 @@ impl Keys {
             end if *end <= start[..] => return None,
             _ => End::Before(range_end),
         };
-        Some(Keys { start, end })
+        Some(WatchedKeys { start, end })
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -52,30 +52,30 @@ impl Keys {
 
 /// Maps key ranges to values of type `T`, such as watchers.
 #[derive(Debug)]
-pub struct Intervals<T> {
+pub struct IntervalMap<T> {
     /// The values that are registered for a single key. They are in sets so that removal is fast:
     /// very many watchers may want the same key, and all may end at once.
     singles: BTreeMap<Bytes, BTreeSet<T>>,
-    ranges: BTreeMap<Keys, BTreeSet<T>>,
+    ranges: BTreeMap<WatchedKeys, BTreeSet<T>>,
     /// The ranges that were in `ranges` at the last rebuild. The array is sorted, and is searched
     /// as a balanced tree.
     tree: Vec<Node>,
     /// The ranges that are in `ranges` but not yet in the tree.
-    added: BTreeSet<Keys>,
+    added: BTreeSet<WatchedKeys>,
     /// Number of ranges that are still in the tree but no longer in `ranges`.
     removed: usize,
 }
 
 #[derive(Debug)]
 struct Node {
-    keys: Keys,
+    keys: WatchedKeys,
     /// The highest range end in this node's subtree. `None` if a range in the subtree has no end.
     furthest: Option<Bytes>,
 }
 
-impl<T> Default for Intervals<T> {
+impl<T> Default for IntervalMap<T> {
     fn default() -> Self {
-        Intervals {
+        IntervalMap {
             singles: BTreeMap::new(),
             ranges: BTreeMap::new(),
             tree: Vec::new(),
@@ -85,8 +85,8 @@ impl<T> Default for Intervals<T> {
     }
 }
 
-impl<T: Copy + Ord> Intervals<T> {
-    pub fn insert(&mut self, keys: &Keys, value: T) {
+impl<T: Copy + Ord> IntervalMap<T> {
+    pub fn insert(&mut self, keys: &WatchedKeys, value: T) {
         match keys.end {
             End::Single => {
                 self.singles
@@ -109,7 +109,7 @@ impl<T: Copy + Ord> Intervals<T> {
         }
     }
 
-    pub fn remove(&mut self, keys: &Keys, value: T) {
+    pub fn remove(&mut self, keys: &WatchedKeys, value: T) {
         let empty = |values: &mut BTreeSet<T>| {
             values.remove(&value);
             values.is_empty()
@@ -173,7 +173,7 @@ impl<T: Copy + Ord> Intervals<T> {
         }
     }
 
-    fn is_in_tree(&self, keys: &Keys) -> bool {
+    fn is_in_tree(&self, keys: &WatchedKeys) -> bool {
         self.tree
             .binary_search_by(|node| node.keys.cmp(keys))
             .is_ok()
@@ -225,10 +225,10 @@ mod tests {
         proptest::collection::vec(b'a'..b'e', 1..3).prop_map(Bytes::from)
     }
 
-    fn keys() -> impl Strategy<Value = Keys> {
+    fn keys() -> impl Strategy<Value = WatchedKeys> {
         let end = prop_oneof![Just(Bytes::new()), Just(Bytes::from_static(&[0])), key()];
         (key(), end).prop_filter_map("no key can be in it", |(start, end)| {
-            Keys::of_request(start, end)
+            WatchedKeys::of_request(start, end)
         })
     }
 
@@ -238,7 +238,7 @@ mod tests {
             all in proptest::collection::vec((keys(), any::<bool>()), 0..40),
             wanted in key(),
         ) {
-            let mut intervals = Intervals::default();
+            let mut intervals = IntervalMap::default();
             for (number, (keys, _)) in all.iter().enumerate() {
                 intervals.insert(keys, number);
             }
@@ -264,7 +264,7 @@ mod tests {
             ranges in proptest::collection::vec(keys(), 12),
             changes in proptest::collection::vec((0..12_usize, 0..2_u8, any::<bool>(), key()), 0..80),
         ) {
-            let mut intervals = Intervals::default();
+            let mut intervals = IntervalMap::default();
             let mut all = BTreeSet::new();
             for (range, value, is_added, wanted) in changes {
                 let keys = &ranges[range];
@@ -292,9 +292,10 @@ mod tests {
     fn a_change_among_very_many_ranges_is_cheap() {
         const RANGES: usize = 50_000;
         let range = |number: usize| {
-            Keys::of_request(format!("{number}/").into(), format!("{number}0").into()).unwrap()
+            WatchedKeys::of_request(format!("{number}/").into(), format!("{number}0").into())
+                .unwrap()
         };
-        let mut intervals = Intervals::default();
+        let mut intervals = IntervalMap::default();
         (0..RANGES).for_each(|number| intervals.insert(&range(number), number));
         intervals.find(b"", |_| {});
         assert_eq!(intervals.tree.len(), RANGES);
@@ -343,10 +344,10 @@ mod tests {
     fn removing_many_watchers_of_one_key_is_fast() {
         const WATCHERS: usize = 10_000;
         let of = |end: &'static str| {
-            Keys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap()
+            WatchedKeys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap()
         };
         for keys in [of(""), of("b")] {
-            let mut intervals = Intervals::default();
+            let mut intervals = IntervalMap::default();
             (0..WATCHERS).for_each(|number| intervals.insert(&keys, Counted(number)));
             COMPARISONS.set(0);
             // The order is scattered, so that a linear search from either end would be slow.
@@ -364,7 +365,7 @@ mod tests {
     #[test]
     fn an_empty_range_is_none_and_an_empty_key_is_the_first() {
         let of = |key: &'static str, end: &'static str| {
-            Keys::of_request(Bytes::from(key), Bytes::from(end))
+            WatchedKeys::of_request(Bytes::from(key), Bytes::from(end))
         };
         assert_eq!(of("b", "a"), None);
         assert_eq!(of("b", "b"), None);

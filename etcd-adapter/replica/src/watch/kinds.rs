@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_state::kind::ObjectKind;
 
-use super::{Hub, SyncState};
+use super::{SyncState, WatchHub};
 
 /// The name and the prefix of a resource that every API server watches in the main store. It shows
 /// the API servers for a kind without a watch cache, such as events.
 const NAMESPACES: (&str, &str) = ("namespaces", "/registry/namespaces/");
 
-impl Hub {
+impl WatchHub {
     /// The addresses of the clients that watch each kind, by the kind's name, and under
     /// `namespaces` those that watch namespaces. A name without watchers is left out. Watches of
     /// wider ranges do not count, because no API server makes them.

@@ -1,6 +1,6 @@
 //! Watches: delivers applied events to the watchers of their keys (fan-out with flow control).
 //!
-//! The applier publishes each batch to the [`Hub`], which queues every event for the sessions whose
+//! The applier publishes each batch to the [`WatchHub`], which queues every event for the sessions whose
 //! watchers want it. A session is one watch stream of a client. The queue of each session is
 //! bounded, and so is the memory of all queues (backpressure). A watcher whose session does not
 //! keep up falls behind, and so does one that begins in the past. The catch-up reader
@@ -33,18 +33,18 @@ use journal_client::assert_promise;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use behind::Behind;
+use behind::WatchersBehind;
 pub use catch_up::CatchUpReader;
-pub use event::{Event, Frame};
-use intervals::Intervals;
-pub use intervals::Keys;
-pub use queue::Item;
-use queue::Queue;
-use ring::Ring;
-pub use session::{CreateResult, Session};
-use staging::Staging;
+pub use event::{WatchEvent, WatchResponseFrame};
+use intervals::IntervalMap;
+pub use intervals::WatchedKeys;
+use queue::WatchQueue;
+pub use queue::WatchQueueItem;
+use ring::EventRing;
+pub use session::{CreateResult, WatchSession};
+use staging::EventStaging;
 
-use crate::view::{ReadError, View};
+use crate::view::{ReadError, ReadView};
 use etcd_state::mvcc::{Key, Revision, Row, VersionPlace};
 
 /// The ring keeps at most this many bytes of recent events, for watchers that are a little behind.
@@ -72,7 +72,7 @@ pub struct WatcherKey {
 /// The options of a watch request.
 #[derive(Debug, Clone)]
 pub struct WatchOptions {
-    pub keys: Keys,
+    pub keys: WatchedKeys,
     /// The first revision that the watcher wants.
     pub from: Revision,
     pub no_put: bool,
@@ -92,7 +92,7 @@ pub struct WatchOptions {
 
 impl WatchOptions {
     /// All events from now on, without options.
-    pub fn plain(keys: Keys) -> WatchOptions {
+    pub fn plain(keys: WatchedKeys) -> WatchOptions {
         WatchOptions {
             keys,
             from: 0,
@@ -155,8 +155,8 @@ impl Watcher {
 
 /// All watchers of this adapter. Cheap to clone.
 #[derive(Clone)]
-pub struct Hub {
-    view: View,
+pub struct WatchHub {
+    view: ReadView,
     state: Arc<Mutex<HubState>>,
     /// Notified when the catch-up reader may have something to do.
     reader: Arc<Notify>,
@@ -170,10 +170,10 @@ struct HubState {
     /// want them.
     revision: Revision,
     watchers: BTreeMap<WatcherKey, Watcher>,
-    synced: Intervals<WatcherKey>,
-    behind: Behind,
+    synced: IntervalMap<WatcherKey>,
+    behind: WatchersBehind,
     reader: Arc<Notify>,
-    sessions: BTreeMap<u64, Arc<Queue>>,
+    sessions: BTreeMap<u64, Arc<WatchQueue>>,
     /// The user of each session that has one. The catch-up reader serves users in turn.
     users: BTreeMap<u64, String>,
     /// The client's address for each session that is a watch stream.
@@ -181,14 +181,14 @@ struct HubState {
     next_session: u64,
     /// Sessions to which a revision is handed in parts, because it is too large for one item.
     unfinished: BTreeMap<u64, UnfinishedRevision>,
-    ring: Ring,
-    /// The watchers that asked for progress notifications, by their key range. [`Hub::prompt`]
+    ring: EventRing,
+    /// The watchers that asked for progress notifications, by their key range. [`WatchHub::prompt`]
     /// looks them up here.
-    prompted: BTreeMap<Keys, BTreeSet<WatcherKey>>,
+    prompted: BTreeMap<WatchedKeys, BTreeSet<WatcherKey>>,
     /// Deferred progress notifications. Each item is a key range and the revision at which a client
     /// has read that range. The events of that revision are not queued yet. The watchers of the
     /// range get their notification once the events are queued.
-    awaited: BTreeMap<Keys, Revision>,
+    awaited: BTreeMap<WatchedKeys, Revision>,
 }
 
 /// A session that is receiving a large revision in parts. It gets nothing else until the last part,
@@ -197,18 +197,18 @@ struct UnfinishedRevision {
     /// The watcher that gets the parts.
     id: i64,
     /// Answers to the client's requests. They are held back until the last part is queued.
-    waiting: Vec<Item>,
+    waiting: Vec<WatchQueueItem>,
 }
 
 impl UnfinishedRevision {
     fn holds_cancellation_of(&self, id: i64) -> bool {
         self.waiting
             .iter()
-            .any(|item| matches!(item, Item::Canceled { watcher, .. } if *watcher == id))
+            .any(|item| matches!(item, WatchQueueItem::Canceled { watcher, .. } if *watcher == id))
     }
 }
 
-/// A group of whole revisions within one call of [`Hub::publish`]. The groups are in revision
+/// A group of whole revisions within one call of [`WatchHub::publish`]. The groups are in revision
 /// order.
 enum Part {
     /// Changes of any number of revisions.
@@ -218,19 +218,19 @@ enum Part {
     Large { revision: Revision, keys: Vec<Key> },
 }
 
-impl Hub {
+impl WatchHub {
     /// Creates a hub that publishes the revisions after the view's revision. A watcher that asks
     /// for earlier events starts out behind.
-    pub fn new(view: View, memory: Arc<MemoryPool>) -> Hub {
+    pub fn new(view: ReadView, memory: Arc<MemoryPool>) -> WatchHub {
         let reader = Arc::<Notify>::default();
         let revision = view.revision();
-        let ring = Ring::new(revision + 1, RING_BYTES_MAX.min(memory.bytes_max() / 4));
+        let ring = EventRing::new(revision + 1, RING_BYTES_MAX.min(memory.bytes_max() / 4));
         let state = HubState {
             memory,
             revision,
             watchers: BTreeMap::new(),
-            synced: Intervals::default(),
-            behind: Behind::default(),
+            synced: IntervalMap::default(),
+            behind: WatchersBehind::default(),
             reader: reader.clone(),
             sessions: BTreeMap::new(),
             users: BTreeMap::new(),
@@ -241,7 +241,7 @@ impl Hub {
             prompted: BTreeMap::new(),
             awaited: BTreeMap::new(),
         };
-        Hub {
+        WatchHub {
             view,
             state: Arc::new(Mutex::new(state)),
             reader,
@@ -263,7 +263,7 @@ impl Hub {
         let parts = self.parts(rows);
         let mut state = self.state.lock();
         assert_no_gap(VersionPlace::end_of(state.revision), first, compacted);
-        let mut staging = Staging::new(&state.memory);
+        let mut staging = EventStaging::new(&state.memory);
         for part in parts {
             let rows = match part {
                 Part::Rows(rows) => rows,
@@ -273,7 +273,7 @@ impl Hub {
                 }
             };
             for row in rows {
-                let event = Event::new(row, &state.memory);
+                let event = WatchEvent::new(row, &state.memory);
                 let with_prev = state.hand_out(&event, &mut staging);
                 if !with_prev.is_empty() {
                     let before = event.size();
@@ -336,7 +336,7 @@ impl Hub {
     ///
     /// A revision becomes readable a moment before its events are queued. If this call comes in
     /// between, the notification is deferred until the events are queued.
-    pub fn prompt(&self, keys: &Keys, revision: Revision) {
+    pub fn prompt(&self, keys: &WatchedKeys, revision: Revision) {
         let mut state = self.state.lock();
         let mut woken = Vec::new();
         if revision <= state.revision {
@@ -379,7 +379,12 @@ fn assert_no_gap(earlier: VersionPlace, next: VersionPlace, compacted: Revision)
 impl HubState {
     /// Queues progress for each watcher of this key range that has asked for progress and is up to
     /// date. Skips a watcher whose last event or notification has already reached revision `seen`.
-    fn report_progress(&mut self, keys: &Keys, seen: Revision, woken: &mut Vec<Arc<Queue>>) {
+    fn report_progress(
+        &mut self,
+        keys: &WatchedKeys,
+        seen: Revision,
+        woken: &mut Vec<Arc<WatchQueue>>,
+    ) {
         let prompted = self.prompted.get(keys).into_iter().flatten();
         let waiting: Vec<_> = prompted
             .filter(|key| self.watchers[key].handed < seen)
@@ -412,7 +417,7 @@ impl HubState {
     /// Adds an event to `staged` for every synced watcher that wants it. If the session cannot take
     /// more events, the watcher falls behind instead. Returns the sessions that also want the key's
     /// previous version. The list may contain duplicates.
-    fn hand_out(&mut self, event: &Arc<Event>, staging: &mut Staging) -> Vec<u64> {
+    fn hand_out(&mut self, event: &Arc<WatchEvent>, staging: &mut EventStaging) -> Vec<u64> {
         let HubState {
             synced,
             watchers,
@@ -457,7 +462,7 @@ impl HubState {
 
     /// Skips a revision that is too large to be queued. Every synced watcher of one of its keys
     /// falls behind, and gets the revision from the store.
-    fn pass_over(&mut self, revision: Revision, keys: &[Key], staging: &mut Staging) {
+    fn pass_over(&mut self, revision: Revision, keys: &[Key], staging: &mut EventStaging) {
         let wants = |watcher: &Watcher| {
             let WatchOptions {
                 keys: range, from, ..
@@ -483,7 +488,7 @@ impl HubState {
         &mut self,
         watchers: Vec<WatcherKey>,
         revision: Revision,
-        staging: &mut Staging,
+        staging: &mut EventStaging,
     ) {
         for key in watchers {
             let watcher = &self.watchers[&key];
@@ -524,7 +529,7 @@ impl HubState {
     }
 
     /// Queues what is staged, and returns the queues to be woken.
-    fn queue(&mut self, staging: Staging) -> Vec<Arc<Queue>> {
+    fn queue(&mut self, staging: EventStaging) -> Vec<Arc<WatchQueue>> {
         staging
             .paused
             .into_iter()
@@ -545,11 +550,11 @@ impl HubState {
     /// queue if all its events are newer than `before`, because its client has had no time to read
     /// them. It also keeps its queue if the ring of recent events still holds them all, because
     /// dropping them would free nothing.
-    fn shed_slowest(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
+    fn shed_slowest(&mut self, before: Revision, woken: &mut Vec<Arc<WatchQueue>>) {
         if !self.memory.is_full() {
             return;
         }
-        let oldest = |(session, queue): (&u64, &Arc<Queue>)| Some((queue.oldest()?, *session));
+        let oldest = |(session, queue): (&u64, &Arc<WatchQueue>)| Some((queue.oldest()?, *session));
         let kept_from = self.ring.from().min(before + 1);
         let mut slowest: Vec<_> = self
             .sessions
@@ -667,12 +672,12 @@ impl HubState {
     fn end_compacted(&mut self, key: WatcherKey, compacted: Revision) {
         self.set_sync_state(key, SyncState::Ended);
         let watcher = key.id;
-        self.end(key, Item::Compacted { watcher, compacted });
+        self.end(key, WatchQueueItem::Compacted { watcher, compacted });
     }
 
     /// Queues the item that ends a watcher. If the watcher was receiving a revision in parts, the
     /// item follows the parts that are queued.
-    fn end(&mut self, key: WatcherKey, item: Item) {
+    fn end(&mut self, key: WatcherKey, item: WatchQueueItem) {
         match self.unfinished.get_mut(&key.session) {
             Some(one) if one.id == key.id => {
                 one.waiting.insert(0, item);
@@ -685,7 +690,7 @@ impl HubState {
 
     /// Queues the answer to a request, or holds it back while the session is receiving a revision
     /// in parts.
-    fn answer(&mut self, session: u64, item: Item) {
+    fn answer(&mut self, session: u64, item: WatchQueueItem) {
         let queue = &self.sessions[&session];
         match self.unfinished.get_mut(&session) {
             Some(unfinished) => unfinished.waiting.push(item),

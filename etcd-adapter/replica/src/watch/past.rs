@@ -1,7 +1,7 @@
 //! Reads past changes for watchers: the store's rows in the order of their revisions, and the
 //! versions that these rows replaced.
 
-use crate::view::{ReadError, View};
+use crate::view::{ReadError, ReadView};
 use etcd_state::mvcc::{MvccState, Revision, Row, Version, VersionPlace};
 
 /// Maximum number of rows in one piece of history.
@@ -12,7 +12,7 @@ const STEP_ROWS: usize = 1000;
 
 /// A piece of history.
 #[derive(Debug)]
-pub struct History {
+pub struct PastEvents {
     pub rows: Vec<Row>,
     /// The place (revision and sub-revision) where the next piece begins. `rows` has everything
     /// from the requested place up to `next`. `next` lies in the middle of a revision only if that
@@ -20,7 +20,7 @@ pub struct History {
     pub next: VersionPlace,
 }
 
-impl View {
+impl ReadView {
     /// Reads the first piece of the rows between `from` and the end of the revision `upto`. The
     /// piece holds whole revisions. Only a revision of more than about `bytes_max` bytes is split,
     /// and then the piece holds just a part of that revision.
@@ -29,7 +29,7 @@ impl View {
         from: VersionPlace,
         upto: Revision,
         bytes_max: usize,
-    ) -> Result<History, ReadError> {
+    ) -> Result<PastEvents, ReadError> {
         let scan = |from, upto, rows_max| {
             let rows =
                 self.store()
@@ -42,7 +42,7 @@ impl View {
         };
         let mut rows = scan(from, upto, HISTORY_ROWS)?;
         let Some(last) = rows.last() else {
-            return Ok(History {
+            return Ok(PastEvents {
                 rows,
                 next: VersionPlace::start_of(upto + 1),
             });
@@ -50,7 +50,7 @@ impl View {
         let revision = last.at.main;
         let mut next = after(last);
         if scan(next, revision, 1)?.is_empty() {
-            return Ok(History {
+            return Ok(PastEvents {
                 rows,
                 next: VersionPlace::start_of(revision + 1),
             });
@@ -60,7 +60,7 @@ impl View {
         let before = rows.partition_point(|row| row.at.main < revision);
         if before > 0 {
             rows.truncate(before);
-            return Ok(History {
+            return Ok(PastEvents {
                 rows,
                 next: VersionPlace::start_of(revision),
             });
@@ -69,7 +69,7 @@ impl View {
         while bytes < bytes_max {
             let more = scan(next, revision, HISTORY_ROWS)?;
             let Some(last) = more.last() else {
-                return Ok(History {
+                return Ok(PastEvents {
                     rows,
                     next: VersionPlace::start_of(revision + 1),
                 });
@@ -78,7 +78,7 @@ impl View {
             bytes += more.iter().map(size_of_row).sum::<usize>();
             rows.extend(more);
         }
-        Ok(History { rows, next })
+        Ok(PastEvents { rows, next })
     }
 
     /// The version that the key had before the revision of this row, for `prev_kv` of watchers.
@@ -97,7 +97,7 @@ impl View {
         }
     }
 
-    /// Like [`View::previous`], for many rows in one read of the store. One read pays off because
+    /// Like [`ReadView::previous`], for many rows in one read of the store. One read pays off because
     /// the rows are close together in the history, and so are their previous versions. The result
     /// is cut short if it would exceed `bytes_max`, but it always covers the first row.
     pub fn all_previous(

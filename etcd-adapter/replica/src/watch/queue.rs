@@ -12,7 +12,7 @@ use etcd_memory::{MemoryPool, PoolShare};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Event, WatchOptions};
+use super::{WatchEvent, WatchOptions};
 use etcd_state::mvcc::{Revision, VersionPlace};
 
 /// Bytes of events that one session may have queued. Beyond that its watchers fall behind.
@@ -23,16 +23,16 @@ pub const LISTS_BYTES_MIN: usize = 4 << 10;
 
 /// What items are charged until they are sent: their lists in the memory budget, and all their
 /// bytes in the limit of the session's tenant.
-pub type Charged = [Option<PoolShare>; 2];
+pub type QueueCharge = [Option<PoolShare>; 2];
 
 /// One message for the client of a stream. Items are sent in order.
 #[derive(Debug, Clone)]
-pub enum Item {
+pub enum WatchQueueItem {
     /// Events of one watcher.
     Events {
         watcher: i64,
         options: Arc<WatchOptions>,
-        events: Vec<Arc<Event>>,
+        events: Vec<Arc<WatchEvent>>,
         /// If the catch-up reader read these events: the newest revision at the time of that read.
         /// `None` if the hub queued the events directly when they were published.
         caught_up: Option<Revision>,
@@ -74,12 +74,12 @@ pub enum Item {
     },
 }
 
-impl Item {
+impl WatchQueueItem {
     /// Whether this item ends in the middle of a revision, whose rest must follow.
     pub fn is_unfinished(&self) -> bool {
         matches!(
             self,
-            Item::Events {
+            WatchQueueItem::Events {
                 unfinished: true,
                 ..
             }
@@ -88,7 +88,7 @@ impl Item {
 }
 
 #[derive(Default)]
-pub struct Queue {
+pub struct WatchQueue {
     content: Mutex<Content>,
     bytes: AtomicUsize,
     /// A copy of the bytes that the lists in `content` are charged.
@@ -101,8 +101,8 @@ pub struct Queue {
 
 #[derive(Default)]
 struct Content {
-    items: Vec<Item>,
-    charged: Charged,
+    items: Vec<WatchQueueItem>,
+    charged: QueueCharge,
     missed: bool,
     awaited: bool,
     /// The stream has taken a part of a revision whose rest was not queued yet.
@@ -110,17 +110,17 @@ struct Content {
 }
 
 /// The items and flags that a stream takes from its queue.
-pub struct Taken {
-    pub items: Vec<Item>,
-    pub charged: Charged,
+pub struct TakenItems {
+    pub items: Vec<WatchQueueItem>,
+    pub charged: QueueCharge,
     /// Events for a `newest_only` watcher were dropped.
     pub missed: bool,
     /// The catch-up reader waits for space in this queue.
     pub awaited: bool,
 }
 
-impl Queue {
-    pub fn push(&self, item: Item) {
+impl WatchQueue {
+    pub fn push(&self, item: WatchQueueItem) {
         self.content.lock().items.push(item);
     }
 
@@ -132,10 +132,10 @@ impl Queue {
         let items = &mut self.content.lock().items;
         let after_events = items
             .iter()
-            .rposition(|item| !matches!(item, Item::Progress { .. }))
+            .rposition(|item| !matches!(item, WatchQueueItem::Progress { .. }))
             .map_or(0, |last| last + 1);
         for item in &mut items[after_events..] {
-            if let Item::Progress { watcher, revision } = item
+            if let WatchQueueItem::Progress { watcher, revision } = item
                 && of.remove(watcher)
             {
                 debug_assert!(*revision <= upto, "progress never goes back");
@@ -145,14 +145,14 @@ impl Queue {
         // Count the new notifications against the queue's limit, because they can still pile up if
         // the client reads nothing: more can be added after each event.
         self.bytes
-            .fetch_add(of.len() * size_of::<Item>(), Ordering::Relaxed);
-        items.extend(of.into_iter().map(|watcher| Item::Progress {
+            .fetch_add(of.len() * size_of::<WatchQueueItem>(), Ordering::Relaxed);
+        items.extend(of.into_iter().map(|watcher| WatchQueueItem::Progress {
             watcher,
             revision: upto,
         }));
     }
 
-    pub fn push_all(&self, more: Vec<Item>, bytes: usize, more_charged: Charged) {
+    pub fn push_all(&self, more: Vec<WatchQueueItem>, bytes: usize, more_charged: QueueCharge) {
         let mut content = self.content.lock();
         let Content { items, charged, .. } = &mut *content;
         for (held, more) in charged.iter_mut().zip(more_charged) {
@@ -184,7 +184,7 @@ impl Queue {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The limit on [`Queue::bytes`]. It is 0 while the session's tenant holds all that it may.
+    /// The limit on [`WatchQueue::bytes`]. It is 0 while the session's tenant holds all that it may.
     pub fn bytes_max(&self) -> usize {
         self.tenant.get().map_or(QUEUE_BYTES_MAX, |tenant| {
             tenant.share().min(QUEUE_BYTES_MAX)
@@ -219,7 +219,9 @@ impl Queue {
             .items
             .iter()
             .find_map(|item| match item {
-                Item::Events { events, .. } => events.first().map(|event| event.row.at.main),
+                WatchQueueItem::Events { events, .. } => {
+                    events.first().map(|event| event.row.at.main)
+                }
                 _ => None,
             })
     }
@@ -235,7 +237,7 @@ impl Queue {
             return dropped;
         }
         content.items.retain(|item| match item {
-            Item::Events {
+            WatchQueueItem::Events {
                 watcher, events, ..
             } => {
                 if let Some(first) = events.first() {
@@ -243,16 +245,17 @@ impl Queue {
                 }
                 false
             }
-            Item::Progress { watcher, .. } => !dropped.contains_key(watcher),
-            Item::ProgressOfAll { .. } => dropped.is_empty(),
+            WatchQueueItem::Progress { watcher, .. } => !dropped.contains_key(watcher),
+            WatchQueueItem::ProgressOfAll { .. } => dropped.is_empty(),
             // This watcher has ended, so do not return it as one that lost events. Its ID may
             // belong to a new watcher by now, which must not be moved back to the old watcher's
             // place.
-            Item::Canceled { watcher, .. } | Item::Compacted { watcher, .. } => {
+            WatchQueueItem::Canceled { watcher, .. }
+            | WatchQueueItem::Compacted { watcher, .. } => {
                 dropped.remove(watcher);
                 true
             }
-            Item::Created { .. } | Item::Refused { .. } => true,
+            WatchQueueItem::Created { .. } | WatchQueueItem::Refused { .. } => true,
         });
         content.items.shrink_to_fit();
         self.reset(&mut content);
@@ -260,20 +263,20 @@ impl Queue {
     }
 
     /// Counts the queue as empty, and returns what it was charged.
-    fn reset(&self, content: &mut Content) -> Charged {
+    fn reset(&self, content: &mut Content) -> QueueCharge {
         self.bytes.store(0, Ordering::Relaxed);
         self.lists_bytes.store(0, Ordering::Relaxed);
         std::mem::take(&mut content.charged)
     }
 
-    pub fn take(&self) -> Taken {
+    pub fn take(&self) -> TakenItems {
         let mut content = self.content.lock();
         let charged = self.reset(&mut content);
         let items = std::mem::take(&mut content.items);
         if let Some(last) = items.last() {
             content.unfinished = last.is_unfinished();
         }
-        Taken {
+        TakenItems {
             items,
             charged,
             missed: std::mem::take(&mut content.missed),
@@ -289,17 +292,17 @@ mod tests {
     #[test]
     fn the_count_of_queued_bytes_is_that_of_the_items() {
         const ITEMS: usize = 100_000;
-        let queue = Queue::default();
+        let queue = WatchQueue::default();
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..ITEMS {
                     queue.push_all(
-                        vec![Item::Canceled {
+                        vec![WatchQueueItem::Canceled {
                             watcher: 1,
                             revision: 1,
                         }],
                         1,
-                        Charged::default(),
+                        QueueCharge::default(),
                     );
                 }
             });

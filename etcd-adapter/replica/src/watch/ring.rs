@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::Event;
+use super::WatchEvent;
 use etcd_state::mvcc::{Revision, VersionPlace};
 
 #[derive(Debug)]
-pub struct Ring {
-    events: VecDeque<Arc<Event>>,
-    /// The sum of [`Event::size`] over all events.
+pub struct EventRing {
+    events: VecDeque<Arc<WatchEvent>>,
+    /// The sum of [`WatchEvent::size`] over all events.
     bytes: usize,
     /// The limit on `bytes`.
     bytes_max: usize,
@@ -17,10 +17,10 @@ pub struct Ring {
     from: Revision,
 }
 
-impl Ring {
+impl EventRing {
     /// An empty ring, to which events from this revision on are added.
-    pub fn new(from: Revision, bytes_max: usize) -> Ring {
-        Ring {
+    pub fn new(from: Revision, bytes_max: usize) -> EventRing {
+        EventRing {
             events: VecDeque::new(),
             bytes: 0,
             bytes_max,
@@ -31,7 +31,7 @@ impl Ring {
     /// Drops all events. The ring then collects the events from revision `from` on.
     pub fn restart(&mut self, from: Revision) {
         debug_assert!(from >= self.from, "dropped events do not return");
-        *self = Ring::new(from, self.bytes_max);
+        *self = EventRing::new(from, self.bytes_max);
     }
 
     pub fn from(&self) -> Revision {
@@ -39,7 +39,7 @@ impl Ring {
     }
 
     /// Adds the newest event.
-    pub fn push(&mut self, event: Arc<Event>) {
+    pub fn push(&mut self, event: Arc<WatchEvent>) {
         debug_assert!(self.events.back().is_none_or(|it| it.row.at < event.row.at));
         let bytes = event.size();
         self.events.push_back(event);
@@ -61,9 +61,9 @@ impl Ring {
         }
     }
 
-    /// The events from this place on. They are complete if the place is in revision [`Ring::from`]
+    /// The events from this place on. They are complete if the place is in revision [`EventRing::from`]
     /// or later.
-    pub fn since(&self, from: VersionPlace) -> impl Iterator<Item = &Arc<Event>> {
+    pub fn since(&self, from: VersionPlace) -> impl Iterator<Item = &Arc<WatchEvent>> {
         let first = self.events.partition_point(|event| event.row.at < from);
         self.events.range(first..)
     }

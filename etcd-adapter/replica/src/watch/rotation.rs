@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
-pub struct Rotation {
+pub struct CatchUpRotation {
     round: u64,
     /// The user that was served last.
     user: String,
@@ -17,7 +17,7 @@ pub struct Rotation {
     since: BTreeMap<u64, u64>,
 }
 
-impl Rotation {
+impl CatchUpRotation {
     /// Begins a round. Returns the session to which the round belongs, or `None` if it serves the
     /// lowest place. `waiting` are the sessions that could be served, each with its user.
     pub fn next<'a>(&mut self, waiting: impl Iterator<Item = (u64, &'a str)>) -> Option<u64> {

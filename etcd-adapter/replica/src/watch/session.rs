@@ -5,8 +5,8 @@ use std::sync::Arc;
 use etcd_memory::MemoryPool;
 use parking_lot::MutexGuard;
 
-use super::queue::{Charged, Item, Queue, Taken};
-use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
+use super::queue::{QueueCharge, TakenItems, WatchQueue, WatchQueueItem};
+use super::{HubState, SyncState, WatchHub, WatchOptions, Watcher, WatcherKey};
 use etcd_state::mvcc::VersionPlace;
 
 /// A dropped session removes its watchers in groups of this size. It releases the hub's lock after
@@ -22,22 +22,22 @@ pub enum CreateResult {
 }
 
 /// One stream, as the hub knows it. Dropping it ends its watchers.
-pub struct Session {
-    hub: Hub,
+pub struct WatchSession {
+    hub: WatchHub,
     number: u64,
-    queue: Arc<Queue>,
+    queue: Arc<WatchQueue>,
     next_id: i64,
 }
 
-impl Session {
-    pub fn open(hub: &Hub) -> Session {
-        let queue = Arc::new(Queue::default());
+impl WatchSession {
+    pub fn open(hub: &WatchHub) -> WatchSession {
+        let queue = Arc::new(WatchQueue::default());
         let mut state = hub.state.lock();
         let number = state.next_session;
         state.next_session += 1;
         state.sessions.insert(number, queue.clone());
         drop(state);
-        Session {
+        WatchSession {
             hub: hub.clone(),
             number,
             queue,
@@ -53,7 +53,7 @@ impl Session {
         }
     }
 
-    /// Names the address of the session's client, for [`Hub::kubernetes_watchers`].
+    /// Names the address of the session's client, for [`WatchHub::kubernetes_watchers`].
     pub fn set_address(&self, address: &str) {
         let mut state = self.hub.state.lock();
         state.addresses.insert(self.number, address.to_owned());
@@ -106,7 +106,7 @@ impl Session {
         };
         state.answer(
             self.number,
-            Item::Created {
+            WatchQueueItem::Created {
                 watcher: id,
                 revision,
             },
@@ -130,7 +130,7 @@ impl Session {
         let revision = state.revision;
         state.answer(
             self.number,
-            Item::Refused {
+            WatchQueueItem::Refused {
                 revision,
                 reason: reason.into(),
             },
@@ -146,7 +146,7 @@ impl Session {
         if removed {
             state.end(
                 self.key(id),
-                Item::Canceled {
+                WatchQueueItem::Canceled {
                     watcher: id,
                     revision,
                 },
@@ -173,7 +173,8 @@ impl Session {
                     .entry(key)
                     .and_modify(|watcher| watcher.handed = revision);
             }
-            self.queue.push(Item::ProgressOfAll { revision, times });
+            self.queue
+                .push(WatchQueueItem::ProgressOfAll { revision, times });
         }
         drop(state);
         self.queue.wake();
@@ -193,31 +194,31 @@ impl Session {
         self.queue.woken().await;
     }
 
-    /// Makes [`Session::woken`] return once more.
+    /// Makes [`WatchSession::woken`] return once more.
     pub fn wake(&self) {
         self.queue.wake();
     }
 
     /// Takes the queued items.
-    pub fn take(&self) -> Vec<Item> {
+    pub fn take(&self) -> Vec<WatchQueueItem> {
         self.take_newest().0
     }
 
     /// Takes the queued items. Also returns whether events for a `newest_only` watcher were
     /// dropped.
-    pub fn take_newest(&self) -> (Vec<Item>, bool) {
-        let Taken { items, missed, .. } = self.take_all();
+    pub fn take_newest(&self) -> (Vec<WatchQueueItem>, bool) {
+        let TakenItems { items, missed, .. } = self.take_all();
         (items, missed)
     }
 
     /// Takes the queued items, with their charge. The caller must keep the charge until it has sent
     /// them.
-    pub fn take_charged(&self) -> (Vec<Item>, Charged) {
-        let Taken { items, charged, .. } = self.take_all();
+    pub fn take_charged(&self) -> (Vec<WatchQueueItem>, QueueCharge) {
+        let TakenItems { items, charged, .. } = self.take_all();
         (items, charged)
     }
 
-    fn take_all(&self) -> Taken {
+    fn take_all(&self) -> TakenItems {
         let taken = self.queue.take();
         if taken.awaited {
             self.hub.reader.notify_one();
@@ -235,7 +236,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for WatchSession {
     fn drop(&mut self) {
         loop {
             let mut state = self.hub.state.lock();

@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use etcd_memory::{MemoryPool, PoolShare};
 
-use super::queue::{Item, LISTS_BYTES_MIN, Queue};
-use super::{Event, Watcher, WatcherKey};
+use super::queue::{LISTS_BYTES_MIN, WatchQueue, WatchQueueItem};
+use super::{WatchEvent, Watcher, WatcherKey};
 use etcd_state::mvcc::Revision;
 
 /// Bytes that an event takes in the list of one watcher: a pointer, in a vector that may be half
 /// empty.
-pub const PLACE_BYTES: usize = 2 * size_of::<Arc<Event>>();
+pub const PLACE_BYTES: usize = 2 * size_of::<Arc<WatchEvent>>();
 /// Bytes that an item takes beside its places: itself, in such a vector, and the allocation of its
 /// list.
-pub const ITEM_BYTES: usize = 2 * size_of::<Item>() + 32;
+pub const ITEM_BYTES: usize = 2 * size_of::<WatchQueueItem>() + 32;
 /// A *visit* is one event at one watcher of its key, whether or not the watcher wants the event.
 /// One batch makes this many visits without a further condition. They take some tens of
 /// milliseconds.
@@ -33,7 +33,7 @@ const LATE_VISITS_MAX: usize = 16;
 const BEGUN_REVISION_FACTOR: usize = 4;
 
 /// What one batch of apply, or one round of the catch-up reader, will queue.
-pub struct Staging {
+pub struct EventStaging {
     pub sessions: BTreeMap<u64, StagedEvents>,
     /// The `newest_only` watchers that have lost an event. They are not visited for the rest of the
     /// batch.
@@ -47,10 +47,10 @@ pub struct Staging {
 /// Events that enter the queue of one session together, so that no revision is ever split.
 #[derive(Default)]
 pub struct StagedEvents {
-    pub items: Vec<Item>,
+    pub items: Vec<WatchQueueItem>,
     /// A part of a large revision. It is queued after `items`, because the next part must follow it
     /// directly.
-    pub last: Option<Item>,
+    pub last: Option<WatchQueueItem>,
     /// For each watcher that fell behind within a revision, that revision.
     pub taken_back: BTreeMap<i64, Revision>,
     /// The sizes of the events, counted once for each watcher.
@@ -60,10 +60,10 @@ pub struct StagedEvents {
     late_visits: usize,
 }
 
-impl Staging {
-    pub fn new(memory: &MemoryPool) -> Staging {
+impl EventStaging {
+    pub fn new(memory: &MemoryPool) -> EventStaging {
         let free = memory.bytes_max().saturating_sub(memory.held());
-        Staging {
+        EventStaging {
             sessions: BTreeMap::new(),
             paused: Vec::new(),
             free,
@@ -93,8 +93,8 @@ impl Staging {
         &mut self,
         key: WatcherKey,
         watcher: &Watcher,
-        queue: &Queue,
-        event: &Arc<Event>,
+        queue: &WatchQueue,
+        event: &Arc<WatchEvent>,
     ) -> bool {
         let staged = self.sessions.entry(key.session).or_default();
         let factor = if watcher.handed == event.row.at.main {
@@ -108,7 +108,7 @@ impl Staging {
         {
             return false;
         }
-        let joins = matches!(staged.items.last(), Some(Item::Events { watcher: last, .. }) if *last == key.id);
+        let joins = matches!(staged.items.last(), Some(WatchQueueItem::Events { watcher: last, .. }) if *last == key.id);
         let lists_bytes = if joins {
             PLACE_BYTES
         } else {
@@ -117,8 +117,8 @@ impl Staging {
         self.free = self.free.saturating_sub(lists_bytes);
         staged.charge(queue, event.size(), lists_bytes);
         match staged.items.last_mut() {
-            Some(Item::Events { events, .. }) if joins => events.push(event.clone()),
-            _ => staged.items.push(Item::Events {
+            Some(WatchQueueItem::Events { events, .. }) if joins => events.push(event.clone()),
+            _ => staged.items.push(WatchQueueItem::Events {
                 watcher: key.id,
                 options: watcher.options.clone(),
                 events: vec![event.clone()],
@@ -133,7 +133,7 @@ impl Staging {
 impl StagedEvents {
     /// Counts `bytes` of events, and `lists_bytes` for their places and items. A tenant is charged
     /// at once, because its other sessions share the limit.
-    pub fn charge(&mut self, queue: &Queue, bytes: usize, lists_bytes: usize) {
+    pub fn charge(&mut self, queue: &WatchQueue, bytes: usize, lists_bytes: usize) {
         self.bytes += bytes;
         self.lists_bytes += lists_bytes;
         if let Some(tenant) = queue.tenant.get() {
@@ -144,10 +144,10 @@ impl StagedEvents {
     }
 
     /// Charges the lists to the memory budget, and puts the items into the queue.
-    pub fn push_to(mut self, queue: &Queue, memory: &Arc<MemoryPool>) {
+    pub fn push_to(mut self, queue: &WatchQueue, memory: &Arc<MemoryPool>) {
         if !self.taken_back.is_empty() {
             self.items.retain_mut(|item| {
-                let Item::Events {
+                let WatchQueueItem::Events {
                     watcher, events, ..
                 } = item
                 else {
@@ -160,7 +160,7 @@ impl StagedEvents {
             });
         }
         debug_assert!(
-            !self.items.iter().any(Item::is_unfinished),
+            !self.items.iter().any(WatchQueueItem::is_unfinished),
             "a part of a revision is queued last"
         );
         self.items.extend(self.last);

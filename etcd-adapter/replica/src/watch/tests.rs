@@ -10,13 +10,13 @@ use proto::Position;
 use super::catch_up::ReadRound;
 use super::queue::QUEUE_BYTES_MAX;
 use super::*;
-use crate::store::{Batch, Memory, Origin, Staged, Store};
-use crate::view::{Published, View};
+use crate::store::{MemoryEngine, StagedValues, Store, StoreBatch, StoreOrigin};
+use crate::view::{PublishedState, ReadView};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
 use etcd_state::mvcc::{MvccState, apply};
 
-fn keys(start: &str, end: &str) -> Keys {
-    Keys::of_request(
+fn keys(start: &str, end: &str) -> WatchedKeys {
+    WatchedKeys::of_request(
         Bytes::copy_from_slice(start.as_bytes()),
         Bytes::copy_from_slice(end.as_bytes()),
     )
@@ -24,7 +24,7 @@ fn keys(start: &str, end: &str) -> Keys {
 }
 
 /// The watchers that are behind, each with the place that it needs next.
-fn behind(hub: &Hub) -> Vec<(WatcherKey, VersionPlace)> {
+fn behind(hub: &WatchHub) -> Vec<(WatcherKey, VersionPlace)> {
     let state = hub.state.lock();
     let all: Vec<_> = state
         .behind
@@ -46,8 +46,8 @@ fn behind(hub: &Hub) -> Vec<(WatcherKey, VersionPlace)> {
 struct World {
     content: Arc<RwLock<MvccState>>,
     store: Store,
-    view: View,
-    hub: Hub,
+    view: ReadView,
+    hub: WatchHub,
     reader: CatchUpReader,
     /// All changes so far.
     rows: Vec<Row>,
@@ -56,10 +56,10 @@ struct World {
 impl World {
     fn new(memory: Arc<MemoryPool>) -> World {
         let content = Arc::new(RwLock::new(MvccState::new(1)));
-        let store = Store::memory(Arc::new(Memory::new()));
+        let store = Store::memory(Arc::new(MemoryEngine::new()));
         store.attach(content.clone());
-        let view = View::new(content.clone(), store.clone());
-        let hub = Hub::new(view.clone(), memory);
+        let view = ReadView::new(content.clone(), store.clone());
+        let hub = WatchHub::new(view.clone(), memory);
         let reader = CatchUpReader::new(hub.clone());
         let mut world = World {
             content,
@@ -88,26 +88,26 @@ impl World {
     fn apply(&mut self, body: EntryBody) -> Vec<Row> {
         let mut content = self.content.write();
         let position = content.applied();
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         let applied = apply(
             &mut content,
             position,
             &body,
-            &Staged {
+            &StagedValues {
                 store: &self.store,
                 batch: &batch,
             },
         )
         .unwrap();
         batch.add(applied.changes, &applied.dirty);
-        let origin = Origin {
+        let origin = StoreOrigin {
             journal: 1,
             entry: position,
             checksum: 0,
             dispute: None,
         };
         let sealed = batch.seal(&content, origin);
-        let published = Published::of(&content);
+        let published = PublishedState::of(&content);
         drop(content);
         self.store.write(&sealed).unwrap();
         self.view.publish(published);
@@ -140,7 +140,7 @@ impl World {
 #[test]
 fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     let World { hub, .. } = World::new(MemoryPool::new(usize::MAX));
-    let mut session = Session::open(&hub);
+    let mut session = WatchSession::open(&hub);
     session.create(
         0,
         WatchOptions {
@@ -156,7 +156,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     hub.prompt(&keys("a/", "a0"), 1);
     assert!(matches!(
         session.take()[..],
-        [Item::Progress { revision: 1, .. }]
+        [WatchQueueItem::Progress { revision: 1, .. }]
     ));
 
     hub.prompt(&keys("a/", "a0"), 2);
@@ -173,12 +173,12 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     hub.publish(vec![row(2, "c")], 2).unwrap();
     assert!(matches!(
         session.take()[..],
-        [Item::Progress { revision: 2, .. }]
+        [WatchQueueItem::Progress { revision: 2, .. }]
     ));
     hub.prompt(&keys("a/", "a0"), 3);
     hub.publish(vec![row(3, "a/1")], 3).unwrap();
     assert!(
-        matches!(session.take()[..], [Item::Events { .. }]),
+        matches!(session.take()[..], [WatchQueueItem::Events { .. }]),
         "the event makes a progress notification unnecessary"
     );
     hub.publish(vec![row(4, "c")], 4).unwrap();
@@ -191,7 +191,10 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     hub.publish(vec![row(5, "a/1"), row(6, "c")], 6).unwrap();
     assert!(matches!(
         session.take()[..],
-        [Item::Events { .. }, Item::Progress { revision: 6, .. }]
+        [
+            WatchQueueItem::Events { .. },
+            WatchQueueItem::Progress { revision: 6, .. }
+        ]
     ));
 
     // The notification stays due until its revision is published.
@@ -201,7 +204,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     hub.publish(vec![row(8, "c")], 8).unwrap();
     assert!(matches!(
         session.take()[..],
-        [Item::Progress { revision: 8, .. }]
+        [WatchQueueItem::Progress { revision: 8, .. }]
     ));
 }
 
@@ -237,7 +240,7 @@ fn a_watcher_from_now_gets_no_earlier_event() {
         }
     };
     let rows = world.apply(put(1));
-    let mut session = Session::open(&world.hub);
+    let mut session = WatchSession::open(&world.hub);
     session.create(
         0,
         WatchOptions {
@@ -247,7 +250,7 @@ fn a_watcher_from_now_gets_no_earlier_event() {
     );
     assert!(matches!(
         session.take()[..],
-        [Item::Created { revision: 2, .. }]
+        [WatchQueueItem::Created { revision: 2, .. }]
     ));
     world.hub.prompt(&keys("a", ""), 1);
     assert!(session.take().is_empty(), "progress never goes back");
@@ -255,7 +258,7 @@ fn a_watcher_from_now_gets_no_earlier_event() {
     let rows = world.apply(put(2));
     world.hub.publish(rows, 3).unwrap();
     let items = session.take();
-    let [Item::Events { events, .. }] = &items[..] else {
+    let [WatchQueueItem::Events { events, .. }] = &items[..] else {
         panic!("{items:?}")
     };
     assert_eq!(
@@ -272,7 +275,7 @@ fn a_watcher_from_now_gets_no_earlier_event() {
 #[test]
 fn a_newest_only_watcher_is_told_about_a_gap() {
     let World { hub, .. } = World::new(MemoryPool::new(usize::MAX));
-    let mut session = Session::open(&hub);
+    let mut session = WatchSession::open(&hub);
     session.create(
         0,
         WatchOptions {
@@ -292,10 +295,10 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
     hub.publish(vec![row(2, QUEUE_BYTES_MAX), row(3, 0)], 3)
         .unwrap();
     let (items, missed) = session.take_newest();
-    assert!(missed && matches!(items[..], [Item::Events { .. }]));
+    assert!(missed && matches!(items[..], [WatchQueueItem::Events { .. }]));
     hub.publish(vec![row(4, 0)], 4).unwrap();
     let (items, missed) = session.take_newest();
-    assert!(!missed && matches!(items[..], [Item::Events { .. }]));
+    assert!(!missed && matches!(items[..], [WatchQueueItem::Events { .. }]));
 }
 
 /// A deletion alone is small, but with `prev_kv` its event carries the whole deleted value.
@@ -303,7 +306,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
 fn previous_versions_count_towards_the_size_of_events() {
     const BYTES: usize = 500 << 10;
     let mut world = World::new(MemoryPool::new(usize::MAX));
-    let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
+    let [mut reader, mut sleeper] = [(); 2].map(|()| WatchSession::open(&world.hub));
     for session in [&mut reader, &mut sleeper] {
         session.create(
             0,
@@ -324,8 +327,8 @@ fn previous_versions_count_towards_the_size_of_events() {
     }
     let kept = world.hub.state.lock().ring.len();
     assert!(kept <= 2 * RING_BYTES_MAX / BYTES, "{kept} are kept");
-    let events = |item: &Item| {
-        if let Item::Events { events, .. } = item {
+    let events = |item: &WatchQueueItem| {
+        if let WatchQueueItem::Events { events, .. } = item {
             events.len()
         } else {
             0
@@ -344,7 +347,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
     const BYTES: usize = 100 << 10;
     let memory = MemoryPool::new(2 * RING_BYTES_MAX);
     let World { hub, .. } = World::new(memory.clone());
-    let mut sessions: Vec<_> = (0..30).map(|_| Session::open(&hub)).collect();
+    let mut sessions: Vec<_> = (0..30).map(|_| WatchSession::open(&hub)).collect();
     for (number, session) in sessions.iter_mut().enumerate() {
         session.create(0, WatchOptions::plain(keys(&format!("{number:02}"), "")));
         session.take();
@@ -371,7 +374,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
                 .take()
                 .into_iter()
                 .filter_map(|item| match item {
-                    Item::Events { events, .. } => Some(events[0].row.at.main),
+                    WatchQueueItem::Events { events, .. } => Some(events[0].row.at.main),
                     _ => None,
                 }),
         );
@@ -382,8 +385,8 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
     );
     // A slow watcher must resume at the first event that is not in its queue. `sessions[2]` has the
     // session number 3, and its key changes at revision 2 and then every 30 revisions.
-    let events = |item: &Item| {
-        if let Item::Events { events, .. } = item {
+    let events = |item: &WatchQueueItem| {
+        if let WatchQueueItem::Events { events, .. } = item {
             events.len()
         } else {
             0
@@ -399,7 +402,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
 #[test]
 fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     let World { hub, .. } = World::new(MemoryPool::new(0));
-    let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&hub));
+    let [mut reader, mut sleeper] = [(); 2].map(|()| WatchSession::open(&hub));
     for session in [&mut reader, &mut sleeper] {
         session.create(0, WatchOptions::plain(keys("a", "")));
         session.take();
@@ -418,7 +421,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
         hub.publish(vec![row], main).unwrap();
         let items = reader.take();
         assert!(
-            matches!(items[..], [Item::Events { .. }]),
+            matches!(items[..], [WatchQueueItem::Events { .. }]),
             "{main}: {items:?}"
         );
     }
@@ -435,7 +438,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
 fn dropped_events_do_not_move_a_new_watcher_of_the_same_id() {
     let mut world = World::new(MemoryPool::new(0));
     world.put("a", Bytes::new());
-    let mut session = Session::open(&world.hub);
+    let mut session = WatchSession::open(&world.hub);
     let options = WatchOptions::plain(keys("a", ""));
     session.create(1, WatchOptions::plain(keys("large", "")));
     session.create(2, options.clone());
@@ -482,7 +485,7 @@ fn a_very_large_revision_is_read_from_the_store() {
         (large(2 * FEW_ROWS, REVISION_BYTES_MAX / 2 / FEW_ROWS), true),
         (large(FEW_ROWS, REVISION_BYTES_MAX / 2 / FEW_ROWS), false),
     ] {
-        let mut session = Session::open(&world.hub);
+        let mut session = WatchSession::open(&world.hub);
         for (start, end) in [("k", "m"), ("a", "k"), ("k00007a", "")] {
             session.create(
                 0,
@@ -511,7 +514,7 @@ fn a_blocked_session_is_skipped_and_resumes() {
     const CHANGES: usize = 200;
     // The ring gets a quarter of this budget, so the oldest changes are only in the store.
     let mut world = World::new(MemoryPool::new(32 << 20));
-    let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
+    let [mut reader, mut sleeper] = [(); 2].map(|()| WatchSession::open(&world.hub));
     for _ in 0..CHANGES {
         world.put("a", vec![0; 100 << 10].into());
     }
@@ -524,8 +527,8 @@ fn a_blocked_session_is_skipped_and_resumes() {
             },
         );
     }
-    let events = |item: &Item| {
-        if let Item::Events { events, .. } = item {
+    let events = |item: &WatchQueueItem| {
+        if let WatchQueueItem::Events { events, .. } = item {
             events.len()
         } else {
             0
@@ -560,10 +563,10 @@ fn the_reader_reads_a_row_once_for_all_sessions() {
     }
     let turns_for = |count: usize| {
         // The ring of a new hub is empty, so all events come from the store.
-        let hub = Hub::new(world.view.clone(), MemoryPool::new(usize::MAX));
+        let hub = WatchHub::new(world.view.clone(), MemoryPool::new(usize::MAX));
         let mut reader = CatchUpReader::new(hub.clone());
         reader.piece_bytes = 1000..=1000;
-        let mut sessions: Vec<_> = (0..count).map(|_| Session::open(&hub)).collect();
+        let mut sessions: Vec<_> = (0..count).map(|_| WatchSession::open(&hub)).collect();
         for session in &mut sessions {
             session.create(
                 0,
@@ -577,14 +580,14 @@ fn the_reader_reads_a_row_once_for_all_sessions() {
         while reader.turn().unwrap() != ReadRound::Idle {
             turns += 1;
         }
-        let events = |item: Item| {
-            if let Item::Events { events, .. } = item {
+        let events = |item: WatchQueueItem| {
+            if let WatchQueueItem::Events { events, .. } = item {
                 events
             } else {
                 Vec::new()
             }
         };
-        let received: Vec<Vec<Arc<Event>>> = sessions
+        let received: Vec<Vec<Arc<WatchEvent>>> = sessions
             .iter()
             .map(|session| session.take().into_iter().flat_map(events).collect())
             .collect();
@@ -655,7 +658,7 @@ fn act() -> impl Strategy<Value = Act> {
 
 /// The events that a watcher should receive, and those that it has received.
 struct Received {
-    keys: Keys,
+    keys: WatchedKeys,
     from: Revision,
     got: Vec<VersionPlace>,
     ended: bool,
@@ -663,7 +666,7 @@ struct Received {
 
 /// A client that checks everything that its stream delivers.
 struct Client {
-    session: Session,
+    session: WatchSession,
     /// Watchers that the client has requested, and whose `Created` item has not arrived yet.
     asked: Vec<Received>,
     received: BTreeMap<i64, Received>,
@@ -678,9 +681,9 @@ impl Client {
         for item in &items {
             if let Some(id) = self.unfinished.take() {
                 let next_watcher = match item {
-                    Item::Events { watcher, .. }
-                    | Item::Canceled { watcher, .. }
-                    | Item::Compacted { watcher, .. } => watcher,
+                    WatchQueueItem::Events { watcher, .. }
+                    | WatchQueueItem::Canceled { watcher, .. }
+                    | WatchQueueItem::Compacted { watcher, .. } => watcher,
                     _ => panic!("{item:?} comes between the parts of a revision"),
                 };
                 assert_eq!(
@@ -689,7 +692,7 @@ impl Client {
                 );
             }
             match item {
-                Item::Events {
+                WatchQueueItem::Events {
                     watcher,
                     events,
                     unfinished,
@@ -709,29 +712,29 @@ impl Client {
                     );
                     self.unfinished = unfinished.then_some(*watcher);
                 }
-                Item::Created { watcher, .. } => {
+                WatchQueueItem::Created { watcher, .. } => {
                     drop(self.received.insert(*watcher, self.asked.remove(0)))
                 }
-                Item::Canceled { watcher, .. } => {
+                WatchQueueItem::Canceled { watcher, .. } => {
                     drop(self.received.remove(watcher).expect("it was created"))
                 }
-                Item::Compacted { watcher, .. } => {
+                WatchQueueItem::Compacted { watcher, .. } => {
                     self.received
                         .get_mut(watcher)
                         .expect("it was created")
                         .ended = true
                 }
-                Item::Progress { watcher, revision } => {
+                WatchQueueItem::Progress { watcher, revision } => {
                     assert!(self.received[watcher].has_all(rows, *revision))
                 }
-                Item::ProgressOfAll { revision, .. } => {
+                WatchQueueItem::ProgressOfAll { revision, .. } => {
                     assert!(
                         self.received
                             .values()
                             .all(|received| received.ended || received.has_all(rows, *revision))
                     );
                 }
-                Item::Refused { .. } => unreachable!("nothing was refused"),
+                WatchQueueItem::Refused { .. } => unreachable!("nothing was refused"),
             }
         }
         for (id, Received { got, .. }) in self
@@ -784,7 +787,7 @@ proptest! {
         let mut world = World::new(MemoryPool::new(memory));
         world.reader.piece_bytes = piece..=piece;
         let client = |_| Client {
-            session: Session::open(&world.hub),
+            session: WatchSession::open(&world.hub),
             asked: Vec::new(),
             received: BTreeMap::new(),
             unfinished: None,
@@ -810,7 +813,7 @@ proptest! {
                 Act::Compact { back } => world.run(Command::Compact { revision: newest - back }),
                 Act::Watch { session, start, end, back, prev_kv } => {
                     let end = if end <= start { vec![] } else { vec![end] };
-                    let keys = Keys::of_request(vec![start].into(), end.into()).unwrap();
+                    let keys = WatchedKeys::of_request(vec![start].into(), end.into()).unwrap();
                     let from = (newest + 1 - back).max(1);
                     let options = WatchOptions { from, prev_kv, ..WatchOptions::plain(keys.clone()) };
                     clients[session].session.create(0, options);
@@ -878,14 +881,14 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
             .unwrap();
     };
     (2..REVISIONS).for_each(publish);
-    let mut session = Session::open(&hub);
+    let mut session = WatchSession::open(&hub);
     for number in 0..WATCHERS + OF_ALL {
         let (from, to) = if number < WATCHERS {
             (key(number), Vec::new())
         } else {
             (vec![0], vec![0])
         };
-        let keys = Keys::of_request(from.into(), to.into()).unwrap();
+        let keys = WatchedKeys::of_request(from.into(), to.into()).unwrap();
         session.create(
             0,
             WatchOptions {
@@ -921,7 +924,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
             let items = session.take();
             let is_quiet = items.is_empty();
             for item in items {
-                let Item::Events {
+                let WatchQueueItem::Events {
                     watcher, events, ..
                 } = item
                 else {

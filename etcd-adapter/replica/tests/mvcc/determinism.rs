@@ -1,7 +1,7 @@
 //! One journal, many replicas: they arrive at the same state, the same answers and the same hashes
 //! at every position, regardless of batching, flushes, garbage collection and crashes.
 
-use etcd_replica::store::{Depth, Store};
+use etcd_replica::store::{Store, SweepDepth};
 use etcd_state::command::{AuthCommand, Command, decode, encode};
 use etcd_state::mvcc::{
     ApplyResult, CommandRefusal, ContentHasher, MetaKey, MvccState, Revision, Row, StateRestorer,
@@ -388,7 +388,7 @@ fn a_tombstone_outlives_the_value_that_it_hides() {
     // The first full sweep (the store's garbage collection) drops the value. The tombstone may be
     // dropped only after that sweep.
     assert_eq!(memory.len(), 4);
-    while reopened.store.sweep(5, Depth::Full).unwrap() {}
+    while reopened.store.sweep(5, SweepDepth::Full).unwrap() {}
     assert_eq!(memory.len(), 2);
     reopened.store.forgot(5);
     reopened

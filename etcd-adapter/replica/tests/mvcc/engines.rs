@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etcd_memory::MemoryClaim;
-use etcd_replica::store::{Batch, Depth, Memory, RocksOptions, Store, StoreError};
-use etcd_replica::view::{ReadError, View};
+use etcd_replica::store::{MemoryEngine, RocksOptions, Store, StoreBatch, StoreError, SweepDepth};
+use etcd_replica::view::{ReadError, ReadView};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};
 use etcd_state::mvcc::{CommandAnswer, Revision, Row, VersionPlace};
 use futures::executor::block_on;
@@ -205,7 +205,7 @@ fn previous_values_of_a_delete_come_in_key_order() {
         let Ok(CommandAnswer::DeleteRange { prev, .. }) = &replies[0].result else {
             panic!("{replies:?}")
         };
-        let view = View::new(replica.state.clone(), replica.store.clone());
+        let view = ReadView::new(replica.state.clone(), replica.store.clone());
         let kvs = block_on(view.replaced(prev, replies[0].revision, &mut MemoryClaim::unbounded()))
             .unwrap();
         assert_eq!(
@@ -228,7 +228,7 @@ fn a_lost_row_fails_the_read_and_marks_the_view_broken() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let all = etcd_state::command::Range {
         key: "k".into(),
         range_end: "l".into(),
@@ -318,7 +318,7 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
             file.write_all(&[0; 100]).unwrap();
         }
     }
-    assert!(!replica.store.sweep(90, Depth::Normal).unwrap());
+    assert!(!replica.store.sweep(90, SweepDepth::Normal).unwrap());
     assert_eq!(replica.store.swept(), 0);
 }
 
@@ -505,7 +505,7 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         let mut again = Replica::open(rocks(dir.path()));
         let before = again.kv_hash(again.state.read().revision());
         again.forget(usize::MAX);
-        while again.store.sweep(compacted, Depth::Full).unwrap() {}
+        while again.store.sweep(compacted, SweepDepth::Full).unwrap() {}
         let left = all_rows(&again.store);
         assert!(
             left.iter()
@@ -544,9 +544,9 @@ fn an_inconsistent_store_is_not_used() {
     replica.apply(journal[2].0, &journal[2].1);
     // Writes the records of the last entry without its rows.
     let sealed = {
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         std::mem::swap(&mut batch, &mut replica.batch);
-        Batch::default().seal(&replica.state.read(), crate::replica::origin(Position(3)))
+        StoreBatch::default().seal(&replica.state.read(), crate::replica::origin(Position(3)))
     };
     replica.store.write(&sealed).unwrap();
     let error = Store::memory(memory).load().unwrap_err();
@@ -573,7 +573,7 @@ fn a_batch_of_which_only_a_part_was_written_is_applied_again() {
         })],
     ]);
     let dir = tempfile::tempdir().unwrap();
-    let memory = Arc::new(Memory::new());
+    let memory = Arc::new(MemoryEngine::new());
     let engines: [&dyn Fn() -> Store; 2] =
         [&|| Store::memory(memory.clone()), &|| rocks(dir.path())];
     for open in engines {

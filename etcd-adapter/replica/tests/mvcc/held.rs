@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_memory::MemoryClaim;
 use etcd_memory::answers::AnswerMemory;
-use etcd_replica::store::Staged;
-use etcd_replica::view::{Published, ReadError, TxnRead, View};
+use etcd_replica::store::StagedValues;
+use etcd_replica::view::{PublishedState, ReadError, ReadView, TxnRead};
 use etcd_state::command::{
     Command, Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, Range, SortOrder,
     SortTarget, Txn,
@@ -49,7 +49,7 @@ fn a_comparison_skips_deleted_keys() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     for (target, result, holds) in [
         (CompareTarget::Value("x".into()), CompareResult::Equal, true),
         (
@@ -97,7 +97,7 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let answers = AnswerMemory::new(64 << 20);
     block_on(async {
         let mut claim = answers.claim();
@@ -144,7 +144,7 @@ fn a_sort_by_value_reads_the_values_in_steps() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let steps = |sort_target| {
         let sort_order = SortOrder::Descend;
         let range = Range {
@@ -199,7 +199,7 @@ fn a_long_read_continues_after_a_compaction() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let all = |revision| Range {
         key: "k".into(),
         range_end: "l".into(),
@@ -227,7 +227,7 @@ fn a_long_read_continues_after_a_compaction() {
             replica.apply(position, &body);
         }
         replica.write();
-        view.publish(Published::of(&replica.state.read()));
+        view.publish(PublishedState::of(&replica.state.read()));
         let (now, past) = reads.await;
         let TxnRead {
             revision,
@@ -300,7 +300,7 @@ fn a_txn_over_too_many_keys_is_refused() {
     );
     // A read-only Txn is refused too. Half of the keys are deleted now, so it needs twice as many
     // comparisons to exceed the limit on visited keys.
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let read = |txn: &Txn| {
         block_on(view.txn(txn, &mut MemoryClaim::unbounded())).map(|read| read.succeeded)
     };
@@ -342,7 +342,7 @@ fn a_late_answer_is_refused() {
     }
     replica.write();
     replica.store.flush().unwrap();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let claim = &mut MemoryClaim::unbounded();
     assert_eq!(
         block_on(view.replaced(&replaced[..1], 3, claim)).unwrap()[0].value,
@@ -401,7 +401,7 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let places = [2, 3, 4].map(VersionPlace::start_of);
     let rows = replica.store.rows(&places).unwrap();
     assert_eq!(view.previous(&rows[1]).unwrap().unwrap().value, "1");
@@ -418,13 +418,13 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
 #[test]
 fn a_read_of_the_current_revision_never_fails_as_compacted() {
     let (replica, _memory) = Replica::memory();
-    let view = View::new(replica.state.clone(), replica.store.clone());
-    let empty = Published::of(&replica.state.read());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
+    let empty = PublishedState::of(&replica.state.read());
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for revision in 2..2_000_000 {
-                view.publish(Published {
+                view.publish(PublishedState {
                     revision,
                     compact_revision: revision,
                     ..empty
@@ -477,7 +477,7 @@ fn a_small_value_does_not_keep_its_entry_in_memory() {
 }
 
 /// Records how many values each call requests.
-struct CountingValues<'a>(Staged<'a>, RefCell<Vec<usize>>);
+struct CountingValues<'a>(StagedValues<'a>, RefCell<Vec<usize>>);
 
 impl ValueReader for CountingValues<'_> {
     fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
@@ -528,7 +528,7 @@ fn a_writing_txn_reads_compared_values_in_batches() {
     replica.write();
     for ((position, body), (result, value, holds, expected)) in txns.iter().zip(cases) {
         let counting = CountingValues(
-            Staged {
+            StagedValues {
                 store: &replica.store,
                 batch: &replica.batch,
             },
@@ -578,7 +578,7 @@ fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
             panic!("{journal:?}")
         };
         replica.apply(*first, hello);
-        let values = Staged {
+        let values = StagedValues {
             store: &replica.store,
             batch: &replica.batch,
         };
@@ -604,7 +604,7 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         replica.apply(position, &body);
     }
     replica.write();
-    let view = View::new(replica.state.clone(), replica.store.clone());
+    let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let everything = || Range {
         key: "k".into(),
         range_end: "l".into(),

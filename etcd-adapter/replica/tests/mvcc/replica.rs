@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_memory::MemoryClaim;
-use etcd_replica::store::{Batch, Depth, Memory, Origin, Staged, Store};
-use etcd_replica::view::{ReadError, TxnRead, View};
+use etcd_replica::store::{MemoryEngine, StagedValues, Store, StoreBatch, StoreOrigin, SweepDepth};
+use etcd_replica::view::{ReadError, ReadView, TxnRead};
 use etcd_state::command::{Command, EntryBody, Hello, Range, Txn};
 use etcd_state::mvcc::*;
 use futures::executor::block_on;
@@ -20,11 +20,11 @@ pub const CLUSTER: u64 = 77;
 pub struct Replica {
     pub state: Arc<RwLock<MvccState>>,
     pub store: Store,
-    pub batch: Batch,
+    pub batch: StoreBatch,
 }
 
-pub fn origin(entry: Position) -> Origin {
-    Origin {
+pub fn origin(entry: Position) -> StoreOrigin {
+    StoreOrigin {
         journal: 1,
         entry,
         checksum: 0,
@@ -60,8 +60,8 @@ pub fn entries(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<(Positio
 }
 
 impl Replica {
-    pub fn memory() -> (Replica, Arc<Memory>) {
-        let memory = Arc::new(Memory::new());
+    pub fn memory() -> (Replica, Arc<MemoryEngine>) {
+        let memory = Arc::new(MemoryEngine::new());
         (Replica::open(Store::memory(memory.clone())), memory)
     }
 
@@ -77,12 +77,12 @@ impl Replica {
         Replica {
             state,
             store,
-            batch: Batch::default(),
+            batch: StoreBatch::default(),
         }
     }
 
     pub fn apply(&mut self, position: Position, body: &EntryBody) -> ApplyResult {
-        let values = Staged {
+        let values = StagedValues {
             store: &self.store,
             batch: &self.batch,
         };
@@ -102,7 +102,7 @@ impl Replica {
         let published = self.state.read().revision();
         self.state.write().set_published(published);
         let before = self.live(published);
-        let values = Staged {
+        let values = StagedValues {
             store: &self.store,
             batch: &self.batch,
         };
@@ -183,7 +183,7 @@ impl Replica {
         };
         let floor = flushed.compact_revision;
         if self.state.write().forget(floor, steps) < steps {
-            while self.store.sweep(floor, Depth::Normal).unwrap() {}
+            while self.store.sweep(floor, SweepDepth::Normal).unwrap() {}
         }
     }
 
@@ -209,7 +209,7 @@ impl Replica {
 
     /// Answers a read-only Txn from the view, without the journal.
     pub fn read_txn(&self, txn: &Txn) -> Result<Seen, CommandRefusal> {
-        let view = View::new(self.state.clone(), self.store.clone());
+        let view = ReadView::new(self.state.clone(), self.store.clone());
         let TxnRead {
             revision,
             succeeded,
@@ -311,7 +311,7 @@ impl Replica {
     /// The events that a watcher with `prev_kv` gets for these changes. The changes must be in the
     /// store already.
     pub fn events(&self, changes: &[Row]) -> Vec<(i64, Event)> {
-        let view = View::new(self.state.clone(), self.store.clone());
+        let view = ReadView::new(self.state.clone(), self.store.clone());
         let event = |row: &Row| {
             let now = (!row.is_tombstone()).then(|| kv(row));
             (

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use etcd_replica::store::{Depth, RocksOptions, Store};
+use etcd_replica::store::{RocksOptions, Store, SweepDepth};
 use etcd_state::command::{Command, DeleteRange, Put};
 use etcd_state::mvcc::{ContentHasher, Revision, Row, VersionPlace};
 use proptest::collection::vec;
@@ -48,7 +48,7 @@ fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) {
 
 /// Compacts at the present revision, and sweeps. Returns the number of rows that the store read for
 /// that.
-fn sweep(replica: &mut Replica, depth: Depth) -> u64 {
+fn sweep(replica: &mut Replica, depth: SweepDepth) -> u64 {
     let revision = replica.state.read().revision();
     apply(replica, [Command::Compact { revision }]);
     replica.state.write().forget(revision, usize::MAX);
@@ -82,7 +82,7 @@ fn fill(replica: &mut Replica, objects: usize) {
         .compact(VersionPlace::default(), VersionPlace::end_of(Revision::MAX))
         .unwrap();
     assert_eq!(
-        sweep(replica, Depth::Normal),
+        sweep(replica, SweepDepth::Normal),
         0,
         "a sweep without garbage reads nothing"
     );
@@ -104,7 +104,7 @@ fn a_sweep_reads_what_has_changed_and_not_what_is_stored() {
         fill(&mut replica, 5000);
         for round in 0..5 {
             apply(&mut replica, renewals().chain([put(old(round))]));
-            let examined = sweep(&mut replica, Depth::Normal);
+            let examined = sweep(&mut replica, SweepDepth::Normal);
             assert!((100..=300).contains(&examined), "{examined} rows");
         }
         assert!(rows(&replica).len() < 5050);
@@ -117,7 +117,7 @@ fn a_restart_does_not_cause_a_sweep_of_everything() {
     fill(&mut replica, 1000);
     let mut replica = Replica::open(Store::memory(memory));
     apply(&mut replica, [put(old(0))]);
-    assert_eq!(sweep(&mut replica, Depth::Normal), 0);
+    assert_eq!(sweep(&mut replica, SweepDepth::Normal), 0);
 }
 
 /// The deleted key's value lies in a part that the sweeps skip, and its tombstone in a part that
@@ -130,7 +130,7 @@ fn no_deleted_key_returns_after_partial_sweeps() {
     apply(&mut replica, [delete(old(7)), put(old(8))]);
     for _ in 0..3 {
         apply(&mut replica, renewals());
-        sweep(&mut replica, Depth::Normal);
+        sweep(&mut replica, SweepDepth::Normal);
     }
     let of_deleted = |replica: &Replica| {
         rows(replica)
@@ -148,7 +148,7 @@ fn no_deleted_key_returns_after_partial_sweeps() {
     assert!(replica.state.read().index().latest(b"old7").is_none());
     for left in [1, 0] {
         apply(&mut replica, renewals());
-        sweep(&mut replica, Depth::Full);
+        sweep(&mut replica, SweepDepth::Full);
         assert_eq!(of_deleted(&replica), left);
     }
 }
@@ -161,7 +161,7 @@ fn old_garbage_and_tombstones_do_not_pile_up() {
     // Each round overwrites a hundredth of the objects.
     for round in 0..100 {
         apply(&mut replica, (0..10).map(|n| put(old(round * 10 + n))));
-        sweep(&mut replica, Depth::Normal);
+        sweep(&mut replica, SweepDepth::Normal);
         assert!(rows(&replica).len() <= OBJECTS * 13 / 10, "round {round}");
     }
     // Short-lived keys leave only tombstones behind, and no garbage among the objects.
@@ -172,7 +172,7 @@ fn old_garbage_and_tombstones_do_not_pile_up() {
             &mut replica,
             keys.flat_map(|key| [put(key.clone()), delete(key)]),
         );
-        sweep(&mut replica, Depth::Normal);
+        sweep(&mut replica, SweepDepth::Normal);
         assert!(rows(&replica).len() <= 4 * OBJECTS, "round {round}");
     }
     let examined = replica.store.examined_rows() - before;
@@ -188,7 +188,7 @@ fn a_snapshot_stays_whole_while_sweeps_drop_its_rows() {
         let (_, content_hash) = hashes(&replica);
         let mut snapshot = replica.store.hold().unwrap();
         let mut read = snapshot.rows(10, usize::MAX).unwrap();
-        for depth in [Depth::Shallow, Depth::Full, Depth::Full] {
+        for depth in [SweepDepth::Shallow, SweepDepth::Full, SweepDepth::Full] {
             apply(
                 &mut replica,
                 (0..500).map(old).map(delete).chain(renewals()),
@@ -219,7 +219,7 @@ proptest! {
         for (changes, depth, crash) in rounds {
             let changes = changes.into_iter().map(|(n, kind)| if kind == 0 { delete(old(n)) } else { put(old(n)) });
             apply(&mut replica, changes.chain([put(old(0))]));
-            sweep(&mut replica, *[Depth::Full, Depth::Shallow].get(usize::from(depth)).unwrap_or(&Depth::Normal));
+            sweep(&mut replica, *[SweepDepth::Full, SweepDepth::Shallow].get(usize::from(depth)).unwrap_or(&SweepDepth::Normal));
             let reopened = Replica::open(Store::memory(memory.clone()));
             prop_assert_eq!(hashes(&reopened), hashes(&replica));
             if crash == 0 {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use etcd_replica::apply::Applier;
 use etcd_replica::boot::{cluster_id, journal_key};
 use etcd_replica::env::BlockingMode;
-use etcd_replica::store::{Memory, Store};
+use etcd_replica::store::{MemoryEngine, Store};
 use etcd_state::checkpoint::{CheckpointEncoder, CheckpointManifest};
 use etcd_state::mvcc::{ContentHasher, MetaKey, MvccState};
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, RegisteredCheckpoint};
@@ -22,7 +22,7 @@ pub struct Checkpoints {
 impl Checkpoints {
     pub async fn of(journal: &MemoryJournal) -> Checkpoints {
         let description = journal.describe().await.unwrap();
-        let store = Store::memory(Memory::new().into());
+        let store = Store::memory(MemoryEngine::new().into());
         let state = MvccState::new(cluster_id(&description));
         let applier = Applier::new(
             state,

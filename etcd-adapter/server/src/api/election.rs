@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etcd_memory::{FairShareHold, RequestCharge};
 use etcd_replica::view::key_value;
-use etcd_replica::watch::{Item, Keys, WatchOptions};
+use etcd_replica::watch::{WatchOptions, WatchQueueItem, WatchedKeys};
 use proto::etcd::request_op::Request as Op;
 use proto::etcd::*;
 use proto::mvccpb::KeyValue;
@@ -123,8 +123,8 @@ impl ElectionService {
             })
             .await?;
         let (mut session, _tenant) = watch_for(&self.0, &caller);
-        let keys =
-            Keys::of_request(prefix.clone().into(), end).expect("a prefix is a valid key range");
+        let keys = WatchedKeys::of_request(prefix.clone().into(), end)
+            .expect("a prefix is a valid key range");
         session.create(
             0,
             WatchOptions {
@@ -165,7 +165,7 @@ impl ElectionService {
                 leader = None;
             }
             for event in items.into_iter().flat_map(|item| match item {
-                Item::Events { events, .. } => events,
+                WatchQueueItem::Events { events, .. } => events,
                 _ => Vec::new(),
             }) {
                 let of_leader = leader

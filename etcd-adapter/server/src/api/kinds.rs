@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use etcd_replica::boot::progress::Step;
+use etcd_replica::boot::progress::BootStep;
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{CommandRefusal, MvccState};
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ impl Shared {
     pub(super) fn timed_out(&self) -> Status {
         let plain = Status::from(status::TIMEOUT);
         match self.progress.step() {
-            Step::Refused(why) if self.config.kind().is_some() => {
+            BootStep::Refused(why) if self.config.kind().is_some() => {
                 Status::new(plain.code(), format!("{}: {why}", plain.message()))
             }
             _ => plain,

@@ -6,9 +6,9 @@ use std::task::{Context, Poll, ready};
 
 use etcd_memory::answers::with_current_payer;
 use etcd_memory::{MemoryClaim, ResponseMemory, SendProgress};
-use etcd_replica::metrics::Kind;
+use etcd_replica::metrics::RequestKind;
 use etcd_replica::metrics::slow_requests;
-use etcd_replica::view::{Page, TxnRead};
+use etcd_replica::view::{RangePage, TxnRead};
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use prost::Message;
@@ -85,7 +85,7 @@ impl Shared {
         self.metrics.ranges.add(1);
         let took = began.elapsed();
         self.metrics
-            .request(Kind::Range, answer.is_ok(), took, &key);
+            .request(RequestKind::Range, answer.is_ok(), took, &key);
         match &answer {
             Ok(_) => self.metrics.ranges_done.observe(took),
             Err(_) => self.metrics.ranges_failed.observe(took),
@@ -160,7 +160,7 @@ impl Shared {
         Ok(caller)
     }
 
-    fn range_response(&self, page: Page) -> RangeResponse {
+    fn range_response(&self, page: RangePage) -> RangeResponse {
         RangeResponse {
             header: Some(self.header(page.revision)),
             kvs: page.kvs,
@@ -274,8 +274,12 @@ impl Shared {
         };
         let began = tokio::time::Instant::now();
         let answer = self.read_txn(client, &txn, consistency).await;
-        self.metrics
-            .request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);
+        self.metrics.request(
+            RequestKind::ReadonlyTxn,
+            answer.is_ok(),
+            began.elapsed(),
+            &key,
+        );
         answer
     }
 
@@ -456,9 +460,9 @@ impl Shared {
 /// The response of a range in a Txn.
 fn range_op_response(
     revision: Revision,
-    Page {
+    RangePage {
         kvs, more, count, ..
-    }: Page,
+    }: RangePage,
 ) -> ResponseOp {
     let header = Some(ResponseHeader {
         revision,
@@ -483,7 +487,7 @@ fn is_read_only(txn: &Txn) -> bool {
 }
 
 /// Checks that a page is a snapshot: it shows no version from after its revision.
-fn assert_snapshot(page: &Page) {
+fn assert_snapshot(page: &RangePage) {
     debug_assert!(
         page.kvs.iter().all(|kv| kv.mod_revision <= page.revision),
         "a read shows a version from after its revision"

@@ -41,13 +41,13 @@ use tonic::Status;
 
 use etcd_memory::{MemoryBudget, MemoryClaim, NoMemory};
 use etcd_replica::Replica;
-use etcd_replica::boot::progress::Progress;
-use etcd_replica::env::{BlockingMode, Env, Random};
-use etcd_replica::linearizable::Unconfirmed;
+use etcd_replica::boot::progress::BootProgress;
+use etcd_replica::env::{AdapterEnv, BlockingMode, RandomSource};
+use etcd_replica::linearizable::UnconfirmedRead;
 use etcd_replica::metrics::slow_requests::{self, LogLimit};
-use etcd_replica::metrics::{AtomicCount, Kind, Metrics};
+use etcd_replica::metrics::{AdapterMetrics, AtomicCount, RequestKind};
 use etcd_replica::partitions::Partition;
-use etcd_replica::proposal::{ProposeError, Share};
+use etcd_replica::proposal::{ProposeError, WriteShare};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{CommandRefusal, CommandReply, Revision};
 use refusals::Refusals;
@@ -76,7 +76,7 @@ pub struct Shared {
     pub(crate) config: Config,
     pub(crate) calls: Arc<Calls>,
     pub memory: MemoryBudget,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<AdapterMetrics>,
     pub(crate) tokens: Tokens,
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
@@ -85,9 +85,9 @@ pub struct Shared {
     failed_logins: Mutex<LogLimit>,
     /// The rate limit of the log lines about writes that overload refuses.
     overloads: Mutex<LogLimit>,
-    random: Random,
+    random: RandomSource,
     refusals: Refusals,
-    progress: Arc<Progress>,
+    progress: Arc<BootProgress>,
     /// The times of the first and the last request in the latest series for moved kinds.
     misdirected: Mutex<Option<(Instant, Instant)>>,
 }
@@ -97,10 +97,10 @@ impl Shared {
         replica: Arc<Replica>,
         nodes: Option<Arc<Nodes>>,
         config: &Config,
-        env: &Env,
+        env: &AdapterEnv,
         memory: MemoryBudget,
-        metrics: Arc<Metrics>,
-        progress: Arc<Progress>,
+        metrics: Arc<AdapterMetrics>,
+        progress: Arc<BootProgress>,
     ) -> Shared {
         Shared {
             replica,
@@ -189,8 +189,8 @@ impl Shared {
                 .map_err(status_of_refusal)?;
         }
         let is_write = matches!(
-            Kind::of(&command),
-            Some(Kind::Put | Kind::DeleteRange | Kind::Txn)
+            RequestKind::of(&command),
+            Some(RequestKind::Put | RequestKind::DeleteRange | RequestKind::Txn)
         );
         let user = caller.user.clone();
         let reply = self.submit_in(partition, command, Some(caller)).await?;
@@ -252,7 +252,7 @@ impl Shared {
         command: Command,
         caller: Option<Caller>,
     ) -> Result<CommandReply, Status> {
-        let kind = Kind::of(&command);
+        let kind = RequestKind::of(&command);
         let key = slow_requests::key(&command);
         let began = Instant::now();
         let is_renewal = matches!(command, Command::KeepAlive { .. });
@@ -300,10 +300,10 @@ impl Shared {
             .confirm()
             .await
             .map_err(|unconfirmed| match unconfirmed {
-                Unconfirmed::Timeout => self.timed_out(),
-                Unconfirmed::TooMany => status::TOO_MANY_REQUESTS.into(),
-                Unconfirmed::Stopped => status::STOPPED.into(),
-                Unconfirmed::FailedOver => status::elsewhere(),
+                UnconfirmedRead::Timeout => self.timed_out(),
+                UnconfirmedRead::TooMany => status::TOO_MANY_REQUESTS.into(),
+                UnconfirmedRead::Stopped => status::STOPPED.into(),
+                UnconfirmedRead::FailedOver => status::elsewhere(),
             })
     }
 
@@ -321,7 +321,11 @@ impl Shared {
 
 /// The share of the write path that a command uses. `tenant` is its caller, if that lacks the role
 /// `root`.
-fn share_of(command: &Command, partition: Option<&Partition>, tenant: Option<&Caller>) -> Share {
+fn share_of(
+    command: &Command,
+    partition: Option<&Partition>,
+    tenant: Option<&Caller>,
+) -> WriteShare {
     let is_renewal = matches!(command, Command::KeepAlive { .. });
     let is_grant_or_revoke = matches!(
         command,
@@ -330,17 +334,17 @@ fn share_of(command: &Command, partition: Option<&Partition>, tenant: Option<&Ca
     if let Some(tenant) = tenant
         && (is_renewal || is_grant_or_revoke)
     {
-        return Share::TenantLeases {
+        return WriteShare::TenantLeases {
             user: tenant.user.as_str().into(),
         };
     }
     match partition {
-        Some(partition) => Share::Partition {
+        Some(partition) => WriteShare::Partition {
             name: partition.name.clone(),
             is_essential: partition.is_essential,
         },
-        None if is_renewal => Share::Renewals,
-        None => Share::Store,
+        None if is_renewal => WriteShare::Renewals,
+        None => WriteShare::Store,
     }
 }
 

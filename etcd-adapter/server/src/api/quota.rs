@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use etcd_replica::partitions::{self, DELETED_KEYS_MAX, InForce, Partition, Source, TableWrites};
+use etcd_replica::partitions::{
+    self, DELETED_KEYS_MAX, Partition, TableInForce, TableSource, TableWrites,
+};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -25,7 +27,7 @@ impl Shared {
         client: &Credentials,
         command: &Command,
         bytes: usize,
-        in_force: Option<(&InForce, &Partition)>,
+        in_force: Option<(&TableInForce, &Partition)>,
     ) -> Result<Caller, Status> {
         let table = TableWrites::of(command);
         let is_tenants_grant = matches!(command, Command::LeaseGrant { .. })
@@ -88,7 +90,7 @@ impl Shared {
             // Without a table, a range that covers its key is an ordinary one. Catch up first,
             // because another adapter may just have set the table.
             self.confirm().await?;
-            if matches!(partitions::source(view), Source::Key(_)) {
+            if matches!(partitions::source(view), TableSource::Key(_)) {
                 self.check_root(client).await?;
             }
         }

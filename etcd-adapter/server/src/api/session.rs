@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_memory::{RequestCharge, TenantMemory};
-use etcd_replica::watch::{Keys, Session, WatchOptions};
+use etcd_replica::watch::{WatchOptions, WatchSession, WatchedKeys};
 use etcd_state::command::Caller;
 use proto::etcd::range_request::{SortOrder, SortTarget};
 use proto::etcd::request_op::Request;
@@ -179,8 +179,8 @@ async fn wait_for_each_earlier(
 
 /// Opens a watch session whose events count in the limit of the caller's tenant. Keep that as long
 /// as the session.
-pub fn watch_for(shared: &Shared, caller: &Caller) -> (Session, Option<Arc<TenantMemory>>) {
-    let session = Session::open(&shared.replica.hub);
+pub fn watch_for(shared: &Shared, caller: &Caller) -> (WatchSession, Option<Arc<TenantMemory>>) {
+    let session = WatchSession::open(&shared.replica.hub);
     let tenant = shared
         .is_tenant(caller)
         .then(|| shared.memory.tenants.of(&caller.user));
@@ -198,8 +198,8 @@ async fn wait_for_end(
     created: i64,
 ) -> Result<(), Status> {
     let (mut session, _tenant) = watch_for(shared, &shared.caller(client).await?);
-    let keys =
-        Keys::of_request(key.clone(), Bytes::new()).expect("a single key is a valid key range");
+    let keys = WatchedKeys::of_request(key.clone(), Bytes::new())
+        .expect("a single key is a valid key range");
     session.create(
         0,
         WatchOptions {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use etcd_file::{DatabaseWriter, RunningChecksum, SnapshotStamp};
 use etcd_memory::answers::with_current_payer;
 use etcd_memory::{MemoryClaim, ResponseMemory, SendProgress};
-use etcd_replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
+use etcd_replica::snapshot::{PIECE_BYTES, Snapshot, SnapshotClosed, SnapshotVersion};
 use etcd_replica::store::{StoreError, origin_among};
 use etcd_replica::view::ReadError;
 use proto::etcd::SnapshotResponse;
@@ -61,7 +61,7 @@ pub fn stream(shared: Arc<Shared>, checksum: RunningChecksum) -> Response<Receiv
     response
 }
 
-/// Answers with a [`Summary`](etcd_replica::summary::Summary) instead of the snapshot.
+/// Answers with a [`StoreSummary`](etcd_replica::summary::StoreSummary) instead of the snapshot.
 pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Status> {
     let summary = shared
         .replica
@@ -168,7 +168,7 @@ async fn claim(shared: &Shared, sending: &Arc<SendProgress>) -> Result<MemoryCla
     loop {
         attempt
             .claim()
-            .grow(versions * size_of::<Place>() + PIECES * piece);
+            .grow(versions * size_of::<SnapshotVersion>() + PIECES * piece);
         if let Some(built) = attempt.finish(()).await? {
             return Ok(built.claim);
         }
@@ -178,23 +178,23 @@ async fn claim(shared: &Shared, sending: &Arc<SendProgress>) -> Result<MemoryCla
 /// Runs blocking work on a separate thread.
 async fn run_blocking<T: Send + 'static>(
     shared: &Shared,
-    work: impl FnOnce() -> Result<T, Closed> + Send + 'static,
+    work: impl FnOnce() -> Result<T, SnapshotClosed> + Send + 'static,
 ) -> Result<T, Status> {
     shared
         .blocking_mode
         .run(work)
         .await
-        .unwrap_or(Err(Closed::Stopped))
+        .unwrap_or(Err(SnapshotClosed::Stopped))
         .map_err(|closed| status_of(shared, closed))
 }
 
-fn status_of(shared: &Shared, closed: Closed) -> Status {
+fn status_of(shared: &Shared, closed: SnapshotClosed) -> Status {
     match closed {
-        Closed::Revoked => Status::resource_exhausted(
+        SnapshotClosed::Revoked => Status::resource_exhausted(
             "etcdserver: the snapshot was closed, because this member needs its space: save it faster, or from another member",
         ),
-        Closed::Stopped => status::STOPPED.into(),
-        Closed::Store(error) => match shared
+        SnapshotClosed::Stopped => status::STOPPED.into(),
+        SnapshotClosed::Store(error) => match shared
             .replica
             .view
             .record_failure::<()>(Err(ReadError::Store(error)))
@@ -216,7 +216,11 @@ struct File {
 }
 
 impl File {
-    fn begin(mut snapshot: Snapshot, term: u64, checksum: RunningChecksum) -> Result<File, Closed> {
+    fn begin(
+        mut snapshot: Snapshot,
+        term: u64,
+        checksum: RunningChecksum,
+    ) -> Result<File, SnapshotClosed> {
         let mut restore = StateRestorer::new();
         let records = snapshot.records()?;
         let origin = origin_among(&records);
@@ -268,7 +272,7 @@ impl File {
     }
 
     /// Writes the next piece.
-    fn write_next_piece(mut self) -> Result<File, Closed> {
+    fn write_next_piece(mut self) -> Result<File, SnapshotClosed> {
         let rows = self.snapshot.rows()?;
         match self.writer.take() {
             Some(writer) if rows.is_empty() => {

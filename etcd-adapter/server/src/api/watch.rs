@@ -1,5 +1,5 @@
 //! etcd's Watch service. Each stream has one task, which handles the client's requests and sends
-//! the events and notifications that are queued in the stream's [`Session`].
+//! the events and notifications that are queued in the stream's [`WatchSession`].
 //!
 //! Events are grouped into responses as in etcd. Live events, which are queued as they are applied,
 //! get one response per revision. Past events, which a watcher needs in order to catch up, are sent
@@ -19,7 +19,10 @@ use bytes::Bytes;
 use etcd_memory::{
     MemoryPool, PoolShare, READ_TIMEOUT, RequestCharge, ResponseMemory, SendProgress, TenantMemory,
 };
-use etcd_replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, WatchOptions};
+use etcd_replica::watch::{
+    CreateResult, WatchEvent, WatchOptions, WatchQueueItem, WatchResponseFrame, WatchSession,
+    WatchedKeys,
+};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderValue, Response, header};
@@ -90,7 +93,7 @@ impl WatchService {
         let sending = Arc::<SendProgress>::default();
         let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
         let charges = shared.memory.watch_copies.charges(client.address.clone());
-        let session = Session::open(&shared.replica.hub);
+        let session = WatchSession::open(&shared.replica.hub);
         session.set_address(client.source());
         let stream = Stream {
             session,
@@ -124,7 +127,11 @@ impl WatchService {
 
 /// A queued response, with its share of the queue's byte limit and its share of the memory budget.
 /// Both shares are held until the client reads the response.
-type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, Counted);
+type QueuedResponse = (
+    Result<WatchResponseFrame, Status>,
+    OwnedSemaphorePermit,
+    Counted,
+);
 
 /// The bounded queue of responses to the client.
 #[derive(Clone)]
@@ -159,7 +166,7 @@ impl Outbound {
     }
 
     /// Queues a response. Waits until the queue has space for it.
-    async fn send(&self, response: Result<Frame, Status>) -> Result<(), End> {
+    async fn send(&self, response: Result<WatchResponseFrame, Status>) -> Result<(), End> {
         let bytes = response
             .as_ref()
             .map_or(0, |frame| frame.encoded_len())
@@ -235,7 +242,7 @@ struct Local {
 
 struct Stream {
     shared: Arc<Shared>,
-    session: Session,
+    session: WatchSession,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
     order: Order,
@@ -405,7 +412,7 @@ impl Stream {
         let [key, range_end] =
             [request.key, request.range_end].map(|key| Bytes::copy_from_slice(&key));
         let bytes = WATCHER_BYTES + key.len() + range_end.len();
-        let Some(keys) = Keys::of_request(key, range_end) else {
+        let Some(keys) = WatchedKeys::of_request(key, range_end) else {
             self.session.refuse(EMPTY_RANGE);
             return Ok(());
         };
@@ -515,7 +522,7 @@ impl Stream {
         for item in items {
             self.unfinished = item.is_unfinished();
             match item {
-                Item::Events {
+                WatchQueueItem::Events {
                     watcher,
                     options,
                     events,
@@ -527,7 +534,7 @@ impl Stream {
                         .1
                         .extend(events);
                 }
-                Item::Events {
+                WatchQueueItem::Events {
                     watcher,
                     options,
                     events,
@@ -538,7 +545,7 @@ impl Stream {
                     self.send_events(watcher, &options, &events, caught_up, unfinished)
                         .await?;
                 }
-                Item::Progress { watcher, revision } => {
+                WatchQueueItem::Progress { watcher, revision } => {
                     if let Some((options, events)) = live.remove(&watcher) {
                         self.send_live(watcher, &options, &events).await?;
                     }
@@ -547,7 +554,7 @@ impl Stream {
                         self.send_progress(watcher, revision).await?;
                     }
                 }
-                Item::Created { watcher, revision } => {
+                WatchQueueItem::Created { watcher, revision } => {
                     self.flush(&mut live).await?;
                     self.order.on_created(watcher);
                     let created = WatchResponse {
@@ -557,7 +564,7 @@ impl Stream {
                     };
                     self.send_control(created).await?;
                 }
-                Item::Refused { revision, reason } => {
+                WatchQueueItem::Refused { revision, reason } => {
                     self.flush(&mut live).await?;
                     // As in etcd, a refusal is sent as one response with both `created` and
                     // `canceled` set.
@@ -573,7 +580,7 @@ impl Stream {
                     })
                     .await?;
                 }
-                Item::Canceled { watcher, revision } => {
+                WatchQueueItem::Canceled { watcher, revision } => {
                     self.flush(&mut live).await?;
                     self.order.on_ended(watcher);
                     let canceled = WatchResponse {
@@ -583,7 +590,7 @@ impl Stream {
                     };
                     self.send_control(canceled).await?;
                 }
-                Item::Compacted { watcher, compacted } => {
+                WatchQueueItem::Compacted { watcher, compacted } => {
                     self.flush(&mut live).await?;
                     self.order.on_ended(watcher);
                     let head = WatchResponse {
@@ -597,7 +604,7 @@ impl Stream {
                     })
                     .await?;
                 }
-                Item::ProgressOfAll { revision, times } => {
+                WatchQueueItem::ProgressOfAll { revision, times } => {
                     self.flush(&mut live).await?;
                     self.order.on_progress_of_all(revision);
                     for _ in 0..times {
@@ -633,7 +640,7 @@ impl Stream {
         &mut self,
         watcher: i64,
         options: &WatchOptions,
-        events: &[Arc<Event>],
+        events: &[Arc<WatchEvent>],
     ) -> Result<(), End> {
         let revisions = || events.chunk_by(|one, other| one.row.at.main == other.row.at.main);
         if revisions().nth(LIVE_MAX).is_some() {
@@ -661,7 +668,7 @@ impl Stream {
         &mut self,
         watcher: i64,
         options: &WatchOptions,
-        events: &[Arc<Event>],
+        events: &[Arc<WatchEvent>],
         current: Option<Revision>,
         unfinished: bool,
     ) -> Result<(), End> {
@@ -712,7 +719,7 @@ impl Stream {
             fragment: more,
             ..self.response(current.unwrap_or(response.revision))
         };
-        self.send_frame(Frame {
+        self.send_frame(WatchResponseFrame {
             head,
             events: response.events,
         })
@@ -740,14 +747,14 @@ impl Stream {
     }
 
     async fn send(&mut self, head: WatchResponse) -> Result<(), End> {
-        self.send_frame(Frame {
+        self.send_frame(WatchResponseFrame {
             head,
             events: Vec::new(),
         })
         .await
     }
 
-    async fn send_frame(&mut self, frame: Frame) -> Result<(), End> {
+    async fn send_frame(&mut self, frame: WatchResponseFrame) -> Result<(), End> {
         self.outbound.send(Ok(frame)).await
     }
 
@@ -760,14 +767,14 @@ impl Stream {
 }
 
 /// Returns once there are events to send, or at once if `skip_wait` is set.
-async fn events(session: &Session, skip_wait: bool) {
+async fn events(session: &WatchSession, skip_wait: bool) {
     if !skip_wait {
         session.woken().await;
     }
 }
 
 /// Live events that have not been sent yet, by watcher.
-type Live = BTreeMap<i64, (Arc<WatchOptions>, Vec<Arc<Event>>)>;
+type Live = BTreeMap<i64, (Arc<WatchOptions>, Vec<Arc<WatchEvent>>)>;
 
 /// The events of one response, or of its current fragment.
 #[derive(Default)]
@@ -851,7 +858,7 @@ mod tests {
         let sending = Arc::<SendProgress>::default();
         let (outbound, mut responses) = Outbound::new(MemoryPool::new(0), sending.clone());
         let send = || {
-            outbound.send(Ok(Frame {
+            outbound.send(Ok(WatchResponseFrame {
                 events: vec![vec![0; 9].into()],
                 ..Default::default()
             }))
@@ -876,7 +883,7 @@ mod tests {
         const MIB: usize = 1 << 20;
         let (outbound, mut responses) = Outbound::new(MemoryPool::new(0), Arc::default());
         let sends = |bytes: usize| {
-            let frame = Frame {
+            let frame = WatchResponseFrame {
                 events: vec![Bytes::from(vec![0; bytes])],
                 ..Default::default()
             };

@@ -10,7 +10,7 @@ use std::task::{Poll, Wake, ready};
 
 use bytes::Bytes;
 use etcd_memory::{ChargedBytes, ConnectionCharges, PoolShare, RequestCharge, SendProgress};
-use etcd_replica::watch::Frame;
+use etcd_replica::watch::WatchResponseFrame;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
@@ -31,7 +31,7 @@ const UNRESERVED_BYTES_MAX: usize = 128 << 10;
 /// A response's share of the memory for events, and of its tenant's limit.
 pub type Counted = (PoolShare, Option<PoolShare>);
 /// The responses of a stream.
-pub type Responses = BoxStream<'static, (Result<Frame, Status>, Counted)>;
+pub type Responses = BoxStream<'static, (Result<WatchResponseFrame, Status>, Counted)>;
 
 /// Ends the stream when its reservation is evicted.
 struct GiveUp(Arc<SendProgress>);
@@ -101,7 +101,7 @@ pub fn body(
 
 /// `_counted` keeps the events counted during the wait.
 async fn encode_large(
-    frame: Frame,
+    frame: WatchResponseFrame,
     _counted: Counted,
     charge: RequestCharge,
 ) -> Result<Bytes, Status> {
@@ -126,7 +126,7 @@ mod tests {
         const MIB: usize = 1 << 20;
         let budget = MemoryBudget::new(12 * MIB);
         let stream = || {
-            let frame = Frame {
+            let frame = WatchResponseFrame {
                 events: vec![vec![0; MIB].into()],
                 ..Default::default()
             };

@@ -8,8 +8,8 @@
 //! A wrong guess does no harm, because only watchers that want progress notifications get one.
 
 use bytes::Bytes;
-use etcd_replica::view::Page;
-use etcd_replica::watch::Keys;
+use etcd_replica::view::RangePage;
+use etcd_replica::watch::WatchedKeys;
 use etcd_state::command::{CompareTarget, Range, Txn};
 
 /// The keys of the cache that waits after this read. The API server reads the current revision
@@ -18,7 +18,7 @@ use etcd_state::command::{CompareTarget, Range, Txn};
 ///
 /// That read has a limit of 1, and asks for a single key that never exists: the resource's prefix,
 /// such as `/registry/pods`. Since Kubernetes 1.37 the prefix ends with a slash.
-pub(super) fn after_read(range: &Range, page: &Page) -> Option<Keys> {
+pub(super) fn after_read(range: &Range, page: &RangePage) -> Option<WatchedKeys> {
     if !range.range_end.is_empty()
         || range.limit != 1
         || range.revision != 0
@@ -41,15 +41,15 @@ pub(super) fn key_needed_on_conflict(txn: &Txn) -> Option<Bytes> {
 
 /// The keys of the two caches that may hold this key, which is either `PREFIX/NAME` or
 /// `PREFIX/NAMESPACE/NAME`.
-pub(super) fn holding(key: &[u8]) -> impl Iterator<Item = Keys> {
+pub(super) fn holding(key: &[u8]) -> impl Iterator<Item = WatchedKeys> {
     let slashes = (0..key.len()).filter(move |at| key[*at] == b'/');
     let last_two = slashes.rev().take(2);
     last_two.filter_map(move |at| keys_in(&key[..at]))
 }
 
 /// The keys that begin with `folder/`.
-fn keys_in(folder: &[u8]) -> Option<Keys> {
+fn keys_in(folder: &[u8]) -> Option<WatchedKeys> {
     // `0` is the byte after `/` in ASCII.
     let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
-    Keys::of_request(start, end)
+    WatchedKeys::of_request(start, end)
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use etcd_state::kind::ObjectKind;
 
-use super::{ConfigLoadError, Journal, build_journal, environment, flags, journal_flags, kind};
+use super::{
+    ConfigLoadError, JournalConfig, build_journal, environment, flags, journal_flags, kind,
+};
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because
 /// some subcommands do not always need a journal.
@@ -17,7 +19,7 @@ pub struct JournalFlags {
 
 impl JournalFlags {
     /// The journal that the flags name. Environment variables count as for an adapter.
-    pub fn journal(&self) -> Result<Journal, ConfigLoadError> {
+    pub fn journal(&self) -> Result<JournalConfig, ConfigLoadError> {
         self.journal_or(BTreeMap::new())
     }
 
@@ -45,7 +47,7 @@ impl JournalFlags {
     pub fn journal_or(
         &self,
         mut variables: BTreeMap<String, String>,
-    ) -> Result<Journal, ConfigLoadError> {
+    ) -> Result<JournalConfig, ConfigLoadError> {
         variables.extend(self.defaults.clone());
         variables.extend(environment());
         let (mut given, _) = flags::collect(&self.matches, &variables);

@@ -27,13 +27,15 @@ use etcd_replica::config::{
     ABSENCE_MAX, CHECKPOINT_AGE_MAX, CHECKPOINT_EVERY, CHECKPOINT_IDLE, FORGET_AFTER,
     QUOTA_DEFAULT, ReplicaConfig, SILENT_MAX,
 };
-use etcd_replica::process::store_space::{self, FileSystem};
+use etcd_replica::process::store_space::{self, FileSystemSharing};
 use etcd_state::kind::ObjectKind;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
 pub use commands::JournalFlags;
-pub use etcd_replica::config::{AutoCompaction, Journal, Limits, OwnNode, Source};
+pub use etcd_replica::config::{
+    AutoCompaction, EntrySource, JournalConfig, OwnNodeConfig, ReplicaLimits,
+};
 pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
 use journal_client::tls::{ServerTlsFiles, TlsIdentity};
@@ -67,13 +69,13 @@ pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
     pub record_dir: Option<PathBuf>,
-    pub file_system: FileSystem,
-    pub source: Source,
+    pub file_system: FileSystemSharing,
+    pub source: EntrySource,
     pub joins_existing: bool,
-    pub node: Option<OwnNode>,
+    pub node: Option<OwnNodeConfig>,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
-    pub limits: Limits,
+    pub limits: ReplicaLimits,
     pub compaction: AutoCompaction,
     pub auto_disarm: bool,
     pub checkpoint_tail_bytes: Option<u64>,
@@ -88,7 +90,7 @@ pub struct Config {
     pub forget_after: Duration,
     pub level: u32,
     pub level_wait: Duration,
-    pub space: store_space::Measure,
+    pub space: store_space::MeasureSpace,
 
     pub listen_client: Vec<Url>,
     pub listen_metrics: Vec<Url>,
@@ -272,7 +274,7 @@ fn build(
     // Off by default with `--ephemeral`, which serves the tests of Kubernetes. Some of them expect
     // etcd's timing.
     let prompt_progress = g.get("prompt-progress", values::boolean).unwrap_or(true)
-        && (g.is_given("prompt-progress") || !matches!(source, Source::Ephemeral));
+        && (g.is_given("prompt-progress") || !matches!(source, EntrySource::Ephemeral));
     let mut listen_client = g.list("listen-client-urls", values::url);
     listen_client.extend(g.list("listen-client-http-urls", values::url));
     if listen_client.is_empty() && g.problems.is_empty() {
@@ -359,7 +361,7 @@ fn build(
             .text("record-dir")
             .filter(|dir| !dir.is_empty())
             .map(own_dir),
-        file_system: FileSystem::Own,
+        file_system: FileSystemSharing::Own,
         source,
         listen_client,
         listen_metrics,
@@ -412,13 +414,13 @@ fn build_transport(g: &mut GivenValues) -> TransportSettings {
     }
 }
 
-fn build_limits(g: &mut GivenValues) -> Limits {
+fn build_limits(g: &mut GivenValues) -> ReplicaLimits {
     let quota: i64 = g
         .get("quota-backend-bytes", |text| {
             values::number(text).or_else(|_| values::size(text))
         })
         .unwrap_or_default();
-    let limits = Limits {
+    let limits = ReplicaLimits {
         request_bytes: g.get("max-request-bytes", values::size).unwrap_or_default(),
         txn_ops: g.get("max-txn-ops", values::number).unwrap_or_default(),
         quota_bytes: match quota {
@@ -441,7 +443,7 @@ fn build_limits(g: &mut GivenValues) -> Limits {
     limits
 }
 
-fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> Source {
+fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> EntrySource {
     let ephemeral = g.get("ephemeral", values::boolean).unwrap_or(false);
     let no_fsync = g.get("unsafe-no-fsync", values::boolean).unwrap_or(false);
     if ephemeral {
@@ -457,7 +459,7 @@ fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> Source {
             g.problems
                 .push("ephemeral: cannot be combined with kind: drop one of the two".into());
         }
-        return Source::Ephemeral;
+        return EntrySource::Ephemeral;
     }
     if no_fsync {
         g.problems.push(
@@ -465,7 +467,7 @@ fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> Source {
                 .into(),
         );
     }
-    Source::Cluster(build_journal(
+    EntrySource::Cluster(build_journal(
         g,
         kind,
         ", or use --ephemeral to run without them",
@@ -473,7 +475,7 @@ fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> Source {
 }
 
 /// `otherwise` completes the advice that is given if no node is named.
-fn build_journal(g: &mut GivenValues, kind: Option<ObjectKind>, otherwise: &str) -> Journal {
+fn build_journal(g: &mut GivenValues, kind: Option<ObjectKind>, otherwise: &str) -> JournalConfig {
     let endpoints = g.list("journal-endpoints", values::address);
     if endpoints.is_empty() {
         g.problems.push(format!(
@@ -512,7 +514,7 @@ fn build_journal(g: &mut GivenValues, kind: Option<ObjectKind>, otherwise: &str)
             .push("journal-ca-file: it is required when journal-cert-file is set".into());
     }
     let server_name = g.text("journal-server-name").map(str::to_owned);
-    Journal {
+    JournalConfig {
         name,
         main_name,
         kind,

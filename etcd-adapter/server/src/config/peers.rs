@@ -8,7 +8,7 @@ use journal_client::tls::{ServerTlsFiles, TlsOptions};
 
 use super::tls::{self, SelfSigned};
 use super::values::{self, Reach};
-use super::{GivenValues, Source, Url};
+use super::{EntrySource, GivenValues, Url};
 
 /// The adapters on other machines. Each is a standby adapter for the clients of the others.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,7 +112,7 @@ impl Peers {
 pub struct Context<'a> {
     pub name: &'a str,
     pub data_dir: &'a Path,
-    pub source: &'a Source,
+    pub source: &'a EntrySource,
     pub clients: &'a [Url],
     pub options: TlsOptions,
     pub local_address: Option<IpAddr>,
@@ -128,7 +128,7 @@ pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
         local_address,
     } = context;
     let mut urls = g.list("listen-peer-urls", values::url);
-    if matches!(source, Source::Ephemeral) && !urls.is_empty() {
+    if matches!(source, EntrySource::Ephemeral) && !urls.is_empty() {
         urls.clear();
         g.ignored
             .push("listen-peer-urls (an ephemeral journal has no other adapters)".into());

@@ -102,7 +102,7 @@ fn an_adapter_has_a_name() {
 #[test]
 fn an_ephemeral_adapter_needs_one_flag() {
     let config = load(&["--ephemeral"]).unwrap();
-    assert!(matches!(config.source, Source::Ephemeral));
+    assert!(matches!(config.source, EntrySource::Ephemeral));
     assert_eq!(
         config.listen_client[0].place,
         Place::Tcp("localhost:2379".into())
@@ -371,8 +371,8 @@ fn the_variables_of_the_journal_tool_name_the_nodes() {
             .unwrap()
             .source
         {
-            Source::Cluster(journal) => journal.endpoints,
-            Source::Ephemeral => Vec::new(),
+            EntrySource::Cluster(journal) => journal.endpoints,
+            EntrySource::Ephemeral => Vec::new(),
         }
     };
     assert_eq!(endpoints(&[]), ["variable:1"]);
@@ -496,10 +496,12 @@ fn srv_5_etcds_sample_file_is_accepted_with_a_journal_beside_it() {
     let path = format!("--config-file={}", file.path().display());
     assert!(matches!(
         load(&[&path, "--ephemeral"]).unwrap().source,
-        Source::Ephemeral
+        EntrySource::Ephemeral
     ));
     let config = load(&[&path, "--journal-endpoints=h:1"]).unwrap();
-    assert!(matches!(&config.source, Source::Cluster(journal) if journal.endpoints == ["h:1"]));
+    assert!(
+        matches!(&config.source, EntrySource::Cluster(journal) if journal.endpoints == ["h:1"])
+    );
     assert_eq!(
         config.compaction,
         AutoCompaction::Periodic(Duration::from_secs(3600))

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use etcd_replica::metrics::recent::{SAMPLE_EVERY, Sample};
-use etcd_replica::partitions::{Origin, Partition, Tier, Usage};
+use etcd_replica::metrics::recent::{SAMPLE_EVERY, TotalsSample};
+use etcd_replica::partitions::{Partition, SizeTier, TableOrigin, TierUsage};
 use proto::Trouble;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::api::Shared;
-use crate::config::{self, Source};
+use crate::config::{self, EntrySource};
 
 /// From this part of any dimension of its tier on, an adapter warns. The alert in
 /// `deploy/alerts.yaml` follows it.
@@ -26,7 +26,7 @@ pub struct Capacity {
     pub member: u64,
     pub name: String,
     pub tier: Option<String>,
-    pub usage: Usage,
+    pub usage: TierUsage,
     /// The memory of the machine or container. `None` if it cannot be read.
     pub memory_bytes: Option<u64>,
     /// The size of the store's file system. `None` if the store has no directory.
@@ -56,9 +56,11 @@ impl Capacity {
         let in_force = shared.replica.partitions.in_force();
         let origin = match in_force.as_ref().map(|in_force| &in_force.origin) {
             None => "There are no partitions: one quota limits the whole store, as in etcd.".into(),
-            Some(Origin::BuiltIn) => "The built-in table is in force.".into(),
-            Some(Origin::Key(revision)) => format!("The table of revision {revision} is in force."),
-            Some(Origin::Invalid(why)) => {
+            Some(TableOrigin::BuiltIn) => "The built-in table is in force.".into(),
+            Some(TableOrigin::Key(revision)) => {
+                format!("The table of revision {revision} is in force.")
+            }
+            Some(TableOrigin::Invalid(why)) => {
                 format!("The built-in table is in force, because of an {why}")
             }
         };
@@ -73,8 +75,8 @@ impl Capacity {
             refusals: partition.refusals(),
         };
         let store_bytes = match shared.config.source {
-            Source::Ephemeral => None,
-            Source::Cluster(_) => Some((shared.config.space)(&shared.config.data_dir)?.total),
+            EntrySource::Ephemeral => None,
+            EntrySource::Cluster(_) => Some((shared.config.space)(&shared.config.data_dir)?.total),
         };
         let mut leases = Vec::from_iter(
             shared
@@ -106,12 +108,12 @@ impl Capacity {
     }
 }
 
-fn tier(shared: &Shared) -> Option<&'static Tier> {
+fn tier(shared: &Shared) -> Option<&'static SizeTier> {
     shared.replica.partitions.in_force()?.table.tier
 }
 
-fn sample(shared: &Shared) -> Sample {
-    Sample {
+fn sample(shared: &Shared) -> TotalsSample {
+    TotalsSample {
         at: Instant::now(),
         changes: shared.metrics.events.get(),
         put_bytes: shared.metrics.put_bytes.get(),
@@ -119,13 +121,13 @@ fn sample(shared: &Shared) -> Sample {
     }
 }
 
-fn usage(shared: &Shared) -> Usage {
+fn usage(shared: &Shared) -> TierUsage {
     let (bytes, objects) = shared
         .replica
         .view
         .with_state(|state| (state.logical_bytes(), state.index().live()));
     let rates = shared.metrics.recent.rates(sample(shared));
-    Usage {
+    TierUsage {
         bytes,
         objects,
         writes_per_second: rates.changes,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use etcd_http2::PREFACE;
 use etcd_http2::connection::TransportSettings;
 use etcd_memory::MemoryBudget;
-use etcd_replica::metrics::Metrics;
+use etcd_replica::metrics::AdapterMetrics;
 use etcd_replica::metrics::traffic::CountingIo;
 use futures::future::BoxFuture;
 use http::{Request, Response, header};
@@ -97,7 +97,7 @@ pub struct Front {
     /// `None` for a listener that serves health and metrics only.
     pub services: Option<Services>,
     pub pages: Pages,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<AdapterMetrics>,
     pub tls: Option<Arc<Certificates>>,
     /// A listener with `tls` serves clients without TLS, too, because its address was configured
     /// both ways.

@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use etcd_replica::apply::ApplyStatus;
-use etcd_replica::boot::progress::{Progress, Step};
+use etcd_replica::boot::progress::{BootProgress, BootStep};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::linearizable::Unconfirmed;
-use etcd_replica::metrics::Metrics;
-use etcd_replica::partitions::{InForce, Origin, Partition};
+use etcd_replica::linearizable::UnconfirmedRead;
+use etcd_replica::metrics::AdapterMetrics;
+use etcd_replica::partitions::{Partition, TableInForce, TableOrigin};
 use journal_service::metrics::MetricsPage;
 use journal_view::live::{LiveView, page_data};
 use parking_lot::Mutex;
@@ -40,8 +40,8 @@ pub struct Health {
     pub journal: String,
     /// Asks the nodes for the status page. Unset if the journal is not on nodes.
     pub nodes: OnceLock<LiveView>,
-    pub metrics: Arc<Metrics>,
-    pub progress: Arc<Progress>,
+    pub metrics: Arc<AdapterMetrics>,
+    pub progress: Arc<BootProgress>,
     pub data_directory: Option<Arc<dyn DataDirectory>>,
     /// The store, while it is handed out without a journal.
     pub offline: Mutex<Weak<Shared>>,
@@ -65,7 +65,7 @@ impl Health {
     /// Why a running adapter that has lost its journal cannot continue its cluster.
     fn refusal(&self, shared: &Shared) -> Option<String> {
         match self.progress.step() {
-            Step::Refused(why) if shared.replica.has_lost_journal() => Some(why),
+            BootStep::Refused(why) if shared.replica.has_lost_journal() => Some(why),
             _ => None,
         }
     }
@@ -111,7 +111,7 @@ impl Health {
                     || shared.replica.own_alarm().is_some()
                     || shared.replica.is_below_reserve();
                 let in_force = shared.replica.partitions.in_force();
-                let partitions = in_force.as_deref().map_or(&[][..], InForce::all);
+                let partitions = in_force.as_deref().map_or(&[][..], TableInForce::all);
                 let is_near = |bytes: u64, quota: Option<u64>| {
                     quota.is_some_and(|quota| bytes > quota / 10 * 8)
                 };
@@ -127,7 +127,7 @@ impl Health {
                 };
                 let is_invalid = in_force
                     .as_ref()
-                    .is_some_and(|it| matches!(it.origin, Origin::Invalid(_)));
+                    .is_some_and(|it| matches!(it.origin, TableOrigin::Invalid(_)));
                 // `NO_STANDBY` is reported only while the journal answers. Without the journal no
                 // standby adapter can be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
@@ -252,16 +252,16 @@ impl HealthSource for Health {
                             )
                         }
                         Ok(Ok(())) => return Ok(()),
-                        Ok(Err(Unconfirmed::FailedOver)) => {
+                        Ok(Err(UnconfirmedRead::FailedOver)) => {
                             (Trouble::FAILED_OVER, "another adapter serves the clients")
                         }
-                        Ok(Err(Unconfirmed::Stopped)) => {
+                        Ok(Err(UnconfirmedRead::Stopped)) => {
                             (Trouble::STOPPING, "this adapter is stopping")
                         }
-                        Ok(Err(Unconfirmed::TooMany)) => {
+                        Ok(Err(UnconfirmedRead::TooMany)) => {
                             (Trouble::NO_JOURNAL, "too many reads wait for the journal")
                         }
-                        Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
+                        Ok(Err(UnconfirmedRead::Timeout)) | Err(_) => {
                             if shared
                                 .replica
                                 .reads

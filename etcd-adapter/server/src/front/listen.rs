@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_replica::process::liveness::Liveness;
+use etcd_replica::process::liveness::LivenessMonitor;
 use journal_client::transport::{self, Io};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
@@ -368,7 +368,7 @@ pub struct Threads {
 }
 
 impl Threads {
-    pub fn start(count: usize, grace: Duration, liveness: &Liveness) -> io::Result<Threads> {
+    pub fn start(count: usize, grace: Duration, liveness: &LivenessMonitor) -> io::Result<Threads> {
         let stop = CancellationToken::new();
         let mut queues = Vec::new();
         let mut handles = Vec::new();

@@ -6,10 +6,12 @@
 
 use etcd_memory::MemoryBudget;
 use etcd_replica::apply::ApplyStatus;
-use etcd_replica::boot::progress::Step;
+use etcd_replica::boot::progress::BootStep;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use etcd_replica::metrics::declared::*;
-use etcd_replica::metrics::{DEFRAGMENTATIONS, Histogram, Kind, Requests, TRANSFERS};
+use etcd_replica::metrics::{
+    DEFRAGMENTATIONS, Histogram, RequestDurations, RequestKind, TRANSFERS,
+};
 use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use proto::{Position, Trouble};
 
@@ -123,31 +125,31 @@ fn supervisor(page: &mut MetricsPage) {
 }
 
 /// The metrics that show the progress of the startup.
-fn starting(page: &mut MetricsPage, step: &Step) {
+fn starting(page: &mut MetricsPage, step: &BootStep) {
     // A start reaches these steps only after a majority has confirmed the journal's leader, and
     // begins anew if that leader is lost. A long start must not fire `etcdNoLeader`.
     let has_leader = match step {
-        Step::Reading(_) | Step::Loading(_) => true,
-        Step::Replaying(replay) => !replay.is_disputed(),
-        Step::Finding
-        | Step::Waiting(_)
-        | Step::Refused(_)
-        | Step::Forked(_)
-        | Step::CatchingUp => false,
+        BootStep::Reading(_) | BootStep::Loading(_) => true,
+        BootStep::Replaying(replay) => !replay.is_disputed(),
+        BootStep::Finding
+        | BootStep::Waiting(_)
+        | BootStep::Refused(_)
+        | BootStep::Forked(_)
+        | BootStep::CatchingUp => false,
     };
     page.one(etcd_server_has_leader, u8::from(has_leader));
     match step {
-        Step::Finding
-        | Step::Waiting(_)
-        | Step::Refused(_)
-        | Step::Forked(_)
-        | Step::Reading(_)
-        | Step::CatchingUp => {}
-        Step::Loading(loading) => {
+        BootStep::Finding
+        | BootStep::Waiting(_)
+        | BootStep::Refused(_)
+        | BootStep::Forked(_)
+        | BootStep::Reading(_)
+        | BootStep::CatchingUp => {}
+        BootStep::Loading(loading) => {
             page.one(adapter_checkpoint_bytes, loading.bytes);
             page.one(adapter_checkpoint_loaded_bytes, loading.loaded());
         }
-        Step::Replaying(replay) => {
+        BootStep::Replaying(replay) => {
             positions(page, replay.applied(), replay.target());
             page.one(adapter_entries_applied_total, replay.entries());
             page.one(adapter_disagrees, u8::from(replay.is_disputed()));
@@ -219,8 +221,8 @@ fn server(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus, m
         etcd_server_range_duration_seconds,
         [(["true"], &m.ranges_done), (["false"], &m.ranges_failed)],
     );
-    let requests = Kind::ALL.into_iter().flat_map(|kind| {
-        let Requests { done, failed } = m.requests(kind);
+    let requests = RequestKind::ALL.into_iter().flat_map(|kind| {
+        let RequestDurations { done, failed } = m.requests(kind);
         [(true, done), (false, failed)]
             .map(|(success, times)| ([format!("{kind:?}"), success.to_string()], times))
     });

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use etcd_replica::env::BlockingMode;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::process::liveness::Liveness;
-use etcd_replica::process::tasks::Tasks;
-use etcd_replica::{Process, Replica};
+use etcd_replica::process::liveness::LivenessMonitor;
+use etcd_replica::process::tasks::TaskSet;
+use etcd_replica::{ProcessResources, Replica};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -31,7 +31,7 @@ pub struct Offline {
     threads: Arc<Threads>,
     /// How long the connections may take to end.
     grace: Duration,
-    tasks: Tasks,
+    tasks: TaskSet,
     closing: DropGuard,
 }
 
@@ -40,18 +40,18 @@ impl Offline {
     /// hand out.
     pub async fn open(
         config: &Config,
-        process: Process<'_>,
+        process: ProcessResources<'_>,
         health: &Arc<Health>,
         listeners: &[(Arc<ClientListener>, Front)],
     ) -> anyhow::Result<Option<Offline>> {
-        let Process {
+        let ProcessResources {
             env,
             metrics,
             memory,
             ..
         } = process;
         let closing = CancellationToken::new();
-        let mut tasks = Tasks::new(closing.clone());
+        let mut tasks = TaskSet::new(closing.clone());
         let Some(replica) = Replica::offline(process, &mut tasks).await? else {
             return Ok(None);
         };
@@ -71,7 +71,11 @@ impl Offline {
             BlockingMode::Threads => (1, END_MAX),
             BlockingMode::Tasks => (0, Duration::ZERO),
         };
-        let threads = Arc::new(Threads::start(count, Duration::ZERO, &Liveness::default())?);
+        let threads = Arc::new(Threads::start(
+            count,
+            Duration::ZERO,
+            &LivenessMonitor::default(),
+        )?);
         for (listener, front) in listeners {
             let front = Front {
                 services: Some(services.clone()),

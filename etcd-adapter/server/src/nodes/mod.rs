@@ -34,10 +34,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use etcd_replica::Replica;
-use etcd_replica::config::{OwnNode, ReplicaConfig, Source};
-use etcd_replica::end::End;
-use etcd_replica::env::Env;
-use etcd_replica::view::View;
+use etcd_replica::config::{EntrySource, OwnNodeConfig, ReplicaConfig};
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::env::AdapterEnv;
+use etcd_replica::view::ReadView;
 use etcd_state::command::{Command, Hello, HelloNode};
 use etcd_state::mvcc::{CommandRefusal, Member, MvccState};
 use futures::StreamExt;
@@ -121,8 +121,8 @@ impl Nodes {
         config: &ReplicaConfig,
     ) -> Nodes {
         let endpoints = match &config.source {
-            Source::Cluster(source) => source.endpoints.clone(),
-            Source::Ephemeral => Vec::new(),
+            EntrySource::Cluster(source) => source.endpoints.clone(),
+            EntrySource::Ephemeral => Vec::new(),
         };
         Nodes {
             cluster,
@@ -143,10 +143,10 @@ impl Nodes {
     /// then.
     pub async fn enter(
         &self,
-        own: OwnNode,
+        own: OwnNodeConfig,
         config: &ReplicaConfig,
-        view: &View,
-    ) -> Result<HelloNode, End> {
+        view: &ReadView,
+    ) -> Result<HelloNode, AdapterEndReason> {
         if view.with_state(|state| state.member_of(&config.name, Some(own.id)).is_some()) {
             return Ok(HelloNode {
                 id: own.id,
@@ -174,7 +174,7 @@ impl Nodes {
                         Err(CommandRefusal::HelloNotAdded) if own.is_retiring => {
                             node.founders.push((own.id, url.clone()))
                         }
-                        Err(refusal) => return Err(End::of_hello(refusal)),
+                        Err(refusal) => return Err(AdapterEndReason::of_hello(refusal)),
                         Ok(_) => {}
                     }
                     match roster.to_join(own.id, address) {
@@ -190,7 +190,12 @@ impl Nodes {
 
     /// Runs for ever. Makes the adapter's own node match its member's record, and finishes the
     /// promotions and removals of all members.
-    pub async fn follow(self: Arc<Self>, own: OwnNode, replica: Arc<Replica>, env: Env) {
+    pub async fn follow(
+        self: Arc<Self>,
+        own: OwnNodeConfig,
+        replica: Arc<Replica>,
+        env: AdapterEnv,
+    ) {
         let mut failures = Failures::default();
         let mut was_listed = true;
         let view = &replica.view;
@@ -299,7 +304,7 @@ impl Nodes {
     pub async fn remove(
         &self,
         member: &Member,
-        view: &View,
+        view: &ReadView,
         timeout: Duration,
     ) -> Result<(), NotRemoved> {
         // The refusal that the last attempt got.
@@ -362,7 +367,7 @@ impl Nodes {
     }
 
     /// Whether enough nodes of voting members answer now to add a member.
-    pub async fn may_add(&self, view: &View) -> bool {
+    pub async fn may_add(&self, view: &ReadView) -> bool {
         let Ok(roster) = self.roster().await else {
             return false;
         };
@@ -477,7 +482,7 @@ fn is_joining(node: &HelloNode) -> bool {
     !node.founders.is_empty() && node.founders.iter().all(|(id, _)| *id != node.id)
 }
 
-fn members_of(view: &View) -> Vec<Member> {
+fn members_of(view: &ReadView) -> Vec<Member> {
     view.with_state(|state| state.members().cloned().collect())
 }
 

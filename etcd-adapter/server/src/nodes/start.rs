@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use etcd_replica::boot::progress::Step;
-use etcd_replica::end::End;
-use etcd_replica::{Prepared, Process, Started};
+use etcd_replica::boot::progress::BootStep;
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::{PreparedReplica, ProcessResources, StartedReplica};
 use journal_client::{Journal, JournalDescription};
 
 use super::{Nodes, is_joining};
@@ -14,9 +14,9 @@ pub async fn start_replica(
     journal: Arc<dyn Journal>,
     description: JournalDescription,
     nodes: Option<&Arc<Nodes>>,
-    process: Process<'_>,
-) -> Result<Started, End> {
-    let prepared = Prepared::replay(journal, description, process).await?;
+    process: ProcessResources<'_>,
+) -> Result<StartedReplica, AdapterEndReason> {
+    let prepared = PreparedReplica::replay(journal, description, process).await?;
     let Some((own, nodes)) = process.config.node.zip(nodes) else {
         let mut started = prepared.start(None, process).await?;
         started.wait_for_member_id().await?;
@@ -43,7 +43,7 @@ pub async fn start_replica(
         };
         tokio::select! {
             biased;
-            () = process.progress.follow(Step::CatchingUp, finish_joining) => {}
+            () = process.progress.follow(BootStep::CatchingUp, finish_joining) => {}
             error = started.background.tasks.first_failure() => return Err(error),
         }
     }

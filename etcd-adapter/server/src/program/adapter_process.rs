@@ -19,10 +19,10 @@ use crate::front::listen::{OpenListeners, Role};
 use crate::supervisor::{self, DataSize, Inside, Link, Order, Report};
 use anyhow::Context;
 use etcd_replica::boot;
-use etcd_replica::end::End;
-use etcd_replica::env::Env;
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::env::AdapterEnv;
 use etcd_replica::failover::supervisor_stats::NOTES;
-use etcd_replica::process::liveness::{self, Liveness};
+use etcd_replica::process::liveness::{self, LivenessMonitor};
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -41,7 +41,7 @@ const ORDERS_MAX: usize = 4;
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
-pub async fn run(config: Config, env: Env) -> Result<(), End> {
+pub async fn run(config: Config, env: AdapterEnv) -> Result<(), AdapterEndReason> {
     // The kernel kills this process when the supervisor dies, even if this process hangs. If the
     // supervisor died before this call, this process finds the link to the supervisor closed
     // instead.
@@ -58,7 +58,7 @@ pub async fn run(config: Config, env: Env) -> Result<(), End> {
     let sockets = supervisor::take(&stream)?;
     let status = Arc::new(Status::default());
     tokio::spawn(status.liveness.clone().watch("main".into()));
-    let env = Env {
+    let env = AdapterEnv {
         liveness: status.liveness.clone(),
         ..env
     };
@@ -77,7 +77,7 @@ struct Status {
     state: Mutex<State>,
     /// Wakes the reporting thread after a change.
     changed: Notify,
-    liveness: Liveness,
+    liveness: LivenessMonitor,
 }
 
 #[derive(Clone, Default)]
@@ -197,7 +197,7 @@ struct AdapterProcess {
     status: Arc<Status>,
     orders: mpsc::Receiver<Order>,
     /// All adapters of this process share it, so its count of replays survives their restarts.
-    env: Env,
+    env: AdapterEnv,
 }
 
 impl AdapterProcess {
@@ -208,7 +208,7 @@ impl AdapterProcess {
         &mut self,
         config: &Config,
         sockets: &[(OwnedFd, Url, Role)],
-    ) -> Result<bool, End> {
+    ) -> Result<bool, AdapterEndReason> {
         let listeners: io::Result<OpenListeners> = sockets
             .iter()
             .map(|(socket, url, role)| {
@@ -236,7 +236,7 @@ impl AdapterProcess {
                 end = adapter.failed() => {
                     // The supervisor forwards the clients after the next report, unless it finds
                     // the fork in the record by then.
-                    if let End::Forked(fork) = &end {
+                    if let AdapterEndReason::Forked(fork) = &end {
                         boot::record_fork(&config.replica(), &self.env, fork);
                     }
                     self.status.change(|state| {
@@ -280,8 +280,8 @@ impl AdapterProcess {
     /// process first.
     async fn begin(
         &mut self,
-        starting: impl Future<Output = Result<Adapter, End>>,
-    ) -> Result<Option<Adapter>, End> {
+        starting: impl Future<Output = Result<Adapter, AdapterEndReason>>,
+    ) -> Result<Option<Adapter>, AdapterEndReason> {
         let mut starting = pin!(starting);
         loop {
             tokio::select! {

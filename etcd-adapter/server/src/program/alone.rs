@@ -2,16 +2,16 @@
 
 use crate::adapter::Adapter;
 use crate::config::Config;
-use etcd_replica::end::End;
-use etcd_replica::env::Env;
+use etcd_replica::end::AdapterEndReason;
+use etcd_replica::env::AdapterEnv;
 use journal_service::service_manager::ServiceManager;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub async fn run(config: Config) -> Result<(), End> {
+pub async fn run(config: Config) -> Result<(), AdapterEndReason> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let manager = ServiceManager(config.notify_socket.clone());
-    let env = Env::default();
+    let env = AdapterEnv::default();
     loop {
         let started = tokio::select! {
             biased;

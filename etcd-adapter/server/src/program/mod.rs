@@ -10,10 +10,10 @@ mod alone;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use crate::config::{Config, Source, VERSION};
+use crate::config::{Config, EntrySource, VERSION};
 use crate::supervisor::{self, Launch, SupervisorError};
 use clap::ArgMatches;
-use etcd_replica::end::End;
+use etcd_replica::end::AdapterEndReason;
 use journal_service::command_line::RELEASE;
 use journal_service::log::LoggingConfig;
 use journal_service::stderr;
@@ -37,7 +37,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
     };
     // A stray ETCD_EPHEMERAL must not put an empty cluster in the place of a member.
     let member = config.data_dir.join("member");
-    if matches!(config.source, Source::Ephemeral) && member.exists() {
+    if matches!(config.source, EntrySource::Ephemeral) && member.exists() {
         eprintln!(
             "{TOOL}: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL",
             member.display()
@@ -56,8 +56,8 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
         );
     }
     match config.source {
-        Source::Ephemeral => run("etcd-adapter", log, false, alone::run(config), code_of),
-        Source::Cluster(_) => run(
+        EntrySource::Ephemeral => run("etcd-adapter", log, false, alone::run(config), code_of),
+        EntrySource::Cluster(_) => run(
             "etcd-adapter",
             log,
             false,
@@ -149,7 +149,7 @@ fn code_of_supervisor(error: &SupervisorError) -> ExitCode {
 }
 
 /// Logs why an adapter has ended, and chooses the exit code of its process.
-pub fn code_of(end: &End) -> ExitCode {
+pub fn code_of(end: &AdapterEndReason) -> ExitCode {
     tracing::error!("the adapter exits with an error: {end:#}");
     if end.is_for_good() {
         ExitCode::from(supervisor::FOR_GOOD)

@@ -179,7 +179,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use crate::tunnel::Answer;
-    use etcd_replica::failover::served::{ServedPosition, Writer};
+    use etcd_replica::failover::served::{PositionWriter, ServedPosition};
     use local_cluster::PATIENCE;
     use proto::Position;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -222,7 +222,7 @@ mod tests {
             &format!("--data-dir={}", dir.path().display()),
         ];
         let config = Config::load(flags, BTreeMap::new()).unwrap();
-        let mut served = ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap();
+        let mut served = ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
         served.advance(Position(1)).unwrap();
         let standby_adapters = Arc::new(StandbyAdapters::new(&config).unwrap());
         standby_adapters.learn(vec![format!("unix://{}", peer.display())]);

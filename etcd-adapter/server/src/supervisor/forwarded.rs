@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use etcd_replica::failover::served::{self, ServedPosition, Writer};
+use etcd_replica::failover::served::{self, PositionWriter, ServedPosition};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::watch;
@@ -43,7 +43,8 @@ impl Record {
         match &mut *open {
             Some(last) if last.journal == journal => last.advance(position),
             _ => {
-                let opened = ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?;
+                let opened =
+                    ServedPosition::open(&self.data_dir, journal, PositionWriter::Supervisor)?;
                 open.insert(opened).advance(position)
             }
         }
@@ -122,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_shared_position_waits_for_the_disk() {
         let dir = tempfile::tempdir().unwrap();
-        ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap();
+        ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
         let forwarded = ServedElsewhere::new(dir.path().to_owned());
         let in_file = || served::read(dir.path()).unwrap().1;
         {

@@ -291,7 +291,7 @@ impl StandbyAdapters {
 mod tests {
     use std::collections::BTreeSet;
 
-    use etcd_replica::failover::served::{ServedPosition, Writer};
+    use etcd_replica::failover::served::{PositionWriter, ServedPosition};
     use proto::Position;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -312,7 +312,7 @@ mod tests {
         ));
         let config = Config::load(flags.split_whitespace(), BTreeMap::new()).unwrap();
         self_signed::ensure(&config).unwrap();
-        ServedPosition::open(dir.path(), 7, Writer::Adapter)
+        ServedPosition::open(dir.path(), 7, PositionWriter::Adapter)
             .unwrap()
             .advance(Position(1))
             .unwrap();

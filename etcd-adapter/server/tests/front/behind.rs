@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::env::Env;
+use etcd_replica::env::AdapterEnv;
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
@@ -153,7 +153,7 @@ fn cost_of_streams_that_reopen_in_the_past() {
     let adapter = servers
         .block_on(Adapter::start_in(
             config,
-            Env::default(),
+            AdapterEnv::default(),
             Some(journal),
             None,
         ))

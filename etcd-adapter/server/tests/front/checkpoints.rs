@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::env::{DataDirectory, InMemory};
+use etcd_replica::env::{DataDirectory, InMemoryDirectory};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use etcd_state::checkpoint::{
@@ -230,7 +230,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     }
 }
 
-async fn simulated(journal: &MemoryJournal, name: &str, kept: Arc<InMemory>) -> Simulated {
+async fn simulated(journal: &MemoryJournal, name: &str, kept: Arc<InMemoryDirectory>) -> Simulated {
     Simulated::start(journal, name, kept, &[TAIL]).await
 }
 
@@ -282,7 +282,7 @@ async fn adapters_that_keep_restarting_replace_an_abandoned_checkpoint() {
     // The nodes' clock stands in 1970, so the checkpoint is old.
     journal.set_clock(|| 0);
     journal.begin_checkpoint(None, 1 << 20).await.unwrap();
-    let kept = Arc::<InMemory>::default();
+    let kept = Arc::<InMemoryDirectory>::default();
     for _ in 0..2 {
         let one = simulated(&journal, "one", kept.clone()).await;
         one.put("k", 30_000).await;

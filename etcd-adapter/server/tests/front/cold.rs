@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::env::{Env, WallClock};
+use etcd_replica::env::{AdapterEnv, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use etcd_state::command::{Command, EntryBody, Hello, Put, StatusReport, encode};
@@ -421,9 +421,9 @@ async fn revisions_after_restores(times_ms: &[u64]) -> RangeInclusive<i64> {
     for &now_ms in times_ms {
         journal.restore();
         let dir = tempfile::tempdir().unwrap();
-        let env = Env {
+        let env = AdapterEnv {
             wall_clock: WallClock::new(move || now_ms),
-            ..Env::default()
+            ..AdapterEnv::default()
         };
         let faulty = Arc::new(FaultyJournal::wrap(&journal));
         let adapter = Adapter::start_in(config(dir.path(), "one"), env, Some(faulty), None)

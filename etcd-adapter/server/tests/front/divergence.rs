@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_replica::end::End;
+use etcd_replica::end::AdapterEndReason;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use journal_client::{Journal, MemoryJournal};
@@ -80,7 +80,7 @@ impl Replica {
         self.page("/readyz").await.starts_with("HTTP/1.1 200")
     }
 
-    async fn failed(&mut self) -> End {
+    async fn failed(&mut self) -> AdapterEndReason {
         let failed = tokio::time::timeout(PATIENCE, self.adapter.failed()).await;
         let error = failed.expect("the divergence must be detected");
         assert!(

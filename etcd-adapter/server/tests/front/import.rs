@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_recovery::transfer::{Content, FIRST};
-use etcd_replica::store::{Memory, Store};
+use etcd_replica::store::{MemoryEngine, Store};
 use etcd_server::adapter::Adapter;
 use journal_client::{Journal, MemoryJournal};
 use proto::etcd::kv_client::KvClient;
@@ -41,7 +41,7 @@ async fn import<R: Read>(
 ) -> Imported {
     let mut reader = DatabaseReader::new(Cursor::new(recorded(file))).unwrap();
     let log = log(&reader);
-    let store = Store::memory(Arc::new(Memory::new()));
+    let store = Store::memory(Arc::new(MemoryEngine::new()));
     let mut content = Content::read(&mut reader, log, store, &mut |_, _| ())
         .await
         .unwrap();

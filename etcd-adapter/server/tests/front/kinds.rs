@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_recovery::transfer::Content;
-use etcd_replica::env::Env;
+use etcd_replica::env::AdapterEnv;
 use etcd_replica::partitions::{COMPACTOR_KEY, TABLE_KEY};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
@@ -99,7 +99,7 @@ async fn split() -> [MemoryJournal; 2] {
 async fn serve(journal: MemoryJournal) -> World {
     let flags = ["--advertise-client-urls=http://127.0.0.1:2379"];
     let config = config(&flags, "http://127.0.0.1:0");
-    let started = Adapter::start_in(config, Env::default(), Some(Arc::new(journal)), None);
+    let started = Adapter::start_in(config, AdapterEnv::default(), Some(Arc::new(journal)), None);
     World::connect(started.await.unwrap()).await
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::env::{Env, InMemory};
+use etcd_replica::env::{AdapterEnv, InMemoryDirectory};
 use etcd_server::adapter::Adapter;
 use etcd_server::api::status::TOO_MANY_KEYS;
 use journal_client::MemoryJournal;
@@ -26,7 +26,7 @@ fn keys() -> usize {
     std::env::var("LONG_KEYS").map_or(40_000, |keys| keys.parse().unwrap())
 }
 
-async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
+async fn start(data_directory: &Arc<InMemoryDirectory>) -> (Adapter, KvClient<Channel>) {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().display().to_string();
     let listen = "http://127.0.0.1:0";
@@ -43,9 +43,9 @@ async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
         listen,
     ]);
     let config = calm(args);
-    let env = Env {
+    let env = AdapterEnv {
         data_directory: Some(data_directory.clone()),
-        ..Env::default()
+        ..AdapterEnv::default()
     };
     let journal = Arc::new(FaultyJournal::wrap(&MemoryJournal::new("long")));
     let adapter = Adapter::start_in(config, env, Some(journal), None)
@@ -61,7 +61,7 @@ async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
 /// applies entries, so a slow entry stalled them all.
 #[tokio::test]
 async fn an_entry_that_takes_long_stops_no_other_task() {
-    let data_directory = Arc::new(InMemory::default());
+    let data_directory = Arc::new(InMemoryDirectory::default());
     let (adapter, mut kv) = start(&data_directory).await;
     let held = data_directory.memory();
     let (begun, begins) = std::sync::mpsc::channel();

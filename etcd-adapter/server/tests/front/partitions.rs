@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use etcd_replica::partitions::{COMPACTOR_KEY, InForce, KUBERNETES_KEY, Origin, TABLE_KEY, TIERS};
+use etcd_replica::partitions::{
+    COMPACTOR_KEY, KUBERNETES_KEY, TABLE_KEY, TIERS, TableInForce, TableOrigin,
+};
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{Command, Op, Put, Txn};
 use futures::future::join_all;
@@ -22,7 +24,7 @@ use crate::world::{World, bytes, config};
 const LEASE: &str = "/registry/leases/kube-node-lease/n";
 const POD: &str = "/registry/pods/default/p";
 
-fn in_force(adapter: &Adapter) -> Option<Arc<InForce>> {
+fn in_force(adapter: &Adapter) -> Option<Arc<TableInForce>> {
     adapter.shared.replica.partitions.in_force()
 }
 
@@ -63,7 +65,7 @@ async fn set_table(adapter: &Adapter, table: &str) {
         .ask("KV/Put", put_of(TABLE_KEY, table))
         .await
         .unwrap();
-    let origin = Origin::Key(put.header.unwrap().revision);
+    let origin = TableOrigin::Key(put.header.unwrap().revision);
     eventually("the table is in force", async || {
         in_force(adapter).is_some_and(|it| it.origin == origin)
     })

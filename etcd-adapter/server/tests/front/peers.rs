@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::failover::served::{ServedPosition, Writer};
+use etcd_replica::failover::served::{PositionWriter, ServedPosition};
 use etcd_server::adapter::Adapter;
 use etcd_server::tunnel::{Answer, Tunnel, TunnelRequest};
 use journal_client::MemoryJournal;
@@ -192,7 +192,8 @@ async fn a_standby_refuses_the_clients_of_another_branch() {
     // A journal in memory has no marks, so the standby adapter keeps this one.
     let standby = Member::start(&journal, |dir| {
         std::fs::create_dir(dir.join("data")).unwrap();
-        let mut served = ServedPosition::open(&dir.join("data"), key, Writer::Adapter).unwrap();
+        let mut served =
+            ServedPosition::open(&dir.join("data"), key, PositionWriter::Adapter).unwrap();
         served.set_mark(mark);
         served.advance(mark.position).unwrap();
         words("--listen-peer-urls=unix://DIR/peer")

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::end::End;
+use etcd_replica::end::AdapterEndReason;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use journal_client::{Journal, MemoryJournal, PlannedOutcome, RefusalReason};
@@ -42,7 +42,7 @@ fn config(name: &str, flags: &[&str]) -> Config {
     }
 }
 
-async fn try_to_start(journal: &MemoryJournal, name: &str) -> Result<Adapter, End> {
+async fn try_to_start(journal: &MemoryJournal, name: &str) -> Result<Adapter, AdapterEndReason> {
     let config = config(name, &[]);
     Adapter::start_on(config, Some(Arc::new(journal.clone()))).await
 }

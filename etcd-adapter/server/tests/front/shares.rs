@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use etcd_replica::partitions::{COMPACTOR_KEY, KUBERNETES_KEY, TABLE_KEY, Write, writes};
+use etcd_replica::partitions::{COMPACTOR_KEY, KUBERNETES_KEY, TABLE_KEY, WriteOp, writes};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_state::command::decode;
@@ -106,7 +106,7 @@ impl Partitioned {
                 .flat_map(|entry| decode(entry.payload).unwrap().commands)
             {
                 writes(&command, &mut |write| match write {
-                    Write::Put(put) if put.key == key => bytes += put.value.len(),
+                    WriteOp::Put(put) if put.key == key => bytes += put.value.len(),
                     _ => {}
                 });
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use etcd_replica::env::{BlockingMode, Env, InMemory};
+use etcd_replica::env::{AdapterEnv, BlockingMode, InMemoryDirectory};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use etcd_server::front::listen::ClientListener;
@@ -23,14 +23,14 @@ pub struct Simulated {
     pub adapter: Adapter,
     pub channel: Channel,
     pub faulty: FaultyJournal,
-    pub kept: Arc<InMemory>,
+    pub kept: Arc<InMemoryDirectory>,
 }
 
 impl Simulated {
     pub async fn start(
         journal: &MemoryJournal,
         name: &str,
-        kept: Arc<InMemory>,
+        kept: Arc<InMemoryDirectory>,
         flags: &[&str],
     ) -> Simulated {
         let listen = "http://127.0.0.1:0";
@@ -51,10 +51,10 @@ impl Simulated {
         let config = Config::load([&args[..], &own, flags].concat(), BTreeMap::new()).unwrap();
         let (connections, accepted) = mpsc::channel(1);
         let listener = ClientListener::given(accepted, config.listen_client[0].clone());
-        let env = Env {
+        let env = AdapterEnv {
             data_directory: Some(kept.clone()),
             blocking_mode: BlockingMode::Tasks,
-            ..Env::default()
+            ..AdapterEnv::default()
         };
         let faulty = FaultyJournal::wrap(journal);
         let started = Adapter::start_in(

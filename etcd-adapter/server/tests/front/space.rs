@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::process::store_space::Space;
+use etcd_replica::process::store_space::FileSystemSpace;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use journal_client::{MemoryJournal, PlannedOutcome, RefusalReason};
@@ -29,12 +29,12 @@ pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// Measures a fake disk of 1,000,000 bytes. The file `free` beside the store holds the number of
 /// free bytes. An adapter refuses writes if less than its reserve is free, which is at least
 /// 150,000 bytes on this disk.
-fn fake_space(dir: &Path) -> io::Result<Space> {
+fn fake_space(dir: &Path) -> io::Result<FileSystemSpace> {
     let free = std::fs::read_to_string(dir.join("free"))?
         .trim()
         .parse()
         .map_err(io::Error::other)?;
-    Ok(Space {
+    Ok(FileSystemSpace {
         total: 1_000_000,
         free,
     })

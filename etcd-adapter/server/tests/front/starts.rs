@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use etcd_replica::env::{DataDirectory, Env, InMemory};
+use etcd_replica::env::{AdapterEnv, DataDirectory, InMemoryDirectory};
 use etcd_replica::store::{Store, StoreError};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
@@ -135,14 +135,15 @@ async fn the_identity_in_the_data_directory_survives_a_crash() {
         let answer = ask_http1(&adapter.addresses[0], "/readyz").await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         adapter.abandon().await;
-        identities.push(etcd_replica::boot::identity(&config.replica(), &Env::default()).unwrap());
+        identities
+            .push(etcd_replica::boot::identity(&config.replica(), &AdapterEnv::default()).unwrap());
     }
     assert_eq!(identities[0], identities[1]);
 }
 
 /// A data directory whose store opens only when the test permits it. Opening fails if the
 /// permission takes too long.
-struct Slow(Mutex<Option<mpsc::Receiver<()>>>, InMemory);
+struct Slow(Mutex<Option<mpsc::Receiver<()>>>, InMemoryDirectory);
 
 impl DataDirectory for Slow {
     fn open(&self) -> Result<Store, StoreError> {
@@ -181,12 +182,12 @@ async fn probes_are_answered_while_the_store_opens_slowly() {
         &format!("--listen-metrics-urls=unix://{}", socket.display()),
     );
     let (permit, permission) = mpsc::channel();
-    let env = Env {
+    let env = AdapterEnv {
         data_directory: Some(Arc::new(Slow(
             Mutex::new(Some(permission)),
-            InMemory::default(),
+            InMemoryDirectory::default(),
         ))),
-        ..Env::default()
+        ..AdapterEnv::default()
     };
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
     let starting = tokio::spawn(Adapter::start_in(config, env, Some(Arc::new(faulty)), None));

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_memory::MemoryPool;
-use etcd_replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions};
+use etcd_replica::watch::{
+    CatchUpReader, WatchHub, WatchOptions, WatchQueueItem, WatchSession, WatchedKeys,
+};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
@@ -443,13 +445,13 @@ async fn ls_1_a_user_cannot_find_out_the_id_of_anothers_lease() {
     assert_eq!(listed(&root).await.len(), 2);
 }
 
-fn key(name: &str) -> Keys {
-    Keys::of_request(bytes(name), Bytes::new()).unwrap()
+fn key(name: &str) -> WatchedKeys {
+    WatchedKeys::of_request(bytes(name), Bytes::new()).unwrap()
 }
 
 /// A stream with a watcher of one key, from a past revision.
-fn watch(hub: &Hub, name: &str, from: i64) -> Session {
-    let mut session = Session::open(hub);
+fn watch(hub: &WatchHub, name: &str, from: i64) -> WatchSession {
+    let mut session = WatchSession::open(hub);
     session.create(
         0,
         WatchOptions {
@@ -462,7 +464,7 @@ fn watch(hub: &Hub, name: &str, from: i64) -> Session {
 
 /// Whether the stream gets events within a few turns of the catch-up reader. `disturb` runs before
 /// each turn.
-fn is_served(hub: &Hub, stream: &Session, mut disturb: impl FnMut()) -> bool {
+fn is_served(hub: &WatchHub, stream: &WatchSession, mut disturb: impl FnMut()) -> bool {
     let mut reader = CatchUpReader::new(hub.clone());
     (0..8).any(|_| {
         disturb();
@@ -470,7 +472,7 @@ fn is_served(hub: &Hub, stream: &Session, mut disturb: impl FnMut()) -> bool {
         stream
             .take()
             .iter()
-            .any(|item| matches!(item, Item::Events { .. }))
+            .any(|item| matches!(item, WatchQueueItem::Events { .. }))
     })
 }
 
@@ -483,7 +485,7 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
     }
     let revision = world.put("b", "").await;
     // The ring of a new hub is empty, so all events come from the store.
-    let hub = Hub::new(
+    let hub = WatchHub::new(
         world.adapter.shared.replica.view.clone(),
         MemoryPool::new(4 << 20),
     );
@@ -513,7 +515,7 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
 #[tokio::test]
 async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
     let world = World::new().await;
-    let hub = Hub::new(
+    let hub = WatchHub::new(
         world.adapter.shared.replica.view.clone(),
         MemoryPool::new(usize::MAX),
     );
@@ -526,7 +528,7 @@ async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
         lease: 0,
     };
     hub.publish(vec![row], 2).unwrap();
-    let mut other = Session::open(&hub);
+    let mut other = WatchSession::open(&hub);
     let stream = watch(&hub, "b", 2);
     assert!(is_served(&hub, &stream, || {
         for _ in 0..1000 {

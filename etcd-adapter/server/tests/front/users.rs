@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_replica::env::{Env, WallClock};
+use etcd_replica::env::{AdapterEnv, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
@@ -205,7 +205,7 @@ impl Client {
 pub const CHEAP_BCRYPT: &str = "--bcrypt-cost=4";
 
 /// An adapter on this journal.
-async fn start(faulty: &FaultyJournal, name: &str, flags: &[&str], env: Env) -> Adapter {
+async fn start(faulty: &FaultyJournal, name: &str, flags: &[&str], env: AdapterEnv) -> Adapter {
     let flags = [&["--name", name, CHEAP_BCRYPT], flags].concat();
     Adapter::start_in(
         config(&flags, "http://127.0.0.1:0"),
@@ -488,8 +488,14 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
 async fn au_9_a_token_is_valid_on_every_adapter() {
     let journal = MemoryJournal::new("users");
     let faulty = FaultyJournal::wrap(&journal);
-    let one = start(&FaultyJournal::wrap(&journal), "one", &[], Env::default()).await;
-    let two = start(&faulty, "two", &[], Env::default()).await;
+    let one = start(
+        &FaultyJournal::wrap(&journal),
+        "one",
+        &[],
+        AdapterEnv::default(),
+    )
+    .await;
+    let two = start(&faulty, "two", &[], AdapterEnv::default()).await;
     let (_, alice) = connect(&one).enable_auth().await;
     assert_eq!(
         Client {
@@ -519,7 +525,13 @@ async fn au_9_a_token_is_valid_on_every_adapter() {
         [on_two.put("a/1").await, on_two.put("b").await],
         ["", DENIED]
     );
-    let three = start(&FaultyJournal::wrap(&journal), "three", &[], Env::default()).await;
+    let three = start(
+        &FaultyJournal::wrap(&journal),
+        "three",
+        &[],
+        AdapterEnv::default(),
+    )
+    .await;
     assert_eq!(
         Client {
             channel: connect(&three).channel,
@@ -537,9 +549,9 @@ async fn au_9_a_token_expires_if_no_adapter_sees_it_for_its_ttl() {
     let now = Arc::new(AtomicU64::new(1_800_000_000_000));
     let env = || {
         let now = now.clone();
-        Env {
+        AdapterEnv {
             wall_clock: WallClock::new(move || now.load(Ordering::Relaxed)),
-            ..Env::default()
+            ..AdapterEnv::default()
         }
     };
     let flags = ["--auth-token-ttl=100"];
@@ -574,9 +586,9 @@ async fn au_9_a_token_expires_if_no_adapter_sees_it_for_its_ttl() {
 async fn au_9_a_token_from_a_clock_that_was_ahead_is_refused() {
     let now = Arc::new(AtomicU64::new(1_800_000_000_000));
     let clock = now.clone();
-    let env = Env {
+    let env = AdapterEnv {
         wall_clock: WallClock::new(move || clock.load(Ordering::Relaxed)),
-        ..Env::default()
+        ..AdapterEnv::default()
     };
     let adapter = start(
         &FaultyJournal::wrap(&MemoryJournal::new("users")),
@@ -611,14 +623,14 @@ async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
         &FaultyJournal::wrap(&journal),
         "one",
         &[&flag("priv-key", &private)],
-        Env::default(),
+        AdapterEnv::default(),
     )
     .await;
     let two = start(
         &FaultyJournal::wrap(&journal),
         "two",
         &[&flag("pub-key", &public)],
-        Env::default(),
+        AdapterEnv::default(),
     )
     .await;
     let (root, alice) = connect(&one).enable_auth().await;
@@ -753,8 +765,14 @@ fn token_flag_error(value: &str) -> String {
 async fn au_11_a_write_sent_before_auth_enable_is_refused_after_it() {
     let journal = MemoryJournal::new("users");
     let faulty = FaultyJournal::wrap(&journal);
-    let one = start(&FaultyJournal::wrap(&journal), "one", &[], Env::default()).await;
-    let two = start(&faulty, "two", &[], Env::default()).await;
+    let one = start(
+        &FaultyJournal::wrap(&journal),
+        "one",
+        &[],
+        AdapterEnv::default(),
+    )
+    .await;
+    let two = start(&faulty, "two", &[], AdapterEnv::default()).await;
     faulty.pause_tails(true);
     connect(&one).enable_auth().await;
     let late = connect(&two);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bytes::Bytes;
-use etcd_replica::env::{DataDirectory, InMemory, WallClock};
+use etcd_replica::env::{DataDirectory, InMemoryDirectory, WallClock};
 use etcd_state::mvcc::{Revision, VersionPlace};
 use journal_client::JournalIdentity;
 use journal_client::transport::Channel;
@@ -370,7 +370,7 @@ impl Recovery {
 }
 
 /// The keys in the store of a data directory.
-fn keys_in(directory: &InMemory) -> BTreeSet<Bytes> {
+fn keys_in(directory: &InMemoryDirectory) -> BTreeSet<Bytes> {
     let rows = directory.open().and_then(|it| {
         it.scan(
             VersionPlace::default(),

@@ -18,7 +18,7 @@ use etcd_recovery::recover::Work;
 use etcd_recovery::restore::{self, Past, Print, read_adapter, read_store};
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{Content, Destination};
-use etcd_replica::env::{DataDirectory, InMemory};
+use etcd_replica::env::{DataDirectory, InMemoryDirectory};
 use etcd_replica::store::Store;
 use journal_client::{Cluster, FillingKind, JournalDescription, JournalStage, ReadJournal};
 use proto::Position;
@@ -40,7 +40,7 @@ pub enum Source {
     /// A running adapter.
     Adapter(usize),
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
-    Directory(Arc<InMemory>),
+    Directory(Arc<InMemoryDirectory>),
     /// One of the saved snapshot files.
     Snapshot(usize),
     /// The archive, with `--timeline` and `--at`.

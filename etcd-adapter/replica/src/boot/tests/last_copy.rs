@@ -5,28 +5,28 @@ use proto::{JournalId, Lineage};
 
 use super::*;
 use crate::directory::{is_data_directory, read_stopped};
-use crate::process::store_space::{Measure, Space};
+use crate::process::store_space::{FileSystemSpace, MeasureSpace};
 
-const FULL: Measure = |_| {
-    Ok(Space {
+const FULL: MeasureSpace = |_| {
+    Ok(FileSystemSpace {
         total: 1 << 30,
         free: 0,
     })
 };
-const ROOMY: Measure = |_| {
-    Ok(Space {
+const ROOMY: MeasureSpace = |_| {
+    Ok(FileSystemSpace {
         total: 1 << 30,
         free: 1 << 30,
     })
 };
 
 /// A data directory on disk, with a store of all of `journal` and the record of that journal.
-async fn served(journal: &MemoryJournal) -> (tempfile::TempDir, Arc<Directory>) {
+async fn served(journal: &MemoryJournal) -> (tempfile::TempDir, Arc<StoreDirectory>) {
     let dir = tempfile::tempdir().unwrap();
-    let directory = Arc::new(Directory::below(dir.path()));
+    let directory = Arc::new(StoreDirectory::below(dir.path()));
     fill(directory.clone(), journal).await.flush().unwrap();
     directory
-        .keep_record(&Record::of(&journal.describe().await.unwrap()))
+        .keep_record(&AdapterRecord::of(&journal.describe().await.unwrap()))
         .unwrap();
     (dir, directory)
 }
@@ -58,7 +58,7 @@ async fn refusal(
         .await
         .map(drop)
         .unwrap_err();
-    let End::CannotContinue(why) = error else {
+    let AdapterEndReason::CannotContinue(why) = error else {
         panic!("the start was not refused: {error:#}")
     };
     why.0
@@ -73,7 +73,7 @@ async fn a_replaced_store_is_kept_while_there_is_room() {
     let (_dir, directory) = served(&journal).await;
     let (_, state) = begin(directory.clone(), &journal, &new).await.unwrap();
     assert_eq!(state.applied(), Position(1));
-    assert_eq!(directory.record().unwrap(), Some(Record::of(&new)));
+    assert_eq!(directory.record().unwrap(), Some(AdapterRecord::of(&new)));
     let kept = directory.kept();
     assert_eq!(kept.len(), 1);
     let (identity, _, state) = read_stopped(Path::new(&kept[0])).unwrap();
@@ -88,7 +88,7 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
         ..journal.describe().await.unwrap()
     };
     let (dir, directory) = served(&journal).await;
-    directory.keep_record(&Record::of(&own)).unwrap();
+    directory.keep_record(&AdapterRecord::of(&own)).unwrap();
     let other = JournalDescription {
         id: JournalId(2),
         ..own.clone()
@@ -122,7 +122,7 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
         assert!(refused.contains(reason), "{refused}");
         assert_eq!(
             (applied_in(dir.path()), directory.record().unwrap()),
-            (4, Some(Record::of(&own)))
+            (4, Some(AdapterRecord::of(&own)))
         );
     }
 }
@@ -231,16 +231,16 @@ async fn follow(
     dir: &Path,
     description: &JournalDescription,
     other: MemoryJournal,
-    measure: Measure,
+    measure: MeasureSpace,
 ) {
     let journal = journal("a", 3).await;
     let journal: Arc<dyn ReadJournal> = Arc::new(Beside { journal, other });
-    let sources = Sources {
+    let sources = BootSources {
         journal: &journal,
         description,
-        data_directory: Arc::new(Directory::below(dir)),
+        data_directory: Arc::new(StoreDirectory::below(dir)),
         blocking_mode: BlockingMode::Tasks,
-        progress: &Progress::default(),
+        progress: &BootProgress::default(),
         served: Position::NONE,
         store_space: Some(&StoreSpace::begin(dir, measure).unwrap()),
     };
@@ -250,7 +250,7 @@ async fn follow(
 /// Whether a kept store is left after a later process has run short of space.
 fn outlasts_shortage(dir: &Path) -> bool {
     StoreSpace::begin(dir, FULL).unwrap().refresh().unwrap();
-    !Directory::below(dir).kept().is_empty()
+    !StoreDirectory::below(dir).kept().is_empty()
 }
 
 #[tokio::test]
@@ -319,12 +319,12 @@ async fn a_damaged_store_is_kept_if_clients_saw_more_than_the_journal_has() {
     let directory = filled(&memory).await;
     let description = &memory.describe().await.unwrap();
     let journal: Arc<dyn ReadJournal> = Arc::new(memory);
-    let progress = &Progress::default();
+    let progress = &BootProgress::default();
     for (served, is_rebuilt) in [(Position(5), false), (Position(4), true)] {
         *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
         let data_directory = directory.clone();
         let blocking_mode = BlockingMode::Tasks;
-        let sources = Sources {
+        let sources = BootSources {
             journal: &journal,
             description,
             data_directory,

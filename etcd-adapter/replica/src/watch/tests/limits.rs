@@ -3,9 +3,9 @@
 use super::*;
 
 /// The events of these items, each with its watcher.
-fn events_of(items: &[Item]) -> impl Iterator<Item = (i64, VersionPlace)> {
-    let of_item = |item: &Item| match item {
-        Item::Events {
+fn events_of(items: &[WatchQueueItem]) -> impl Iterator<Item = (i64, VersionPlace)> {
+    let of_item = |item: &WatchQueueItem| match item {
+        WatchQueueItem::Events {
             watcher, events, ..
         } => events
             .iter()
@@ -34,7 +34,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
         let memory = MemoryPool::new(budget);
         let mut world = World::new(memory.clone());
         (0..KEYS).for_each(|number| world.put(&format!("a/{number:03}"), Bytes::new()));
-        let [mut greedy, mut other] = [(); 2].map(|()| Session::open(&world.hub));
+        let [mut greedy, mut other] = [(); 2].map(|()| WatchSession::open(&world.hub));
         for _ in 0..WATCHERS {
             greedy.create(0, WatchOptions::plain(keys("a/", "a0")));
         }
@@ -76,7 +76,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
 fn watchers_that_only_cost_work_fall_behind_too() {
     let mut world = World::new(MemoryPool::new(usize::MAX));
     (0..500).for_each(|number| world.put(&format!("a/{number:03}"), Bytes::new()));
-    let mut session = Session::open(&world.hub);
+    let mut session = WatchSession::open(&world.hub);
     let all = WatchOptions::plain(keys("a/", "a0"));
     let later = world.view.revision() + 3;
     for _ in 0..200 {
@@ -112,7 +112,7 @@ fn a_tenants_streams_share_one_limit_for_events() {
     let memory = MemoryPool::new(0);
     let tenant = MemoryPool::new(5 * BYTES);
     let mut world = World::new(memory.clone());
-    let sessions = [(); 30].map(|()| Session::open(&world.hub));
+    let sessions = [(); 30].map(|()| WatchSession::open(&world.hub));
     let sessions = (0..).zip(sessions).map(|(number, mut session)| {
         let key = format!("a/{number}");
         world.put(&key, vec![0; BYTES].into());
@@ -127,7 +127,7 @@ fn a_tenants_streams_share_one_limit_for_events() {
         session
     });
     let sessions: Vec<_> = sessions.collect();
-    let mut other = Session::open(&world.hub);
+    let mut other = WatchSession::open(&world.hub);
     other.set_tenant(MemoryPool::new(5 * BYTES));
     other.create(0, WatchOptions::plain(keys("a/9", "")));
     world.run(delete("a/", "a0"));
@@ -145,7 +145,7 @@ fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
     let tenant = MemoryPool::new(5 * BYTES);
     world.put("a", vec![0; BYTES].into());
     let from = world.view.revision();
-    let mut sessions = [(); 30].map(|()| Session::open(&world.hub));
+    let mut sessions = [(); 30].map(|()| WatchSession::open(&world.hub));
     for session in &mut sessions {
         session.set_tenant(tenant.clone());
         session.create(

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use etcd_replica::env::Random;
+use etcd_replica::env::RandomSource;
 use etcd_state::command::Caller;
 use ring::hmac;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ pub struct LocalTokens {
 }
 
 impl LocalTokens {
-    pub fn new(random: &Random) -> LocalTokens {
+    pub fn new(random: &RandomSource) -> LocalTokens {
         let secret: Vec<u8> = (0..4).flat_map(|_| random.next().to_le_bytes()).collect();
         LocalTokens {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
@@ -140,7 +140,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_local_token_is_bound_to_its_adapter_its_time_and_the_users() {
-        let [here, elsewhere] = [(); 2].map(|()| LocalTokens::new(&Random::default()));
+        let [here, elsewhere] = [(); 2].map(|()| LocalTokens::new(&RandomSource::default()));
         let token = here.issue(7);
         assert!(here.is_valid(&token, 7));
         assert!(!here.is_valid(&token, 8) && !elsewhere.is_valid(&token, 7));

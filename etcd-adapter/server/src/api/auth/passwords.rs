@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use etcd_replica::env::{BlockingMode, Random};
+use etcd_replica::env::{BlockingMode, RandomSource};
 use etcd_replica::process::per_client::PerClient;
 use etcd_state::command::PasswordHash;
 use tokio::sync::Semaphore;
@@ -23,7 +23,7 @@ pub struct TooLong;
 pub struct Passwords {
     cost: u32,
     blocking_mode: BlockingMode,
-    random: Random,
+    random: RandomSource,
     /// One permit for each hash that may be computed at the same time.
     permits: Arc<Semaphore>,
     /// Limits the logins of one address that queue for `permits`.
@@ -33,7 +33,7 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    pub fn new(cost: u32, blocking_mode: BlockingMode, random: Random) -> Passwords {
+    pub fn new(cost: u32, blocking_mode: BlockingMode, random: RandomSource) -> Passwords {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let at_once = (processors / 2).max(1);
         Passwords {
@@ -115,7 +115,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_gets_no_more_turns_by_naming_many_users() {
-        let passwords = Passwords::new(4, BlockingMode::Threads, Random::default());
+        let passwords = Passwords::new(4, BlockingMode::Threads, RandomSource::default());
         let hash = passwords.hash("secret".into()).await.unwrap();
         let at_once = passwords.permits.available_permits();
         let log_in = async |address: &'static str, user: usize| {
@@ -138,7 +138,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hash_matches_only_its_own_password() {
-        let passwords = Passwords::new(4, BlockingMode::Threads, Random::default());
+        let passwords = Passwords::new(4, BlockingMode::Threads, RandomSource::default());
         let longest = "ä".repeat(PASSWORD_BYTES_MAX / 2);
         for password in ["", "secret", &longest] {
             let hash = passwords.hash(password.to_owned()).await.unwrap();

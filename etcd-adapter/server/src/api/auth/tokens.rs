@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use etcd_replica::env::{Random, WallClock};
+use etcd_replica::env::{RandomSource, WallClock};
 use etcd_state::command::{AuthCommand, Caller, Command};
 use etcd_state::mvcc::{AuthRefusal, AuthState, CommandRefusal};
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ const SEPARATOR: &str = ".p";
 
 pub struct Tokens {
     kind: config::Tokens,
-    random: Random,
+    random: RandomSource,
     clock: WallClock,
     /// When each renewal was proposed. The key is the token's digest and the login's expiry time
     /// before the renewal.
@@ -46,7 +46,7 @@ pub struct Tokens {
 }
 
 impl Tokens {
-    pub fn new(kind: config::Tokens, random: Random, clock: WallClock) -> Tokens {
+    pub fn new(kind: config::Tokens, random: RandomSource, clock: WallClock) -> Tokens {
         if matches!(&kind, config::Tokens::Signed(jwt) if jwt.has_short_secret()) {
             tracing::warn!("the secret of signed tokens is short: use at least 32 random bytes");
         }
