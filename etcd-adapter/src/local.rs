@@ -8,7 +8,7 @@ use etcd_member::place;
 use etcd_recovery::undelete::printable;
 use etcd_replica::summary::address_of;
 use etcd_server::config::{ConfigLoadError, JournalConfig, kind};
-use etcd_server::front::status::System;
+use etcd_server::front::status::SystemStatus;
 use etcd_state::kind::ObjectKind;
 use tokio::time::timeout;
 
@@ -76,7 +76,7 @@ pub async fn find_nodes(flags: &mut JournalFlags, adapters: &[String]) {
 }
 
 /// The addresses of the nodes on an adapter's page, separated by commas.
-pub fn nodes_on(page: &System) -> Option<String> {
+pub fn nodes_on(page: &SystemStatus) -> Option<String> {
     let nodes: Vec<_> = page.view.nodes.iter().map(|it| &it.address[..]).collect();
     (!nodes.is_empty()).then(|| nodes.join(","))
 }
@@ -160,7 +160,7 @@ fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
 pub async fn local_page(
     installed: &BTreeMap<String, String>,
     kind: Option<ObjectKind>,
-) -> Option<System> {
+) -> Option<SystemStatus> {
     const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
     let urls = std::env::var(VARIABLE)
         .ok()

@@ -9,10 +9,10 @@ use anyhow::{Context, ensure};
 use etcd_member::{ARCHIVER_PATH, place};
 use etcd_replica::summary::address_of;
 use etcd_server::config::JournalConfig;
-use etcd_server::front::kinds::KindSystem;
+use etcd_server::front::kinds::KindStatus;
 use etcd_server::front::pages::PROCESS_SILENT;
-use etcd_server::front::status::{Adapter, AdapterState, Report, System};
-use etcd_server::front::usage::{Usage, WALK_MAX};
+use etcd_server::front::status::{AdapterReport, AdapterRow, AdapterState, SystemStatus};
+use etcd_server::front::usage::{UsagePage, WALK_MAX};
 use etcd_state::kind::ObjectKind;
 use futures::future::join_all;
 use http::Method;
@@ -105,7 +105,7 @@ pub async fn run(
     let system = asked.with_nodes(ClusterView::ask(&admin).await);
     let of_kind = async |kind| {
         let adapters = ask_kind(&asked, kind).await;
-        KindSystem::new(kind, adapters.with_nodes(ClusterView::ask(&admin).await))
+        KindStatus::new(kind, adapters.with_nodes(ClusterView::ask(&admin).await))
     };
     let kinds = join_all(system.split_off.iter().map(|&kind| of_kind(kind))).await;
     let mut system = system.with_kinds(kinds);
@@ -178,7 +178,7 @@ pub async fn run(
 struct Asked {
     journal: String,
     /// By address.
-    reports: BTreeMap<String, Report>,
+    reports: BTreeMap<String, AdapterReport>,
     /// Why the other adapters gave no report, by address.
     silent: BTreeMap<String, String>,
     /// The addresses at which an adapter of another journal of this cluster has answered, each with
@@ -196,10 +196,10 @@ impl Asked {
         hints
     }
 
-    fn with_nodes(&self, answers: anyhow::Result<NodeAnswers>) -> System {
+    fn with_nodes(&self, answers: anyhow::Result<NodeAnswers>) -> SystemStatus {
         let answers = answers.map_err(|error| format!("{error:#}"));
-        let reports: Vec<Report> = self.reports.values().cloned().collect();
-        System::of(&self.journal, answers, &reports, &self.silent)
+        let reports: Vec<AdapterReport> = self.reports.values().cloned().collect();
+        SystemStatus::of(&self.journal, answers, &reports, &self.silent)
     }
 }
 
@@ -219,11 +219,11 @@ async fn ask_adapters(
     let main = cluster.main_name.as_str();
     let journal = name_of(main, kind);
     let of_kinds = ObjectKind::ALL.map(|kind| name_of(main, Some(kind)));
-    let ask = async |url: &str| -> anyhow::Result<Report> {
+    let ask = async |url: &str| -> anyhow::Result<AdapterReport> {
         let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/status"))
             .await
             .context("no answer")??;
-        let mut report: Report =
+        let mut report: AdapterReport =
             serde_json::from_str(&page).context("it is no adapter of this release")?;
         ensure!(
             report.journal == main || of_kinds.contains(&report.journal),
@@ -273,7 +273,7 @@ async fn ask_adapters(
     }
 }
 
-fn lines(system: &System) -> Vec<String> {
+fn lines(system: &SystemStatus) -> Vec<String> {
     let mut lines = head(&system.view);
     lines.extend(details(system, true));
     for kind in &system.kinds {
@@ -284,7 +284,7 @@ fn lines(system: &System) -> Vec<String> {
 }
 
 /// The tables and notes of one journal.
-fn details(system: &System, with_nodes: bool) -> Vec<String> {
+fn details(system: &SystemStatus, with_nodes: bool) -> Vec<String> {
     let mut adapters = TextTable::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
     let mut members = TextTable::new(&[
         "MEMBER",
@@ -351,7 +351,7 @@ fn details(system: &System, with_nodes: bool) -> Vec<String> {
 }
 
 /// A member is ready only if both its adapter and its node are.
-fn member_row(adapter: &Adapter, node: &NodeView) -> Vec<String> {
+fn member_row(adapter: &AdapterRow, node: &NodeView) -> Vec<String> {
     let state = match adapter.state {
         AdapterState::Ready if !node.ready => AdapterState::Unready,
         AdapterState::Unknown if !node.answers => AdapterState::Down,
@@ -379,7 +379,7 @@ fn state_text(state: AdapterState) -> String {
 }
 
 /// The names of the troubles of an adapter and of its node, without their reasons.
-fn troubles_text(adapter: &Adapter, of_node: &[String]) -> String {
+fn troubles_text(adapter: &AdapterRow, of_node: &[String]) -> String {
     let all = adapter.troubles.iter().flatten().chain(of_node);
     let names: BTreeSet<&str> = all.filter_map(|it| it.split(':').next()).collect();
     if !names.is_empty() {
@@ -401,7 +401,7 @@ struct StateHash {
 }
 
 /// The table of the state hashes of the adapters that have reported.
-async fn state_hashes(access: &Access, reports: &BTreeMap<String, Report>) -> Vec<String> {
+async fn state_hashes(access: &Access, reports: &BTreeMap<String, AdapterReport>) -> Vec<String> {
     let ask = async |url: &str| -> anyhow::Result<StateHash> {
         let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/hash"));
         let page = page.await.context("no answer")??;
@@ -436,7 +436,7 @@ async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>
         .certificates
         .send_slow(WALK_MAX, Method::GET, url, path, token)
         .await?;
-    let mut parts = serde_json::from_str::<Usage>(&page)?.parts;
+    let mut parts = serde_json::from_str::<UsagePage>(&page)?.parts;
     parts.sort_by_key(|part| Reverse(part.totals.bytes));
     let mut table = TextTable::new(&["LARGEST KINDS", ">SIZE", ">OBJECTS"]);
     for part in parts.into_iter().take(KINDS_MAX) {

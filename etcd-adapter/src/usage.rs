@@ -5,7 +5,9 @@ use std::cmp::Reverse;
 
 use anyhow::Context;
 use etcd_replica::partitions::needs::size;
-use etcd_server::front::usage::{Client, Key, Part, SAMPLED, Totals, Usage, WALK_MAX};
+use etcd_server::front::usage::{
+    ClientWrites, KeyUsageRow, PrefixUsage, SAMPLED, UsagePage, UsageTotals, WALK_MAX,
+};
 use http::Method;
 
 use crate::ask::each;
@@ -53,7 +55,7 @@ pub async fn run(
         access,
     }: Args,
 ) -> anyhow::Result<()> {
-    let ask = async |address: &str| -> anyhow::Result<Usage> {
+    let ask = async |address: &str| -> anyhow::Result<UsagePage> {
         let token = access.log_in(access.channel(address)?).await?;
         let token = token.as_ref().map(|token| token.to_str()).transpose()?;
         let path = format!("/adapter/usage?rates&prefix={prefix}");
@@ -64,7 +66,7 @@ pub async fn run(
         serde_json::from_str(&page)
             .context("the adapter runs another release: run this command with that release")
     };
-    let print = |address: &str, usage: Usage| {
+    let print = |address: &str, usage: UsagePage| {
         if endpoints.len() > 1 {
             println!("\n{address}:");
         }
@@ -79,19 +81,20 @@ fn per_second(count: u64) -> String {
     format!("{:.1}", count as f64 / SAMPLED.as_secs_f64())
 }
 
-fn print_parts(mut parts: Vec<Part>, rest: Totals, outside_bytes: u64) {
+fn print_parts(mut parts: Vec<PrefixUsage>, rest: UsageTotals, outside_bytes: u64) {
     parts.sort_by_key(|part| Reverse(part.totals.bytes));
-    let named = |name: &str, totals| Part {
+    let named = |name: &str, totals| PrefixUsage {
         prefix: name.into(),
         kind: String::new(),
         totals,
     };
     parts.extend((rest.versions > 0).then(|| named("(other keys)", rest)));
-    let sum = |value: fn(&Totals) -> u64| parts.iter().map(|part| value(&part.totals)).sum::<u64>();
+    let sum =
+        |value: fn(&UsageTotals) -> u64| parts.iter().map(|part| value(&part.totals)).sum::<u64>();
     let bytes = sum(|it| it.bytes);
     let newest_bytes = sum(|it| it.newest_bytes);
     let keys = sum(|it| it.keys);
-    let all = Totals {
+    let all = UsageTotals {
         bytes,
         newest_bytes,
         keys,
@@ -120,7 +123,7 @@ fn print_parts(mut parts: Vec<Part>, rest: Totals, outside_bytes: u64) {
         kind("KIND")
     );
     for part in &parts {
-        let Totals {
+        let UsageTotals {
             bytes,
             newest_bytes,
             keys,
@@ -144,7 +147,7 @@ fn print_parts(mut parts: Vec<Part>, rest: Totals, outside_bytes: u64) {
     );
 }
 
-fn print_keys(keys: &[Key]) {
+fn print_keys(keys: &[KeyUsageRow]) {
     let width = keys
         .iter()
         .filter_map(|key| key.manager.as_ref())
@@ -154,12 +157,12 @@ fn print_keys(keys: &[Key]) {
         "{:>11} {:>9} {:>9} {:>9}  {:width$}  KEY",
         "BYTES", "VERSIONS", "PUTS", "A SECOND", "MANAGER"
     );
-    for Key {
+    for KeyUsageRow {
         key,
         puts,
         manager,
         totals:
-            Totals {
+            UsageTotals {
                 bytes,
                 versions,
                 changes,
@@ -179,13 +182,13 @@ fn print_keys(keys: &[Key]) {
     );
 }
 
-fn print_clients(mut clients: Vec<Client>) {
+fn print_clients(mut clients: Vec<ClientWrites>) {
     clients.sort_by_key(|client| Reverse(client.bytes));
     println!(
         "{:>11} {:>9} {:>9}  CLIENT",
         "WRITTEN", "WRITES", "A SECOND"
     );
-    for Client {
+    for ClientWrites {
         client,
         bytes,
         writes,

@@ -24,7 +24,7 @@ use etcd_recovery::work::WorkDir;
 use etcd_server::config::EntrySource;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
-use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
+use etcd_server::supervisor::restart::{NextStart, SupervisedChild, keep_running};
 use journal_client::{ArchiveReport, Backoff, Cluster};
 use tokio::process::Command;
 use tokio::signal::unix::Signal;
@@ -97,15 +97,15 @@ struct ArchiverProcesses {
     stops: mpsc::Receiver<()>,
 }
 
-impl Supervised for ArchiverProcesses {
+impl SupervisedChild for ArchiverProcesses {
     type Error = anyhow::Error;
 
-    async fn run_process(&mut self) -> anyhow::Result<Next<String>> {
+    async fn run_process(&mut self) -> anyhow::Result<NextStart<String>> {
         Ok(
             match run_archiver((self.command)(), &self.ports, &mut self.stops).await {
-                Ok(None) => Next::Stop,
-                Ok(Some(status)) => Next::After(status.to_string()),
-                Err(error) => Next::After(error.to_string()),
+                Ok(None) => NextStart::Stop,
+                Ok(Some(status)) => NextStart::After(status.to_string()),
+                Err(error) => NextStart::After(error.to_string()),
             },
         )
     }
@@ -185,7 +185,7 @@ pub async fn work(
         ..copier.with_interval(settings.archive_every)
     };
     tokio::spawn(serve_metrics(
-        passed::Receiver::new(scrapes)?,
+        passed::SocketReceiver::new(scrapes)?,
         copier.metrics.clone(),
     ));
 
@@ -211,7 +211,7 @@ pub async fn work(
     tokio::task::spawn_blocking(archive).await?
 }
 
-async fn serve_metrics(scrapes: passed::Receiver, shown: Arc<Metrics>) {
+async fn serve_metrics(scrapes: passed::SocketReceiver, shown: Arc<Metrics>) {
     loop {
         match scrapes.next().await {
             Ok((stream, _)) => metrics::answer(stream, shown.page()),

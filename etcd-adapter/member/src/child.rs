@@ -348,7 +348,7 @@ impl std::fmt::Debug for PeerPort {
 #[async_trait]
 impl Net for PeerPort {
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-        let queue = passed::Receiver::new(io::stdin().as_fd().try_clone_to_owned()?)?;
+        let queue = passed::SocketReceiver::new(io::stdin().as_fd().try_clone_to_owned()?)?;
         let (sender, connections) = mpsc::channel(WAITING_MAX);
         tokio::spawn(admit(queue, self.0.clone(), sender));
         Ok(Box::new(Admitted {
@@ -365,7 +365,7 @@ impl Net for PeerPort {
 }
 
 async fn admit(
-    queue: passed::Receiver,
+    queue: passed::SocketReceiver,
     peers: Arc<Peers>,
     admitted: mpsc::Sender<AcceptedConnection>,
 ) {

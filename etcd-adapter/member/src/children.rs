@@ -14,8 +14,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use etcd_server::config::{self, Config, EntrySource, OwnNodeConfig};
-use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
-use etcd_server::supervisor::{self, DataSize, Launch, MemberHooks, MemberLaunch, SupervisorError};
+use etcd_server::supervisor::restart::{NextStart, SupervisedChild, keep_running};
+use etcd_server::supervisor::{
+    self, DataSize, LaunchCommand, MemberHooks, MemberLaunch, SupervisorError,
+};
 use journal_client::Backoff;
 use journal_server::process::fatal::ExitReason;
 use parking_lot::Mutex;
@@ -258,16 +260,16 @@ struct NodeProcesses {
     refusals: u32,
 }
 
-impl Supervised for NodeProcesses {
+impl SupervisedChild for NodeProcesses {
     type Error = anyhow::Error;
 
-    async fn run_process(&mut self) -> anyhow::Result<Next<String>> {
+    async fn run_process(&mut self) -> anyhow::Result<NextStart<String>> {
         let began = Instant::now();
         self.ports.node_runs.send_replace(true);
         let ended = run_node((self.command)(), &self.ports, &mut self.stops).await;
         self.ports.node_runs.send_replace(false);
         let Some(ended) = ended.transpose() else {
-            return Ok(Next::Stop);
+            return Ok(NextStart::Stop);
         };
         if began.elapsed() >= Backoff::RESTART.longest() {
             self.refusals = 0;
@@ -282,7 +284,7 @@ impl Supervised for NodeProcesses {
             self.refusals < REFUSALS_MAX,
             "the node cannot start ({why}): see its error above"
         );
-        Ok(Next::After(why))
+        Ok(NextStart::After(why))
     }
 
     async fn pause(&mut self, pause: Duration) -> bool {
@@ -375,7 +377,7 @@ impl Adapter {
         let ports = self.ports.clone();
         let command = Box::new(commands(&self.settings, Role::Adapter(plan.clone()))?);
         let queues = vec![ports.to_node.try_clone()?, ports.to_archiver.try_clone()?];
-        let launch = Launch::of_member(MemberLaunch {
+        let launch = LaunchCommand::of_member(MemberLaunch {
             command,
             queues,
             running,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use etcd_server::config::{EntrySource, Reach, Url};
+use etcd_server::config::{AddressExposure, EntrySource, Url};
 use etcd_server::front::self_signed;
 use journal_client::Cluster;
 use parking_lot::Mutex;
@@ -88,7 +88,7 @@ impl Member {
             .listen_peer
             .iter()
             .filter(is_open)
-            .filter(|url| url.reach() == Reach::Network)
+            .filter(|url| url.reach() == AddressExposure::Network)
         {
             tracing::warn!(
                 url = url.text.as_str(),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::env::ReadMetrics;
-use etcd_server::front::connection::Stream;
+use etcd_server::front::connection::AcceptedStream;
 use etcd_server::front::passed;
 use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -57,7 +57,7 @@ async fn read(queue: Arc<OwnedFd>) -> io::Result<String> {
 }
 
 /// Sends a page to a [`reader`], in the background.
-pub fn answer(stream: Stream, page: String) {
+pub fn answer(stream: AcceptedStream, page: String) {
     // An error means that the reader has given up.
     tokio::spawn(async move {
         timeout(PAGE_MAX, stream.bare().write_all((page + END).as_bytes())).await
@@ -73,7 +73,7 @@ mod tests {
     async fn only_a_whole_page_is_served() {
         let (to_process, of_process) = passed::queue().unwrap();
         let read = reader(to_process);
-        let queue = passed::Receiver::new(of_process).unwrap();
+        let queue = passed::SocketReceiver::new(of_process).unwrap();
         let whole = async { answer(queue.next().await.unwrap().0, "a 1\nb 1\n".into()) };
         assert!(
             tokio::join!(read(), whole)

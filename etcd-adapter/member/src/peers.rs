@@ -16,8 +16,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use etcd_replica::env::OwnClusterIdSource;
-use etcd_server::config::{self, Place, Url};
-use etcd_server::front::connection::{Certificates, Security, Stream, admitted, certificates};
+use etcd_server::config::{self, SocketPlace, Url};
+use etcd_server::front::connection::{
+    AcceptedStream, ConnectionSecurity, ReloadingServerTls, admitted, certificates,
+};
 use etcd_server::front::passed;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -58,7 +60,7 @@ static NAMES: CachingResolver<String> = CachingResolver::new(|address| {
 /// of other members.
 pub struct Peers {
     own_url: Url,
-    server: Option<Arc<Certificates>>,
+    server: Option<Arc<ReloadingServerTls>>,
     client: Option<Arc<Reloading<ClientConfig, ServerTlsFiles>>>,
     checks_address: bool,
     /// Whether the operator has listed the peers' names.
@@ -125,11 +127,11 @@ impl Peers {
     /// refused.
     pub async fn admit(
         self: &Arc<Self>,
-        stream: Stream,
+        stream: AcceptedStream,
         has_tls: bool,
-    ) -> io::Result<(Box<dyn Io>, Security)> {
+    ) -> io::Result<(Box<dyn Io>, ConnectionSecurity)> {
         if !has_tls {
-            return Ok((stream.bare(), Security::default()));
+            return Ok((stream.bare(), ConnectionSecurity::default()));
         }
         let address = stream.address();
         let server = self.server.clone().ok_or(io::ErrorKind::Unsupported)?;
@@ -234,8 +236,8 @@ impl Peers {
         };
         let secure = |stream: Box<dyn Io>| self.secure(stream, url, protocol);
         match &url.place {
-            Place::Tcp(address) => tcp.connect_with(address, |it| secure(Box::new(it))).await,
-            Place::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+            SocketPlace::Tcp(address) => tcp.connect_with(address, |it| secure(Box::new(it))).await,
+            SocketPlace::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
         }
     }
 

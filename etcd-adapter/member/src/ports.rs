@@ -16,8 +16,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use etcd_server::config::Url;
-use etcd_server::front::connection::{Stream, TLS_FIRST_BYTE};
-use etcd_server::front::listen::{ACCEPT_AGAIN, ClientListener, Role, connections_max};
+use etcd_server::front::connection::{AcceptedStream, TLS_FIRST_BYTE};
+use etcd_server::front::listen::{ACCEPT_AGAIN, ClientListener, ListenerRole, connections_max};
 use etcd_server::front::passed;
 use etcd_server::tunnel::GREETING;
 use journal_client::tls::PendingHandshakes;
@@ -72,7 +72,7 @@ impl Ports {
     /// Binds all listeners, and starts to route the peer port.
     pub async fn open(settings: &Settings, peers: Arc<Peers>) -> anyhow::Result<Arc<Ports>> {
         let config = &settings.config;
-        let of_peers = open(&settings.listen_peer, Role::Peers).await?;
+        let of_peers = open(&settings.listen_peer, ListenerRole::Peers).await?;
         let mut tunnels = Vec::new();
         let mut to_tunnels = Vec::new();
         for url in &config.peers.listen {
@@ -80,16 +80,16 @@ impl Ports {
             tunnels.push(Arc::new(ClientListener::inherited(
                 receiver,
                 url.clone(),
-                Role::Peers,
+                ListenerRole::Peers,
             )?));
             to_tunnels.push((url.clone(), sender));
         }
         let (to_node, of_node) = passed::queue()?;
         let (to_archiver, of_archiver) = passed::queue()?;
-        let unserved = passed::Receiver::new(of_node.try_clone()?)?;
+        let unserved = passed::SocketReceiver::new(of_node.try_clone()?)?;
         let ports = Arc::new(Ports {
-            clients: open(&config.listen_client, Role::Clients).await?,
-            metrics: open(&config.listen_metrics, Role::Metrics).await?,
+            clients: open(&config.listen_client, ListenerRole::Clients).await?,
+            metrics: open(&config.listen_metrics, ListenerRole::Metrics).await?,
             tunnels,
             to_node,
             of_node,
@@ -131,7 +131,7 @@ impl Ports {
         }
     }
 
-    async fn route(&self, mut stream: Stream, url: &Url) -> io::Result<()> {
+    async fn route(&self, mut stream: AcceptedStream, url: &Url) -> io::Result<()> {
         let peeked = timeout(
             LONG_DEADLINE,
             self.unrouted.run(stream.address(), peek(&mut stream)),
@@ -176,7 +176,7 @@ impl Ports {
     }
 }
 
-async fn open(urls: &[Url], role: Role) -> anyhow::Result<Vec<Arc<ClientListener>>> {
+async fn open(urls: &[Url], role: ListenerRole) -> anyhow::Result<Vec<Arc<ClientListener>>> {
     let mut listeners = ClientListener::open_all(urls).await?;
     listeners
         .iter_mut()
@@ -186,7 +186,7 @@ async fn open(urls: &[Url], role: Role) -> anyhow::Result<Vec<Arc<ClientListener
 
 /// Closes the connections to the node while no node process runs, so that their callers turn to
 /// another node at once.
-async fn close_unserved(queue: passed::Receiver, mut node_runs: watch::Receiver<bool>) {
+async fn close_unserved(queue: passed::SocketReceiver, mut node_runs: watch::Receiver<bool>) {
     loop {
         let runs = *node_runs.borrow_and_update();
         tokio::select! {
@@ -197,16 +197,16 @@ async fn close_unserved(queue: passed::Receiver, mut node_runs: watch::Receiver<
     }
 }
 
-fn descriptor(stream: &Stream) -> io::Result<BorrowedFd<'_>> {
+fn descriptor(stream: &AcceptedStream) -> io::Result<BorrowedFd<'_>> {
     match stream {
-        Stream::Tcp(stream) => Ok(stream.as_fd()),
-        Stream::Unix(stream) => Ok(stream.as_fd()),
-        Stream::Given(_) => Err(io::ErrorKind::Unsupported.into()),
+        AcceptedStream::Tcp(stream) => Ok(stream.as_fd()),
+        AcceptedStream::Unix(stream) => Ok(stream.as_fd()),
+        AcceptedStream::Given(_) => Err(io::ErrorKind::Unsupported.into()),
     }
 }
 
 /// Finds the protocol of a connection, and whether it uses TLS, without consuming a byte.
-async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
+async fn peek(stream: &mut AcceptedStream) -> io::Result<(Protocol, bool)> {
     let mut bytes = vec![0; PEEK_BYTES];
     let mut backoff = Backoff::CALL;
     loop {
@@ -214,17 +214,17 @@ async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
             io::Result::Ok(recv(socket, &mut bytes[..], RecvFlags::PEEK)?.0)
         };
         let length = match stream {
-            Stream::Tcp(stream) => {
+            AcceptedStream::Tcp(stream) => {
                 stream
                     .async_io(Interest::READABLE, || peek(stream.as_fd()))
                     .await?
             }
-            Stream::Unix(stream) => {
+            AcceptedStream::Unix(stream) => {
                 stream
                     .async_io(Interest::READABLE, || peek(stream.as_fd()))
                     .await?
             }
-            Stream::Given(_) => 0,
+            AcceptedStream::Given(_) => 0,
         };
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -313,7 +313,7 @@ mod tests {
         theirs.writable().await.unwrap();
         theirs.try_write(&client_hello(None)[..20]).unwrap();
         ours.readable().await.unwrap();
-        let mut stream = Stream::Unix(ours);
+        let mut stream = AcceptedStream::Unix(ours);
         let mut polls = 0;
         let mut peeking = std::pin::pin!(peek(&mut stream));
         let counted = std::future::poll_fn(|cx| {

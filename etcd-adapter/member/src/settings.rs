@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use etcd_replica::process::store_space::FileSystemSharing;
 use etcd_server::config::{
-    self, Config, ConfigLoadError, ETCD_FLAGS, EntrySource, FLAGS, Place, Url,
+    self, Config, ConfigLoadError, ETCD_FLAGS, EntrySource, FLAGS, SocketPlace, Url,
 };
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
@@ -436,8 +436,8 @@ impl Settings {
 /// `host:port`.
 pub fn address_of(url: &Url) -> Result<String, String> {
     let address = match &url.place {
-        Place::Tcp(address) => address.clone(),
-        Place::Unix(path) => path.display().to_string(),
+        SocketPlace::Tcp(address) => address.clone(),
+        SocketPlace::Unix(path) => path.display().to_string(),
     };
     check_address(&address)
         .map(|()| address)

@@ -24,19 +24,19 @@ use proto::Trouble;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::{Services, Shared};
-use crate::config::{Config, EntrySource, Reach, Url};
+use crate::api::{GrpcServices, SharedApiState};
+use crate::config::{AddressExposure, Config, EntrySource, Url};
 use crate::drain::Drain;
 use crate::front::capacity;
-use crate::front::connection::{Front, certificates};
-use crate::front::health::Health;
+use crate::front::connection::{ClientFrontend, certificates};
+use crate::front::health::HealthResponder;
 use crate::front::listen::OpenListeners;
-use crate::front::listen::{ClientListener, Role, Threads};
-use crate::front::offline::Offline;
-use crate::front::pages::Pages;
+use crate::front::listen::{ClientListener, ListenerRole, ServingThreads};
+use crate::front::offline::OfflineServer;
+use crate::front::pages::AdapterPages;
 use crate::front::self_signed;
 use crate::front::standby_service::{StandbyService, TunnelPages};
-use crate::nodes::{Nodes, start_replica};
+use crate::nodes::{JournalNodes, start_replica};
 use etcd_state::command::Command;
 
 /// At shutdown, connections get this long to finish their calls. Then the background tasks get this
@@ -63,9 +63,9 @@ pub struct Adapter {
     pub addresses: Vec<String>,
     /// The addresses of its metrics listeners.
     pub metrics_addresses: Vec<String>,
-    pub shared: Arc<Shared>,
-    /// The client listeners, each with the `Front` that serves its connections.
-    listeners: Vec<(Arc<ClientListener>, Front)>,
+    pub shared: Arc<SharedApiState>,
+    /// The client listeners, each with the `ClientFrontend` that serves its connections.
+    listeners: Vec<(Arc<ClientListener>, ClientFrontend)>,
     /// The drain of the current clients' connections. A failover begins this drain, and so ends
     /// those connections. [`Adapter::accept`] replaces it with a new drain that has not begun. So
     /// while the adapter accepts no clients, this drain has already begun.
@@ -78,7 +78,7 @@ pub struct Adapter {
     tasks: TaskSet,
     /// The tasks and threads of the replica.
     background: BackgroundTasks,
-    threads: Arc<Threads>,
+    threads: Arc<ServingThreads>,
     env: AdapterEnv,
 }
 
@@ -132,7 +132,7 @@ impl Adapter {
         let closing = CancellationToken::new();
         let stop = CancellationToken::new();
         let mut tasks = TaskSet::new(stop.clone());
-        let threads = Arc::new(Threads::start(
+        let threads = Arc::new(ServingThreads::start(
             config.serving_threads,
             GRACE,
             &env.liveness,
@@ -148,10 +148,18 @@ impl Adapter {
             Some(listeners) => listeners,
             None => ClientListener::open_all(&config.listen_client).await?,
         };
-        let metrics_listeners =
-            given_or_open(&mut client_listeners, Role::Metrics, &config.listen_metrics).await?;
-        let peer_listeners =
-            given_or_open(&mut client_listeners, Role::Peers, &config.peers.listen).await?;
+        let metrics_listeners = given_or_open(
+            &mut client_listeners,
+            ListenerRole::Metrics,
+            &config.listen_metrics,
+        )
+        .await?;
+        let peer_listeners = given_or_open(
+            &mut client_listeners,
+            ListenerRole::Peers,
+            &config.peers.listen,
+        )
+        .await?;
         if let Some(listener) = client_listeners
             .iter()
             .find(|listener| listener.url.tls && tls.is_none())
@@ -175,9 +183,9 @@ impl Adapter {
         }
         tasks.until_stop(async move { metrics.certificates.keep_reading().await });
         let memory = MemoryBudget::new(config.memory_bytes);
-        let common = Front {
+        let common = ClientFrontend {
             services: None,
-            pages: Pages::new(health.clone()).with_metrics(env.other_metrics.clone()),
+            pages: AdapterPages::new(health.clone()).with_metrics(env.other_metrics.clone()),
             metrics: health.metrics.clone(),
             tls,
             also_plain: false,
@@ -209,13 +217,13 @@ impl Adapter {
 
         let (shared, background) =
             begin(&config, &env, journal, &health, &memory, &stop, &listeners).await?;
-        let services = Services::new(shared.clone());
+        let services = GrpcServices::new(shared.clone());
         let not_accepting = Drain::within(&closing);
         not_accepting.begin();
         let drain = Arc::new(Mutex::new(not_accepting));
         for listener in peer_listeners {
-            let front = Front {
-                pages: Pages::new(Arc::new(TunnelPages(config.name.clone()))),
+            let front = ClientFrontend {
+                pages: AdapterPages::new(Arc::new(TunnelPages(config.name.clone()))),
                 tls: peer_tls.clone().filter(|_| listener.url.tls),
                 standby_service: Some(StandbyService::new(
                     shared.replica.journal_key,
@@ -427,24 +435,24 @@ impl Adapter {
 }
 
 /// What the health pages show before the replica has started.
-fn initial_health(config: &Config, env: &AdapterEnv) -> Health {
+fn initial_health(config: &Config, env: &AdapterEnv) -> HealthResponder {
     let journal = match &config.source {
         EntrySource::Cluster(journal) => journal.name.to_string(),
         EntrySource::Ephemeral => String::new(),
     };
-    Health {
+    HealthResponder {
         name: config.name.clone(),
         journal,
         metrics: Arc::new(AdapterMetrics::with_slow_from(config.slow)),
         data_directory: Some(boot::data_directory(&config.replica(), env)),
         has_node: config.node.is_some(),
-        ..Health::default()
+        ..HealthResponder::default()
     }
 }
 
 /// The front of the listener at `url`, which is one of the configured `urls`.
-fn front_at(common: &Front, url: &Url, urls: &[Url]) -> Front {
-    Front {
+fn front_at(common: &ClientFrontend, url: &Url, urls: &[Url]) -> ClientFrontend {
+    ClientFrontend {
         tls: common.tls.clone().filter(|_| url.tls),
         also_plain: url.is_shared_in(urls),
         ..common.clone()
@@ -452,9 +460,9 @@ fn front_at(common: &Front, url: &Url, urls: &[Url]) -> Front {
 }
 
 /// The front of a listener that serves only health and metrics.
-fn metrics_front(common: &Front, url: &Url, config: &Config) -> Front {
+fn metrics_front(common: &ClientFrontend, url: &Url, config: &Config) -> ClientFrontend {
     let hosts = PageHosts::new(config.client_urls.iter().chain(&config.http.hosts));
-    Front {
+    ClientFrontend {
         pages: common.pages.clone().alone(hosts),
         ..front_at(common, url, &config.listen_metrics)
     }
@@ -463,7 +471,7 @@ fn metrics_front(common: &Front, url: &Url, config: &Config) -> Front {
 /// Takes the listeners of this role out of `given`. If there are none, binds `urls`.
 async fn given_or_open(
     given: &mut OpenListeners,
-    role: Role,
+    role: ListenerRole,
     urls: &[Url],
 ) -> anyhow::Result<OpenListeners> {
     let taken: OpenListeners = given
@@ -507,7 +515,7 @@ fn warn_of_peers(config: &Config) {
     for url in peers
         .listen
         .iter()
-        .filter(|url| !peers.authenticates(url) && url.reach() == Reach::Network)
+        .filter(|url| !peers.authenticates(url) && url.reach() == AddressExposure::Network)
     {
         tracing::warn!(
             url = url.text.as_str(),
@@ -518,9 +526,9 @@ fn warn_of_peers(config: &Config) {
 
 fn serve(
     tasks: &mut TaskSet,
-    threads: &Arc<Threads>,
+    threads: &Arc<ServingThreads>,
     listener: Arc<ClientListener>,
-    front: Front,
+    front: ClientFrontend,
     drain: Drain,
 ) {
     let serving = listener.serve(front, threads.clone(), drain);
@@ -536,11 +544,11 @@ async fn begin(
     config: &Config,
     env: &AdapterEnv,
     journal: Option<Arc<dyn Journal>>,
-    health: &Arc<Health>,
+    health: &Arc<HealthResponder>,
     memory: &MemoryBudget,
     stop: &CancellationToken,
-    listeners: &[(Arc<ClientListener>, Front)],
-) -> Result<(Arc<Shared>, BackgroundTasks), AdapterEndReason> {
+    listeners: &[(Arc<ClientListener>, ClientFrontend)],
+) -> Result<(Arc<SharedApiState>, BackgroundTasks), AdapterEndReason> {
     // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in
     // memory. No other adapter reads that journal, so this adapter may trim the entries that it has
     // applied.
@@ -579,7 +587,7 @@ async fn begin(
             .as_ref()
             .map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
         let nodes = cluster.map(|cluster| {
-            Arc::new(Nodes::new(
+            Arc::new(JournalNodes::new(
                 cluster,
                 journal.clone(),
                 tried.id,
@@ -632,7 +640,7 @@ async fn begin(
             .await
             .map_or(Ok(()), Err)
     });
-    let shared = Arc::new(Shared::new(
+    let shared = Arc::new(SharedApiState::new(
         replica.clone(),
         nodes,
         config,
@@ -668,12 +676,12 @@ async fn wait_for_journal(
     refused: Option<(JournalDescription, CannotContinue)>,
     config: &Config,
     process: ProcessResources<'_>,
-    health: &Arc<Health>,
-    listeners: &[(Arc<ClientListener>, Front)],
+    health: &Arc<HealthResponder>,
+    listeners: &[(Arc<ClientListener>, ClientFrontend)],
 ) -> anyhow::Result<FoundJournal> {
     let ProcessResources { env, progress, .. } = process;
     let began = Instant::now();
-    let mut offline = None::<Offline>;
+    let mut offline = None::<OfflineServer>;
     let mut is_opened = false;
     let mut logged = String::new();
     loop {
@@ -707,7 +715,7 @@ async fn wait_for_journal(
         progress.enter(step);
         if !is_opened && (is_refused || began.elapsed() >= OFFLINE_AFTER) {
             is_opened = true;
-            offline = Offline::open(config, process, health, listeners)
+            offline = OfflineServer::open(config, process, health, listeners)
                 .await
                 .unwrap_or_else(|error| {
                     tracing::warn!("the store cannot be handed out: {error:#}");

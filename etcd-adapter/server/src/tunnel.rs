@@ -13,7 +13,7 @@
 //!    client never reads an older state than it has already seen. The standby adapter trusts these
 //!    claims only if the supervisor has proved its identity.
 //! 3. From then on, the client's bytes are sent in length-prefixed pieces. Each piece carries the
-//!    served position again ([`Seen`]), because an adapter that drains still answers on the
+//!    served position again ([`SeenPosition`]), because an adapter that drains still answers on the
 //!    client's old connection.
 //! 4. Responses come back in pieces, too, each with the position that the standby adapter has
 //!    applied. The supervisor records that position as served before it passes the piece to the
@@ -89,7 +89,7 @@ impl TunnelRequest {
 /// A standby adapter's answer to the request to serve clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
-pub enum Answer {
+pub enum StandbyAnswer {
     #[error("the standby adapter is ready")]
     Ready = 1,
     #[error("the standby adapter is not ready")]
@@ -109,9 +109,9 @@ pub enum Answer {
     OtherBranch = 7,
 }
 
-impl Answer {
-    fn of(byte: u8) -> Option<Answer> {
-        use Answer::*;
+impl StandbyAnswer {
+    fn of(byte: u8) -> Option<StandbyAnswer> {
+        use StandbyAnswer::*;
         [
             Ready,
             NotReady,
@@ -148,8 +148,8 @@ impl Tunnel {
             .concat();
             io.write_all(&greeting).await?;
             io.flush().await?;
-            match Answer::of(io.read_u8().await?) {
-                Some(Answer::Ready) => io.read_u64().await,
+            match StandbyAnswer::of(io.read_u8().await?) {
+                Some(StandbyAnswer::Ready) => io.read_u64().await,
                 Some(refused) => Err(io::Error::other(refused)),
                 None => Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -179,7 +179,7 @@ impl Tunnel {
     /// the client is recalled, and has `RECALL_MAX` to finish its calls.
     pub async fn forward(
         self,
-        client: Client,
+        client: ForwardedClient,
         served: impl Fn() -> Position,
         advance: impl Fn(Position) -> io::Result<()>,
         recall: &CancellationToken,
@@ -252,7 +252,7 @@ impl Tunnel {
 }
 
 /// A client that is to be forwarded.
-pub struct Client {
+pub struct ForwardedClient {
     pub io: Box<dyn Io>,
     /// The common name of its certificate.
     pub name: Option<Arc<str>>,
@@ -262,18 +262,18 @@ pub struct Client {
 /// The position up to which a forwarded client may have seen the journal when it sent its latest
 /// request. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Seen(Arc<AtomicU64>);
+pub struct SeenPosition(Arc<AtomicU64>);
 
-impl Seen {
+impl SeenPosition {
     pub fn is_above(&self, applied: Position) -> bool {
         self.0.load(Ordering::Acquire) > applied.0
     }
 }
 
 /// The adapter that serves forwarded clients.
-pub trait Host {
+pub trait TunnelHost {
     /// Whether this adapter serves these clients now.
-    fn answer(&self, request: TunnelRequest) -> Answer;
+    fn answer(&self, request: TunnelRequest) -> StandbyAnswer;
     /// Reads show at least the entries below this position.
     fn applied(&self) -> Position;
     /// Reads have shown at most the entries below this position.
@@ -283,7 +283,7 @@ pub trait Host {
 /// Accepts a tunnel. Returns the client's connection once a client has connected and `host` has
 /// caught up to that client's served position. `drain` begins when the supervisor recalls the
 /// client.
-pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
+pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: TunnelHost>(
     io: I,
     host: H,
     drain: Drain,
@@ -314,7 +314,7 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     }
     let answer = host.answer(request);
     io.write_u8(answer as u8).await?;
-    if answer != Answer::Ready {
+    if answer != StandbyAnswer::Ready {
         io.shutdown().await?;
         return Err(io::Error::other(answer));
     }
@@ -360,7 +360,7 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         drain,
         name,
         has_tls,
-        seen: Seen::default(),
+        seen: SeenPosition::default(),
         head: [0; HEAD_BYTES],
         known: 0,
         left: 0,
@@ -378,7 +378,7 @@ pub struct ForwardedConnection<I, H> {
     pub name: Option<Arc<str>>,
     /// Whether the client uses TLS, according to the supervisor.
     pub has_tls: bool,
-    pub seen: Seen,
+    pub seen: SeenPosition,
     /// The header of the next piece.
     head: [u8; HEAD_BYTES],
     /// Bytes of `head` that have arrived.
@@ -440,7 +440,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H> ForwardedConnection<I, H> {
     }
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for ForwardedConnection<I, H> {
+impl<I: AsyncRead + AsyncWrite + Unpin, H: TunnelHost + Unpin> AsyncWrite
+    for ForwardedConnection<I, H>
+{
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -506,8 +508,8 @@ mod tests {
         }
     }
 
-    fn client(io: tokio::io::DuplexStream) -> Client {
-        Client {
+    fn client(io: tokio::io::DuplexStream) -> ForwardedClient {
+        ForwardedClient {
             io: Box::new(io),
             name: Some("one".into()),
             has_tls: true,
@@ -518,12 +520,12 @@ mod tests {
         Ok(())
     }
 
-    impl Host for At {
-        fn answer(&self, request: TunnelRequest) -> Answer {
+    impl TunnelHost for At {
+        fn answer(&self, request: TunnelRequest) -> StandbyAnswer {
             match (request == REQUEST, self.applied()) {
-                (false, _) => Answer::OtherJournal,
-                (true, Position(0)) => Answer::NotReady,
-                (true, _) => Answer::Ready,
+                (false, _) => StandbyAnswer::OtherJournal,
+                (true, Position(0)) => StandbyAnswer::NotReady,
+                (true, _) => StandbyAnswer::Ready,
             }
         }
 
@@ -702,8 +704,8 @@ mod tests {
             ..REQUEST
         };
         for (request, applied, answer) in [
-            (REQUEST, 0, Answer::NotReady),
-            (other_journal, 5, Answer::OtherJournal),
+            (REQUEST, 0, StandbyAnswer::NotReady),
+            (other_journal, 5, StandbyAnswer::OtherJournal),
         ] {
             let (near, far) = duplex(1000);
             let received = receive(far, At::new(applied), Drain::default());

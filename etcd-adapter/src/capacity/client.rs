@@ -4,7 +4,7 @@
 use anyhow::{Context, bail};
 use etcd_recovery::undelete::{Target, Write};
 use etcd_replica::partitions::{KUBERNETES_KEY, PartitionTable, SizeTier, TABLE_KEY};
-use etcd_server::front::capacity::Capacity;
+use etcd_server::front::capacity::CapacityPage;
 use etcd_state::kind::ObjectKind;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
@@ -87,7 +87,7 @@ impl Connection {
 }
 
 impl Client<'_> {
-    pub async fn capacity(&self, address: &str) -> anyhow::Result<Capacity> {
+    pub async fn capacity(&self, address: &str) -> anyhow::Result<CapacityPage> {
         let token = self
             .target
             .token

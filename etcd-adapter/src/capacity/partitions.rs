@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{PartitionQuota, PartitionTable, TABLE_KEY};
-use etcd_server::front::capacity::{Capacity, PartitionUsage};
+use etcd_server::front::capacity::{CapacityPage, PartitionUsage};
 use futures::future::try_join_all;
 use proto::tool::TOOL;
 use tokio::time::{Instant, sleep};
@@ -223,7 +223,7 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     let earlier = counts(&before);
     let later = counts(&now);
-    let Capacity {
+    let CapacityPage {
         origin,
         tier,
         partitions,
@@ -294,7 +294,7 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn sample(client: &Client<'_>, endpoints: &[String]) -> anyhow::Result<Vec<Capacity>> {
+async fn sample(client: &Client<'_>, endpoints: &[String]) -> anyhow::Result<Vec<CapacityPage>> {
     let pages = endpoints
         .iter()
         .map(|at| async move { client.capacity(at).await.with_context(|| at.clone()) });
@@ -303,8 +303,8 @@ async fn sample(client: &Client<'_>, endpoints: &[String]) -> anyhow::Result<Vec
 
 /// The writes and refusals of each partition, summed over adapters. An adapter with two addresses
 /// counts once.
-fn counts(adapters: &[Capacity]) -> BTreeMap<&str, [u64; 2]> {
-    let adapters: BTreeMap<u64, &Capacity> = adapters
+fn counts(adapters: &[CapacityPage]) -> BTreeMap<&str, [u64; 2]> {
+    let adapters: BTreeMap<u64, &CapacityPage> = adapters
         .iter()
         .rev()
         .map(|adapter| (adapter.member, adapter))

@@ -4,7 +4,7 @@
 use anyhow::{Context, bail, ensure};
 use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::partitions::{PartitionTable, SizeTier, TIERS, TierUsage};
-use etcd_server::front::capacity::Capacity;
+use etcd_server::front::capacity::CapacityPage;
 use futures::future::join_all;
 use proto::etcd::Member;
 use proto::tool::TOOL;
@@ -264,9 +264,10 @@ async fn ask(
     client: &Client<'_>,
     cluster: u64,
     member: &Member,
-    given: &[Capacity],
-) -> Result<Capacity, String> {
-    let is_member = |adapter: &Capacity| (adapter.cluster, adapter.member) == (cluster, member.id);
+    given: &[CapacityPage],
+) -> Result<CapacityPage, String> {
+    let is_member =
+        |adapter: &CapacityPage| (adapter.cluster, adapter.member) == (cluster, member.id);
     if let Some(adapter) = given.iter().find(|adapter| is_member(adapter)) {
         return Ok(adapter.clone());
     }
@@ -288,7 +289,7 @@ async fn ask(
 }
 
 /// Why a tier does not fit an adapter: it is below the present use, or above the adapter's machine.
-fn misfits(tier: &SizeTier, adapter: &Capacity) -> Vec<String> {
+fn misfits(tier: &SizeTier, adapter: &CapacityPage) -> Vec<String> {
     let over = tier
         .ratios(&adapter.usage)
         .into_iter()
@@ -318,16 +319,16 @@ mod tests {
             bytes: tier.bytes,
             ..TierUsage::default()
         };
-        let adapter = Capacity {
+        let adapter = CapacityPage {
             usage,
             memory_bytes: Some(tier.memory_bytes),
-            ..Capacity::default()
+            ..CapacityPage::default()
         };
         assert_eq!(misfits(tier, &adapter), [""; 0]);
         assert_eq!(
             misfits(
                 tier,
-                &Capacity {
+                &CapacityPage {
                     store_bytes: Some(tier.store_bytes - 1),
                     ..adapter.clone()
                 }
@@ -340,7 +341,7 @@ mod tests {
             ..usage
         };
         assert_eq!(
-            misfits(tier, &Capacity { usage, ..adapter }),
+            misfits(tier, &CapacityPage { usage, ..adapter }),
             ["200 % of the tier's objects are in use"]
         );
     }

@@ -20,7 +20,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use etcd_server::api::status::{ALL, Known};
+use etcd_server::api::status::{ALL, EtcdError};
 use local_cluster::peer;
 
 fn program() -> PathBuf {
@@ -38,7 +38,7 @@ fn er_1_every_error_has_etcds_text_and_code() {
         .spawn()
         .unwrap();
     let mut texts = child.stdin.take().unwrap();
-    for (name, Known(code, text)) in ALL {
+    for (name, EtcdError(code, text)) in ALL {
         writeln!(texts, "{name}\t{}\t{text}", *code as i32).unwrap();
     }
     drop(texts);

@@ -13,7 +13,7 @@ use etcd_recovery::transfer::Line;
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{SizeTier, TABLE_KEY};
-use etcd_server::api::Shared;
+use etcd_server::api::SharedApiState;
 use futures::StreamExt;
 use journal_client::TcpConnector;
 use journal_client::transport::Channel;
@@ -53,7 +53,7 @@ const DELIVERED_MIN: f64 = 0.95;
 
 pub struct Trial<'a> {
     pub tier: &'a SizeTier,
-    pub shared: &'a Shared,
+    pub shared: &'a SharedApiState,
     pub address: &'a str,
     /// The directory that holds the store.
     pub dir: &'a Path,

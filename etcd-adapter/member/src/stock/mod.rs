@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_recovery::work::WorkDir;
-use etcd_server::config::{Place, program};
+use etcd_server::config::{SocketPlace, program};
 use journal_client::transport::check_address;
 use rustix::process::{
     Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,
@@ -194,7 +194,7 @@ impl Stock {
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
         let mut tasks = JoinSet::new();
         let mut peers = JoinSet::new();
-        if matches!(settings.peer_url.place, Place::Unix(_)) {
+        if matches!(settings.peer_url.place, SocketPlace::Unix(_)) {
             peers.spawn(link_peer_sockets(
                 std::env::current_dir()?,
                 sockets.path().to_owned(),

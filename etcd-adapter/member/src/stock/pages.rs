@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_server::front::connection::{Certificates, admitted, certificates};
+use etcd_server::front::connection::{ReloadingServerTls, admitted, certificates};
 use etcd_server::front::listen::ClientListener;
 use http::{Response, StatusCode, Uri, header};
 use http_body_util::Full;
@@ -64,7 +64,7 @@ impl Pages {
     }
 }
 
-async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, shown: Shown) {
+async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<ReloadingServerTls>>, shown: Shown) {
     let mut connections = JoinSet::new();
     let limit = Arc::new(PendingHandshakes::new(CONNECTIONS_MAX));
     loop {

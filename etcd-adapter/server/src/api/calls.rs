@@ -117,7 +117,7 @@ struct Counts {
 }
 
 /// The counters of all methods.
-pub struct Calls {
+pub struct CallCounters {
     counts: Vec<Counts>,
     /// Call durations by method, if `--metrics=extensive` is set.
     times: Option<Vec<Histogram>>,
@@ -194,9 +194,9 @@ impl Clients {
     }
 }
 
-impl Calls {
+impl CallCounters {
     /// If `timed` is set, call durations are measured, too.
-    pub fn new(timed: bool) -> Calls {
+    pub fn new(timed: bool) -> CallCounters {
         let times = timed.then(|| {
             METHODS
                 .iter()
@@ -206,7 +206,7 @@ impl Calls {
         let clients = Clients(std::array::from_fn(|_| OnceLock::new()));
         clients.0[NO_VERSION].get_or_init(|| Client::new("unknown"));
         let counts = METHODS.iter().map(|_| Counts::default()).collect();
-        Calls {
+        CallCounters {
             counts,
             times,
             kv_failed: AtomicU64::new(0),
@@ -230,7 +230,7 @@ impl Calls {
         self.begun(method(path), timeout)
     }
 
-    /// Like [`Calls::started`], with the index of the method.
+    /// Like [`CallCounters::started`], with the index of the method.
     pub fn begun(
         self: &Arc<Self>,
         method: Option<usize>,
@@ -353,7 +353,7 @@ pub fn timeout(value: &[u8]) -> Option<Duration> {
 
 /// A call that has started. The call counts as handled when this value is dropped.
 pub struct RunningCall {
-    calls: Arc<Calls>,
+    calls: Arc<CallCounters>,
     method: Option<usize>,
     code: Option<usize>,
     began: Instant,
@@ -525,7 +525,7 @@ mod tests {
 
     #[test]
     fn a_call_is_counted_once_with_its_final_code() {
-        let calls = Arc::new(Calls::new(true));
+        let calls = Arc::new(CallCounters::new(true));
         let put = "/etcdserverpb.KV/Put";
         let refused = tonic::Status::not_found("lease").into_http();
         calls.started(put, None).handled(refused);
@@ -555,7 +555,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_kv_calls_that_the_service_fails_count_as_failed() {
         use tonic::Code;
-        let calls = Arc::new(Calls::new(false));
+        let calls = Arc::new(CallCounters::new(false));
         let failed = || calls.kv_failed.load(Ordering::Relaxed);
         let put = || calls.started("/etcdserverpb.KV/Put", None);
         for code in [

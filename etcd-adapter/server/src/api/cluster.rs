@@ -12,9 +12,9 @@ use proto::{NodeId, Position};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use super::{Shared, answer_of, calls, status, unexpected};
+use super::{SharedApiState, answer_of, calls, status, unexpected};
 use crate::auth::Credentials;
-use crate::nodes::{NotPromoted, NotRemoved};
+use crate::nodes::{NodeNotPromoted, NodeNotRemoved};
 use etcd_state::command::Command;
 use etcd_state::mvcc::{CommandAnswer, Member as StateMember};
 
@@ -38,9 +38,9 @@ pub const NOT_PROMOTED: [&str; 4] = [
 ];
 
 #[derive(Clone)]
-pub struct ClusterService(pub Arc<Shared>);
+pub struct EtcdClusterService(pub Arc<SharedApiState>);
 
-impl Shared {
+impl SharedApiState {
     /// Peer URLs of the other running adapters of this journal that have a peer port. Any program
     /// could listen at the URLs of the others. The URLs go into a report to the supervisor, which
     /// must not be delayed. So if apply has locked the state, this returns `None` instead of
@@ -60,7 +60,7 @@ impl Shared {
         })
     }
 
-    /// Whether authentication is enabled. Like [`Shared::others`], this does not wait.
+    /// Whether authentication is enabled. Like [`SharedApiState::others`], this does not wait.
     pub fn has_users(&self) -> Option<bool> {
         self.replica
             .view
@@ -83,7 +83,7 @@ fn members(members: Vec<StateMember>) -> Vec<Member> {
     members.into_iter().map(member).collect()
 }
 
-impl ClusterService {
+impl EtcdClusterService {
     /// The response header without a revision, as in etcd's Cluster service.
     fn header(&self, client: &Credentials) -> Option<ResponseHeader> {
         Some(self.0.identifying_header(client, 0))
@@ -92,7 +92,7 @@ impl ClusterService {
     /// Refuses a peer URL that the members' nodes could not connect to. This member's settings
     /// stand for those of all.
     async fn check_can_reach(&self, client: &Credentials, urls: &[String]) -> Result<(), Status> {
-        let Shared {
+        let SharedApiState {
             replica, config, ..
         } = &*self.0;
         let has_peers = replica
@@ -181,11 +181,11 @@ impl ClusterService {
         let promoted = match node.zip(self.0.nodes.as_ref()) {
             Some((node, nodes)) => nodes.promote(node, may_begin, deadline).await,
             None if may_begin => Ok(()),
-            None => Err(NotPromoted::NotReady),
+            None => Err(NodeNotPromoted::NotReady),
         };
         promoted.map_err(|error| match error {
-            NotPromoted::NotReady => Status::from(status::LEARNER_NOT_READY),
-            NotPromoted::Timeout => Status::from(status::TIMEOUT),
+            NodeNotPromoted::NotReady => Status::from(status::LEARNER_NOT_READY),
+            NodeNotPromoted::Timeout => Status::from(status::TIMEOUT),
         })?;
         let (_, members) = self
             .change(client, Command::MemberPromote { id }, 0)
@@ -218,8 +218,8 @@ impl ClusterService {
         };
         tracing::warn!(member = %format_args!("{id:x}"), "the member is not removed: {error}");
         Err(match error {
-            NotRemoved::Refused(_) => status::UNHEALTHY.into(),
-            NotRemoved::Timeout => status::TIMEOUT.into(),
+            NodeNotRemoved::Refused(_) => status::UNHEALTHY.into(),
+            NodeNotRemoved::Timeout => status::TIMEOUT.into(),
         })
     }
 
@@ -259,7 +259,7 @@ fn check_urls(urls: &[String]) -> Result<(), Status> {
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterService {
+impl Cluster for EtcdClusterService {
     async fn member_add(
         &self,
         request: Request<MemberAddRequest>,

@@ -16,11 +16,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::leadership::require_leader;
-use super::lock::Contender;
+use super::lock::LockContender;
 use super::session::{
     contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier, watch_for,
 };
-use super::{BuiltResponse, Shared, drain_of, status};
+use super::{BuiltResponse, SharedApiState, drain_of, status};
 use crate::auth::Credentials;
 
 /// An observer is charged this many times the size of its largest response, until its stream ends.
@@ -28,7 +28,7 @@ use crate::auth::Credentials;
 const OBSERVED_COPIES: usize = 4;
 
 #[derive(Clone)]
-pub struct ElectionService(pub Arc<Shared>);
+pub struct ElectionService(pub Arc<SharedApiState>);
 
 /// A Txn that runs `then` only if the candidate's key still exists with the creation revision in
 /// `leader`. A leader leads for as long as that is so.
@@ -232,7 +232,7 @@ impl Election for ElectionService {
                 return Err(status);
             }
         }
-        let contender = Contender::new(shared.clone(), key);
+        let contender = LockContender::new(shared.clone(), key);
         // Keep no stored values during the wait, because they are not charged.
         let header = response.header;
         drop((response, own));

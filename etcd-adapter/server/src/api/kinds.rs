@@ -9,14 +9,14 @@ use etcd_state::mvcc::{CommandRefusal, MvccState};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{Shared, status, status_of_refusal};
+use super::{SharedApiState, status, status_of_refusal};
 use crate::config::kind::address_of;
 
 /// Requests for a moved kind are a trouble once they have gone on for this long, and until they
 /// pause for this long. An API server renews its lease three times as often.
 const WRONG_PORT_AFTER: Duration = Duration::from_secs(30);
 
-impl Shared {
+impl SharedApiState {
     /// Checks a read against the store's markers and label.
     pub(super) fn check_place(
         &self,

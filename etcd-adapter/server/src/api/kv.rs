@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, status_of_read,
-    unexpected, watch_cache,
+    BuiltResponse, ResponseAttempt, SharedApiState, answer_of, convert, status, status_of_invalid,
+    status_of_read, unexpected, watch_cache,
 };
 use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
@@ -66,9 +66,9 @@ impl Consistency {
 }
 
 #[derive(Clone)]
-pub struct KvService(pub Arc<Shared>);
+pub struct KvService(pub Arc<SharedApiState>);
 
-impl Shared {
+impl SharedApiState {
     /// Answers a range request. The read is linearizable unless the request says otherwise, and a
     /// learner refuses linearizable reads.
     pub async fn range(
@@ -356,7 +356,7 @@ impl Shared {
     /// client gets `TIMEOUT`, which means that the outcome is unknown. Reads return
     /// `TOO_MANY_REQUESTS` instead, but here that error would wrongly say that the command had no
     /// effect.
-    fn attempt_after_apply(&self) -> Attempt {
+    fn attempt_after_apply(&self) -> ResponseAttempt {
         self.attempt(self.memory.answers.claim(), status::TIMEOUT)
     }
 
@@ -610,7 +610,7 @@ impl Stream for Pieces {
 
 /// Streams a range piece by piece. All pieces are read at the same revision.
 async fn stream_range(
-    shared: &Shared,
+    shared: &SharedApiState,
     caller: &Caller,
     mut range: command::Range,
     sending: &Arc<SendProgress>,

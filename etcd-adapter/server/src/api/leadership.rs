@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use super::{Shared, status};
+use super::{SharedApiState, status};
 
 /// Lower bound of the interval between checks for a journal leader, because each stream has a timer
 /// of its own.
@@ -13,7 +13,7 @@ const LEADER_EVERY_MIN: Duration = Duration::from_millis(50);
 /// leader.
 const LEADERLESS_CHECKS: u32 = 3;
 
-impl Shared {
+impl SharedApiState {
     /// The error for a client that requires a leader when the journal has none. During a failover
     /// this is `status::elsewhere`, which makes the client retry on a standby adapter. Otherwise it
     /// is `NO_LEADER`.

@@ -14,7 +14,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::leadership::require_leader;
-use super::{BuiltResponse, Shared, answer_of, drain_of, status, status_of_refusal, unexpected};
+use super::{
+    BuiltResponse, SharedApiState, answer_of, drain_of, status, status_of_refusal, unexpected,
+};
 use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Caller, Command};
 use etcd_state::mvcc::{AuthRefusal, CommandAnswer, Key, MvccState};
@@ -37,9 +39,9 @@ const LEASE_BYTES: usize = 64;
 const KEY_BYTES: usize = 64;
 
 #[derive(Clone)]
-pub struct LeaseService(pub Arc<Shared>);
+pub struct LeaseService(pub Arc<SharedApiState>);
 
-impl Shared {
+impl SharedApiState {
     pub async fn grant(
         &self,
         client: &Credentials,
@@ -298,7 +300,7 @@ type ResponseSlot = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
 /// an earlier one waited for a slot. The stream would then deadlock, because responses are sent in
 /// order.
 async fn renew(
-    shared: Arc<Shared>,
+    shared: Arc<SharedApiState>,
     client: Credentials,
     answers: Answers,
     mut hold: FairShareHold,

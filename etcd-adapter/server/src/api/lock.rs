@@ -11,11 +11,11 @@ use proto::v3lockpb::*;
 use tonic::{Request, Response, Status};
 
 use super::session::{contend, key_of, lease_or_own, prefix_of, wait_for_earlier};
-use super::{Shared, drain_of, status};
+use super::{SharedApiState, drain_of, status};
 use crate::auth::Credentials;
 
 #[derive(Clone)]
-pub struct LockService(pub Arc<Shared>);
+pub struct LockService(pub Arc<SharedApiState>);
 
 /// A guard that deletes a contender's key if the client disconnects before it holds the lock. A
 /// late delete could release a held lock, because the client may have retried with the same lease,
@@ -25,14 +25,14 @@ pub struct LockService(pub Arc<Shared>);
 ///
 /// The adapter deletes the key on its own behalf, without checking the client's permissions,
 /// because the client had write permission when it created the key.
-pub struct Contender {
-    shared: Arc<Shared>,
+pub struct LockContender {
+    shared: Arc<SharedApiState>,
     key: Option<Bytes>,
 }
 
-impl Contender {
-    pub fn new(shared: Arc<Shared>, key: Bytes) -> Contender {
-        Contender {
+impl LockContender {
+    pub fn new(shared: Arc<SharedApiState>, key: Bytes) -> LockContender {
+        LockContender {
             shared,
             key: Some(key),
         }
@@ -44,7 +44,7 @@ impl Contender {
     }
 }
 
-impl Drop for Contender {
+impl Drop for LockContender {
     fn drop(&mut self) {
         if let Some(key) = self.key.take() {
             let delete = etcd_state::command::DeleteRange {
@@ -72,7 +72,7 @@ impl Lock for LockService {
         let prefix = prefix_of(&name);
         let (response, _, own) =
             contend(shared, &client, &key, Bytes::new(), lease, &prefix).await?;
-        let contender = Contender::new(shared.clone(), key.clone());
+        let contender = LockContender::new(shared.clone(), key.clone());
         let first = response.responses.last().and_then(|op| match &op.response {
             Some(proto::etcd::response_op::Response::ResponseRange(range)) => range.kvs.first(),
             _ => None,

@@ -15,10 +15,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert::alarm_kind;
-use super::{Shared, answer_of, calls, drain_of, snapshot, status, status_of_read, unexpected};
+use super::{
+    SharedApiState, answer_of, calls, drain_of, snapshot, status, status_of_read, unexpected,
+};
 use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
-use crate::nodes::Nodes;
+use crate::nodes::JournalNodes;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, CommandAnswer, KvHash, KvHasher, MvccState, Revision, VersionPlace};
 
@@ -32,7 +34,7 @@ const DEFRAGMENT_MAX: Duration = Duration::from_secs(900);
 const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
-pub struct MaintenanceService(pub Arc<Shared>);
+pub struct MaintenanceService(pub Arc<SharedApiState>);
 
 impl MaintenanceService {
     fn header(&self) -> Option<ResponseHeader> {
@@ -62,7 +64,11 @@ impl MaintenanceService {
     }
 
     /// Moves the journal's leadership to the node of the member `target`.
-    async fn move_leader_of_members(&self, nodes: &Nodes, target: u64) -> Result<(), Status> {
+    async fn move_leader_of_members(
+        &self,
+        nodes: &JournalNodes,
+        target: u64,
+    ) -> Result<(), Status> {
         let replica = &self.0.replica;
         nodes.refresh().await;
         let leader = replica.view.with_state(|state| self.0.shown_leader(state));

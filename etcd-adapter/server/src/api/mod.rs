@@ -50,73 +50,73 @@ use etcd_replica::partitions::Partition;
 use etcd_replica::proposal::{ProposeError, WriteShare};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{CommandRefusal, CommandReply, Revision};
-use refusals::Refusals;
+use refusals::RefusalRateLimiter;
 use status::{answer_of, status_of_invalid, status_of_read, status_of_refusal, unexpected};
 
 use crate::auth::Credentials;
 use crate::config::Config;
 use crate::drain::Drain;
-use crate::nodes::Nodes;
+use crate::nodes::JournalNodes;
 
-pub use auth::{Passwords, Tokens};
-pub use calls::Calls;
+pub use auth::{PasswordHasher, TokenIssuer};
+pub use calls::CallCounters;
 pub use cluster::NOT_PROMOTED;
 pub use headers::is_malformed_binary;
-pub use services::{Services, is_of_service};
-pub use unary::Unary;
+pub use services::{GrpcServices, is_of_service};
+pub use unary::UnaryCall;
 
 /// Bytes that a gRPC message may have on top of the largest request.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The state that all services of an adapter share: the replica, and what belongs to the process.
-pub struct Shared {
+pub struct SharedApiState {
     pub replica: Arc<Replica>,
     /// `None` unless the journal is on nodes that this adapter has found itself.
-    nodes: Option<Arc<Nodes>>,
+    nodes: Option<Arc<JournalNodes>>,
     pub(crate) config: Config,
-    pub(crate) calls: Arc<Calls>,
+    pub(crate) calls: Arc<CallCounters>,
     pub memory: MemoryBudget,
     pub metrics: Arc<AdapterMetrics>,
-    pub(crate) tokens: Tokens,
+    pub(crate) tokens: TokenIssuer,
     local_tokens: auth::LocalTokens,
-    pub(crate) passwords: Passwords,
+    pub(crate) passwords: PasswordHasher,
     pub(crate) blocking_mode: BlockingMode,
     /// The rate limit of the log lines about failed logins.
     failed_logins: Mutex<LogLimit>,
     /// The rate limit of the log lines about writes that overload refuses.
     overloads: Mutex<LogLimit>,
     random: RandomSource,
-    refusals: Refusals,
+    refusals: RefusalRateLimiter,
     progress: Arc<BootProgress>,
     /// The times of the first and the last request in the latest series for moved kinds.
     misdirected: Mutex<Option<(Instant, Instant)>>,
 }
 
-impl Shared {
+impl SharedApiState {
     pub(crate) fn new(
         replica: Arc<Replica>,
-        nodes: Option<Arc<Nodes>>,
+        nodes: Option<Arc<JournalNodes>>,
         config: &Config,
         env: &AdapterEnv,
         memory: MemoryBudget,
         metrics: Arc<AdapterMetrics>,
         progress: Arc<BootProgress>,
-    ) -> Shared {
-        Shared {
+    ) -> SharedApiState {
+        SharedApiState {
             replica,
             nodes,
             config: config.clone(),
-            calls: Arc::new(Calls::new(config.extensive_metrics)),
-            refusals: Refusals::new(memory.connections.bytes_max()),
+            calls: Arc::new(CallCounters::new(config.extensive_metrics)),
+            refusals: RefusalRateLimiter::new(memory.connections.bytes_max()),
             memory,
             metrics,
-            tokens: Tokens::new(
+            tokens: TokenIssuer::new(
                 config.auth.tokens.clone(),
                 env.random.clone(),
                 env.wall_clock.clone(),
             ),
             local_tokens: auth::LocalTokens::new(&env.random),
-            passwords: Passwords::new(
+            passwords: PasswordHasher::new(
                 config.auth.bcrypt_cost,
                 env.blocking_mode,
                 env.random.clone(),
@@ -206,7 +206,7 @@ impl Shared {
         Ok(reply)
     }
 
-    /// Like [`Shared::propose`], but without the checks of quota, validity and size. Permissions
+    /// Like [`SharedApiState::propose`], but without the checks of quota, validity and size. Permissions
     /// and alarms are still checked.
     pub async fn propose_as(
         &self,
@@ -244,7 +244,7 @@ impl Shared {
         }
     }
 
-    /// Like [`Shared::submit`], for a command whose partition is known. `None` if there are no
+    /// Like [`SharedApiState::submit`], for a command whose partition is known. `None` if there are no
     /// partitions.
     async fn submit_in(
         &self,
@@ -309,8 +309,8 @@ impl Shared {
 
     /// Starts building a response. `otherwise` is the error to return if the wait for memory times
     /// out.
-    fn attempt(&self, claim: MemoryClaim, otherwise: status::Known) -> Attempt {
-        Attempt {
+    fn attempt(&self, claim: MemoryClaim, otherwise: status::EtcdError) -> ResponseAttempt {
+        ResponseAttempt {
             claim,
             otherwise,
             timeout: self.config.limits.request_timeout(),
@@ -358,17 +358,17 @@ impl Drop for CountOnDrop<'_> {
 }
 
 /// Builds a response within the memory budget. The caller loops: it builds the response with
-/// [`Attempt::claim`], and passes it to [`Attempt::finish`]. If the budget was exhausted, `finish`
+/// [`ResponseAttempt::claim`], and passes it to [`ResponseAttempt::finish`]. If the budget was exhausted, `finish`
 /// drops the partial response and waits for memory, and the caller builds the response again.
-struct Attempt {
+struct ResponseAttempt {
     claim: MemoryClaim,
-    otherwise: status::Known,
+    otherwise: status::EtcdError,
     timeout: Duration,
     /// Deadline for the wait for memory. Set by the first wait, because most responses never wait.
     until: Option<Instant>,
 }
 
-impl Attempt {
+impl ResponseAttempt {
     /// Resets the claim and returns it, for building the response from scratch.
     fn claim(&mut self) -> &mut MemoryClaim {
         self.claim.restart();

@@ -2,12 +2,12 @@
 
 use etcd_state::mvcc::MvccState;
 
-use super::Shared;
-use crate::nodes::{MissingVote, Nodes, ShownLeader};
+use super::SharedApiState;
+use crate::nodes::{JournalNodes, MissingVote, ShownLeader};
 
-impl Shared {
+impl SharedApiState {
     /// The journal's nodes, if this adapter's member has one of them.
-    pub(crate) fn nodes_of_member(&self) -> Option<&Nodes> {
+    pub(crate) fn nodes_of_member(&self) -> Option<&JournalNodes> {
         self.nodes.as_deref().filter(|nodes| nodes.has_own_node())
     }
 
@@ -15,12 +15,12 @@ impl Shared {
         self.nodes_of_member().is_some()
     }
 
-    /// See [`Nodes::missing_vote`].
+    /// See [`JournalNodes::missing_vote`].
     pub(crate) fn missing_vote(&self) -> Option<MissingVote> {
         self.nodes.as_ref()?.missing_vote(&self.replica)
     }
 
-    /// See [`Nodes::wait_for_own_vote`].
+    /// See [`JournalNodes::wait_for_own_vote`].
     pub(crate) async fn wait_for_own_vote(&self) {
         if let Some(nodes) = &self.nodes {
             nodes.wait_for_own_vote(&self.replica).await;

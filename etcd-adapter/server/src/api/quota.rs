@@ -10,7 +10,7 @@ use etcd_replica::partitions::{
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{Shared, status};
+use super::{SharedApiState, status};
 use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command};
 
@@ -18,7 +18,7 @@ use etcd_state::command::{self, Caller, Command};
 const FAILOVER_MAX: Duration = Duration::from_secs(3);
 const FAILOVER_CHECK_EVERY: Duration = Duration::from_millis(20);
 
-impl Shared {
+impl SharedApiState {
     /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the
     /// command is to be proposed, with the mark of an essential command. `bytes` is the length of
     /// the request. `in_force` is the table, with the command's partition.

@@ -27,8 +27,8 @@ use tower::Service;
 use super::request_message::{RequestMessages, take_encoding};
 use super::unary::write_message;
 use super::{
-    Shared, auth, calls, cluster, election, headers, health, kv, lease, lock, maintenance, status,
-    watch,
+    SharedApiState, auth, calls, cluster, election, headers, health, kv, lease, lock, maintenance,
+    status, watch,
 };
 use crate::auth::Credentials;
 
@@ -48,11 +48,11 @@ const WAITING: [&str; 3] = [
 
 /// All gRPC services of an adapter. Cheap to clone.
 #[derive(Clone)]
-pub struct Services {
-    pub(super) shared: Arc<Shared>,
+pub struct GrpcServices {
+    pub(super) shared: Arc<SharedApiState>,
     kv: KvServer<kv::KvService>,
     lease: LeaseServer<lease::LeaseService>,
-    cluster: ClusterServer<cluster::ClusterService>,
+    cluster: ClusterServer<cluster::EtcdClusterService>,
     maintenance: MaintenanceServer<maintenance::MaintenanceService>,
     auth: AuthServer<auth::AuthService>,
     lock: LockServer<lock::LockService>,
@@ -61,16 +61,16 @@ pub struct Services {
     watch: watch::WatchService,
 }
 
-impl Services {
-    pub fn new(shared: Arc<Shared>) -> Services {
+impl GrpcServices {
+    pub fn new(shared: Arc<SharedApiState>) -> GrpcServices {
         let max = shared.message_bytes_max();
-        Services {
+        GrpcServices {
             kv: KvServer::new(kv::KvService(shared.clone()))
                 .max_decoding_message_size(max)
                 .max_encoding_message_size(usize::MAX),
             lease: LeaseServer::new(lease::LeaseService(shared.clone()))
                 .max_decoding_message_size(max),
-            cluster: ClusterServer::new(cluster::ClusterService(shared.clone()))
+            cluster: ClusterServer::new(cluster::EtcdClusterService(shared.clone()))
                 .max_decoding_message_size(max),
             maintenance: MaintenanceServer::new(maintenance::MaintenanceService(shared.clone()))
                 .max_decoding_message_size(max),
@@ -293,7 +293,7 @@ const WHILE_OFFLINE: [&str; 3] = [
 /// Refuses calls to an offline adapter, except those of [`WHILE_OFFLINE`]. Even serializable reads
 /// are refused, because the store may be older than the state that clients saw before the adapter
 /// restarted.
-fn check_offline(path: &str, shared: &Shared) -> Result<(), Status> {
+fn check_offline(path: &str, shared: &SharedApiState) -> Result<(), Status> {
     if shared.replica.is_offline && !WHILE_OFFLINE.contains(&path) {
         Err(status::NO_LEADER.into())
     } else {
@@ -301,7 +301,7 @@ fn check_offline(path: &str, shared: &Shared) -> Result<(), Status> {
     }
 }
 
-/// Methods that a learner serves. `Range` is listed for serializable reads only: [`Shared::range`]
+/// Methods that a learner serves. `Range` is listed for serializable reads only: [`SharedApiState::range`]
 /// refuses linearizable reads on a learner.
 const FOR_LEARNERS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
@@ -311,7 +311,7 @@ const FOR_LEARNERS: [&str; 3] = [
 
 /// Refuses calls to a learner, except those of [`FOR_LEARNERS`]. An unknown method passes this
 /// check, so that routing reports it as unknown.
-fn check_learner(path: &str, shared: &Shared) -> Result<(), Status> {
+fn check_learner(path: &str, shared: &SharedApiState) -> Result<(), Status> {
     if calls::method(path).is_some() && !FOR_LEARNERS.contains(&path) && shared.replica.is_learner()
     {
         Err(status::NOT_SUPPORTED_FOR_LEARNER.into())
@@ -346,7 +346,7 @@ fn check_forwarded<B>(request: &Request<B>) -> Result<(), Status> {
 
 /// Checks the metadata of a call: the client's API version, and that there is a leader if the
 /// client requires one.
-fn check_metadata(headers: &HeaderMap, shared: &Shared) -> Result<(), Status> {
+fn check_metadata(headers: &HeaderMap, shared: &SharedApiState) -> Result<(), Status> {
     if headers
         .get("client-api-version")
         .is_some_and(|version| version.to_str().is_err())

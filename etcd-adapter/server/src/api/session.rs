@@ -16,7 +16,7 @@ use proto::etcd::*;
 use proto::mvccpb::KeyValue;
 use tonic::Status;
 
-use super::Shared;
+use super::SharedApiState;
 use crate::auth::Credentials;
 use crate::drain::Drain;
 
@@ -27,7 +27,7 @@ const TTL: i64 = 60;
 /// Returns the request's lease, or grants a new lease if the request names none. The server does
 /// not renew the lease.
 pub async fn lease_or_own(
-    shared: &Shared,
+    shared: &SharedApiState,
     client: &Credentials,
     lease: i64,
 ) -> Result<i64, Status> {
@@ -79,7 +79,7 @@ pub fn first_created(prefix: &[u8]) -> RangeRequest {
 /// the response, whether the contender's key is new, and the contender's own key with its creation
 /// revision and value.
 pub async fn contend(
-    shared: &Shared,
+    shared: &SharedApiState,
     client: &Credentials,
     key: &Bytes,
     value: Bytes,
@@ -133,7 +133,7 @@ pub async fn contend(
 /// `revision` is the creation revision of the waiting contender's own key. As in etcd, the wait
 /// continues even if that key is deleted meanwhile.
 pub async fn wait_for_earlier(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedApiState>,
     client: &Credentials,
     drain: &Drain,
     charge: &RequestCharge,
@@ -148,7 +148,7 @@ pub async fn wait_for_earlier(
 }
 
 async fn wait_for_each_earlier(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedApiState>,
     client: &Credentials,
     charge: &RequestCharge,
     prefix: &[u8],
@@ -179,7 +179,10 @@ async fn wait_for_each_earlier(
 
 /// Opens a watch session whose events count in the limit of the caller's tenant. Keep that as long
 /// as the session.
-pub fn watch_for(shared: &Shared, caller: &Caller) -> (WatchSession, Option<Arc<TenantMemory>>) {
+pub fn watch_for(
+    shared: &SharedApiState,
+    caller: &Caller,
+) -> (WatchSession, Option<Arc<TenantMemory>>) {
     let session = WatchSession::open(&shared.replica.hub);
     let tenant = shared
         .is_tenant(caller)
@@ -192,7 +195,7 @@ pub fn watch_for(shared: &Shared, caller: &Caller) -> (WatchSession, Option<Arc<
 
 /// Waits until the key that was created at this revision is deleted.
 async fn wait_for_end(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedApiState>,
     client: &Credentials,
     key: Bytes,
     created: i64,

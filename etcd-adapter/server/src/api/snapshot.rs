@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-use super::{Shared, status, status_of_read};
+use super::{SharedApiState, status, status_of_read};
 use crate::config::STORAGE_VERSION;
 use etcd_state::mvcc::{MetaKey, StateRestorer};
 
@@ -40,7 +40,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Message = Result<SnapshotResponse, Status>;
 
-pub fn stream(shared: Arc<Shared>, checksum: RunningChecksum) -> Response<ReceiverStream<Message>> {
+pub fn stream(
+    shared: Arc<SharedApiState>,
+    checksum: RunningChecksum,
+) -> Response<ReceiverStream<Message>> {
     let (sender, messages) = mpsc::channel(2);
     let sending = Arc::<SendProgress>::default();
     let mut response = Response::new(ReceiverStream::new(messages));
@@ -62,7 +65,7 @@ pub fn stream(shared: Arc<Shared>, checksum: RunningChecksum) -> Response<Receiv
 }
 
 /// Answers with a [`StoreSummary`](etcd_replica::summary::StoreSummary) instead of the snapshot.
-pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Status> {
+pub fn summary(shared: &SharedApiState) -> Result<Response<ReceiverStream<Message>>, Status> {
     let summary = shared
         .replica
         .view
@@ -81,7 +84,7 @@ pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Sta
 }
 
 async fn send(
-    shared: &Shared,
+    shared: &SharedApiState,
     checksum: RunningChecksum,
     sending: &Arc<SendProgress>,
     messages: &mpsc::Sender<Message>,
@@ -155,7 +158,10 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
 }
 
 /// Claims the memory that is needed to send a snapshot.
-async fn claim(shared: &Shared, sending: &Arc<SendProgress>) -> Result<MemoryClaim, Status> {
+async fn claim(
+    shared: &SharedApiState,
+    sending: &Arc<SendProgress>,
+) -> Result<MemoryClaim, Status> {
     let versions = shared
         .replica
         .view
@@ -177,7 +183,7 @@ async fn claim(shared: &Shared, sending: &Arc<SendProgress>) -> Result<MemoryCla
 
 /// Runs blocking work on a separate thread.
 async fn run_blocking<T: Send + 'static>(
-    shared: &Shared,
+    shared: &SharedApiState,
     work: impl FnOnce() -> Result<T, SnapshotClosed> + Send + 'static,
 ) -> Result<T, Status> {
     shared
@@ -188,7 +194,7 @@ async fn run_blocking<T: Send + 'static>(
         .map_err(|closed| status_of(shared, closed))
 }
 
-fn status_of(shared: &Shared, closed: SnapshotClosed) -> Status {
+fn status_of(shared: &SharedApiState, closed: SnapshotClosed) -> Status {
     match closed {
         SnapshotClosed::Revoked => Status::resource_exhausted(
             "etcdserver: the snapshot was closed, because this member needs its space: save it faster, or from another member",

@@ -15,20 +15,20 @@ use etcd_state::mvcc::{AuthRefusal, CommandAnswer, CommandRefusal, CommandReply,
 
 /// An error of etcd's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Known(pub Code, pub &'static str);
+pub struct EtcdError(pub Code, pub &'static str);
 
-impl From<Known> for Status {
-    fn from(known: Known) -> Status {
+impl From<EtcdError> for Status {
+    fn from(known: EtcdError) -> Status {
         Status::new(known.0, known.1)
     }
 }
 
 macro_rules! known {
     ($($name:ident = $code:ident, $text:literal;)*) => {
-        $(pub const $name: Known = Known(Code::$code, $text);)*
+        $(pub const $name: EtcdError = EtcdError(Code::$code, $text);)*
 
         /// All errors, by name.
-        pub const ALL: &[(&str, Known)] = &[$((stringify!($name), $name)),*];
+        pub const ALL: &[(&str, EtcdError)] = &[$((stringify!($name), $name)),*];
     };
 }
 
@@ -95,7 +95,7 @@ known! {
 
 /// The error for a Txn whose ranges cover too many keys. It is left out of [`ALL`], which lists
 /// only etcd's own errors. etcd has no such limit, so its client does not know this text.
-pub const TOO_MANY_KEYS: Known = Known(
+pub const TOO_MANY_KEYS: EtcdError = EtcdError(
     Code::InvalidArgument,
     "etcdserver: too many keys in the ranges of txn request",
 );
@@ -258,7 +258,7 @@ pub fn status_of_read(error: ReadError) -> Status {
     }
 }
 
-fn known_of_auth(refusal: AuthRefusal) -> Known {
+fn known_of_auth(refusal: AuthRefusal) -> EtcdError {
     match refusal {
         AuthRefusal::RootUserMissing => ROOT_USER_MISSING,
         AuthRefusal::RootRoleMissing => ROOT_ROLE_MISSING,
@@ -302,7 +302,7 @@ mod tests {
     fn no_text_makes_a_client_repeat_a_write() {
         // etcd's client mistakes an error with either of these texts for one of its own, and
         // repeats the write.
-        for (name, Known(_, text)) in ALL {
+        for (name, EtcdError(_, text)) in ALL {
             assert!(!text.contains("there is no address available"), "{name}");
             assert!(!text.contains("there is no connection available"), "{name}");
         }

@@ -1,7 +1,7 @@
 //! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request
 //! bytes into the response bytes without creating a task or a body.
 //!
-//! [`Services::call`] is the general path, and handles every call that the fast path declines. Both
+//! [`GrpcServices::call`] is the general path, and handles every call that the fast path declines. Both
 //! paths have the same semantics, metrics and errors.
 
 use std::future::Future;
@@ -17,7 +17,7 @@ use proto::etcd::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
-use super::{BuiltResponse, Services, Shared, calls, headers, status};
+use super::{BuiltResponse, GrpcServices, SharedApiState, calls, headers, status};
 use crate::auth::{Credentials, token_of};
 
 /// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and
@@ -26,7 +26,7 @@ const TOKEN_BYTES_MAX: usize = 4 << 10;
 
 /// A unary call, as parsed from its headers.
 #[derive(Debug, Clone)]
-pub struct Unary {
+pub struct UnaryCall {
     method: Method,
     /// Index of this method in the per-method call metrics.
     metrics: Option<usize>,
@@ -39,7 +39,7 @@ pub struct Unary {
     token: Option<Arc<str>>,
 }
 
-impl Unary {
+impl UnaryCall {
     /// Bytes of memory that decoding the message takes, in addition to the message itself. Of the
     /// fast path's requests, only a Txn has repeated fields. A Txn with too many operations is not
     /// decoded.
@@ -85,11 +85,11 @@ fn method(path: &str) -> Option<Method> {
     })
 }
 
-impl Services {
+impl GrpcServices {
     /// Parses the headers of a unary call. Returns `None`, which leaves the call to
-    /// [`Services::call`], if the fast path does not handle the method, or if a header is malformed
+    /// [`GrpcServices::call`], if the fast path does not handle the method, or if a header is malformed
     /// or needs special handling, such as compression.
-    pub fn unary(&self, request: &http::Request<()>) -> Option<Unary> {
+    pub fn unary(&self, request: &http::Request<()>) -> Option<UnaryCall> {
         let path = request.uri().path();
         let method = method(path)?;
         if request.method() != http::Method::POST || request.uri().query().is_some() {
@@ -124,7 +124,7 @@ impl Services {
             return None;
         }
         let client = self.shared.calls.clients.of(version);
-        Some(Unary {
+        Some(UnaryCall {
             method,
             metrics: calls::method(path),
             leader_required,
@@ -142,7 +142,7 @@ impl Services {
     /// response includes the prefix.
     pub fn answer(
         &self,
-        mut call: Unary,
+        mut call: UnaryCall,
         connection: Credentials,
         message: Bytes,
     ) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>> {
@@ -206,10 +206,10 @@ impl Services {
 }
 
 fn respond<Request, Response, Running>(
-    shared: Arc<Shared>,
-    call: Unary,
+    shared: Arc<SharedApiState>,
+    call: UnaryCall,
     message: Bytes,
-    run: impl FnOnce(Arc<Shared>, Request) -> Running + Send + 'static,
+    run: impl FnOnce(Arc<SharedApiState>, Request) -> Running + Send + 'static,
 ) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>>
 where
     Request: Message + Default + 'static,
@@ -249,8 +249,8 @@ async fn within<T>(
 }
 
 fn decode<Request: Message + Default + 'static>(
-    shared: &Shared,
-    call: Unary,
+    shared: &SharedApiState,
+    call: UnaryCall,
     message: Bytes,
 ) -> Result<Request, Status> {
     if !matches!(call.method, Method::Range) && shared.replica.is_learner() {

@@ -38,9 +38,9 @@ use tonic::{Code, Status};
 
 use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
-use super::watch_body::{self, Counted, Responses};
-use super::watch_order::Order;
-use super::{Shared, drain_of};
+use super::watch_body::{self, EventMemoryShare, WatchResponses};
+use super::watch_order::WatchOrderCheck;
+use super::{SharedApiState, drain_of};
 use crate::auth::Credentials;
 use crate::drain::Drain;
 use etcd_state::command::Caller;
@@ -76,7 +76,7 @@ const NO_ID: i64 = -1;
 
 /// The gRPC service for `Watch` streams.
 #[derive(Clone)]
-pub struct WatchService(pub Arc<Shared>);
+pub struct WatchService(pub Arc<SharedApiState>);
 
 type Requests = BoxStream<'static, Result<WatchRequest, Status>>;
 
@@ -103,7 +103,7 @@ impl WatchService {
             shared,
             outbound,
             watchers: BTreeMap::new(),
-            order: Order::default(),
+            order: WatchOrderCheck::default(),
             progress_requests: 0,
             leader_required,
             drain,
@@ -130,7 +130,7 @@ impl WatchService {
 type QueuedResponse = (
     Result<WatchResponseFrame, Status>,
     OwnedSemaphorePermit,
-    Counted,
+    EventMemoryShare,
 );
 
 /// The bounded queue of responses to the client.
@@ -148,7 +148,7 @@ struct Outbound {
 
 impl Outbound {
     /// Returns the queue and the stream of responses that the client reads from it.
-    fn new(memory: Arc<MemoryPool>, sending: Arc<SendProgress>) -> (Outbound, Responses) {
+    fn new(memory: Arc<MemoryPool>, sending: Arc<SendProgress>) -> (Outbound, WatchResponses) {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
         let responses = ReceiverStream::new(queued)
             .map(|(response, _, counted): QueuedResponse| (response, counted));
@@ -241,11 +241,11 @@ struct Local {
 }
 
 struct Stream {
-    shared: Arc<Shared>,
+    shared: Arc<SharedApiState>,
     session: WatchSession,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
-    order: Order,
+    order: WatchOrderCheck,
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`,
     /// which counts only watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],

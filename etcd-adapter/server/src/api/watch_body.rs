@@ -29,9 +29,10 @@ const CHUNK_BYTES: usize = 32 << 10;
 const UNRESERVED_BYTES_MAX: usize = 128 << 10;
 
 /// A response's share of the memory for events, and of its tenant's limit.
-pub type Counted = (PoolShare, Option<PoolShare>);
+pub type EventMemoryShare = (PoolShare, Option<PoolShare>);
 /// The responses of a stream.
-pub type Responses = BoxStream<'static, (Result<WatchResponseFrame, Status>, Counted)>;
+pub type WatchResponses =
+    BoxStream<'static, (Result<WatchResponseFrame, Status>, EventMemoryShare)>;
 
 /// Ends the stream when its reservation is evicted.
 struct GiveUp(Arc<SendProgress>);
@@ -43,7 +44,7 @@ impl Wake for GiveUp {
 }
 
 pub fn body(
-    mut responses: Responses,
+    mut responses: WatchResponses,
     charges: ConnectionCharges,
     sending: Arc<SendProgress>,
 ) -> Body {
@@ -102,7 +103,7 @@ pub fn body(
 /// `_counted` keeps the events counted during the wait.
 async fn encode_large(
     frame: WatchResponseFrame,
-    _counted: Counted,
+    _counted: EventMemoryShare,
     charge: RequestCharge,
 ) -> Result<Bytes, Status> {
     charge.reserve(frame.encoded_len()).await;

@@ -15,12 +15,12 @@ use journal_client::assert_promise;
 /// It follows the responses and not the requests, because a client may reuse the id of a watcher
 /// whose last events are still queued.
 #[derive(Default)]
-pub struct Order {
+pub struct WatchOrderCheck {
     /// The place is `None` until the watcher's first event or notification.
     served: BTreeMap<i64, Option<VersionPlace>>,
 }
 
-impl Order {
+impl WatchOrderCheck {
     pub fn on_created(&mut self, watcher: i64) {
         let earlier = self.served.insert(watcher, None);
         debug_assert!(earlier.is_none(), "two watchers of a stream have one id");
@@ -73,8 +73,8 @@ fn advance(served: &mut Option<VersionPlace>, revision: Revision) {
 mod tests {
     use super::*;
 
-    fn served_up_to(revision: Revision) -> Order {
-        let mut order = Order::default();
+    fn served_up_to(revision: Revision) -> WatchOrderCheck {
+        let mut order = WatchOrderCheck::default();
         order.on_created(1);
         order.on_events(1, [VersionPlace::start_of(revision)]);
         order

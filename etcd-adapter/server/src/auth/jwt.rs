@@ -1,6 +1,6 @@
 //! Signed tokens (JSON Web Tokens, RFC 7519) in etcd's format. A token contains the user and the
 //! auth revision at the time of the login. Every adapter with the same keys accepts the token, and
-//! so does etcd. An adapter adds one claim that etcd ignores: see [`Claims::password`].
+//! so does etcd. An adapter adds one claim that etcd ignores: see [`JwtClaims::password`].
 //!
 //! The TLS library loads and uses the keys, so any key that works for a certificate can also sign
 //! tokens.
@@ -35,7 +35,7 @@ const SECRET_BYTES_MIN: usize = 32;
 
 /// The signing options from `--auth-token`.
 #[derive(Debug, Default)]
-pub struct Options {
+pub struct JwtOptions {
     /// The name of the algorithm: `RS256`, for instance.
     pub method: String,
     pub public_key: Option<PathBuf>,
@@ -44,7 +44,7 @@ pub struct Options {
 }
 
 /// Issues and verifies tokens.
-pub struct Jwt {
+pub struct JwtSigner {
     method: String,
     key: Key,
     ttl: Duration,
@@ -52,7 +52,7 @@ pub struct Jwt {
 
 /// What a token says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claims {
+pub struct JwtClaims {
     pub caller: Caller,
     /// A digest of the hash that the user's password had at the login. `None` in tokens from other
     /// issuers.
@@ -77,16 +77,16 @@ enum Key {
 #[error("auth: token signing attempted with verify-only key")]
 pub struct VerifyOnly;
 
-impl fmt::Debug for Jwt {
+impl fmt::Debug for JwtSigner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Jwt({})", self.method)
     }
 }
 
-impl Jwt {
+impl JwtSigner {
     /// Reads the keys. The error text tells the operator what to change.
-    pub fn load(options: Options) -> Result<Jwt, String> {
-        let Options {
+    pub fn load(options: JwtOptions) -> Result<JwtSigner, String> {
+        let JwtOptions {
             method,
             public_key,
             private_key,
@@ -112,7 +112,7 @@ impl Jwt {
                 };
                 let key = hmac::Key::new(algorithm, &secret);
                 let is_short = secret.len() < SECRET_BYTES_MIN;
-                return Ok(Jwt {
+                return Ok(JwtSigner {
                     method,
                     key: Key::Secret { key, is_short },
                     ttl,
@@ -138,7 +138,7 @@ impl Jwt {
         let Some(path) = private_key else {
             let public =
                 public_key.ok_or("set priv-key or pub-key to the file that contains the key")?;
-            return Ok(Jwt {
+            return Ok(JwtSigner {
                 method,
                 key: Key::Pair {
                     scheme,
@@ -163,7 +163,7 @@ impl Jwt {
         if public_key.is_some_and(|configured| configured != public) {
             return Err("pub-key is not the public key of priv-key".into());
         }
-        Ok(Jwt {
+        Ok(JwtSigner {
             method,
             key: Key::Pair {
                 scheme,
@@ -180,8 +180,8 @@ impl Jwt {
     }
 
     /// Issues a token. `now` is in seconds since 1970.
-    pub fn issue(&self, claims: &Claims, now: u64) -> Result<String, VerifyOnly> {
-        let Claims {
+    pub fn issue(&self, claims: &JwtClaims, now: u64) -> Result<String, VerifyOnly> {
+        let JwtClaims {
             caller: Caller { user, revision, .. },
             password,
         } = claims;
@@ -212,7 +212,7 @@ impl Jwt {
 
     /// Verifies a token. `None` if its signature is invalid, or if `now` is outside its validity
     /// period.
-    pub fn check(&self, token: &str, now: u64) -> Option<Claims> {
+    pub fn check(&self, token: &str, now: u64) -> Option<JwtClaims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let parse = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
@@ -230,7 +230,7 @@ impl Jwt {
         }
         let user = claims.get("username")?.as_str()?;
         let caller = Caller::new(user, claims.get("revision")?.as_f64()? as u64);
-        Some(Claims {
+        Some(JwtClaims {
             caller,
             password: claims
                 .get("password_id")
@@ -345,14 +345,14 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000;
 
-    fn claims(user: &str, revision: u64) -> Claims {
-        Claims {
+    fn claims(user: &str, revision: u64) -> JwtClaims {
+        JwtClaims {
             caller: Caller::new(user, revision),
             password: Some("digest".into()),
         }
     }
 
-    fn options(method: &str, dir: &tempfile::TempDir) -> Options {
+    fn options(method: &str, dir: &tempfile::TempDir) -> JwtOptions {
         let key = match method {
             "RS256" | "PS512" => rcgen::KeyPair::from_pem(include_str!("test-rsa-key.pem")),
             "ES384" => rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384),
@@ -363,7 +363,7 @@ mod tests {
         let public = dir.path().join(format!("{method}.pem"));
         std::fs::write(&private, key.as_ref().unwrap().serialize_pem()).unwrap();
         std::fs::write(&public, key.unwrap().public_key_pem()).unwrap();
-        Options {
+        JwtOptions {
             method: method.into(),
             public_key: Some(public),
             private_key: Some(private),
@@ -375,8 +375,8 @@ mod tests {
     fn au_10_a_token_names_its_user_until_it_ends() {
         let dir = tempfile::tempdir().unwrap();
         for method in ["HS256", "RS256", "PS512", "ES256", "ES384", "EdDSA"] {
-            let jwt = Jwt::load(options(method, &dir)).unwrap();
-            let other = Jwt::load(options("ES256", &dir)).unwrap();
+            let jwt = JwtSigner::load(options(method, &dir)).unwrap();
+            let other = JwtSigner::load(options("ES256", &dir)).unwrap();
             // Issue many ECDSA tokens, to cover integers with leading zeros. Only about one
             // signature in a hundred has such an integer.
             for revision in 0..if method.starts_with("ES") { 300 } else { 1 } {
@@ -417,7 +417,7 @@ mod tests {
             std::fs::write(&file, key.private_key_to_pem_pkcs8().unwrap()).unwrap();
             let private_key = Some(file.path().to_owned());
             let ttl = Duration::from_secs(300);
-            Jwt::load(Options {
+            JwtSigner::load(JwtOptions {
                 method: "ES512".into(),
                 public_key: None,
                 private_key,
@@ -440,17 +440,17 @@ mod tests {
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&secret, "a secret").unwrap();
         let private_key = Some(secret.path().to_owned());
-        let jwt = Jwt::load(Options {
+        let jwt = JwtSigner::load(JwtOptions {
             method: "HS256".into(),
             private_key,
-            ..Options::default()
+            ..JwtOptions::default()
         })
         .unwrap();
         let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJleHAiOjE4MDAwMDAzMDAsInJldmlzaW9uIjo3LCJ1c2VybmFtZSI6Im\
                      FsaWNlIn0.wxWHR3aTK3P-k567srPBmRk7Y2jg5w2N7LPAPLUI--Q";
         assert_eq!(
             jwt.check(token, NOW),
-            Some(Claims {
+            Some(JwtClaims {
                 password: None,
                 ..claims("alice", 7)
             })
@@ -463,16 +463,16 @@ mod tests {
     fn a_token_of_another_algorithm_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let pair = options("ES256", &dir);
-        let secret = Options {
+        let secret = JwtOptions {
             method: "HS256".into(),
             private_key: pair.public_key.clone(),
-            ..Options::default()
+            ..JwtOptions::default()
         };
-        let forged = Jwt::load(secret)
+        let forged = JwtSigner::load(secret)
             .unwrap()
             .issue(&claims("root", 7), NOW)
             .unwrap();
-        let jwt = Jwt::load(pair).unwrap();
+        let jwt = JwtSigner::load(pair).unwrap();
         assert_eq!(jwt.check(&forged, NOW), None);
         let header = BASE64.encode(r#"{"alg":"none"}"#);
         assert_eq!(
@@ -488,16 +488,16 @@ mod tests {
     fn a_public_key_alone_verifies_tokens_but_cannot_issue_them() {
         let dir = tempfile::tempdir().unwrap();
         let both = options("ES256", &dir);
-        let public = Options {
+        let public = JwtOptions {
             method: "ES256".into(),
             public_key: both.public_key.clone(),
-            ..Options::default()
+            ..JwtOptions::default()
         };
-        let token = Jwt::load(both)
+        let token = JwtSigner::load(both)
             .unwrap()
             .issue(&claims("alice", 7), NOW)
             .unwrap();
-        let jwt = Jwt::load(public).unwrap();
+        let jwt = JwtSigner::load(public).unwrap();
         assert_eq!(jwt.issue(&claims("alice", 7), NOW), Err(VerifyOnly));
         assert!(jwt.check(&token, NOW).is_some());
     }
@@ -507,32 +507,32 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let one = options("ES256", &dir);
         let other = options("ES384", &dir);
-        let error_of = |options: Options| Jwt::load(options).unwrap_err();
+        let error_of = |options: JwtOptions| JwtSigner::load(options).unwrap_err();
         assert!(
-            error_of(Options {
+            error_of(JwtOptions {
                 public_key: other.public_key,
                 ..one
             })
             .contains("is not the public key of")
         );
         assert!(
-            error_of(Options {
+            error_of(JwtOptions {
                 method: "RS256".into(),
                 ..options("ES256", &dir)
             })
             .contains("not a key for RS256")
         );
         assert!(
-            error_of(Options {
+            error_of(JwtOptions {
                 method: "ES521".into(),
                 ..options("ES256", &dir)
             })
             .contains("sign-method")
         );
         assert!(
-            error_of(Options {
+            error_of(JwtOptions {
                 method: "ES256".into(),
-                ..Options::default()
+                ..JwtOptions::default()
             })
             .contains("priv-key")
         );

@@ -42,7 +42,7 @@ pub struct Credentials {
     pub charges: Option<ConnectionCharges>,
     /// Set if the client has connected to another adapter's address, and this adapter serves it as
     /// a standby adapter.
-    pub forwarded: Option<crate::tunnel::Seen>,
+    pub forwarded: Option<crate::tunnel::SeenPosition>,
 }
 
 impl Credentials {

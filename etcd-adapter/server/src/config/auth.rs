@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::GivenValues;
 use super::values;
-use crate::auth::jwt::{Jwt, Options};
+use crate::auth::jwt::{JwtOptions, JwtSigner};
 
 /// etcd's time to live of signed tokens.
 const JWT_TTL: Duration = Duration::from_secs(300);
@@ -17,8 +17,8 @@ const TTL: Duration = Duration::from_secs(300);
 const BCRYPT_COST: u32 = 10;
 
 #[derive(Debug, Clone)]
-pub struct Auth {
-    pub tokens: Tokens,
+pub struct AuthConfig {
+    pub tokens: TokenKind,
     pub bcrypt_cost: u32,
     /// Whether the common name in a client's certificate is used as its user name.
     pub by_certificate: bool,
@@ -26,22 +26,22 @@ pub struct Auth {
 
 /// The kind of token that clients get for their password.
 #[derive(Debug, Clone)]
-pub enum Tokens {
+pub enum TokenKind {
     /// Random tokens. All adapters remember a token until it has been unused for `ttl`.
     Simple {
         ttl: Duration,
     },
-    Signed(Arc<Jwt>),
+    Signed(Arc<JwtSigner>),
 }
 
-pub fn build(g: &mut GivenValues) -> Auth {
+pub fn build(g: &mut GivenValues) -> AuthConfig {
     let seconds: Option<u32> = g
         .get("auth-token-ttl", values::number)
         .filter(|seconds| *seconds > 0);
-    let simple = Tokens::Simple {
+    let simple = TokenKind::Simple {
         ttl: seconds.map_or(TTL, |seconds| Duration::from_secs(seconds.into())),
     };
-    Auth {
+    AuthConfig {
         tokens: g.get("auth-token", tokens).flatten().unwrap_or(simple),
         bcrypt_cost: g
             .get("bcrypt-cost", values::number)
@@ -52,7 +52,7 @@ pub fn build(g: &mut GivenValues) -> Auth {
 }
 
 /// Parses `jwt,NAME=VALUE,..` and reads the keys. Returns `None` if the text selects simple tokens.
-fn tokens(text: &str) -> Result<Option<Tokens>, String> {
+fn tokens(text: &str) -> Result<Option<TokenKind>, String> {
     let (kind, options) = text.split_once(',').unwrap_or((text, ""));
     match kind {
         "" | "simple" => return Ok(None),
@@ -76,12 +76,14 @@ fn tokens(text: &str) -> Result<Option<Tokens>, String> {
     if let Some(name) = options.keys().next() {
         return Err(format!("there is no option `{name}`"));
     }
-    Ok(Some(Tokens::Signed(Arc::new(Jwt::load(Options {
-        method,
-        public_key,
-        private_key,
-        ttl,
-    })?))))
+    Ok(Some(TokenKind::Signed(Arc::new(JwtSigner::load(
+        JwtOptions {
+            method,
+            public_key,
+            private_key,
+            ttl,
+        },
+    )?))))
 }
 
 #[cfg(test)]
@@ -89,7 +91,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    fn load(flag: &str) -> Result<Auth, String> {
+    fn load(flag: &str) -> Result<AuthConfig, String> {
         let config = Config::load(["etcd-adapter", "--ephemeral", flag], BTreeMap::new());
         config
             .map(|config| config.auth)
@@ -99,8 +101,8 @@ mod tests {
     #[test]
     fn tokens_are_chosen_as_with_etcd_and_mistakes_are_named() {
         let ttl = |flag| match load(flag).unwrap().tokens {
-            Tokens::Simple { ttl } => ttl.as_secs(),
-            Tokens::Signed(_) => 0,
+            TokenKind::Simple { ttl } => ttl.as_secs(),
+            TokenKind::Signed(_) => 0,
         };
         assert_eq!(
             [
@@ -128,7 +130,7 @@ mod tests {
         };
         assert!(matches!(
             load(&signed(",ttl=1m")).unwrap().tokens,
-            Tokens::Signed(_)
+            TokenKind::Signed(_)
         ));
         for (flag, expected) in [
             ("--auth-token=other", "write simple, or jwt"),

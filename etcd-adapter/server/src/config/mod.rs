@@ -30,7 +30,7 @@ use etcd_replica::config::{
 use etcd_replica::process::store_space::{self, FileSystemSharing};
 use etcd_state::kind::ObjectKind;
 
-pub use auth::{Auth, Tokens};
+pub use auth::{AuthConfig, TokenKind};
 use clap::ArgMatches;
 pub use commands::JournalFlags;
 pub use etcd_replica::config::{
@@ -43,10 +43,10 @@ use journal_service::log::{LogOutput, LoggingConfig};
 pub use journal_service::settings::ConfigLoadError;
 use journal_service::settings::{GivenValues, environment};
 pub use memory::machine_memory;
-pub use peers::{Peers, Unsafe};
+pub use peers::{PeerConfig, UnsafePeerReason};
 use proto::{JournalName, Position};
-pub use tls::SelfSigned;
-pub use values::{Place, Reach, Url, url};
+pub use tls::SelfSignedCertificate;
+pub use values::{AddressExposure, SocketPlace, Url, url};
 
 /// How long a guest keeps its connection (`front/guests.rs`). A static pod needs about as long for
 /// an upgrade. If the guest's own adapter is still down then, the guest only connects here again.
@@ -97,12 +97,12 @@ pub struct Config {
     /// TLS of client connections.
     pub tls: Option<ServerTlsFiles>,
     /// The certificate of `--auto-tls`.
-    pub self_signed: Option<SelfSigned>,
+    pub self_signed: Option<SelfSignedCertificate>,
     /// How clients log in, once authentication is enabled.
-    pub auth: Auth,
-    pub peers: Peers,
+    pub auth: AuthConfig,
+    pub peers: PeerConfig,
     pub transport: TransportSettings,
-    pub http: Http,
+    pub http: HttpConfig,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
     /// Number of threads that serve connections. With 0, connections stay on the main thread.
@@ -124,7 +124,7 @@ pub struct Config {
 
 /// Rules for HTTP requests other than gRPC calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Http {
+pub struct HttpConfig {
     /// Whether the JSON gateway is served.
     pub gateway: bool,
     /// The allowed CORS origins. `*` allows all.
@@ -254,7 +254,7 @@ fn build(
     let limits = build_limits(g);
     let transport = build_transport(g);
     let any = |text: &str| Ok(text.to_owned());
-    let http = Http {
+    let http = HttpConfig {
         gateway: g
             .get("enable-grpc-gateway", values::boolean)
             .unwrap_or(true),
@@ -291,7 +291,7 @@ fn build(
         .unwrap_or_default();
     let advertised = g.list("initial-advertise-peer-urls", values::url);
     let local_address = build_local_address(g, &advertised);
-    let context = peers::Context {
+    let context = peers::PeerConfigContext {
         name: &name,
         data_dir: &data_dir,
         source: &source,

@@ -6,34 +6,34 @@ use std::path::Path;
 
 use journal_client::tls::{ServerTlsFiles, TlsOptions};
 
-use super::tls::{self, SelfSigned};
-use super::values::{self, Reach};
+use super::tls::{self, SelfSignedCertificate};
+use super::values::{self, AddressExposure};
 use super::{EntrySource, GivenValues, Url};
 
 /// The adapters on other machines. Each is a standby adapter for the clients of the others.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Peers {
+pub struct PeerConfig {
     /// Where this adapter accepts forwarded clients.
     pub listen: Vec<Url>,
     /// The URLs of `--listen-peer-urls` at which this adapter does not listen, each with the
     /// reason.
-    pub closed: Vec<(Url, Unsafe)>,
+    pub closed: Vec<(Url, UnsafePeerReason)>,
     /// TLS between adapters, in both directions. Without `clients`, it authenticates neither side.
     pub tls: Option<ServerTlsFiles>,
     /// The certificate of `--peer-auto-tls`.
-    pub self_signed: Option<SelfSigned>,
+    pub self_signed: Option<SelfSignedCertificate>,
     /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the
     /// journal has been read.
     pub known: Vec<Url>,
     /// The address from which connections to peers leave. `None`: the kernel chooses it.
     pub local_address: Option<IpAddr>,
     /// How far a peer that is not authenticated may be, or why there may be none.
-    open: Result<Reach, Unsafe>,
+    open: Result<AddressExposure, UnsafePeerReason>,
 }
 
 /// Why a peer that is not authenticated must neither send nor receive clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unsafe {
+pub enum UnsafePeerReason {
     #[error(
         "the peer URL is not authenticated, and clients use TLS: use https with --peer-trusted-ca-file"
     )]
@@ -53,7 +53,7 @@ pub enum Unsafe {
     Farther,
 }
 
-impl Peers {
+impl PeerConfig {
     /// Whether both ends of a connection to this peer URL prove their identity.
     pub fn authenticates(&self, url: &Url) -> bool {
         url.tls && self.tls.as_ref().is_some_and(|tls| tls.clients.is_some())
@@ -63,12 +63,12 @@ impl Peers {
     /// that connects to a peer port is served as a client, and a program that listens on one sees
     /// and answers the forwarded clients. So an unauthenticated peer is allowed only if clients
     /// have no protection either: no TLS, no users, and a client URL that is as easy to reach.
-    pub fn check(&self, url: &Url, has_users: bool) -> Result<(), Unsafe> {
+    pub fn check(&self, url: &Url, has_users: bool) -> Result<(), UnsafePeerReason> {
         match self.open {
             _ if self.authenticates(url) => Ok(()),
             Err(why) => Err(why),
-            Ok(_) if has_users => Err(Unsafe::HasUsers),
-            Ok(reach) if url.reach() > reach => Err(Unsafe::Farther),
+            Ok(_) if has_users => Err(UnsafePeerReason::HasUsers),
+            Ok(reach) if url.reach() > reach => Err(UnsafePeerReason::Farther),
             Ok(_) => Ok(()),
         }
     }
@@ -83,9 +83,9 @@ impl Peers {
             .flat_map(|tls| &mut tls.clients)
             .for_each(|clients| clients.role = None);
         self.open = if clients_have_certificates {
-            Err(Unsafe::ClientsUseTls)
+            Err(UnsafePeerReason::ClientsUseTls)
         } else {
-            Ok(Reach::Network)
+            Ok(AddressExposure::Network)
         };
         let closed = std::mem::take(&mut self.closed)
             .into_iter()
@@ -109,7 +109,7 @@ impl Peers {
 }
 
 /// The other settings that those for peers depend on.
-pub struct Context<'a> {
+pub struct PeerConfigContext<'a> {
     pub name: &'a str,
     pub data_dir: &'a Path,
     pub source: &'a EntrySource,
@@ -118,8 +118,8 @@ pub struct Context<'a> {
     pub local_address: Option<IpAddr>,
 }
 
-pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
-    let Context {
+pub fn build(g: &mut GivenValues, context: PeerConfigContext<'_>) -> PeerConfig {
+    let PeerConfigContext {
         name,
         data_dir,
         source,
@@ -151,11 +151,15 @@ pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
         .unwrap_or(false)
         || demands.iter().any(|flag| g.text(flag).is_some());
     let open = if clients.iter().any(|url| url.tls) {
-        Err(Unsafe::ClientsUseTls)
+        Err(UnsafePeerReason::ClientsUseTls)
     } else if is_demanded {
-        Err(Unsafe::Demanded)
+        Err(UnsafePeerReason::Demanded)
     } else {
-        clients.iter().map(Url::reach).max().ok_or(Unsafe::Farther)
+        clients
+            .iter()
+            .map(Url::reach)
+            .max()
+            .ok_or(UnsafePeerReason::Farther)
     };
     let members = g.list("initial-cluster", values::member);
     let known = members
@@ -163,7 +167,7 @@ pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
         .filter(|(whose, _)| whose != name)
         .map(|(_, url)| url)
         .collect();
-    let mut peers = Peers {
+    let mut peers = PeerConfig {
         listen: Vec::new(),
         closed: Vec::new(),
         tls,

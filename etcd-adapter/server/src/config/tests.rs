@@ -39,11 +39,11 @@ fn srv_5_the_peer_port_is_as_strict_as_the_client_port() {
     }
     assert_eq!(
         [closed(socket, near, ""), closed(near, far, "")],
-        [Some(Unsafe::Farther); 2]
+        [Some(UnsafePeerReason::Farther); 2]
     );
     assert_eq!(
         closed(&format!("{far},{secured}"), near, ""),
-        Some(Unsafe::ClientsUseTls)
+        Some(UnsafePeerReason::ClientsUseTls)
     );
     for unchecked in ["--peer-cert-file=c --peer-key-file=k", "--peer-auto-tls"] {
         assert_eq!(closed(near, secured, unchecked), None);
@@ -53,11 +53,11 @@ fn srv_5_the_peer_port_is_as_strict_as_the_client_port() {
                 secured,
                 &format!("{unchecked} --peer-client-cert-auth")
             ),
-            Some(Unsafe::Demanded)
+            Some(UnsafePeerReason::Demanded)
         );
         assert_eq!(
             closed(secured, secured, unchecked),
-            Some(Unsafe::ClientsUseTls)
+            Some(UnsafePeerReason::ClientsUseTls)
         );
     }
     assert_eq!(
@@ -105,7 +105,7 @@ fn an_ephemeral_adapter_needs_one_flag() {
     assert!(matches!(config.source, EntrySource::Ephemeral));
     assert_eq!(
         config.listen_client[0].place,
-        Place::Tcp("localhost:2379".into())
+        SocketPlace::Tcp("localhost:2379".into())
     );
     assert_eq!(config.limits.request_timeout(), Duration::from_secs(7));
     assert_eq!(config.limits.lease_ttl_min(), 2);

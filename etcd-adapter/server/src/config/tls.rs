@@ -35,7 +35,7 @@ const WEAK: [&str; 16] = [
 
 /// A certificate that the adapter makes itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SelfSigned {
+pub struct SelfSignedCertificate {
     pub identity: TlsIdentity,
     pub hosts: Vec<ServerName<'static>>,
     pub years: u16,
@@ -48,7 +48,7 @@ pub fn self_signed(
     prefix: &str,
     dir: &Path,
     urls: &[Url],
-) -> Option<SelfSigned> {
+) -> Option<SelfSignedCertificate> {
     let flag = format!("{prefix}auto-tls");
     if !g.get(&flag, values::boolean).unwrap_or(false) || !urls.iter().any(|url| url.tls) {
         return None;
@@ -70,7 +70,7 @@ pub fn self_signed(
         cert: dir.join("cert.pem"),
         key: dir.join("key.pem"),
     };
-    Some(SelfSigned {
+    Some(SelfSignedCertificate {
         identity,
         hosts: urls.iter().filter_map(Url::host).collect(),
         years: years.unwrap_or(1),
@@ -80,7 +80,7 @@ pub fn self_signed(
 pub fn build(
     g: &mut GivenValues,
     needed: bool,
-    self_signed: Option<&SelfSigned>,
+    self_signed: Option<&SelfSignedCertificate>,
 ) -> Option<ServerTlsFiles> {
     let cert = g.text("cert-file").map(PathBuf::from);
     let key = g.text("key-file").map(PathBuf::from);
@@ -116,7 +116,7 @@ pub fn build(
 pub fn build_peers(
     g: &mut GivenValues,
     needed: bool,
-    self_signed: Option<&SelfSigned>,
+    self_signed: Option<&SelfSignedCertificate>,
     options: TlsOptions,
 ) -> Option<ServerTlsFiles> {
     let (names, common_names) =

@@ -13,11 +13,11 @@ pub struct Url {
     /// The URL as the operator wrote it.
     pub text: String,
     pub tls: bool,
-    pub place: Place,
+    pub place: SocketPlace,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum SocketPlace {
     /// `host:port`.
     Tcp(String),
     Unix(PathBuf),
@@ -25,7 +25,7 @@ pub enum Place {
 
 /// Which programs can connect to an address, from the fewest to the most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
+pub enum AddressExposure {
     /// Those that may use the socket's file.
     File,
     Machine,
@@ -34,29 +34,29 @@ pub enum Reach {
 
 impl Url {
     /// Which programs can connect. Looks only at the text, and resolves no names.
-    pub fn reach(&self) -> Reach {
+    pub fn reach(&self) -> AddressExposure {
         let is_loopback = |host: &str| {
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
         };
         match &self.place {
-            Place::Unix(_) => Reach::File,
-            Place::Tcp(address) if is_loopback(host_of(address)) => Reach::Machine,
-            Place::Tcp(_) => Reach::Network,
+            SocketPlace::Unix(_) => AddressExposure::File,
+            SocketPlace::Tcp(address) if is_loopback(host_of(address)) => AddressExposure::Machine,
+            SocketPlace::Tcp(_) => AddressExposure::Network,
         }
     }
 
     /// The host, as a certificate names it. As in etcd, a socket's file name counts as `host:port`.
     pub fn host(&self) -> Option<ServerName<'static>> {
         let address = match &self.place {
-            Place::Tcp(address) => address.as_str(),
-            Place::Unix(path) => path.file_name()?.to_str()?,
+            SocketPlace::Tcp(address) => address.as_str(),
+            SocketPlace::Unix(path) => path.file_name()?.to_str()?,
         };
         ServerName::try_from(host_of(address).to_owned()).ok()
     }
 
     /// The host, if it is written as an IP address.
     pub fn ip(&self) -> Option<IpAddr> {
-        let Place::Tcp(address) = &self.place else {
+        let SocketPlace::Tcp(address) = &self.place else {
             return None;
         };
         host_of(address).parse().ok()
@@ -71,13 +71,13 @@ impl Url {
     /// Resolves the URL to TCP socket addresses. Empty for a Unix socket.
     pub fn sockets(&self) -> std::io::Result<Vec<SocketAddr>> {
         match &self.place {
-            Place::Tcp(address) => {
+            SocketPlace::Tcp(address) => {
                 let mut found: Vec<_> = address.to_socket_addrs()?.collect();
                 found.sort();
                 found.dedup();
                 Ok(found)
             }
-            Place::Unix(_) => Ok(Vec::new()),
+            SocketPlace::Unix(_) => Ok(Vec::new()),
         }
     }
 }
@@ -106,9 +106,9 @@ pub fn url(text: &str) -> Result<Url, String> {
             {
                 return Err(advice());
             }
-            Place::Tcp(address.to_owned())
+            SocketPlace::Tcp(address.to_owned())
         }
-        "unix" | "unixs" if !rest.is_empty() => Place::Unix(PathBuf::from(rest)),
+        "unix" | "unixs" if !rest.is_empty() => SocketPlace::Unix(PathBuf::from(rest)),
         _ => return Err(advice()),
     };
     Ok(Url {
@@ -152,12 +152,12 @@ mod tests {
     fn a_url_determines_tls_and_the_address() {
         assert_eq!(
             url("http://localhost:2379").unwrap().place,
-            Place::Tcp("localhost:2379".into())
+            SocketPlace::Tcp("localhost:2379".into())
         );
         assert!(url("https://[::1]:2379").unwrap().tls);
         assert_eq!(
             url("unix:///run/a.sock").unwrap().place,
-            Place::Unix("/run/a.sock".into())
+            SocketPlace::Unix("/run/a.sock".into())
         );
         assert!(url("unixs:///run/a.sock").unwrap().tls);
         for bad in [

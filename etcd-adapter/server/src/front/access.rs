@@ -13,7 +13,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use tonic::body::Body;
 
 use super::pages::text;
-use crate::config::Http;
+use crate::config::HttpConfig;
 
 /// Whether a list allows a name. An empty list allows all, as in etcd.
 fn allows(list: &[String], name: &str) -> bool {
@@ -22,7 +22,11 @@ fn allows(list: &[String], name: &str) -> bool {
 
 /// Answers two kinds of request directly: a request for a forbidden host, and a CORS preflight
 /// request. `None` for all other requests.
-pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Response<Body>> {
+pub fn answer<B>(
+    rules: &HttpConfig,
+    request: &Request<B>,
+    has_tls: bool,
+) -> Option<Response<Body>> {
     let host = host(request);
     if !has_tls && !allows(&rules.hosts, &host) {
         let message = format!(
@@ -40,7 +44,11 @@ pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Re
 
 /// Adds the CORS headers if this origin is allowed. They tell the browser that the origin's pages
 /// may read the response.
-pub fn add_cors_headers(rules: &Http, origin: Option<&HeaderValue>, response: &mut Response<Body>) {
+pub fn add_cors_headers(
+    rules: &HttpConfig,
+    origin: Option<&HeaderValue>,
+    response: &mut Response<Body>,
+) {
     let origin = match origin {
         _ if allows(&rules.origins, "*") => HeaderValue::from_static("*"),
         Some(origin)

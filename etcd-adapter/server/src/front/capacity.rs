@@ -9,7 +9,7 @@ use proto::Trouble;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::api::Shared;
+use crate::api::SharedApiState;
 use crate::config::{self, EntrySource};
 
 /// From this part of any dimension of its tier on, an adapter warns. The alert in
@@ -21,7 +21,7 @@ const TENANTS_MAX: usize = 5;
 
 /// The page. The subcommand `partitions` reads it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Capacity {
+pub struct CapacityPage {
     pub cluster: u64,
     pub member: u64,
     pub name: String,
@@ -51,8 +51,8 @@ pub struct PartitionUsage {
     pub refusals: u64,
 }
 
-impl Capacity {
-    pub(super) fn of(shared: &Shared) -> std::io::Result<Capacity> {
+impl CapacityPage {
+    pub(super) fn of(shared: &SharedApiState) -> std::io::Result<CapacityPage> {
         let in_force = shared.replica.partitions.in_force();
         let origin = match in_force.as_ref().map(|in_force| &in_force.origin) {
             None => "There are no partitions: one quota limits the whole store, as in etcd.".into(),
@@ -85,7 +85,7 @@ impl Capacity {
                 .with_state(|state| state.tenant_leases().by_user().clone()),
         );
         leases.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        Ok(Capacity {
+        Ok(CapacityPage {
             cluster: shared.replica.cluster_id,
             member: shared.replica.member_id.get().copied().unwrap_or_default(),
             name: shared.config.name.clone(),
@@ -108,11 +108,11 @@ impl Capacity {
     }
 }
 
-fn tier(shared: &Shared) -> Option<&'static SizeTier> {
+fn tier(shared: &SharedApiState) -> Option<&'static SizeTier> {
     shared.replica.partitions.in_force()?.table.tier
 }
 
-fn sample(shared: &Shared) -> TotalsSample {
+fn sample(shared: &SharedApiState) -> TotalsSample {
     TotalsSample {
         at: Instant::now(),
         changes: shared.metrics.events.get(),
@@ -121,7 +121,7 @@ fn sample(shared: &Shared) -> TotalsSample {
     }
 }
 
-fn usage(shared: &Shared) -> TierUsage {
+fn usage(shared: &SharedApiState) -> TierUsage {
     let (bytes, objects) = shared
         .replica
         .view
@@ -139,7 +139,7 @@ fn usage(shared: &Shared) -> TierUsage {
 
 /// The used part of each dimension, with the names of the tier and the dimension. Empty if no tier
 /// is set.
-pub(super) fn ratios(shared: &Shared) -> Vec<([&'static str; 2], f64)> {
+pub(super) fn ratios(shared: &SharedApiState) -> Vec<([&'static str; 2], f64)> {
     let Some(tier) = tier(shared) else {
         return Vec::new();
     };
@@ -154,7 +154,7 @@ pub(super) fn ratios(shared: &Shared) -> Vec<([&'static str; 2], f64)> {
 }
 
 /// The dimensions that are used enough for a warning.
-pub(super) fn nearly_used(shared: &Shared) -> Vec<&'static str> {
+pub(super) fn nearly_used(shared: &SharedApiState) -> Vec<&'static str> {
     ratios(shared)
         .into_iter()
         .filter(|(_, ratio)| *ratio >= WARN_FROM)
@@ -164,7 +164,7 @@ pub(super) fn nearly_used(shared: &Shared) -> Vec<&'static str> {
 
 /// Samples the rates, and logs each dimension that reaches the warning. Start it after the replay,
 /// whose rates say nothing about the clients.
-pub(crate) async fn watch(shared: Arc<Shared>) {
+pub(crate) async fn watch(shared: Arc<SharedApiState>) {
     let mut warned = Vec::new();
     loop {
         shared.metrics.recent.record(sample(&shared));

@@ -28,13 +28,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::pages::Pages;
-use super::replaying::Replaying;
+use super::pages::AdapterPages;
+use super::replaying::PrefixedIo;
 use super::standby_service::StandbyService;
 use super::{access, guests, http1};
-use crate::api::{Services, Unary, is_of_service};
+use crate::api::{GrpcServices, UnaryCall, is_of_service};
 use crate::auth::{CommonName, Credentials};
-use crate::config::Http;
+use crate::config::HttpConfig;
 use crate::drain::{Drain, SPREAD};
 use crate::gateway;
 use crate::tunnel;
@@ -63,7 +63,7 @@ static PROBES: LazyLock<PendingHandshakes> =
 pub const TLS_FIRST_BYTE: u8 = 22;
 
 /// An accepted socket.
-pub enum Stream {
+pub enum AcceptedStream {
     Tcp(tokio::net::TcpStream),
     Unix(tokio::net::UnixStream),
     /// A connection that was accepted elsewhere.
@@ -72,7 +72,7 @@ pub enum Stream {
 
 /// What the start of a connection has shown about its other end.
 #[derive(Debug, Default)]
-pub struct Security {
+pub struct ConnectionSecurity {
     pub has_tls: bool,
     /// The certificate of the other end, if the listener has verified one.
     pub certificate: Option<CertificateDer<'static>>,
@@ -80,10 +80,12 @@ pub struct Security {
     pub server_name: Option<String>,
 }
 
-pub type Certificates = Reloading<rustls::ServerConfig, ServerTlsFiles>;
+pub type ReloadingServerTls = Reloading<rustls::ServerConfig, ServerTlsFiles>;
 
 /// Loads the certificates for the listeners that require TLS.
-pub fn certificates(tls: Option<&ServerTlsFiles>) -> Result<Option<Arc<Certificates>>, TlsError> {
+pub fn certificates(
+    tls: Option<&ServerTlsFiles>,
+) -> Result<Option<Arc<ReloadingServerTls>>, TlsError> {
     let Some(tls) = tls else { return Ok(None) };
     let certificates = Reloading::new(tls.clone(), |tls| {
         tls.server_config(&[b"h2", b"http/1.1", &tunnel::GREETING])
@@ -93,17 +95,17 @@ pub fn certificates(tls: Option<&ServerTlsFiles>) -> Result<Option<Arc<Certifica
 
 /// Everything that serves the connections of a listener. Cheap to clone.
 #[derive(Clone)]
-pub struct Front {
+pub struct ClientFrontend {
     /// `None` for a listener that serves health and metrics only.
-    pub services: Option<Services>,
-    pub pages: Pages,
+    pub services: Option<GrpcServices>,
+    pub pages: AdapterPages,
     pub metrics: Arc<AdapterMetrics>,
-    pub tls: Option<Arc<Certificates>>,
+    pub tls: Option<Arc<ReloadingServerTls>>,
     /// A listener with `tls` serves clients without TLS, too, because its address was configured
     /// both ways.
     pub also_plain: bool,
     pub transport: TransportSettings,
-    pub http: Arc<Http>,
+    pub http: Arc<HttpConfig>,
     pub memory: MemoryBudget,
     /// How long a guest keeps its connection.
     pub guests_stay: Duration,
@@ -114,7 +116,7 @@ pub struct Front {
 
 /// Answers the requests of one connection.
 struct ConnectionHandler {
-    front: Front,
+    front: ClientFrontend,
     /// The credentials that come from the connection itself, and not from a call.
     client: Credentials,
     /// Whether the client uses TLS, to this adapter or to the supervisor that forwards it.
@@ -122,10 +124,10 @@ struct ConnectionHandler {
     drain: Drain,
 }
 
-impl Front {
+impl ClientFrontend {
     /// Serves a connection until the client closes it. Once the drain begins, closes the connection
     /// gracefully.
-    pub async fn serve(self, stream: Stream, drain: Drain) {
+    pub async fn serve(self, stream: AcceptedStream, drain: Drain) {
         let is_probe = self.services.is_none();
         let address = stream.address();
         let served = pin!(self.serve_socket(stream, drain));
@@ -138,7 +140,7 @@ impl Front {
         }
     }
 
-    async fn serve_socket(self, stream: Stream, drain: Drain) {
+    async fn serve_socket(self, stream: AcceptedStream, drain: Drain) {
         let address = stream.address().map(|address| address.to_string().into());
         let client = Credentials {
             address,
@@ -146,8 +148,8 @@ impl Front {
         };
         let is_remote = guests::is_remote(&stream);
         match stream {
-            Stream::Tcp(stream) if self.tls.is_none() => {
-                self.serve_stream(stream, client, Security::default(), drain)
+            AcceptedStream::Tcp(stream) if self.tls.is_none() => {
+                self.serve_stream(stream, client, ConnectionSecurity::default(), drain)
                     .await
             }
             stream => match admitted(stream, self.tls.clone(), self.also_plain).await {
@@ -167,10 +169,10 @@ impl Front {
         self,
         io: I,
         client: Credentials,
-        security: Security,
+        security: ConnectionSecurity,
         drain: Drain,
     ) {
-        let Security {
+        let ConnectionSecurity {
             has_tls,
             certificate,
             ..
@@ -254,7 +256,7 @@ impl Front {
                 Some(begun) => {
                     let respond = |request| handler.respond(request);
                     http1::serve(
-                        Replaying::new(begun, io),
+                        PrefixedIo::new(begun, io),
                         &leaving,
                         &memory.charges,
                         respond,
@@ -274,23 +276,23 @@ impl Front {
     }
 }
 
-impl Stream {
+impl AcceptedStream {
     /// The IP address of the other end.
     pub fn address(&self) -> Option<IpAddr> {
         match self {
-            Stream::Tcp(stream) => stream
+            AcceptedStream::Tcp(stream) => stream
                 .peer_addr()
                 .ok()
                 .map(|address| address.ip().to_canonical()),
-            Stream::Unix(_) | Stream::Given(_) => None,
+            AcceptedStream::Unix(_) | AcceptedStream::Given(_) => None,
         }
     }
 
     pub fn bare(self) -> Box<dyn Io> {
         match self {
-            Stream::Tcp(stream) => Box::new(stream),
-            Stream::Unix(stream) => Box::new(stream),
-            Stream::Given(stream) => stream,
+            AcceptedStream::Tcp(stream) => Box::new(stream),
+            AcceptedStream::Unix(stream) => Box::new(stream),
+            AcceptedStream::Given(stream) => stream,
         }
     }
 }
@@ -299,23 +301,23 @@ impl Stream {
 /// [`LONG_DEADLINE`], or logs why it failed. With `also_plain`, the client's first byte decides
 /// whether there is a handshake.
 pub async fn admitted(
-    stream: Stream,
-    tls: Option<Arc<Certificates>>,
+    stream: AcceptedStream,
+    tls: Option<Arc<ReloadingServerTls>>,
     also_plain: bool,
-) -> io::Result<(Box<dyn Io>, Security)> {
+) -> io::Result<(Box<dyn Io>, ConnectionSecurity)> {
     let address = stream.address();
     let mut stream = stream.bare();
     let Some(tls) = tls else {
-        return Ok((stream, Security::default()));
+        return Ok((stream, ConnectionSecurity::default()));
     };
     if also_plain {
         // A silent socket may be a handshake, so it counts as one.
         let first =
             tokio::time::timeout(BEGIN_MAX, HANDSHAKES.run(address, stream.read_u8())).await;
         let first = first.map_err(|_| io::ErrorKind::TimedOut)???;
-        stream = Box::new(Replaying::new(vec![first], stream));
+        stream = Box::new(PrefixedIo::new(vec![first], stream));
         if first != TLS_FIRST_BYTE {
-            return Ok((stream, Security::default()));
+            return Ok((stream, ConnectionSecurity::default()));
         }
     }
     let secured = async {
@@ -338,7 +340,7 @@ pub async fn admitted(
     let server_name = stream.get_ref().1.server_name().map(str::to_owned);
     Ok((
         Box::new(stream),
-        Security {
+        ConnectionSecurity {
             has_tls: true,
             certificate,
             server_name,
@@ -352,7 +354,7 @@ impl ConnectionHandler {
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let Front {
+        let ClientFrontend {
             services,
             pages,
             http,
@@ -387,9 +389,9 @@ impl ConnectionHandler {
 struct Http2Handler(Arc<ConnectionHandler>);
 
 impl etcd_http2::RequestHandler for Http2Handler {
-    type Call = Unary;
+    type Call = UnaryCall;
 
-    fn unary(&self, request: &Request<()>) -> Option<Unary> {
+    fn unary(&self, request: &Request<()>) -> Option<UnaryCall> {
         self.0
             .front
             .services
@@ -402,16 +404,16 @@ impl etcd_http2::RequestHandler for Http2Handler {
             .front
             .services
             .as_ref()
-            .map_or(0, Services::message_bytes_max)
+            .map_or(0, GrpcServices::message_bytes_max)
     }
 
-    fn decoded_bytes(&self, call: &Unary, message: &[u8]) -> usize {
+    fn decoded_bytes(&self, call: &UnaryCall, message: &[u8]) -> usize {
         call.decoded_bytes(message)
     }
 
     fn answer(
         &self,
-        call: Unary,
+        call: UnaryCall,
         message: Bytes,
     ) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>> {
         match &self.0.front.services {

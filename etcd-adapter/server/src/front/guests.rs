@@ -9,22 +9,22 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connection::{Security, Stream};
+use super::connection::{AcceptedStream, ConnectionSecurity};
 use crate::drain::Drain;
 
 /// `journal certificates` puts the same name into the adapters' certificates.
 pub const SHARED_NAME: &str = "storage.internal";
 
 /// Whether a connection comes from another machine.
-pub(super) fn is_remote(stream: &Stream) -> bool {
-    let Stream::Tcp(stream) = stream else {
+pub(super) fn is_remote(stream: &AcceptedStream) -> bool {
+    let AcceptedStream::Tcp(stream) = stream else {
         return false;
     };
     let ends = stream.peer_addr().ok().zip(stream.local_addr().ok());
     ends.is_some_and(|(peer, own)| peer.ip() != own.ip())
 }
 
-pub(super) fn has_shared_name(security: &Security) -> bool {
+pub(super) fn has_shared_name(security: &ConnectionSecurity) -> bool {
     security.server_name.as_deref() == Some(SHARED_NAME)
 }
 

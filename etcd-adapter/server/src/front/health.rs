@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::{Instant, timeout};
 
-use super::capacity::{self, Capacity};
-use super::kinds::KindSystem;
+use super::capacity::{self, CapacityPage};
+use super::kinds::KindStatus;
 use super::metrics;
-use super::pages::{Check, HealthSource};
-use super::status::{Report, System};
-use super::usage::Usage;
-use crate::api::Shared;
+use super::pages::{HealthCheckKind, HealthSource};
+use super::status::{AdapterReport, SystemStatus};
+use super::usage::UsagePage;
+use crate::api::SharedApiState;
 use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Command};
 use etcd_state::mvcc::{Member, MvccState};
@@ -34,7 +34,7 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// The answers to health checks and metrics requests.
 #[derive(Default)]
-pub struct Health {
+pub struct HealthResponder {
     /// The names of this adapter and of its journal.
     pub name: String,
     pub journal: String,
@@ -44,18 +44,18 @@ pub struct Health {
     pub progress: Arc<BootProgress>,
     pub data_directory: Option<Arc<dyn DataDirectory>>,
     /// The store, while it is handed out without a journal.
-    pub offline: Mutex<Weak<Shared>>,
+    pub offline: Mutex<Weak<SharedApiState>>,
     /// The adapter belongs to a member with a node.
     pub has_node: bool,
     /// Set once clients can be served.
-    pub shared: OnceLock<Arc<Shared>>,
+    pub shared: OnceLock<Arc<SharedApiState>>,
     /// Held while the page `/adapter/usage` is computed.
     pub usage_turn: tokio::sync::Mutex<()>,
 }
 
-impl Health {
+impl HealthResponder {
     /// The store that this adapter serves, or hands out without a journal.
-    pub(super) fn store(&self) -> Option<Arc<Shared>> {
+    pub(super) fn store(&self) -> Option<Arc<SharedApiState>> {
         self.shared
             .get()
             .cloned()
@@ -63,7 +63,7 @@ impl Health {
     }
 
     /// Why a running adapter that has lost its journal cannot continue its cluster.
-    fn refusal(&self, shared: &Shared) -> Option<String> {
+    fn refusal(&self, shared: &SharedApiState) -> Option<String> {
         match self.progress.step() {
             BootStep::Refused(why) if shared.replica.has_lost_journal() => Some(why),
             _ => None,
@@ -171,16 +171,17 @@ impl Health {
 }
 
 #[async_trait]
-impl HealthSource for Health {
-    async fn check(&self, check: Check) -> Result<(), String> {
+impl HealthSource for HealthResponder {
+    async fn check(&self, check: HealthCheckKind) -> Result<(), String> {
         let Some(shared) = self.shared.get() else {
             // While the adapter is starting, the checks listed below pass, and all others fail.
             return match check {
-                Check::Applying | Check::NoSpaceAlarm | Check::CorruptAlarm | Check::NonLearner => {
-                    Ok(())
-                }
-                Check::SerializableRead | Check::Level => Ok(()),
-                Check::Vote if !self.has_node => Ok(()),
+                HealthCheckKind::Applying
+                | HealthCheckKind::NoSpaceAlarm
+                | HealthCheckKind::CorruptAlarm
+                | HealthCheckKind::NonLearner => Ok(()),
+                HealthCheckKind::SerializableRead | HealthCheckKind::Level => Ok(()),
+                HealthCheckKind::Vote if !self.has_node => Ok(()),
                 _ => {
                     let step = self.progress.step();
                     Err(format!("{}: {step}", step.trouble()))
@@ -189,7 +190,7 @@ impl HealthSource for Health {
         };
         let apply_status = *shared.replica.apply_status.lock();
         match check {
-            Check::Applying => match shared.replica.stuck_for() {
+            HealthCheckKind::Applying => match shared.replica.stuck_for() {
                 Some(stuck_for) => Err(format!(
                     "{}: nothing was applied for {} s",
                     Trouble::STALE,
@@ -200,35 +201,36 @@ impl HealthSource for Health {
             // A differing state hash fails this check only if this adapter is `doubtful`, which
             // means that no majority of the adapters shares its hash. Otherwise one corrupt adapter
             // would make all adapters fail the check.
-            Check::DataCorruption => match apply_status.disagrees.filter(|_| apply_status.doubtful)
-            {
-                Some(position) => Err(format!(
-                    "{}: another adapter has another state at {position}",
-                    Trouble::DISAGREES
-                )),
-                None => {
-                    if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
-                        Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES))
-                    } else {
-                        Ok(())
+            HealthCheckKind::DataCorruption => {
+                match apply_status.disagrees.filter(|_| apply_status.doubtful) {
+                    Some(position) => Err(format!(
+                        "{}: another adapter has another state at {position}",
+                        Trouble::DISAGREES
+                    )),
+                    None => {
+                        if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
+                            Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES))
+                        } else {
+                            Ok(())
+                        }
                     }
                 }
-            },
-            Check::SerializableRead => match shared.replica.view.broken() {
+            }
+            HealthCheckKind::SerializableRead => match shared.replica.view.broken() {
                 Some(why) => Err(format!(
                     "{}: the store cannot be read: {why}",
                     Trouble::RESTARTS
                 )),
                 None => Ok(()),
             },
-            Check::Level => match apply_status.stopped_by_level {
+            HealthCheckKind::Level => match apply_status.stopped_by_level {
                 Some(level) => Err(format!(
                     "{}: an entry needs level {level}",
                     Trouble::UPGRADE_NEEDED
                 )),
                 None => Ok(()),
             },
-            Check::LinearizableRead => {
+            HealthCheckKind::LinearizableRead => {
                 if let Some(why) = self.refusal(shared) {
                     return Err(format!("{}: {why}", Trouble::CANNOT_CONTINUE));
                 }
@@ -280,24 +282,24 @@ impl HealthSource for Health {
                 Err(format!("{trouble}: {why}"))
             }
             // etcd's message, word for word.
-            Check::NonLearner => {
+            HealthCheckKind::NonLearner => {
                 if shared.replica.is_learner() {
                     Err("not supported for learner".into())
                 } else {
                     Ok(())
                 }
             }
-            Check::Vote => shared
+            HealthCheckKind::Vote => shared
                 .missing_vote()
                 .map_or(Ok(()), |missing| Err(missing.to_string())),
-            Check::Leader => {
+            HealthCheckKind::Leader => {
                 if shared.replica.has_leader() {
                     Ok(())
                 } else {
                     Err("no leader".into())
                 }
             }
-            Check::NoSpaceAlarm => {
+            HealthCheckKind::NoSpaceAlarm => {
                 if shared.replica.view.has_alarm(AlarmKind::NoSpace)
                     || shared.replica.own_alarm().is_some()
                 {
@@ -306,7 +308,7 @@ impl HealthSource for Health {
                     Ok(())
                 }
             }
-            Check::CorruptAlarm => {
+            HealthCheckKind::CorruptAlarm => {
                 if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
                     Err("CORRUPT".into())
                 } else {
@@ -349,7 +351,7 @@ impl HealthSource for Health {
     ) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         check_root(shared, client).await?;
-        let page = Usage::of(shared, &self.usage_turn, prefix, with_rates).await?;
+        let page = UsagePage::of(shared, &self.usage_turn, prefix, with_rates).await?;
         // Check again, because the page may name keys that were written after the client lost its
         // permission, or after authentication was enabled. The check must wait until all that the
         // walk has seen is published.
@@ -362,7 +364,7 @@ impl HealthSource for Health {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         // The page names all tenants, and shows what each of them does.
         check_root(shared, client).await?;
-        let page = Capacity::of(shared)
+        let page = CapacityPage::of(shared)
             .map_err(|error| format!("cannot measure the store's file system: {error}"))?;
         serde_json::to_string(&page).map_err(|error| error.to_string())
     }
@@ -374,7 +376,7 @@ impl HealthSource for Health {
             .check_root_locally(client)
             .await
             .map_err(needs_root)?;
-        serde_json::to_string(&Report::of(self)).map_err(|error| error.to_string())
+        serde_json::to_string(&AdapterReport::of(self)).map_err(|error| error.to_string())
     }
 
     async fn system(&self) -> Result<String, String> {
@@ -383,11 +385,11 @@ impl HealthSource for Health {
             .get()
             .ok_or("this adapter has no journal nodes")?;
         page_data(nodes.answers().await, |answers| {
-            let reports = [Report::of(self)];
-            let main = System::of(&self.journal, answers.clone(), &reports, &BTreeMap::new());
+            let reports = [AdapterReport::of(self)];
+            let main = SystemStatus::of(&self.journal, answers.clone(), &reports, &BTreeMap::new());
             let of_kind = |&kind| {
                 let name = format!("{}-{kind}", self.journal);
-                KindSystem::new(kind, System::of_nodes(&name, answers.clone()))
+                KindStatus::new(kind, SystemStatus::of_nodes(&name, answers.clone()))
             };
             let kinds = main.split_off.iter().map(of_kind).collect();
             main.with_kinds(kinds)
@@ -437,7 +439,7 @@ fn level_reached(state: &MvccState, level: u32) -> Result<u32, String> {
     ))
 }
 
-async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String> {
+async fn check_root(shared: &SharedApiState, client: &Credentials) -> Result<(), String> {
     shared.check_root(client).await.map_err(needs_root)
 }
 

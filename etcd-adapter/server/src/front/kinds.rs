@@ -1,4 +1,4 @@
-//! Adds the kinds that have journals of their own to the [`System`] of the main journal.
+//! Adds the kinds that have journals of their own to the [`SystemStatus`] of the main journal.
 //!
 //! Each journal is judged by itself, and the worst verdict counts. So the healthy adapters of one
 //! journal cannot hide an outage of another.
@@ -8,17 +8,17 @@ use journal_view::{ClusterView, JournalState, StatusVerdict, WriteAvailability};
 use proto::Trouble;
 use serde::{Deserialize, Serialize};
 
-use super::status::{Report, System};
+use super::status::{AdapterReport, SystemStatus};
 
 #[derive(Serialize, Deserialize)]
-pub struct KindSystem {
+pub struct KindStatus {
     pub name: String,
-    pub system: System,
+    pub system: SystemStatus,
 }
 
-impl KindSystem {
-    pub fn new(kind: ObjectKind, system: System) -> KindSystem {
-        KindSystem {
+impl KindStatus {
+    pub fn new(kind: ObjectKind, system: SystemStatus) -> KindStatus {
+        KindStatus {
             name: kind.to_string(),
             system,
         }
@@ -63,16 +63,16 @@ impl KindSystem {
     }
 }
 
-impl System {
+impl SystemStatus {
     #[must_use]
-    pub fn with_kinds(mut self, kinds: Vec<KindSystem>) -> System {
-        let problems = kinds.iter().flat_map(KindSystem::problems);
+    pub fn with_kinds(mut self, kinds: Vec<KindStatus>) -> SystemStatus {
+        let problems = kinds.iter().flat_map(KindStatus::problems);
         self.view.problems.extend(problems);
         self.kinds = kinds;
         let unarchived = self.partly_archived();
         self.view.problems.extend(unarchived);
         let own = Some(self.view.verdict.clone()).filter(|it| it.writes != WriteAvailability::Work);
-        let of_kinds = self.kinds.iter().filter_map(KindSystem::finding);
+        let of_kinds = self.kinds.iter().filter_map(KindStatus::finding);
         let findings = own.into_iter().chain(of_kinds);
         self.view.verdict = StatusVerdict::worst(findings, self.view.problems.len());
         self
@@ -82,7 +82,7 @@ impl System {
     fn partly_archived(&self) -> Option<String> {
         let systems = std::iter::once(self).chain(self.kinds.iter().map(|it| &it.system));
         let (archived, others): (Vec<_>, Vec<_>) = systems
-            .filter_map(System::own_journal)
+            .filter_map(SystemStatus::own_journal)
             .partition(|it| it.archived_ms.is_some());
         if archived.is_empty() || others.is_empty() {
             return None;
@@ -100,7 +100,7 @@ impl System {
 pub(super) fn account_for_kinds(
     view: &mut ClusterView,
     main: &str,
-    report: Option<&Report>,
+    report: Option<&AdapterReport>,
 ) -> (Vec<ObjectKind>, Option<StatusVerdict>) {
     let mut split_off = Vec::new();
     let mut finding = None;
@@ -142,16 +142,21 @@ mod tests {
     use crate::front::status::tests::{nodes, report};
 
     /// The nodes of these tests have only the journal `k`.
-    fn asked(journal: &str, nodes: PollResult, own: AdapterState, other: AdapterState) -> System {
-        System::of(journal, nodes, &[report(own, &[], other)], &BTreeMap::new())
+    fn asked(
+        journal: &str,
+        nodes: PollResult,
+        own: AdapterState,
+        other: AdapterState,
+    ) -> SystemStatus {
+        SystemStatus::of(journal, nodes, &[report(own, &[], other)], &BTreeMap::new())
     }
 
-    fn well(archived_ms: Option<u64>) -> System {
+    fn well(archived_ms: Option<u64>) -> SystemStatus {
         asked("k", nodes(archived_ms), Ready, Ready)
     }
 
-    fn pods(system: System) -> Vec<KindSystem> {
-        vec![KindSystem::new(ObjectKind::Pods, system)]
+    fn pods(system: SystemStatus) -> Vec<KindStatus> {
+        vec![KindStatus::new(ObjectKind::Pods, system)]
     }
 
     #[test]
@@ -162,13 +167,16 @@ mod tests {
         }
         let table = [
             (pods(well(None)), "All is well."),
-            (pods(System::of_nodes("k", nodes(None))), "All is well."),
+            (
+                pods(SystemStatus::of_nodes("k", nodes(None))),
+                "All is well.",
+            ),
             (
                 pods(asked("k", nodes(None), Unready, Down)),
                 "Writes have stopped: for pods, no adapter is ready.",
             ),
             (
-                pods(System::of_nodes("k", unread)),
+                pods(SystemStatus::of_nodes("k", unread)),
                 "Writes have stopped: for pods, no adapter is ready.",
             ),
             (
@@ -176,7 +184,7 @@ mod tests {
                 "Writes of pods have stopped: pods were moved and their journal is lost: run recover.",
             ),
             (
-                pods(System::of_nodes("k-pods", nodes(None))),
+                pods(SystemStatus::of_nodes("k-pods", nodes(None))),
                 "It is unknown whether writes work: for pods, the nodes show no journal `k-pods`.",
             ),
         ];

@@ -28,9 +28,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::connection::{Front, Stream};
+use super::connection::{AcceptedStream, ClientFrontend};
 use super::passed;
-use crate::config::{Place, Url};
+use crate::config::{SocketPlace, Url};
 use crate::drain::Drain;
 
 /// Accepted connections that may wait for each serving thread.
@@ -60,7 +60,7 @@ pub fn connections_max() -> usize {
 }
 
 /// Listeners that are open already. An adapter that is given these does not bind the client URLs of
-/// its configuration, nor the URLs of another [`Role`] for which it is given a listener.
+/// its configuration, nor the URLs of another [`ListenerRole`] for which it is given a listener.
 pub type OpenListeners = Vec<ClientListener>;
 
 /// A bound listener.
@@ -68,12 +68,12 @@ pub struct ClientListener {
     socket: Socket,
     /// The URL as the operator wrote it.
     pub url: Url,
-    pub role: Role,
+    pub role: ListenerRole,
 }
 
 /// Who connects to a listener that the supervisor passes to its adapter process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
+pub enum ListenerRole {
     Clients,
     Metrics,
     /// The socket is not a listener, but a queue of connections that a member's peer port has
@@ -85,7 +85,7 @@ enum Socket {
     Tcp(TcpListener),
     Unix(UnixListener, SocketFile),
     /// Connections that another process has accepted.
-    Passed(passed::Receiver),
+    Passed(passed::SocketReceiver),
     /// Connections that are accepted elsewhere and passed on.
     Given(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Io>>>),
 }
@@ -110,7 +110,7 @@ impl ClientListener {
         ClientListener {
             socket,
             url,
-            role: Role::Clients,
+            role: ListenerRole::Clients,
         }
     }
 
@@ -140,7 +140,7 @@ impl ClientListener {
     /// Binds all addresses of one URL.
     async fn open(url: &Url) -> io::Result<Vec<ClientListener>> {
         match &url.place {
-            Place::Tcp(_) => {
+            SocketPlace::Tcp(_) => {
                 let mut listeners = Vec::new();
                 let mut failed = None;
                 // Resolve names on a blocking thread, because DNS may take long.
@@ -168,7 +168,7 @@ impl ClientListener {
                     (false, _) => Ok(listeners),
                 }
             }
-            Place::Unix(path) => {
+            SocketPlace::Unix(path) => {
                 remove_stale_socket(path)?;
                 let listener = UnixListener::bind(path)?;
                 let file = SocketFile {
@@ -185,11 +185,13 @@ impl ClientListener {
     }
 
     /// A listener whose socket another process has bound and keeps open.
-    pub fn inherited(socket: OwnedFd, url: Url, role: Role) -> io::Result<ClientListener> {
+    pub fn inherited(socket: OwnedFd, url: Url, role: ListenerRole) -> io::Result<ClientListener> {
         let socket = match &url.place {
-            _ if role == Role::Peers => Socket::Passed(passed::Receiver::new(socket)?),
-            Place::Tcp(_) => Socket::Tcp(TcpListener::from_std(socket.into())?),
-            Place::Unix(path) => Socket::Unix(
+            _ if role == ListenerRole::Peers => {
+                Socket::Passed(passed::SocketReceiver::new(socket)?)
+            }
+            SocketPlace::Tcp(_) => Socket::Tcp(TcpListener::from_std(socket.into())?),
+            SocketPlace::Unix(path) => Socket::Unix(
                 UnixListener::from_std(socket.into())?,
                 SocketFile {
                     path: path.clone(),
@@ -233,8 +235,8 @@ impl ClientListener {
     /// Accepts connections until the drain begins.
     pub async fn serve(
         self: Arc<ClientListener>,
-        front: Front,
-        threads: Arc<Threads>,
+        front: ClientFrontend,
+        threads: Arc<ServingThreads>,
         drain: Drain,
     ) {
         // The connection limit does not apply to a listener that serves only health checks and
@@ -267,7 +269,7 @@ impl ClientListener {
     }
 
     /// Accepts the next connection. Logs and retries after errors.
-    pub async fn next(&self) -> Stream {
+    pub async fn next(&self) -> AcceptedStream {
         loop {
             match self.accept().await {
                 Ok(stream) => return stream,
@@ -283,17 +285,17 @@ impl ClientListener {
         }
     }
 
-    async fn accept(&self) -> io::Result<Stream> {
+    async fn accept(&self) -> io::Result<AcceptedStream> {
         match &self.socket {
             Socket::Tcp(listener) => {
                 let (stream, _) = listener.accept().await?;
                 prepare(&stream)?;
-                Ok(Stream::Tcp(stream))
+                Ok(AcceptedStream::Tcp(stream))
             }
-            Socket::Unix(listener, _) => Ok(Stream::Unix(listener.accept().await?.0)),
+            Socket::Unix(listener, _) => Ok(AcceptedStream::Unix(listener.accept().await?.0)),
             Socket::Passed(queue) => Ok(queue.next().await?.0),
             Socket::Given(connections) => match connections.lock().await.recv().await {
-                Some(connection) => Ok(Stream::Given(connection)),
+                Some(connection) => Ok(AcceptedStream::Given(connection)),
                 None => std::future::pending().await,
             },
         }
@@ -333,7 +335,12 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
 struct Connections(TaskTracker);
 
 impl Connections {
-    fn spawn(&self, (stream, permit): Limited<Stream>, front: Front, drain: Drain) {
+    fn spawn(
+        &self,
+        (stream, permit): Limited<AcceptedStream>,
+        front: ClientFrontend,
+        drain: Drain,
+    ) {
         self.0.spawn(async move {
             front.serve(stream, drain).await;
             drop(permit);
@@ -350,10 +357,10 @@ impl Connections {
 /// A connection with its permit, if it counts towards the limit.
 type Limited<S> = (S, Option<OwnedSemaphorePermit>);
 
-type AssignedConnection = (Limited<std_stream::Stream>, Front, Drain);
+type AssignedConnection = (Limited<std_stream::Stream>, ClientFrontend, Drain);
 
 /// The threads that serve connections, and their queues of accepted connections.
-pub struct Threads {
+pub struct ServingThreads {
     queues: Vec<mpsc::Sender<AssignedConnection>>,
     next: AtomicUsize,
     /// Connections that stay on the runtime that accepted them. Used only if there are no serving
@@ -367,8 +374,12 @@ pub struct Threads {
     stop: CancellationToken,
 }
 
-impl Threads {
-    pub fn start(count: usize, grace: Duration, liveness: &LivenessMonitor) -> io::Result<Threads> {
+impl ServingThreads {
+    pub fn start(
+        count: usize,
+        grace: Duration,
+        liveness: &LivenessMonitor,
+    ) -> io::Result<ServingThreads> {
         let stop = CancellationToken::new();
         let mut queues = Vec::new();
         let mut handles = Vec::new();
@@ -389,7 +400,7 @@ impl Threads {
             queues.push(queue);
             handles.push(thread);
         }
-        Ok(Threads {
+        Ok(ServingThreads {
             queues,
             next: AtomicUsize::new(0),
             own: Connections::default(),
@@ -425,7 +436,12 @@ impl Threads {
         self.permits.clone().acquire_owned().await.ok()
     }
 
-    async fn assign(&self, (stream, permit): Limited<Stream>, front: Front, drain: Drain) {
+    async fn assign(
+        &self,
+        (stream, permit): Limited<AcceptedStream>,
+        front: ClientFrontend,
+        drain: Drain,
+    ) {
         if self.queues.is_empty() {
             return self.own.spawn((stream, permit), front, drain);
         }
@@ -490,21 +506,23 @@ mod std_stream {
     }
 
     impl Stream {
-        pub fn of(stream: super::Stream) -> io::Result<Stream> {
+        pub fn of(stream: super::AcceptedStream) -> io::Result<Stream> {
             Ok(match stream {
-                super::Stream::Tcp(stream) => Stream::Tcp(stream.into_std()?),
-                super::Stream::Unix(stream) => Stream::Unix(stream.into_std()?),
-                super::Stream::Given(_) => {
+                super::AcceptedStream::Tcp(stream) => Stream::Tcp(stream.into_std()?),
+                super::AcceptedStream::Unix(stream) => Stream::Unix(stream.into_std()?),
+                super::AcceptedStream::Given(_) => {
                     return Err(io::Error::other("the stream has no file descriptor"));
                 }
             })
         }
 
-        pub fn registered(self) -> io::Result<super::Stream> {
+        pub fn registered(self) -> io::Result<super::AcceptedStream> {
             Ok(match self {
-                Stream::Tcp(stream) => super::Stream::Tcp(tokio::net::TcpStream::from_std(stream)?),
+                Stream::Tcp(stream) => {
+                    super::AcceptedStream::Tcp(tokio::net::TcpStream::from_std(stream)?)
+                }
                 Stream::Unix(stream) => {
-                    super::Stream::Unix(tokio::net::UnixStream::from_std(stream)?)
+                    super::AcceptedStream::Unix(tokio::net::UnixStream::from_std(stream)?)
                 }
             })
         }
@@ -535,12 +553,12 @@ mod tests {
         let url = Url {
             text: "http://127.0.0.1:0".into(),
             tls: false,
-            place: Place::Tcp("127.0.0.1:0".into()),
+            place: SocketPlace::Tcp("127.0.0.1:0".into()),
         };
         let listener = ClientListener::open(&url).await.unwrap().remove(0);
         let (_client, accepted) =
             tokio::join!(TcpStream::connect(listener.address()), listener.accept());
-        let Ok(Stream::Tcp(accepted)) = accepted else {
+        let Ok(AcceptedStream::Tcp(accepted)) = accepted else {
             panic!("expected a TCP stream")
         };
         assert!(sockopt::socket_keepalive(&accepted).unwrap());

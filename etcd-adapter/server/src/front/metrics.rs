@@ -16,10 +16,10 @@ use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use proto::{Position, Trouble};
 
 use super::capacity;
-use super::health::Health;
-use crate::api::{NOT_PROMOTED, Shared};
+use super::health::HealthResponder;
+use crate::api::{NOT_PROMOTED, SharedApiState};
 use crate::config::VERSION;
-use crate::nodes::Nodes;
+use crate::nodes::JournalNodes;
 use etcd_state::command::{AlarmKind, LEVEL};
 use etcd_state::mvcc::MvccState;
 
@@ -37,7 +37,7 @@ const FEATURES: [(&str, &str); 9] = [
 ];
 
 /// Writes the metrics of the adapter, of its supervisor and of the process.
-pub fn write(page: &mut MetricsPage, health: &Health, with_users: bool) {
+pub fn write(page: &mut MetricsPage, health: &HealthResponder, with_users: bool) {
     match health.shared.get() {
         Some(shared) => serving(page, shared, with_users),
         None => starting(page, &health.progress.step()),
@@ -88,7 +88,7 @@ pub fn write(page: &mut MetricsPage, health: &Health, with_users: bool) {
 }
 
 /// The metrics that exist once clients are served.
-fn serving(page: &mut MetricsPage, shared: &Shared, with_users: bool) {
+fn serving(page: &mut MetricsPage, shared: &SharedApiState, with_users: bool) {
     shared.calls.write(page);
     let apply_status = *shared.replica.apply_status.lock();
     let member = shared.replica.member_id.get().copied().unwrap_or_default();
@@ -160,12 +160,17 @@ fn starting(page: &mut MetricsPage, step: &BootStep) {
 /// The value of `etcd_server_has_leader`. A member whose node has failed shows no leader, although
 /// it serves through the other nodes. etcd would be down in its place, and no other alert of etcd
 /// would notice that the next failure costs the majority.
-fn shows_a_leader(shared: &Shared) -> bool {
+fn shows_a_leader(shared: &SharedApiState) -> bool {
     let missing = shared.missing_vote();
     shared.replica.has_leader() && missing.is_none_or(|it| it.trouble == Trouble::FOLLOWER_BEHIND)
 }
 
-fn server(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
+fn server(
+    page: &mut MetricsPage,
+    shared: &SharedApiState,
+    apply_status: &ApplyStatus,
+    member: u64,
+) {
     let m = &*shared.metrics;
     let own_alarm = shared.replica.own_alarm();
     let alarms_of = |state: &MvccState| state.alarms().chain(own_alarm).collect::<Vec<_>>();
@@ -245,7 +250,7 @@ fn server(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus, m
     page.each(etcd_debugging_server_alarms, alarms);
 }
 
-fn store(page: &mut MetricsPage, shared: &Shared) {
+fn store(page: &mut MetricsPage, shared: &SharedApiState) {
     let m = &*shared.metrics;
     let (compacted, live, versions) = shared.replica.view.with_state(|state| {
         (
@@ -258,7 +263,7 @@ fn store(page: &mut MetricsPage, shared: &Shared) {
     // etcd syncs its disk for both its log and its database, and its alerts on these two find a
     // slow disk. On a member, only the node syncs. Without a node, an append to the journal takes
     // the place of etcd's WAL sync, because the journal makes entries durable.
-    let syncs = shared.nodes_of_member().map(Nodes::own_syncs);
+    let syncs = shared.nodes_of_member().map(JournalNodes::own_syncs);
     page.one(
         etcd_disk_wal_fsync_duration_seconds,
         syncs.as_ref().unwrap_or(&m.append),
@@ -328,7 +333,7 @@ fn store(page: &mut MetricsPage, shared: &Shared) {
     );
 }
 
-fn watchers_and_leases(page: &mut MetricsPage, shared: &Shared) {
+fn watchers_and_leases(page: &mut MetricsPage, shared: &SharedApiState) {
     let m = &*shared.metrics;
     let (watchers, behind) = shared.replica.hub.counts();
     page.one(etcd_debugging_mvcc_watcher_total, watchers);
@@ -378,7 +383,7 @@ fn watchers_and_leases(page: &mut MetricsPage, shared: &Shared) {
 
 /// Network metrics. etcd's metrics about peers (the other Raft members) describe the connection to
 /// the journal here.
-fn network(page: &mut MetricsPage, shared: &Shared, member: u64) {
+fn network(page: &mut MetricsPage, shared: &SharedApiState, member: u64) {
     let m = &*shared.metrics;
     page.one(
         etcd_network_client_grpc_received_bytes_total,
@@ -445,7 +450,7 @@ fn network(page: &mut MetricsPage, shared: &Shared, member: u64) {
     );
 }
 
-fn of_adapter(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatus) {
+fn of_adapter(page: &mut MetricsPage, shared: &SharedApiState, apply_status: &ApplyStatus) {
     let m = &*shared.metrics;
     let tail = tail_of(shared, apply_status);
     let (_, waiting) = shared.replica.proposer.depth();
@@ -496,7 +501,7 @@ fn of_adapter(page: &mut MetricsPage, shared: &Shared, apply_status: &ApplyStatu
 
 /// The series come from the table in force, so the table bounds them, and those of a removed
 /// partition vanish.
-fn by_partition(page: &mut MetricsPage, shared: &Shared) {
+fn by_partition(page: &mut MetricsPage, shared: &SharedApiState) {
     let in_force = shared.replica.partitions.in_force();
     let all = || in_force.iter().flat_map(|in_force| in_force.all());
     page.each(
@@ -525,7 +530,7 @@ fn by_partition(page: &mut MetricsPage, shared: &Shared) {
     );
 }
 
-fn by_client(page: &mut MetricsPage, shared: &Shared) {
+fn by_client(page: &mut MetricsPage, shared: &SharedApiState) {
     let writers = shared.metrics.writers.all();
     page.each(
         adapter_client_writes_total,
@@ -587,7 +592,7 @@ fn positions(page: &mut MetricsPage, applied: Position, tail: Position) {
     );
 }
 
-fn tail_of(shared: &Shared, apply_status: &ApplyStatus) -> Position {
+fn tail_of(shared: &SharedApiState, apply_status: &ApplyStatus) -> Position {
     shared
         .replica
         .reads

@@ -13,10 +13,10 @@ use etcd_replica::{ProcessResources, Replica};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::connection::Front;
-use super::health::Health;
-use super::listen::{ClientListener, Threads};
-use crate::api::{Services, Shared};
+use super::connection::ClientFrontend;
+use super::health::HealthResponder;
+use super::listen::{ClientListener, ServingThreads};
+use crate::api::{GrpcServices, SharedApiState};
 use crate::config::Config;
 use crate::drain::Drain;
 
@@ -26,24 +26,24 @@ const STANDBY_EVERY: Duration = Duration::from_millis(200);
 const END_MAX: Duration = Duration::from_secs(5);
 
 /// Serves the store until it is closed or dropped.
-pub struct Offline {
-    health: Arc<Health>,
-    threads: Arc<Threads>,
+pub struct OfflineServer {
+    health: Arc<HealthResponder>,
+    threads: Arc<ServingThreads>,
     /// How long the connections may take to end.
     grace: Duration,
     tasks: TaskSet,
     closing: DropGuard,
 }
 
-impl Offline {
+impl OfflineServer {
     /// Opens the store, and accepts clients on `listeners`. Returns `None` if there is no store to
     /// hand out.
     pub async fn open(
         config: &Config,
         process: ProcessResources<'_>,
-        health: &Arc<Health>,
-        listeners: &[(Arc<ClientListener>, Front)],
-    ) -> anyhow::Result<Option<Offline>> {
+        health: &Arc<HealthResponder>,
+        listeners: &[(Arc<ClientListener>, ClientFrontend)],
+    ) -> anyhow::Result<Option<OfflineServer>> {
         let ProcessResources {
             env,
             metrics,
@@ -55,7 +55,7 @@ impl Offline {
         let Some(replica) = Replica::offline(process, &mut tasks).await? else {
             return Ok(None);
         };
-        let shared = Arc::new(Shared::new(
+        let shared = Arc::new(SharedApiState::new(
             replica,
             None,
             config,
@@ -64,20 +64,20 @@ impl Offline {
             metrics.clone(),
             health.progress.clone(),
         ));
-        let services = Services::new(shared.clone());
+        let services = GrpcServices::new(shared.clone());
         // The connections get a thread of their own, because ending it ends them all. Otherwise a
         // slow client could keep the store open when the journal is back.
         let (count, grace) = match env.blocking_mode {
             BlockingMode::Threads => (1, END_MAX),
             BlockingMode::Tasks => (0, Duration::ZERO),
         };
-        let threads = Arc::new(Threads::start(
+        let threads = Arc::new(ServingThreads::start(
             count,
             Duration::ZERO,
             &LivenessMonitor::default(),
         )?);
         for (listener, front) in listeners {
-            let front = Front {
+            let front = ClientFrontend {
                 services: Some(services.clone()),
                 ..front.clone()
             };
@@ -93,7 +93,7 @@ impl Offline {
             revision = shared.replica.view.revision(),
             "handing out the store while there is no journal"
         );
-        Ok(Some(Offline {
+        Ok(Some(OfflineServer {
             health: health.clone(),
             threads,
             grace,
@@ -104,7 +104,7 @@ impl Offline {
 
     /// Ends all connections, and releases the store.
     pub async fn close(self) {
-        let Offline {
+        let OfflineServer {
             health,
             threads,
             grace,
@@ -122,8 +122,8 @@ impl Offline {
 /// the clients to it, because it can serve all their calls.
 async fn accept(
     listener: Arc<ClientListener>,
-    front: Front,
-    threads: Arc<Threads>,
+    front: ClientFrontend,
+    threads: Arc<ServingThreads>,
     closing: CancellationToken,
 ) {
     loop {

@@ -35,7 +35,7 @@ use crate::config::{STORAGE_VERSION, VERSION};
 #[async_trait]
 pub trait HealthSource: Send + Sync + 'static {
     /// Runs one check. The error says what is wrong.
-    async fn check(&self, check: Check) -> Result<(), String>;
+    async fn check(&self, check: HealthCheckKind) -> Result<(), String>;
     /// If `with_users` is set, metrics that contain user names are included even if authentication
     /// is enabled.
     fn metrics(&self, page: &mut MetricsPage, with_users: bool);
@@ -77,7 +77,7 @@ pub trait HealthSource: Send + Sync + 'static {
 
 /// All health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Check {
+pub enum HealthCheckKind {
     /// Apply makes progress while there are entries.
     Applying,
     /// There is no CORRUPT alarm, and a majority of the adapters agrees with this one's state hash.
@@ -98,19 +98,19 @@ pub enum Check {
     CorruptAlarm,
 }
 
-impl Check {
+impl HealthCheckKind {
     fn name(self) -> &'static str {
         match self {
-            Check::Applying => "applying",
-            Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
-            Check::Level => "level",
-            Check::LinearizableRead => "linearizable_read",
-            Check::NonLearner => "non_learner",
-            Check::Vote => "vote",
-            Check::Leader => "leader",
-            Check::NoSpaceAlarm => "nospace_alarm",
-            Check::CorruptAlarm => "corrupt_alarm",
+            HealthCheckKind::Applying => "applying",
+            HealthCheckKind::DataCorruption => "data_corruption",
+            HealthCheckKind::SerializableRead => "serializable_read",
+            HealthCheckKind::Level => "level",
+            HealthCheckKind::LinearizableRead => "linearizable_read",
+            HealthCheckKind::NonLearner => "non_learner",
+            HealthCheckKind::Vote => "vote",
+            HealthCheckKind::Leader => "leader",
+            HealthCheckKind::NoSpaceAlarm => "nospace_alarm",
+            HealthCheckKind::CorruptAlarm => "corrupt_alarm",
         }
     }
 }
@@ -128,15 +128,15 @@ const FOR_MONITORING: [&str; 7] = [
     "status.json",
 ];
 
-const LIVE: &[Check] = &[Check::SerializableRead, Check::Applying];
-const READY: &[Check] = &[
-    Check::DataCorruption,
-    Check::SerializableRead,
-    Check::LinearizableRead,
-    Check::NonLearner,
-    Check::Applying,
-    Check::Level,
-    Check::Vote,
+const LIVE: &[HealthCheckKind] = &[HealthCheckKind::SerializableRead, HealthCheckKind::Applying];
+const READY: &[HealthCheckKind] = &[
+    HealthCheckKind::DataCorruption,
+    HealthCheckKind::SerializableRead,
+    HealthCheckKind::LinearizableRead,
+    HealthCheckKind::NonLearner,
+    HealthCheckKind::Applying,
+    HealthCheckKind::Level,
+    HealthCheckKind::Vote,
 ];
 
 /// Begins the answer to a request for the metrics of another process, if that process is down.
@@ -144,7 +144,7 @@ pub const PROCESS_SILENT: &str = "the process does not answer";
 
 /// All pages of one adapter. Cheap to clone.
 #[derive(Clone)]
-pub struct Pages {
+pub struct AdapterPages {
     source: Arc<dyn HealthSource>,
     counts: Arc<PageCounts>,
     /// Whether the listener serves only [`FOR_MONITORING`]. Such a listener is not meant for
@@ -154,9 +154,9 @@ pub struct Pages {
     other_metrics: Arc<BTreeMap<&'static str, ReadMetrics>>,
 }
 
-impl Pages {
+impl AdapterPages {
     pub fn new(source: Arc<dyn HealthSource>) -> Self {
-        Pages {
+        AdapterPages {
             source,
             counts: Arc::default(),
             alone: false,
@@ -167,7 +167,7 @@ impl Pages {
 
     /// Also serves the metrics of other processes, each at its path.
     pub fn with_metrics(self, others: BTreeMap<&'static str, ReadMetrics>) -> Self {
-        Pages {
+        AdapterPages {
             other_metrics: Arc::new(others),
             ..self
         }
@@ -175,7 +175,7 @@ impl Pages {
 
     /// The pages of a metrics listener, which shows the status page at these `hosts`.
     pub fn alone(self, hosts: PageHosts) -> Self {
-        Pages {
+        AdapterPages {
             alone: true,
             hosts,
             ..self
@@ -328,10 +328,10 @@ impl Pages {
     async fn checks(
         &self,
         page_name: &str,
-        checks: &[Check],
+        checks: &[HealthCheckKind],
         query: &[(String, String)],
     ) -> Response<Body> {
-        let excluded = |check: &Check| {
+        let excluded = |check: &HealthCheckKind| {
             query
                 .iter()
                 .any(|(key, value)| key == "exclude" && value == check.name())
@@ -388,28 +388,28 @@ impl Pages {
 
     async fn reason(&self, excluded: &(dyn Fn(&str) -> bool + Sync), serializable: bool) -> String {
         let alarms = [
-            (Check::NoSpaceAlarm, "NOSPACE"),
-            (Check::CorruptAlarm, "CORRUPT"),
+            (HealthCheckKind::NoSpaceAlarm, "NOSPACE"),
+            (HealthCheckKind::CorruptAlarm, "CORRUPT"),
         ];
         for (check, alarm) in alarms {
             if !excluded(alarm) && self.source.check(check).await.is_err() {
                 return format!("ALARM {alarm}");
             }
         }
-        if !serializable && self.source.check(Check::Leader).await.is_err() {
+        if !serializable && self.source.check(HealthCheckKind::Leader).await.is_err() {
             return "RAFT NO LEADER".into();
         }
         let read = if serializable {
-            Check::SerializableRead
+            HealthCheckKind::SerializableRead
         } else {
-            Check::LinearizableRead
+            HealthCheckKind::LinearizableRead
         };
         if let Err(why) = self.source.check(read).await {
             return format!("RANGE ERROR:{why}");
         }
         // Older kubeadm uses the serializable page as its liveness probe, and a restart brings no
         // vote back.
-        if !serializable && let Err(why) = self.source.check(Check::Vote).await {
+        if !serializable && let Err(why) = self.source.check(HealthCheckKind::Vote).await {
             return format!("NO VOTE:{why}");
         }
         String::new()
@@ -438,11 +438,11 @@ struct CheckCounts {
 }
 
 impl PageCounts {
-    fn pages(&self) -> [(&'static str, &'static [Check], &[CheckCounts]); 2] {
+    fn pages(&self) -> [(&'static str, &'static [HealthCheckKind], &[CheckCounts]); 2] {
         [("livez", LIVE, &self.live), ("readyz", READY, &self.ready)]
     }
 
-    fn checked(&self, page: &str, check: Check, healthy: bool) {
+    fn checked(&self, page: &str, check: HealthCheckKind, healthy: bool) {
         let check_counts = self.pages().into_iter().filter(|(name, ..)| *name == page);
         for (_, checks, check_counts) in check_counts {
             let Some(counts) = checks
@@ -554,11 +554,11 @@ mod tests {
     use http_body_util::BodyExt;
 
     /// An adapter on which the listed checks fail.
-    struct Failing(Vec<Check>);
+    struct Failing(Vec<HealthCheckKind>);
 
     #[async_trait]
     impl HealthSource for Failing {
-        async fn check(&self, check: Check) -> Result<(), String> {
+        async fn check(&self, check: HealthCheckKind) -> Result<(), String> {
             if self.0.contains(&check) {
                 Err("test failure".into())
             } else {
@@ -569,8 +569,8 @@ mod tests {
         fn metrics(&self, _: &mut MetricsPage, _: bool) {}
     }
 
-    async fn ask(method: Method, failing: &[Check], path: &str) -> (StatusCode, String) {
-        let pages = Pages::new(Arc::new(Failing(failing.to_vec())));
+    async fn ask(method: Method, failing: &[HealthCheckKind], path: &str) -> (StatusCode, String) {
+        let pages = AdapterPages::new(Arc::new(Failing(failing.to_vec())));
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -582,7 +582,7 @@ mod tests {
         (status, String::from_utf8(body.to_vec()).unwrap())
     }
 
-    async fn get(failing: &[Check], path: &str) -> (StatusCode, String) {
+    async fn get(failing: &[HealthCheckKind], path: &str) -> (StatusCode, String) {
         ask(Method::GET, failing, path).await
     }
 
@@ -597,22 +597,22 @@ mod tests {
             )
         };
         assert_eq!(
-            get(&[Check::NoSpaceAlarm], "/health").await,
+            get(&[HealthCheckKind::NoSpaceAlarm], "/health").await,
             unhealthy("ALARM NOSPACE")
         );
         assert_eq!(
-            get(&[Check::NoSpaceAlarm], "/health?exclude=NOSPACE")
+            get(&[HealthCheckKind::NoSpaceAlarm], "/health?exclude=NOSPACE")
                 .await
                 .0,
             StatusCode::OK
         );
         assert_eq!(
-            get(&[Check::Leader], "/health").await,
+            get(&[HealthCheckKind::Leader], "/health").await,
             unhealthy("RAFT NO LEADER")
         );
         assert_eq!(
             get(
-                &[Check::Leader, Check::LinearizableRead],
+                &[HealthCheckKind::Leader, HealthCheckKind::LinearizableRead],
                 "/health?serializable=true"
             )
             .await
@@ -620,7 +620,7 @@ mod tests {
             StatusCode::OK
         );
         assert_eq!(
-            get(&[Check::LinearizableRead], "/health").await,
+            get(&[HealthCheckKind::LinearizableRead], "/health").await,
             unhealthy("RANGE ERROR:test failure")
         );
         assert_eq!(
@@ -632,7 +632,7 @@ mod tests {
     #[tokio::test]
     async fn srv_2_probes_get_a_line_for_each_check() {
         assert_eq!(get(&[], "/readyz").await, (StatusCode::OK, "ok\n".into()));
-        let (status, page) = get(&[Check::LinearizableRead], "/readyz").await;
+        let (status, page) = get(&[HealthCheckKind::LinearizableRead], "/readyz").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(
             page.contains("[+]serializable_read ok\n[-]linearizable_read failed: test failure\n"),
@@ -640,7 +640,7 @@ mod tests {
         );
         assert_eq!(
             get(
-                &[Check::LinearizableRead],
+                &[HealthCheckKind::LinearizableRead],
                 "/readyz?exclude=linearizable_read"
             )
             .await
@@ -648,7 +648,7 @@ mod tests {
             StatusCode::OK
         );
         assert_eq!(
-            get(&[Check::LinearizableRead], "/livez").await.0,
+            get(&[HealthCheckKind::LinearizableRead], "/livez").await.0,
             StatusCode::OK,
             "unready, but still live"
         );

@@ -13,9 +13,9 @@ use rustix::net::{
 };
 use tokio::io::Interest;
 
-use super::connection::Stream;
+use super::connection::AcceptedStream;
 
-/// A new queue of sockets: the end for [`send`], and the end for a [`Receiver`]. The kernel bounds
+/// A new queue of sockets: the end for [`send`], and the end for a [`SocketReceiver`]. The kernel bounds
 /// the queue.
 pub fn queue() -> io::Result<(OwnedFd, OwnedFd)> {
     UnixDatagram::pair().map(|(sender, receiver)| (sender.into(), receiver.into()))
@@ -58,32 +58,32 @@ pub fn receive(queue: impl AsFd) -> io::Result<(OwnedFd, u8)> {
 }
 
 /// The receiving end of a queue of connections.
-pub struct Receiver(tokio::net::UnixDatagram);
+pub struct SocketReceiver(tokio::net::UnixDatagram);
 
-impl Receiver {
-    pub fn new(queue: OwnedFd) -> io::Result<Receiver> {
+impl SocketReceiver {
+    pub fn new(queue: OwnedFd) -> io::Result<SocketReceiver> {
         let queue = UnixDatagram::from(queue);
         queue.set_nonblocking(true)?;
-        tokio::net::UnixDatagram::from_std(queue).map(Receiver)
+        tokio::net::UnixDatagram::from_std(queue).map(SocketReceiver)
     }
 
     /// The next connection and its tag. Cancel safe.
-    pub async fn next(&self) -> io::Result<(Stream, u8)> {
+    pub async fn next(&self) -> io::Result<(AcceptedStream, u8)> {
         let (socket, tag) = self
             .0
             .async_io(Interest::READABLE, || receive(&self.0))
             .await?;
         rustix::io::ioctl_fionbio(&socket, true)?;
         let stream = if getsockname(&socket)?.address_family() == AddressFamily::UNIX {
-            Stream::Unix(tokio::net::UnixStream::from_std(UnixStream::from(socket))?)
+            AcceptedStream::Unix(tokio::net::UnixStream::from_std(UnixStream::from(socket))?)
         } else {
-            Stream::Tcp(tokio::net::TcpStream::from_std(socket.into())?)
+            AcceptedStream::Tcp(tokio::net::TcpStream::from_std(socket.into())?)
         };
         Ok((stream, tag))
     }
 }
 
-impl AsFd for Receiver {
+impl AsFd for SocketReceiver {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -103,7 +103,7 @@ mod tests {
         let (mut client, accepted) = UnixStream::pair().unwrap();
         client.write_all(&[42]).unwrap();
         send(&sender, accepted, 7).unwrap();
-        let (stream, tag) = Receiver::new(receiver).unwrap().next().await.unwrap();
+        let (stream, tag) = SocketReceiver::new(receiver).unwrap().next().await.unwrap();
         assert_eq!((stream.bare().read_u8().await.unwrap(), tag), (42, 7));
     }
 }

@@ -7,19 +7,19 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-pub struct Replaying<I> {
+pub struct PrefixedIo<I> {
     begun: Vec<u8>,
     io: I,
 }
 
-impl<I> Replaying<I> {
+impl<I> PrefixedIo<I> {
     /// `begun` are the bytes that were read already.
     pub fn new(begun: Vec<u8>, io: I) -> Self {
-        Replaying { begun, io }
+        PrefixedIo { begun, io }
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for Replaying<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for PrefixedIo<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -35,7 +35,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for Replaying<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Replaying<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for PrefixedIo<I> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -21,7 +21,7 @@ use openssl::x509::extension::{BasicConstraints, ExtendedKeyUsage, SubjectAltern
 use openssl::x509::{X509, X509Name};
 use rustls::pki_types::ServerName;
 
-use crate::config::{Config, SelfSigned};
+use crate::config::{Config, SelfSignedCertificate};
 
 /// Makes the certificates that the configuration asks for, unless valid ones are there.
 pub fn ensure(config: &Config) -> anyhow::Result<()> {
@@ -47,7 +47,7 @@ fn is_usable(files: &TlsIdentity) -> anyhow::Result<bool> {
         && certificate.public_key()?.public_eq(&key))
 }
 
-fn make(wanted: &SelfSigned) -> Result<(X509, PKey<Private>), ErrorStack> {
+fn make(wanted: &SelfSignedCertificate) -> Result<(X509, PKey<Private>), ErrorStack> {
     let curve = EcGroup::from_curve_name(Nid::X9_62_PRIME256V1)?;
     let key = PKey::from_ec_key(EcKey::generate(&curve)?)?;
     let mut name = X509Name::builder()?;

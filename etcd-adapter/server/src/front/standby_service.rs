@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 use proto::{BranchMark, Position, Trouble};
 use rustls::pki_types::CertificateDer;
 
-use super::pages::{Check, HealthSource};
-use crate::api::Shared;
+use super::pages::{HealthCheckKind, HealthSource};
+use crate::api::SharedApiState;
 use crate::auth::Credentials;
 use crate::config::{Url, url};
 use crate::drain::Drain;
-use crate::tunnel::{Answer, Host, TunnelRequest};
+use crate::tunnel::{StandbyAnswer, TunnelHost, TunnelRequest};
 
 /// This adapter in its role as standby adapter. Cheap to clone.
 #[derive(Clone)]
 pub struct StandbyService {
     ourselves: TunnelRequest,
-    shared: Arc<Shared>,
+    shared: Arc<SharedApiState>,
     /// The drain of this adapter's own clients. When it begins, the forwarded clients are drained,
     /// too.
     own: Arc<Mutex<Drain>>,
@@ -30,7 +30,11 @@ pub struct StandbyService {
 }
 
 impl StandbyService {
-    pub fn new(journal: u64, shared: Arc<Shared>, own: Arc<Mutex<Drain>>) -> StandbyService {
+    pub fn new(
+        journal: u64,
+        shared: Arc<SharedApiState>,
+        own: Arc<Mutex<Drain>>,
+    ) -> StandbyService {
         StandbyService {
             ourselves: TunnelRequest::by(&shared.config.name, journal),
             shared,
@@ -55,13 +59,13 @@ impl StandbyService {
     /// `https` peer URL. That gives its holder nothing new, because supervisors forward their
     /// clients to a server with such a certificate. Once there are users, only `root` can change a
     /// member's URLs.
-    fn refusal(&self) -> Option<Answer> {
+    fn refusal(&self) -> Option<StandbyAnswer> {
         let peers = &self.shared.config.peers;
         let view = &self.shared.replica.view;
         let Some(certificate) = &self.peer else {
             return view
                 .with_state(|state| state.auth().is_enabled())
-                .then_some(Answer::NotAuthenticated);
+                .then_some(StandbyAnswer::NotAuthenticated);
         };
         let rules = peers.tls.as_ref().and_then(|tls| tls.clients.as_ref());
         // The handshake has checked the lists.
@@ -81,7 +85,7 @@ impl StandbyService {
             .filter(|url| url.tls)
             .filter_map(Url::host)
             .collect();
-        (!is_valid_for(certificate, &hosts)).then_some(Answer::NotMember)
+        (!is_valid_for(certificate, &hosts)).then_some(StandbyAnswer::NotMember)
     }
 
     /// The drain state for the next forwarded client.
@@ -90,25 +94,25 @@ impl StandbyService {
     }
 }
 
-impl Host for StandbyService {
-    fn answer(&self, request: TunnelRequest) -> Answer {
+impl TunnelHost for StandbyService {
+    fn answer(&self, request: TunnelRequest) -> StandbyAnswer {
         let serves = !self.own.lock().leaving().is_cancelled()
             && self.shared.replica.is_ready()
             && !self.shared.replica.is_learner();
         let contradicts = |own: BranchMark| own.contradicts(&request.mark);
         if request.journal != self.ourselves.journal {
-            Answer::OtherJournal
+            StandbyAnswer::OtherJournal
         } else if request.adapter == self.ourselves.adapter {
-            Answer::Itself
+            StandbyAnswer::Itself
         } else if let Some(refusal) = self.refusal() {
             refusal
         } else if self.shared.replica.mark().is_some_and(contradicts) {
             // The peer's adapter may not have met the fork yet, because it is down or starting.
-            Answer::OtherBranch
+            StandbyAnswer::OtherBranch
         } else if serves {
-            Answer::Ready
+            StandbyAnswer::Ready
         } else {
-            Answer::NotReady
+            StandbyAnswer::NotReady
         }
     }
 
@@ -128,7 +132,7 @@ pub struct TunnelPages(pub String);
 
 #[async_trait]
 impl HealthSource for TunnelPages {
-    async fn check(&self, _: Check) -> Result<(), String> {
+    async fn check(&self, _: HealthCheckKind) -> Result<(), String> {
         Err(format!(
             "{}: this adapter cannot serve: its clients are served by {}",
             Trouble::FAILED_OVER,
@@ -139,7 +143,7 @@ impl HealthSource for TunnelPages {
     fn metrics(&self, _: &mut MetricsPage, _: bool) {}
 
     async fn hash(&self, _: &Credentials) -> Result<String, String> {
-        self.check(Check::DataCorruption)
+        self.check(HealthCheckKind::DataCorruption)
             .await
             .map(|()| String::new())
     }

@@ -1,10 +1,10 @@
 //! One view of the whole system: nodes, adapters, partitions and the archive. An adapter's status
-//! page and the subcommand `status` both show a [`System`].
+//! page and the subcommand `status` both show a [`SystemStatus`].
 //!
 //! The page needs no login, so nothing here may depend on the names of keys. A partition's prefixes
 //! are such names, and are left out. For the page, an adapter asks only the nodes. It knows the
 //! other adapters from the status reports that they write to the journal. The subcommand asks each
-//! adapter for its own [`Report`], too.
+//! adapter for its own [`AdapterReport`], too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -20,8 +20,8 @@ use journal_view::{ClusterView, JournalView, NodeAnswers, NodeView, StatusVerdic
 use proto::{NodeId, Trouble};
 use serde::{Deserialize, Serialize};
 
-use super::health::Health;
-use super::kinds::{KindSystem, account_for_kinds};
+use super::health::HealthResponder;
+use super::kinds::{KindStatus, account_for_kinds};
 
 /// Time without an entry after which an adapter counts as down. A running adapter writes one at
 /// least once a second.
@@ -34,11 +34,11 @@ const SEE_ADAPTER_DOWN: &str =
 
 /// What one adapter knows without asking another process: the page `/adapter/status`.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct AdapterReport {
     pub journal: String,
     /// The id of the nodes' cluster. Empty while the adapter has no store.
     cluster_id: String,
-    own: Adapter,
+    own: AdapterRow,
     /// Whether its own entries come back from the journal. That proves that writes work, and that
     /// it knows the present.
     pub is_current: bool,
@@ -48,7 +48,7 @@ pub struct Report {
     #[serde(skip)]
     pub is_archiver_down: bool,
     /// All adapters, as the journal shows them.
-    pub adapters: Vec<Adapter>,
+    pub adapters: Vec<AdapterRow>,
     /// Empty unless the adapter has begun to serve.
     partitions: Vec<Partition>,
     /// The kinds that have left this store, by name.
@@ -56,7 +56,7 @@ pub struct Report {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Adapter {
+pub struct AdapterRow {
     /// The member id, or 0 if it is not known yet.
     id: u64,
     /// The id of its own node, if this is a member of the program `etcd`.
@@ -89,7 +89,7 @@ pub struct Partition {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct System {
+pub struct SystemStatus {
     /// The nodes and the adapters' journal. The verdict and the problems are those of the whole
     /// system.
     #[serde(flatten)]
@@ -97,14 +97,14 @@ pub struct System {
     pub journal: String,
     /// `None` unless an adapter that knows the present has answered.
     pub revision: Option<i64>,
-    pub adapters: Vec<Adapter>,
+    pub adapters: Vec<AdapterRow>,
     pub partitions: Vec<Partition>,
     /// Says that the partitions are unknown or stale. Empty otherwise.
     pub partitions_note: String,
     /// The archive's age, as a sentence.
     pub archive: String,
     /// The kinds that have journals of their own. The verdict and the problems above cover them.
-    pub kinds: Vec<KindSystem>,
+    pub kinds: Vec<KindStatus>,
     /// The kinds that have an open journal, or that the store lacks.
     #[serde(skip)]
     pub split_off: Vec<ObjectKind>,
@@ -113,19 +113,19 @@ pub struct System {
     pub(super) node_problems: usize,
 }
 
-impl Report {
-    pub(super) fn of(health: &Health) -> Report {
+impl AdapterReport {
+    pub(super) fn of(health: &HealthResponder) -> AdapterReport {
         let troubles = Some(health.troubles().iter().map(Trouble::to_string).collect());
-        let own = Adapter {
+        let own = AdapterRow {
             name: health.name.clone(),
             state: AdapterState::Unready,
             troubles,
-            ..Adapter::default()
+            ..AdapterRow::default()
         };
-        let mut report = Report {
+        let mut report = AdapterReport {
             journal: health.journal.clone(),
             own,
-            ..Report::default()
+            ..AdapterReport::default()
         };
         let Some(shared) = health.store() else {
             return report;
@@ -180,7 +180,7 @@ impl Report {
     }
 }
 
-fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
+fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<AdapterRow> {
     let with_report = |state: &MvccState, member: &Member| {
         let report = member
             .producer
@@ -213,7 +213,7 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
         } else {
             member.name
         };
-        Adapter {
+        AdapterRow {
             id: member.id,
             node: member.node.map(|node| node.0),
             name,
@@ -225,7 +225,7 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<Adapter> {
     members.into_iter().map(adapter).collect()
 }
 
-impl Adapter {
+impl AdapterRow {
     /// Whether this adapter and the node are one member.
     pub fn runs(&self, node: &NodeView) -> bool {
         self.node
@@ -240,14 +240,14 @@ impl Adapter {
     }
 }
 
-impl System {
+impl SystemStatus {
     /// `silent` has the addresses of adapters that were asked in vain, each with the reason.
     pub fn of(
         journal: &str,
         nodes: PollResult,
-        reports: &[Report],
+        reports: &[AdapterReport],
         silent: &BTreeMap<String, String>,
-    ) -> System {
+    ) -> SystemStatus {
         let best = reports
             .iter()
             .max_by_key(|it| (it.is_current, it.partitions.len(), it.adapters.len()));
@@ -275,7 +275,7 @@ impl System {
                 "These sizes may be stale, because the adapter lacks the journal.",
             ),
         };
-        let mut system = System {
+        let mut system = SystemStatus {
             node_problems: view.problems.len(),
             view,
             journal: journal.to_owned(),
@@ -300,8 +300,9 @@ impl System {
         ];
         system.view.verdict =
             StatusVerdict::worst(findings.into_iter().flatten(), system.view.problems.len());
-        let proves_writes =
-            |it: &Report| it.is_current && (system.view.nodes.is_empty() || !system.is_foreign(it));
+        let proves_writes = |it: &AdapterReport| {
+            it.is_current && (system.view.nodes.is_empty() || !system.is_foreign(it))
+        };
         if reports.iter().any(proves_writes) {
             system.view.verdict = system.view.verdict.despite_writes();
         }
@@ -309,8 +310,8 @@ impl System {
     }
 
     /// A journal whose adapters were not asked. The nodes still show whether any adapter runs.
-    pub(super) fn of_nodes(journal: &str, nodes: PollResult) -> System {
-        let mut system = System::of(journal, nodes, &[], &BTreeMap::new());
+    pub(super) fn of_nodes(journal: &str, nodes: PollResult) -> SystemStatus {
+        let mut system = SystemStatus::of(journal, nodes, &[], &BTreeMap::new());
         let unused = system.own_journal().filter(|it| is_unused(it));
         let findings = [system.judge_nodes(&[]), unused.map(|_| no_adapter())];
         system.view.verdict =
@@ -324,11 +325,11 @@ impl System {
     }
 
     /// Whether the adapter works on other nodes than those that were asked.
-    fn is_foreign(&self, report: &Report) -> bool {
+    fn is_foreign(&self, report: &AdapterReport) -> bool {
         report.is_current && report.cluster_id != self.view.cluster_id
     }
 
-    fn names(&self, matches: impl Fn(&Adapter) -> bool) -> Vec<&str> {
+    fn names(&self, matches: impl Fn(&AdapterRow) -> bool) -> Vec<&str> {
         self.adapters
             .iter()
             .filter(|it| matches(it))
@@ -339,7 +340,7 @@ impl System {
     fn add_problems_of_adapters(&mut self, silent: &BTreeMap<String, String>) {
         let mut by_trouble: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for adapter in &self.adapters {
-            let Adapter {
+            let AdapterRow {
                 name,
                 address,
                 state,
@@ -402,7 +403,7 @@ impl System {
         self.view.problems.retain(is_cause);
     }
 
-    fn add_archive(&mut self, reports: &[Report]) {
+    fn add_archive(&mut self, reports: &[AdapterReport]) {
         let down = reports.iter().filter(|it| it.is_archiver_down);
         // A member may have answered at two addresses.
         let names: BTreeSet<&str> = down.map(|it| it.own.name.as_str()).collect();
@@ -438,7 +439,7 @@ impl System {
         }
     }
 
-    fn judge_nodes(&self, reports: &[Report]) -> Option<StatusVerdict> {
+    fn judge_nodes(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
         const CHECK: &str =
             "Check that the nodes run, and check the network and the certificate for them";
         if self.view.nodes.is_empty() {
@@ -480,7 +481,7 @@ impl System {
         })
     }
 
-    fn judge_adapters(&self, reports: &[Report]) -> Option<StatusVerdict> {
+    fn judge_adapters(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
         let ready = self.names(|it| it.state == AdapterState::Ready);
         let are_all_known = reports.iter().any(|it| !it.adapters.is_empty())
             && self
@@ -509,7 +510,7 @@ impl System {
         }
     }
 
-    fn judge_space(&self, reports: &[Report]) -> Option<StatusVerdict> {
+    fn judge_space(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
         if reports.iter().any(|it| it.is_corrupt) {
             return Some(StatusVerdict::stopped(
                 "Writes",
@@ -564,7 +565,7 @@ fn without_former_nodes(mut answers: NodeAnswers) -> NodeAnswers {
 
 /// Calls each member's node by the member's name, instead of by its address. etcd lets members share
 /// a name. Their nodes keep the addresses, because the view tells voters apart by name.
-fn with_names_of_members(mut answers: NodeAnswers, adapters: &[Adapter]) -> NodeAnswers {
+fn with_names_of_members(mut answers: NodeAnswers, adapters: &[AdapterRow]) -> NodeAnswers {
     let is_unique = |name: &str| adapters.iter().filter(|it| it.name == name).count() == 1;
     let rename = |node: u64, name: &mut String| {
         let member = adapters.iter().find(|it| it.node == Some(node));
@@ -584,12 +585,12 @@ fn with_names_of_members(mut answers: NodeAnswers, adapters: &[Adapter]) -> Node
 /// The adapters that the `best` report lists, and all others that were asked. An adapter's own
 /// report wins.
 fn combine(
-    best: Option<&Report>,
-    reports: &[Report],
+    best: Option<&AdapterReport>,
+    reports: &[AdapterReport],
     silent: &BTreeMap<String, String>,
-) -> Vec<Adapter> {
+) -> Vec<AdapterRow> {
     let mut adapters = best.map(|it| it.adapters.clone()).unwrap_or_default();
-    for Report { own, .. } in reports {
+    for AdapterReport { own, .. } in reports {
         match adapters
             .iter_mut()
             .find(|it| it.name == own.name && (own.id == 0 || it.id == own.id))
@@ -603,10 +604,10 @@ fn combine(
     }
     for address in silent.keys() {
         if adapters.iter().all(|it| it.address != *address) {
-            adapters.push(Adapter {
+            adapters.push(AdapterRow {
                 name: address.clone(),
                 address: address.clone(),
-                ..Adapter::default()
+                ..AdapterRow::default()
             });
         }
     }
@@ -668,22 +669,22 @@ pub(super) mod tests {
     }
 
     /// The report of `a`, which has `troubles`, and sees `b` in the state `other`.
-    pub fn report(state: AdapterState, troubles: &[&str], other: AdapterState) -> Report {
-        let adapter = |name: &str, state| Adapter {
+    pub fn report(state: AdapterState, troubles: &[&str], other: AdapterState) -> AdapterReport {
+        let adapter = |name: &str, state| AdapterRow {
             name: name.into(),
             address: name.into(),
             state,
-            ..Adapter::default()
+            ..AdapterRow::default()
         };
-        Report {
+        AdapterReport {
             cluster_id: "c".into(),
-            own: Adapter {
+            own: AdapterRow {
                 troubles: Some(troubles.iter().map(|it| (*it).to_owned()).collect()),
                 ..adapter("a", state)
             },
             is_current: other != Unknown,
             adapters: vec![adapter("a", Unknown), adapter("b", other)],
-            ..Report::default()
+            ..AdapterReport::default()
         }
     }
 
@@ -726,7 +727,7 @@ pub(super) mod tests {
             ),
             (
                 nodes(None),
-                Some(Report {
+                Some(AdapterReport {
                     is_corrupt: true,
                     ..well()
                 }),
@@ -734,7 +735,7 @@ pub(super) mod tests {
             ),
             (
                 nodes(None),
-                Some(Report {
+                Some(AdapterReport {
                     partitions: full,
                     ..well()
                 }),
@@ -742,7 +743,7 @@ pub(super) mod tests {
             ),
             (
                 nodes(None),
-                Some(Report {
+                Some(AdapterReport {
                     cluster_id: "d".into(),
                     ..well()
                 }),
@@ -775,7 +776,7 @@ pub(super) mod tests {
             ),
         ];
         for (nodes, report, expected) in table {
-            let view = System::of("k", nodes, report.as_slice(), &BTreeMap::new()).view;
+            let view = SystemStatus::of("k", nodes, report.as_slice(), &BTreeMap::new()).view;
             assert!(
                 view.verdict.sentence.starts_with(expected),
                 "{expected}: {}",
@@ -796,7 +797,7 @@ pub(super) mod tests {
         left.troubles = vec!["no-leader: k; switch".into(), "disk-low: 1 %".into()];
         left.groups.push(GroupStatus::default());
         let reports = [report(Unready, &["no-journal", "stale"], Unknown)];
-        let view = System::of("k", Ok(answers), &reports, &BTreeMap::new()).view;
+        let view = SystemStatus::of("k", Ok(answers), &reports, &BTreeMap::new()).view;
         let expected = [
             "node-down: n1 does not answer: refused",
             "node-down: n2 does not answer: refused",
@@ -815,7 +816,7 @@ pub(super) mod tests {
             report.adapters[0].node = Some(1);
             report.adapters[1].node = Some(2);
             report.adapters[1].name = name.into();
-            let view = System::of("k", Ok(answers), &[report], &BTreeMap::new()).view;
+            let view = SystemStatus::of("k", Ok(answers), &[report], &BTreeMap::new()).view;
             assert_eq!(
                 view.problems,
                 [format!("node-down: {shown} does not answer: refused")]
@@ -831,7 +832,7 @@ pub(super) mod tests {
     #[test]
     fn an_adapter_that_gives_no_status_fails_the_check() {
         let silent = BTreeMap::from([("b".to_owned(), "refused".to_owned())]);
-        let system = System::of("k", nodes(None), &[report(Ready, &[], Ready)], &silent);
+        let system = SystemStatus::of("k", nodes(None), &[report(Ready, &[], Ready)], &silent);
         assert_eq!(
             system.view.problems,
             ["adapter-down: b gives no status: refused"]

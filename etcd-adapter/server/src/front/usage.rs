@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-use crate::api::Shared;
+use crate::api::SharedApiState;
 
 /// The time over which rates are measured, if the caller asks for them.
 pub const SAMPLED: Duration = Duration::from_secs(5);
@@ -43,18 +43,18 @@ const STORED_AS: [(&str, &str); 5] = [
 
 /// The page. The subcommand `usage` reads it.
 #[derive(Serialize, Deserialize)]
-pub struct Usage {
-    pub parts: Vec<Part>,
+pub struct UsagePage {
+    pub parts: Vec<PrefixUsage>,
     /// The keys below the prefix that are in none of `parts`.
-    pub rest: Totals,
+    pub rest: UsageTotals,
     /// The bytes of the keys that do not begin with the prefix, and of the leases.
     pub outside_bytes: u64,
-    pub keys: Vec<Key>,
-    pub clients: Vec<Client>,
+    pub keys: Vec<KeyUsageRow>,
+    pub clients: Vec<ClientWrites>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct Totals {
+pub struct UsageTotals {
     /// The logical size of all versions that are not compacted, which quotas limit.
     pub bytes: u64,
     /// The size of the newest values.
@@ -66,25 +66,25 @@ pub struct Totals {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Part {
+pub struct PrefixUsage {
     pub prefix: String,
     /// As `kubectl` names it. Empty unless the requested prefix is that of a Kubernetes cluster.
     pub kind: String,
-    pub totals: Totals,
+    pub totals: UsageTotals,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Key {
+pub struct KeyUsageRow {
     pub key: String,
     /// Puts since the key was created. `None` if it is deleted.
     pub puts: Option<i64>,
     pub manager: Option<String>,
-    pub totals: Totals,
+    pub totals: UsageTotals,
 }
 
 /// The writes of one client since this process started.
 #[derive(Serialize, Deserialize)]
-pub struct Client {
+pub struct ClientWrites {
     pub client: String,
     pub bytes: u64,
     pub writes: u64,
@@ -92,7 +92,7 @@ pub struct Client {
     pub sampled_writes: u64,
 }
 
-impl From<mvcc::KeyTotals> for Totals {
+impl From<mvcc::KeyTotals> for UsageTotals {
     fn from(
         mvcc::KeyTotals {
             live:
@@ -104,8 +104,8 @@ impl From<mvcc::KeyTotals> for Totals {
                 },
             changes,
         }: mvcc::KeyTotals,
-    ) -> Totals {
-        Totals {
+    ) -> UsageTotals {
+        UsageTotals {
             bytes: logical_bytes,
             newest_bytes: bytes,
             keys,
@@ -115,15 +115,15 @@ impl From<mvcc::KeyTotals> for Totals {
     }
 }
 
-impl Usage {
+impl UsagePage {
     /// A walk holds `turn`, so that many callers together cost no more time and memory at once than
     /// one does.
     pub(super) async fn of(
-        shared: &Shared,
+        shared: &SharedApiState,
         turn: &Mutex<()>,
         prefix: &str,
         with_rates: bool,
-    ) -> Result<Usage, String> {
+    ) -> Result<UsagePage, String> {
         let view = &shared.replica.view;
         let first = view.revision() + 1;
         let before = BTreeMap::from_iter(shared.metrics.writers.all());
@@ -134,7 +134,7 @@ impl Usage {
         let mut clients = Vec::new();
         for (client, now) in shared.metrics.writers.all() {
             let sampled_writes = now.writes - before.get(&client).map_or(0, |before| before.writes);
-            clients.push(Client {
+            clients.push(ClientWrites {
                 client: client.into(),
                 bytes: now.bytes,
                 writes: now.writes,
@@ -152,14 +152,14 @@ impl Usage {
             for found in &report.keys {
                 let puts = (!found.latest.is_tombstone()).then_some(found.latest.version);
                 let manager = manager(shared, found).await;
-                keys.push(Key {
+                keys.push(KeyUsageRow {
                     key: printable(&found.key),
                     puts,
                     manager,
                     totals: found.usage.into(),
                 });
             }
-            let part = |(part, usage): (&Vec<u8>, &mvcc::KeyTotals)| Part {
+            let part = |(part, usage): (&Vec<u8>, &mvcc::KeyTotals)| PrefixUsage {
                 prefix: printable(part),
                 kind: if report.is_by_kind {
                     kind(&printable(&part[prefix.len()..]))
@@ -170,7 +170,7 @@ impl Usage {
             };
             let lease_bytes =
                 view.with_state(|state| state.logical_bytes() - state.index().logical_bytes());
-            Usage {
+            UsagePage {
                 parts: report.parts.iter().map(part).collect(),
                 rest: report.rest.into(),
                 outside_bytes: report.outside_bytes + lease_bytes,
@@ -186,7 +186,7 @@ impl Usage {
 
 /// The field manager that wrote most of a key's newest values. `None` if they show none, as
 /// encrypted values do.
-async fn manager(shared: &Shared, found: &KeyUsage) -> Option<String> {
+async fn manager(shared: &SharedApiState, found: &KeyUsage) -> Option<String> {
     let key = Bytes::copy_from_slice(&found.key);
     let mut managers = Vec::new();
     // Revision 0 is the published one. The index may be ahead of it.

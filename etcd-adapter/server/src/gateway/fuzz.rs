@@ -11,8 +11,8 @@ use http_body_util::StreamBody;
 use proto::schema::METHODS;
 use tonic::Status;
 
-use super::requests::Requests;
-use super::to_json::Writer;
+use super::requests::TranslatedRequests;
+use super::to_json::JsonWriter;
 
 /// Limit for messages, in bytes. Small, so that the fuzzer also generates bodies that exceed it.
 const MESSAGE_BYTES_MAX: usize = 500;
@@ -65,7 +65,7 @@ pub fn request(input: &[u8]) -> &'static str {
         .chunks(7)
         .map(|piece| Ok::<_, Status>(http_body::Frame::data(Bytes::copy_from_slice(piece))));
     let body = StreamBody::new(futures::stream::iter(pieces.collect::<Vec<_>>()));
-    let mut messages = pin!(Requests::new(
+    let mut messages = pin!(TranslatedRequests::new(
         body,
         None,
         method,
@@ -82,7 +82,7 @@ pub fn request(input: &[u8]) -> &'static str {
             continue;
         }
         let mut json = Vec::new();
-        let mut writer = Writer::new(method.request, message.slice(5..));
+        let mut writer = JsonWriter::new(method.request, message.slice(5..));
         assert!(
             writer
                 .write(&mut json, usize::MAX)

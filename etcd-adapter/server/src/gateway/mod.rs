@@ -24,10 +24,10 @@ use http::{Method, Request, Response, Uri};
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::api::Services;
+use crate::api::GrpcServices;
 use crate::auth::Credentials;
 use crate::drain::Drain;
-use requests::Requests;
+use requests::TranslatedRequests;
 pub use routes::ROUTES;
 
 /// Whether the gateway answers requests for this path.
@@ -36,7 +36,7 @@ pub fn serves(path: &str) -> bool {
 }
 
 /// Answers a request.
-pub async fn answer<B>(services: &Services, request: Request<B>) -> Response<Body>
+pub async fn answer<B>(services: &GrpcServices, request: Request<B>) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
 {
@@ -70,7 +70,7 @@ where
         .headers()
         .get(CONTENT_LENGTH)
         .and_then(|length| length.to_str().ok()?.parse().ok());
-    let requests = Requests::new(
+    let requests = TranslatedRequests::new(
         request.into_body(),
         length,
         method,

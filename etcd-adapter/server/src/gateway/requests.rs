@@ -77,7 +77,7 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 ///
 /// Methods without client streaming use the first object and ignore the rest. For them, an empty
 /// body is an empty request.
-pub struct Requests<B> {
+pub struct TranslatedRequests<B> {
     body: B,
     method: &'static MethodSchema,
     /// Bytes of the body that were read and not passed on yet.
@@ -104,7 +104,7 @@ pub struct Requests<B> {
     ended: bool,
 }
 
-impl<B> Requests<B> {
+impl<B> TranslatedRequests<B> {
     /// `message_bytes_max` is the limit for the gRPC message. The JSON text may be twice as long,
     /// because base64 makes values a third longer, and field names and numbers need additional
     /// bytes.
@@ -114,9 +114,9 @@ impl<B> Requests<B> {
         method: &'static MethodSchema,
         message_bytes_max: usize,
         charge: RequestCharge,
-    ) -> Requests<B> {
+    ) -> TranslatedRequests<B> {
         let bytes_max = message_bytes_max.saturating_mul(2);
-        Requests {
+        TranslatedRequests {
             body,
             method,
             text: BytesMut::new(),
@@ -219,7 +219,7 @@ fn message(method: &MethodSchema, json: &[u8]) -> Result<Bytes, Status> {
     Ok(message.into())
 }
 
-impl<B> Body for Requests<B>
+impl<B> Body for TranslatedRequests<B>
 where
     B: Body<Data = Bytes> + Unpin,
 {

@@ -18,7 +18,7 @@ use proto::schema::MethodSchema;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::to_json::Writer;
+use super::to_json::JsonWriter;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Bytes of JSON that are written at a time. A piece may exceed this by one value.
@@ -152,7 +152,7 @@ impl http_body::Body for Answer {
 
 /// One message as JSON. In a stream it is a line of its own.
 struct Line {
-    writer: Writer,
+    writer: JsonWriter,
     in_stream: bool,
     is_begun: bool,
 }
@@ -160,7 +160,7 @@ struct Line {
 impl Line {
     fn new(method: &MethodSchema, message: Bytes) -> Line {
         Line {
-            writer: Writer::new(method.response, message),
+            writer: JsonWriter::new(method.response, message),
             in_stream: method.streams_responses,
             is_begun: false,
         }

@@ -2,7 +2,7 @@
 //! 64-bit numbers are strings, bytes are base64, enum values are names, and absent fields are
 //! omitted.
 //!
-//! A [`Writer`] walks the encoded message and writes its JSON in pieces. So a large response needs
+//! A [`JsonWriter`] walks the encoded message and writes its JSON in pieces. So a large response needs
 //! memory only for its encoded form and one piece, instead of several times its length.
 
 use std::io::Write;
@@ -20,7 +20,7 @@ use proto::schema::{FieldKind, FieldSchema, MessageSchema};
 pub struct Malformed;
 
 /// Writes one message. Elements of a repeated field must follow each other, as prost writes them.
-pub struct Writer {
+pub struct JsonWriter {
     bytes: Bytes,
     at: usize,
     /// The outermost message, until writing begins.
@@ -39,9 +39,9 @@ struct Level {
     array: Option<u32>,
 }
 
-impl Writer {
-    pub fn new(message: &'static MessageSchema, bytes: Bytes) -> Writer {
-        Writer {
+impl JsonWriter {
+    pub fn new(message: &'static MessageSchema, bytes: Bytes) -> JsonWriter {
+        JsonWriter {
             bytes,
             at: 0,
             outermost: Some(message),
@@ -167,7 +167,7 @@ mod tests {
         let mut message = Vec::new();
         from_json::write(method.response, TXN.as_bytes(), &mut message).unwrap();
         for enough in [1, 20, 100, usize::MAX] {
-            let mut writer = Writer::new(method.response, message.clone().into());
+            let mut writer = JsonWriter::new(method.response, message.clone().into());
             let mut all = Vec::new();
             loop {
                 let mut piece = Vec::new();
@@ -181,7 +181,7 @@ mod tests {
         }
     }
 
-    /// `Writer` cannot read packed fields, which is how protobuf encodes repeated numbers. So no
+    /// `JsonWriter` cannot read packed fields, which is how protobuf encodes repeated numbers. So no
     /// response may have a repeated number.
     #[test]
     fn no_response_has_repeated_numbers() {

@@ -6,12 +6,12 @@
 //! and kubeadm wipes a machine as soon as it is not listed. So the order is fixed:
 //!
 //! 1. `MemberAdd` writes the record.
-//! 2. The new member adds its node as a learner ([`Nodes::enter`]), and then names it in its
+//! 2. The new member adds its node as a learner ([`JournalNodes::enter`]), and then names it in its
 //!    `Hello`.
-//! 3. `MemberPromote` promotes the node ([`Nodes::promote`]), and then the record. A member that was
-//!    added as a voter promotes its own node ([`Nodes::follow`]), and is listed as unstarted until
+//! 3. `MemberPromote` promotes the node ([`JournalNodes::promote`]), and then the record. A member that was
+//!    added as a voter promotes its own node ([`JournalNodes::follow`]), and is listed as unstarted until
 //!    the node votes.
-//! 4. `MemberRemove` removes the node from every Raft group ([`Nodes::remove`]), and then the
+//! 4. `MemberRemove` removes the node from every Raft group ([`JournalNodes::remove`]), and then the
 //!    record.
 //!
 //! A node that has a record is never added again, and the catalogue promotes no node that it does
@@ -48,9 +48,9 @@ use proto::{JournalId, NodeId, Position};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use own::Seen;
+use own::OwnNodeStatus;
 pub use own::ShownLeader;
-use roster::{Roster, Step};
+use roster::{NodeRoster, RosterStep};
 pub use start::start_replica;
 pub use vote::MissingVote;
 
@@ -73,7 +73,7 @@ const RETRY: Duration = Duration::from_millis(250);
 const LOG_AFTER: Duration = Duration::from_secs(3);
 
 /// The nodes of the journal that an adapter runs on.
-pub struct Nodes {
+pub struct JournalNodes {
     cluster: Cluster,
     journal: Arc<dyn Journal>,
     journal_id: JournalId,
@@ -85,7 +85,7 @@ pub struct Nodes {
     catalogue: OnceLock<RemoteJournal>,
     /// Why the own node did not vote when it was last asked.
     missing_vote: Mutex<Option<MissingVote>>,
-    seen: watch::Sender<Seen>,
+    seen: watch::Sender<OwnNodeStatus>,
     /// Notified when a client's call waits for a newer `seen`.
     refresh_wanted: Notify,
     /// The own node has left the journal to separate nodes, so the member needs no vote.
@@ -94,7 +94,7 @@ pub struct Nodes {
 
 /// Why a member's node has not left the journal.
 #[derive(Debug, thiserror::Error)]
-pub enum NotRemoved {
+pub enum NodeNotRemoved {
     /// Nothing was changed.
     #[error("{0}")]
     Refused(String),
@@ -105,26 +105,26 @@ pub enum NotRemoved {
 
 /// Why a member's node does not vote yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotPromoted {
+pub enum NodeNotPromoted {
     /// The node has not caught up, or another change is under way.
     NotReady,
     /// The promotion may be under way.
     Timeout,
 }
 
-impl Nodes {
+impl JournalNodes {
     /// `cluster` is the client that `journal` uses.
     pub fn new(
         cluster: Cluster,
         journal: Arc<dyn Journal>,
         journal_id: JournalId,
         config: &ReplicaConfig,
-    ) -> Nodes {
+    ) -> JournalNodes {
         let endpoints = match &config.source {
             EntrySource::Cluster(source) => source.endpoints.clone(),
             EntrySource::Ephemeral => Vec::new(),
         };
-        Nodes {
+        JournalNodes {
             cluster,
             journal,
             journal_id,
@@ -132,7 +132,7 @@ impl Nodes {
             endpoints,
             catalogue: OnceLock::new(),
             missing_vote: Mutex::new(config.node.map(|_| MissingVote::at_start())),
-            seen: watch::Sender::new(Seen::default()),
+            seen: watch::Sender::new(OwnNodeStatus::default()),
             refresh_wanted: Notify::new(),
             has_grown: false.into(),
         }
@@ -178,7 +178,7 @@ impl Nodes {
                         Ok(_) => {}
                     }
                     match roster.to_join(own.id, address) {
-                        step if step == Step::Done || own.is_retiring => return Ok(node),
+                        step if step == RosterStep::Done || own.is_retiring => return Ok(node),
                         step => self.take(step).await.map_err(anyhow::Error::from),
                     }
                 }
@@ -248,7 +248,7 @@ impl Nodes {
                 self.has_grown
                     .store(!is_listed && roster.has_separate_voter(), Ordering::Relaxed);
                 let step = roster.to_match(member);
-                if step != Step::Done {
+                if step != RosterStep::Done {
                     failures
                         .pause_after(self.take(step).await.map_err(anyhow::Error::from))
                         .await;
@@ -274,7 +274,7 @@ impl Nodes {
     /// Removes the records and the nodes that interrupted removals have left. `members` was read
     /// before `roster`, so a node that is named there and not listed here was removed. The next
     /// read of the catalogue repeats a failed step.
-    async fn finish_removals(&self, members: &[Member], roster: &Roster, replica: &Replica) {
+    async fn finish_removals(&self, members: &[Member], roster: &NodeRoster, replica: &Replica) {
         for member in members
             .iter()
             .filter(|member| roster.is_half_removed(member))
@@ -293,7 +293,9 @@ impl Nodes {
         }
         // The local records may lack a member that was just added, so decide on a linearizable
         // read.
-        if roster.to_remove_stray(members) != Step::Done && replica.reads.confirm().await.is_ok() {
+        if roster.to_remove_stray(members) != RosterStep::Done
+            && replica.reads.confirm().await.is_ok()
+        {
             let _ = self
                 .take(roster.to_remove_stray(&members_of(&replica.view)))
                 .await;
@@ -306,7 +308,7 @@ impl Nodes {
         member: &Member,
         view: &ReadView,
         timeout: Duration,
-    ) -> Result<(), NotRemoved> {
+    ) -> Result<(), NodeNotRemoved> {
         // The refusal that the last attempt got.
         let mut refusal = None::<journal_client::Refusal>;
         let removing = async {
@@ -314,10 +316,10 @@ impl Nodes {
             loop {
                 let roster = self.roster().await;
                 match roster.map(|roster| (roster.to_remove(member), roster)) {
-                    Ok((Step::Done, _)) => return true,
+                    Ok((RosterStep::Done, _)) => return true,
                     // A lasting refusal counts only now, because another caller may have removed
                     // the node first.
-                    Ok((Step::Ask(_), _)) if is_lasting => return false,
+                    Ok((RosterStep::Ask(_), _)) if is_lasting => return false,
                     Ok((step, roster)) => {
                         refusal = None;
                         if let Err(Error::Refused(refused)) = self.take(step).await {
@@ -335,8 +337,8 @@ impl Nodes {
         if tokio::time::timeout(timeout, removing).await == Ok(true) {
             return Ok(());
         }
-        Err(refusal.map_or(NotRemoved::Timeout, |refusal| {
-            NotRemoved::Refused(refusal.message)
+        Err(refusal.map_or(NodeNotRemoved::Timeout, |refusal| {
+            NodeNotRemoved::Refused(refusal.message)
         }))
     }
 
@@ -348,7 +350,7 @@ impl Nodes {
         self.is_in_sync(id, &roster).await
     }
 
-    async fn is_in_sync(&self, id: NodeId, roster: &Roster) -> bool {
+    async fn is_in_sync(&self, id: NodeId, roster: &NodeRoster) -> bool {
         let Some(node) = roster.node(id).filter(|_| !roster.is_changing) else {
             return false;
         };
@@ -395,8 +397,8 @@ impl Nodes {
         id: NodeId,
         may_begin: bool,
         deadline: Instant,
-    ) -> Result<(), NotPromoted> {
-        let mut late = NotPromoted::NotReady;
+    ) -> Result<(), NodeNotPromoted> {
+        let mut late = NodeNotPromoted::NotReady;
         let promoting = async {
             loop {
                 let Ok(roster) = self.roster().await else {
@@ -405,15 +407,15 @@ impl Nodes {
                 };
                 match roster.node(id) {
                     Some(node) if node.votes => return Ok(()),
-                    Some(node) if node.is_joining => late = NotPromoted::Timeout,
+                    Some(node) if node.is_joining => late = NodeNotPromoted::Timeout,
                     _ if !may_begin || !self.is_in_sync(id, &roster).await => {
-                        return Err(NotPromoted::NotReady);
+                        return Err(NodeNotPromoted::NotReady);
                     }
                     _ => {
-                        late = NotPromoted::Timeout;
+                        late = NodeNotPromoted::Timeout;
                         // The next roster shows whether this had an effect.
                         let _ = self
-                            .take(Step::Ask(MembershipChange::Promote { node: id }))
+                            .take(RosterStep::Ask(MembershipChange::Promote { node: id }))
                             .await;
                     }
                 }
@@ -424,8 +426,8 @@ impl Nodes {
         promoted.unwrap_or(Err(late))
     }
 
-    async fn take(&self, step: Step) -> Result<(), Error> {
-        let Step::Ask(change) = step else {
+    async fn take(&self, step: RosterStep) -> Result<(), Error> {
+        let RosterStep::Ask(change) = step else {
             return Ok(());
         };
         self.cluster.admin().change_members(change.clone()).await?;
@@ -435,7 +437,7 @@ impl Nodes {
 
     /// A linearizable read of the catalogue's nodes. A stale list would not do, because a list from
     /// before a node was added looks like one from after its removal.
-    async fn roster(&self) -> anyhow::Result<Roster> {
+    async fn roster(&self) -> anyhow::Result<NodeRoster> {
         let catalogue = self
             .catalogue
             .get_or_init(|| self.cluster.journal_with_id(JournalId::SYSTEM));
@@ -455,7 +457,7 @@ impl Nodes {
                 .group(JournalId::SYSTEM)
                 .is_some_and(|system| system.applied >= tail.0);
             if is_current && status.follows_changes() && !status.members.is_empty() {
-                return Ok(Roster::of(&status));
+                return Ok(NodeRoster::of(&status));
             }
         }
         bail!("no node with a current list of the nodes has answered")
@@ -464,7 +466,7 @@ impl Nodes {
 
 /// Promotes the records that interrupted promotions have left. The next read of the catalogue
 /// repeats a failed step.
-async fn finish_promotions(members: &[Member], roster: &Roster, replica: &Replica) {
+async fn finish_promotions(members: &[Member], roster: &NodeRoster, replica: &Replica) {
     let half_promoted = members.iter().filter(|it| roster.is_half_promoted(it));
     for &Member { id, .. } in half_promoted {
         sleep(FINISH_AFTER).await;
@@ -476,7 +478,7 @@ async fn finish_promotions(members: &[Member], roster: &Roster, replica: &Replic
     }
 }
 
-/// Whether [`Nodes::enter`] has added this node to a cluster, in which it has no vote yet. The list
+/// Whether [`JournalNodes::enter`] has added this node to a cluster, in which it has no vote yet. The list
 /// of founders is empty for a node that had its record already.
 fn is_joining(node: &HelloNode) -> bool {
     !node.founders.is_empty() && node.founders.iter().all(|(id, _)| *id != node.id)

@@ -17,7 +17,7 @@ use proto::{MemberRole, NodeId};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::vote::ASK_EVERY;
-use super::{Nodes, RETRY};
+use super::{JournalNodes, RETRY};
 
 /// Pause after a question that clients have caused, so that a flood of calls asks the node at most a
 /// hundred times a second.
@@ -25,7 +25,7 @@ const QUESTION_PAUSE: Duration = Duration::from_millis(10);
 
 /// What the own node said when it was last asked.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct OwnNodeStatus {
     /// When that question was sent.
     asked: Option<Instant>,
     /// The leader of the adapters' journal. `None` if the node knows none, or did not answer.
@@ -46,7 +46,7 @@ pub struct ShownLeader {
     pub term: Option<u64>,
 }
 
-impl Nodes {
+impl JournalNodes {
     /// If the leading node belongs to no member, clients see the adapters' leader, because tools
     /// expect a member.
     pub fn shown_leader(&self, state: &MvccState) -> ShownLeader {
@@ -128,7 +128,7 @@ impl Nodes {
         }
     }
 
-    /// Runs for ever, and asks the own node once for all calls of [`Nodes::refresh`] that wait.
+    /// Runs for ever, and asks the own node once for all calls of [`JournalNodes::refresh`] that wait.
     pub async fn serve_refreshes(self: Arc<Self>) {
         loop {
             self.refresh_wanted.notified().await;

@@ -8,7 +8,7 @@ use proto::{MemberRole, NodeId, NodeKind};
 
 /// The nodes that the catalogue lists.
 #[derive(Debug, Clone, Default)]
-pub struct Roster {
+pub struct NodeRoster {
     pub nodes: Vec<Node>,
     /// A change of the nodes is under way. Until it ends, an unlisted node may still vote in some
     /// Raft groups.
@@ -28,15 +28,15 @@ pub struct Node {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum RosterStep {
     Done,
     /// Wait for the change that is under way.
     Wait,
     Ask(MembershipChange),
 }
 
-impl Roster {
-    pub fn of(status: &NodeStatus) -> Roster {
+impl NodeRoster {
+    pub fn of(status: &NodeStatus) -> NodeRoster {
         let nodes = status.staying_members().map(|member| Node {
             id: NodeId(member.node_id),
             address: member.address.clone(),
@@ -44,7 +44,7 @@ impl Roster {
             is_joining: member.is(MemberRole::Joining),
             is_of_member: member.kind() == NodeKind::Managed,
         });
-        Roster {
+        NodeRoster {
             nodes: nodes.collect(),
             is_changing: status.change_position != 0,
         }
@@ -67,13 +67,13 @@ impl Roster {
     }
 
     /// The step that adds the node at `address` as a learner, before any record names it.
-    pub fn to_join(&self, id: NodeId, address: &str) -> Step {
+    pub fn to_join(&self, id: NodeId, address: &str) -> RosterStep {
         match (self.node(id), self.learner_at(address)) {
-            (Some(_), _) => Step::Done,
-            (None, _) if self.is_changing => Step::Wait,
+            (Some(_), _) => RosterStep::Done,
+            (None, _) if self.is_changing => RosterStep::Wait,
             // An earlier node at this address was added, and was wiped before it got its record.
-            (None, Some(earlier)) => Step::Ask(MembershipChange::Remove { node: earlier.id }),
-            (None, None) => Step::Ask(MembershipChange::AddLearner {
+            (None, Some(earlier)) => RosterStep::Ask(MembershipChange::Remove { node: earlier.id }),
+            (None, None) => RosterStep::Ask(MembershipChange::AddLearner {
                 address: address.to_owned(),
             }),
         }
@@ -81,7 +81,7 @@ impl Roster {
 
     /// The step that gives a member's node the address and the vote of its record. It never adds
     /// the node, because a node that has a record and is not listed was removed.
-    pub fn to_match(&self, member: &Member) -> Step {
+    pub fn to_match(&self, member: &Member) -> RosterStep {
         let Some(node) = member.node.and_then(|id| self.node(id)) else {
             return self.unless_changing();
         };
@@ -93,30 +93,32 @@ impl Roster {
             .address()
             .filter(|address| has_moved && check_address(address).is_ok())
         {
-            Some(address) => Step::Ask(MembershipChange::SetAddress {
+            Some(address) => RosterStep::Ask(MembershipChange::SetAddress {
                 node: node.id,
                 address: address.to_owned(),
             }),
-            None if self.is_changing => Step::Wait,
+            None if self.is_changing => RosterStep::Wait,
             None if !member.learner && !node.votes => {
-                Step::Ask(MembershipChange::Promote { node: node.id })
+                RosterStep::Ask(MembershipChange::Promote { node: node.id })
             }
-            None => Step::Done,
+            None => RosterStep::Done,
         }
     }
 
     /// The step that takes a member's node out of the journal. After `Done`, the record may be
     /// removed.
-    pub fn to_remove(&self, member: &Member) -> Step {
+    pub fn to_remove(&self, member: &Member) -> RosterStep {
         match member.node {
-            Some(node) if self.node(node).is_some() => Step::Ask(MembershipChange::Remove { node }),
+            Some(node) if self.node(node).is_some() => {
+                RosterStep::Ask(MembershipChange::Remove { node })
+            }
             Some(_) => self.unless_changing(),
             None => match member
                 .address()
                 .and_then(|address| self.learner_at(address))
             {
-                Some(joining) => Step::Ask(MembershipChange::Remove { node: joining.id }),
-                None => Step::Done,
+                Some(joining) => RosterStep::Ask(MembershipChange::Remove { node: joining.id }),
+                None => RosterStep::Done,
             },
         }
     }
@@ -154,15 +156,18 @@ impl Roster {
     /// The step that removes a node which joined while its member was being removed. The records
     /// must have been read after this roster. Any member that has not started may be about to name
     /// such a node.
-    pub fn to_remove_stray(&self, members: &[Member]) -> Step {
+    pub fn to_remove_stray(&self, members: &[Member]) -> RosterStep {
         let is_stray = |node: &&Node| {
             let is_unrelated =
                 |it: &Member| it.node.map_or(it.producer.is_some(), |own| own != node.id);
             node.is_of_member && !node.votes && members.iter().all(is_unrelated)
         };
-        self.nodes.iter().find(is_stray).map_or(Step::Done, |node| {
-            Step::Ask(MembershipChange::Remove { node: node.id })
-        })
+        self.nodes
+            .iter()
+            .find(is_stray)
+            .map_or(RosterStep::Done, |node| {
+                RosterStep::Ask(MembershipChange::Remove { node: node.id })
+            })
     }
 
     /// The nodes of the members that are listed as voters, and how many of them must answer before
@@ -191,11 +196,11 @@ impl Roster {
             .find(|node| node.address == address && !node.votes && node.is_of_member)
     }
 
-    fn unless_changing(&self) -> Step {
+    fn unless_changing(&self) -> RosterStep {
         if self.is_changing {
-            Step::Wait
+            RosterStep::Wait
         } else {
-            Step::Done
+            RosterStep::Done
         }
     }
 }
@@ -207,7 +212,7 @@ mod tests {
     const OWN: NodeId = NodeId(2);
 
     /// A voter at `a:1`, and these nodes at `b:1`, each with whether it votes.
-    fn roster(at_b: &[(NodeId, bool)], is_changing: bool) -> Roster {
+    fn roster(at_b: &[(NodeId, bool)], is_changing: bool) -> NodeRoster {
         let node = |id, address: &str, votes| Node {
             id,
             address: address.into(),
@@ -216,7 +221,7 @@ mod tests {
             is_of_member: true,
         };
         let at_b = at_b.iter().map(|(id, votes)| node(*id, "b:1", *votes));
-        Roster {
+        NodeRoster {
             nodes: [node(NodeId(1), "a:1", true)]
                 .into_iter()
                 .chain(at_b)
@@ -237,19 +242,19 @@ mod tests {
 
     #[test]
     fn a_node_joins_once_and_replaces_only_a_learner() {
-        let add = Step::Ask(MembershipChange::AddLearner {
+        let add = RosterStep::Ask(MembershipChange::AddLearner {
             address: "b:1".into(),
         });
         let earlier = NodeId(9);
         assert_eq!(roster(&[], false).to_join(OWN, "b:1"), add);
-        assert_eq!(roster(&[], true).to_join(OWN, "b:1"), Step::Wait);
+        assert_eq!(roster(&[], true).to_join(OWN, "b:1"), RosterStep::Wait);
         assert_eq!(
             roster(&[(OWN, false)], true).to_join(OWN, "b:1"),
-            Step::Done
+            RosterStep::Done
         );
         assert_eq!(
             roster(&[(earlier, false)], false).to_join(OWN, "b:1"),
-            Step::Ask(MembershipChange::Remove { node: earlier })
+            RosterStep::Ask(MembershipChange::Remove { node: earlier })
         );
         assert_eq!(roster(&[(earlier, true)], false).to_join(OWN, "b:1"), add);
     }
@@ -260,14 +265,20 @@ mod tests {
         let voter = member(&["https://b:1"], false);
         assert_eq!(
             roster(&[(OWN, false)], false).to_match(&learner),
-            Step::Done
+            RosterStep::Done
         );
         assert_eq!(
             roster(&[(OWN, false)], false).to_match(&voter),
-            Step::Ask(MembershipChange::Promote { node: OWN })
+            RosterStep::Ask(MembershipChange::Promote { node: OWN })
         );
-        assert_eq!(roster(&[(OWN, true)], true).to_match(&voter), Step::Wait);
-        assert_eq!(roster(&[(OWN, true)], false).to_match(&voter), Step::Done);
+        assert_eq!(
+            roster(&[(OWN, true)], true).to_match(&voter),
+            RosterStep::Wait
+        );
+        assert_eq!(
+            roster(&[(OWN, true)], false).to_match(&voter),
+            RosterStep::Done
+        );
     }
 
     #[test]
@@ -293,8 +304,8 @@ mod tests {
     #[test]
     fn a_removed_node_is_never_added_again() {
         let voter = member(&["https://b:1"], false);
-        assert_eq!(roster(&[], true).to_match(&voter), Step::Wait);
-        assert_eq!(roster(&[], false).to_match(&voter), Step::Done);
+        assert_eq!(roster(&[], true).to_match(&voter), RosterStep::Wait);
+        assert_eq!(roster(&[], false).to_match(&voter), RosterStep::Done);
     }
 
     #[test]
@@ -302,22 +313,22 @@ mod tests {
         let step = |urls| roster(&[(OWN, true)], false).to_match(&member(urls, false));
         assert_eq!(
             step(&["https://c:1"]),
-            Step::Ask(MembershipChange::SetAddress {
+            RosterStep::Ask(MembershipChange::SetAddress {
                 node: OWN,
                 address: "c:1".into()
             })
         );
-        assert_eq!(step(&["https://c:1", "http://b:1"]), Step::Done);
-        assert_eq!(step(&["unix:///run/peer"]), Step::Done);
+        assert_eq!(step(&["https://c:1", "http://b:1"]), RosterStep::Done);
+        assert_eq!(step(&["unix:///run/peer"]), RosterStep::Done);
     }
 
     #[test]
     fn a_record_goes_only_after_its_node_has_left_every_group() {
         let voter = member(&["https://b:1"], false);
-        let remove = Step::Ask(MembershipChange::Remove { node: OWN });
+        let remove = RosterStep::Ask(MembershipChange::Remove { node: OWN });
         assert_eq!(roster(&[(OWN, true)], true).to_remove(&voter), remove);
-        assert_eq!(roster(&[], true).to_remove(&voter), Step::Wait);
-        assert_eq!(roster(&[], false).to_remove(&voter), Step::Done);
+        assert_eq!(roster(&[], true).to_remove(&voter), RosterStep::Wait);
+        assert_eq!(roster(&[], false).to_remove(&voter), RosterStep::Done);
         let unstarted = Member {
             node: None,
             ..voter
@@ -325,7 +336,7 @@ mod tests {
         assert_eq!(roster(&[(OWN, false)], false).to_remove(&unstarted), remove);
         assert_eq!(
             roster(&[(OWN, true)], true).to_remove(&unstarted),
-            Step::Done
+            RosterStep::Done
         );
     }
 
@@ -362,15 +373,15 @@ mod tests {
                     ..learner.clone()
                 }
             ]),
-            Step::Done
+            RosterStep::Done
         );
         assert_eq!(
             roster.to_remove_stray(&[first.clone(), learner]),
-            Step::Done
+            RosterStep::Done
         );
         assert_eq!(
             roster.to_remove_stray(&[first]),
-            Step::Ask(MembershipChange::Remove { node: OWN })
+            RosterStep::Ask(MembershipChange::Remove { node: OWN })
         );
     }
 

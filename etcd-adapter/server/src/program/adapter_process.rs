@@ -12,11 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::adapter::Adapter;
-use crate::api::Shared;
+use crate::api::SharedApiState;
 use crate::config::{Config, Url};
 use crate::front::listen::ClientListener;
-use crate::front::listen::{OpenListeners, Role};
-use crate::supervisor::{self, DataSize, Inside, Link, Order, Report};
+use crate::front::listen::{ListenerRole, OpenListeners};
+use crate::supervisor::{
+    self, DataSize, InsideLongEntry, ProcessReport, SupervisorLink, SupervisorOrder,
+};
 use anyhow::Context;
 use etcd_replica::boot;
 use etcd_replica::end::AdapterEndReason;
@@ -85,7 +87,7 @@ struct State {
     /// Number of `Accept` and `SendAway` orders executed so far.
     orders: u64,
     accepts: bool,
-    adapter: Option<Arc<Shared>>,
+    adapter: Option<Arc<SharedApiState>>,
 }
 
 impl Status {
@@ -94,7 +96,7 @@ impl Status {
         self.changed.notify_one();
     }
 
-    fn report(&self, stuck: Option<String>) -> Report {
+    fn report(&self, stuck: Option<String>) -> ProcessReport {
         let State {
             orders,
             accepts,
@@ -108,7 +110,7 @@ impl Status {
             .work
             .progress()
             .filter(|progress| progress.since.elapsed() > LONG_APPLY);
-        Report {
+        ProcessReport {
             orders,
             accepts,
             ready: adapter
@@ -118,7 +120,7 @@ impl Status {
                 .as_ref()
                 .is_some_and(|it| it.replica.is_below_reserve()),
             stuck: stuck.or_else(|| is_apply_stuck.then(|| "apply".into())),
-            inside: progress.map(|progress| Inside {
+            inside: progress.map(|progress| InsideLongEntry {
                 position: progress.position.0,
                 keys: progress.keys,
                 seconds: progress.since.elapsed().as_secs(),
@@ -137,7 +139,10 @@ impl Status {
 
 /// Starts the thread that talks to the supervisor. Returns the channel on which the supervisor's
 /// orders arrive.
-fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Receiver<Order>> {
+fn start_link(
+    stream: UnixStream,
+    status: Arc<Status>,
+) -> io::Result<mpsc::Receiver<SupervisorOrder>> {
     let (orders, arriving) = mpsc::channel(ORDERS_MAX);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -157,9 +162,9 @@ fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Recei
 async fn run_link(
     stream: UnixStream,
     status: Arc<Status>,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<SupervisorOrder>,
 ) -> io::Result<()> {
-    let mut link: Link<Order> = Link::new(stream)?;
+    let mut link: SupervisorLink<SupervisorOrder> = SupervisorLink::new(stream)?;
     let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_check = Instant::now();
@@ -170,8 +175,8 @@ async fn run_link(
             biased;
             order = link.receive() => {
                 match order? {
-                    Order::Stats(stats) => stats.keep(),
-                    Order::Notes(notes) => *NOTES.lock() = notes,
+                    SupervisorOrder::Stats(stats) => stats.keep(),
+                    SupervisorOrder::Notes(notes) => *NOTES.lock() = notes,
                     // Sending fails only if the receiver is gone, so this process is about to end.
                     order => if orders.send(order).await.is_err() { return Ok(()) },
                 }
@@ -195,7 +200,7 @@ async fn run_link(
 
 struct AdapterProcess {
     status: Arc<Status>,
-    orders: mpsc::Receiver<Order>,
+    orders: mpsc::Receiver<SupervisorOrder>,
     /// All adapters of this process share it, so its count of replays survives their restarts.
     env: AdapterEnv,
 }
@@ -207,7 +212,7 @@ impl AdapterProcess {
     async fn run_adapter(
         &mut self,
         config: &Config,
-        sockets: &[(OwnedFd, Url, Role)],
+        sockets: &[(OwnedFd, Url, ListenerRole)],
     ) -> Result<bool, AdapterEndReason> {
         let listeners: io::Result<OpenListeners> = sockets
             .iter()
@@ -248,7 +253,7 @@ impl AdapterProcess {
                 }
             };
             let accepts = match order {
-                Order::Accept { served_elsewhere } => {
+                SupervisorOrder::Accept { served_elsewhere } => {
                     let accepts = adapter.take_back(served_elsewhere).await;
                     if !accepts {
                         tracing::warn!(
@@ -258,13 +263,13 @@ impl AdapterProcess {
                     }
                     accepts
                 }
-                Order::SendAway => {
+                SupervisorOrder::SendAway => {
                     tracing::info!("failover: draining this adapter's clients");
                     adapter.begin_failover();
                     false
                 }
-                Order::Stats(_) | Order::Notes(_) => continue,
-                Order::Stop => {
+                SupervisorOrder::Stats(_) | SupervisorOrder::Notes(_) => continue,
+                SupervisorOrder::Stop => {
                     adapter.shutdown().await;
                     return Ok(false);
                 }
@@ -287,13 +292,13 @@ impl AdapterProcess {
             tokio::select! {
                 biased;
                 order = self.orders.recv() => match order.context("the supervisor is gone")? {
-                    Order::Stop => return Ok(None),
-                    Order::Stats(_) | Order::Notes(_) => {}
+                    SupervisorOrder::Stop => return Ok(None),
+                    SupervisorOrder::Stats(_) | SupervisorOrder::Notes(_) => {}
                     // This order was meant for the previous adapter of this process, and the new
                     // adapter cannot execute it yet. Count it as executed anyway, because the
                     // supervisor waits for that count. The next report tells the supervisor that
                     // clients are not accepted.
-                    Order::Accept { .. } | Order::SendAway => self.status.change(|state| state.orders += 1),
+                    SupervisorOrder::Accept { .. } | SupervisorOrder::SendAway => self.status.change(|state| state.orders += 1),
                 },
                 started = &mut starting => return started.map(Some),
             }

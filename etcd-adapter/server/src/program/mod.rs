@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use crate::config::{Config, EntrySource, VERSION};
-use crate::supervisor::{self, Launch, SupervisorError};
+use crate::supervisor::{self, LaunchCommand, SupervisorError};
 use clap::ArgMatches;
 use etcd_replica::end::AdapterEndReason;
 use journal_service::command_line::RELEASE;
@@ -68,7 +68,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
 }
 
 async fn supervise(config: Config, args: Vec<OsString>) -> Result<(), SupervisorError> {
-    let launch = Launch::again(args, &config).map_err(anyhow::Error::from)?;
+    let launch = LaunchCommand::again(args, &config).map_err(anyhow::Error::from)?;
     supervisor::run(config, launch).await
 }
 

@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::forwarded::ServedElsewhere;
+use super::forwarded::PositionServedElsewhere;
 use super::peers::StandbyAdapters;
 use crate::auth::CommonName;
 use crate::config::{Config, Url};
-use crate::front::connection::{Certificates, Stream, admitted, certificates};
+use crate::front::connection::{AcceptedStream, ReloadingServerTls, admitted, certificates};
 use crate::front::listen::{ClientListener, connections_max};
-use crate::tunnel::{Client, Tunnel};
+use crate::tunnel::{ForwardedClient, Tunnel};
 
 /// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel
 /// is replaced, because its standby adapter may not be ready any more.
@@ -32,10 +32,10 @@ pub struct Failover {
     pub standby_adapters: Arc<StandbyAdapters>,
     /// The supervisor terminates the clients' TLS, so that they see the certificate that they
     /// expect.
-    tls: Option<Arc<Certificates>>,
+    tls: Option<Arc<ReloadingServerTls>>,
     /// The configured URLs of `listeners`.
     urls: Vec<Url>,
-    pub(super) served: ServedElsewhere,
+    pub(super) served: PositionServedElsewhere,
     /// Number of clients that are currently forwarded.
     forwarded: AtomicU64,
     /// Number of clients that were forwarded since the supervisor started.
@@ -50,12 +50,12 @@ pub struct Failover {
 
 /// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded
 /// clients: they finish their calls on the standby adapters, and reconnect.
-pub struct Forwarding {
+pub struct ForwardingGuard {
     _accepting: JoinSet<()>,
     recall: CancellationToken,
 }
 
-impl Drop for Forwarding {
+impl Drop for ForwardingGuard {
     fn drop(&mut self) {
         self.recall.cancel();
     }
@@ -72,7 +72,7 @@ impl Failover {
             standby_adapters,
             tls: certificates(config.tls.as_ref())?,
             urls: config.listen_client.clone(),
-            served: ServedElsewhere::new(config.data_dir.clone()),
+            served: PositionServedElsewhere::new(config.data_dir.clone()),
             forwarded: AtomicU64::new(0),
             forwarded_total: AtomicU64::new(0),
             // Half the connection limit, because each forwarded client uses two connections: its
@@ -93,7 +93,7 @@ impl Failover {
 
     /// Accepts on all listeners. Each client is accepted only once a tunnel to a ready standby
     /// adapter is open for it.
-    pub fn begin(self: &Arc<Failover>) -> Forwarding {
+    pub fn begin(self: &Arc<Failover>) -> ForwardingGuard {
         let recall = CancellationToken::new();
         let mut accepting = JoinSet::new();
         // Each listener gets its first permit before any gets a second.
@@ -102,7 +102,7 @@ impl Failover {
                 accepting.spawn(self.clone().accept(listener.clone(), recall.clone()));
             }
         }
-        Forwarding {
+        ForwardingGuard {
             _accepting: accepting,
             recall,
         }
@@ -143,14 +143,14 @@ impl Failover {
 
     async fn forward(
         &self,
-        stream: Stream,
+        stream: AcceptedStream,
         url: &Url,
         tunnel: Tunnel,
         recall: &CancellationToken,
     ) -> io::Result<()> {
         let tls = self.tls.clone().filter(|_| url.tls);
         let (io, security) = admitted(stream, tls, url.is_shared_in(&self.urls)).await?;
-        let client = Client {
+        let client = ForwardedClient {
             io,
             name: CommonName::of(security.certificate.as_ref()).0,
             has_tls: security.has_tls,
@@ -178,7 +178,7 @@ impl Failover {
 mod tests {
     use std::collections::BTreeMap;
 
-    use crate::tunnel::Answer;
+    use crate::tunnel::StandbyAnswer;
     use etcd_replica::failover::served::{PositionWriter, ServedPosition};
     use local_cluster::PATIENCE;
     use proto::Position;
@@ -198,7 +198,7 @@ mod tests {
             let arrivals = arrivals.clone();
             tokio::spawn(async move {
                 tunnel.read_exact(&mut [0; 48]).await?;
-                tunnel.write_u8(Answer::Ready as u8).await?;
+                tunnel.write_u8(StandbyAnswer::Ready as u8).await?;
                 tunnel.write_u64(1).await?;
                 tunnel.read_u64().await?;
                 let _ = arrivals.send(());

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// The key of a journal, and a position in it.
 type Served = (u64, Position);
 
-pub struct ServedElsewhere {
+pub struct PositionServedElsewhere {
     latest: watch::Sender<Served>,
     record: Arc<Record>,
     /// Whether the adapter process may be serving clients too.
@@ -61,15 +61,15 @@ impl Record {
     }
 }
 
-impl ServedElsewhere {
-    pub fn new(data_dir: PathBuf) -> ServedElsewhere {
+impl PositionServedElsewhere {
+    pub fn new(data_dir: PathBuf) -> PositionServedElsewhere {
         let (latest, changes) = watch::channel((0, Position::NONE));
         let record = Arc::new(Record {
             data_dir,
             open: Mutex::default(),
         });
         let writing = tokio::spawn(record.clone().keep_writing(changes));
-        ServedElsewhere {
+        PositionServedElsewhere {
             latest,
             record,
             is_shared: AtomicBool::new(false),
@@ -124,7 +124,7 @@ mod tests {
     async fn only_a_shared_position_waits_for_the_disk() {
         let dir = tempfile::tempdir().unwrap();
         ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
-        let forwarded = ServedElsewhere::new(dir.path().to_owned());
+        let forwarded = PositionServedElsewhere::new(dir.path().to_owned());
         let in_file = || served::read(dir.path()).unwrap().1;
         {
             let _hanging = forwarded.record.open.lock();

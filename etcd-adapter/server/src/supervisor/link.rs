@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
 use crate::config::{Url, url};
-use crate::front::listen::{ClientListener, Role};
+use crate::front::listen::{ClientListener, ListenerRole};
 
 /// Maximum number of file descriptors in one message. The kernel accepts at most 253.
 const SOCKETS_MAX: usize = 250;
@@ -30,7 +30,7 @@ const URLS_BYTES_MAX: usize = 64 << 10;
 
 /// A message from the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
-pub enum Order {
+pub enum SupervisorOrder {
     /// Accept clients. If standby adapters are serving the clients (`served_elsewhere`), first
     /// apply everything that the clients have seen on those adapters.
     Accept {
@@ -51,7 +51,7 @@ pub enum Order {
 /// The status of the adapter process, sent five times a second.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
-pub struct Report {
+pub struct ProcessReport {
     /// Number of `Accept` and `SendAway` orders executed so far. The supervisor compares it with
     /// the number that it sent, to tell whether this report already reflects its last order.
     pub orders: u64,
@@ -65,7 +65,7 @@ pub struct Report {
     /// The name of the thread that is stuck, or a note that apply is stuck.
     pub stuck: Option<String>,
     /// The entry that apply is working on, if it is taking long.
-    pub inside: Option<Inside>,
+    pub inside: Option<InsideLongEntry>,
     /// URLs of the other adapters of this journal, once they are known.
     pub others: Option<Vec<String>>,
     /// Whether authentication is enabled, once that is known.
@@ -86,7 +86,7 @@ pub struct DataSize {
 /// An entry that takes long to apply.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
-pub struct Inside {
+pub struct InsideLongEntry {
     pub position: u64,
     /// Number of the entry's keys that apply has processed so far.
     pub keys: u64,
@@ -94,7 +94,7 @@ pub struct Inside {
 }
 
 /// One end of the link, which receives messages of type `Message`.
-pub struct Link<Message> {
+pub struct SupervisorLink<Message> {
     lines: Lines<BufReader<tokio::net::UnixStream>>,
     out: UnixStream,
     /// The part of the last message that did not fit into the socket's buffer.
@@ -102,12 +102,12 @@ pub struct Link<Message> {
     message_type: PhantomData<Message>,
 }
 
-impl<Message: DeserializeOwned> Link<Message> {
-    pub fn new(stream: UnixStream) -> io::Result<Link<Message>> {
+impl<Message: DeserializeOwned> SupervisorLink<Message> {
+    pub fn new(stream: UnixStream) -> io::Result<SupervisorLink<Message>> {
         stream.set_nonblocking(true)?;
         let out = stream.try_clone()?;
         let lines = BufReader::new(tokio::net::UnixStream::from_std(stream)?).lines();
-        Ok(Link {
+        Ok(SupervisorLink {
             lines,
             out,
             unsent: Vec::new(),
@@ -185,7 +185,7 @@ pub fn give(link: &UnixStream, listeners: &[impl AsRef<ClientListener>]) -> io::
 }
 
 /// Receives the listening sockets that the supervisor passed.
-pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, Role)>> {
+pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, ListenerRole)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut urls = vec![0; URLS_BYTES_MAX];
@@ -200,11 +200,11 @@ pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, Role)>> {
         _ => Vec::new(),
     });
     let sockets: Vec<_> = sockets.collect();
-    let urls: Vec<(String, Role)> = serde_json::from_slice(&urls[..received.bytes])?;
+    let urls: Vec<(String, ListenerRole)> = serde_json::from_slice(&urls[..received.bytes])?;
     if received.flags.contains(ReturnFlags::CTRUNC) || sockets.len() != urls.len() {
         return Err(io::Error::other("some sockets did not arrive"));
     }
-    let parsed = |(socket, (text, role)): (OwnedFd, (String, Role))| {
+    let parsed = |(socket, (text, role)): (OwnedFd, (String, ListenerRole))| {
         Ok((socket, url(&text).map_err(io::Error::other)?, role))
     };
     sockets.into_iter().zip(urls).map(parsed).collect()
@@ -271,18 +271,18 @@ mod tests {
     #[tokio::test]
     async fn messages_arrive_in_order_and_the_end_is_noticed() {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let mut supervisor: Link<Report> = Link::new(ours).unwrap();
-        let mut child: Link<Order> = Link::new(theirs).unwrap();
-        let accept = Order::Accept {
+        let mut supervisor: SupervisorLink<ProcessReport> = SupervisorLink::new(ours).unwrap();
+        let mut child: SupervisorLink<SupervisorOrder> = SupervisorLink::new(theirs).unwrap();
+        let accept = SupervisorOrder::Accept {
             served_elsewhere: true,
         };
         let orders = [
             accept,
-            Order::Stats(SupervisorStats {
+            SupervisorOrder::Stats(SupervisorStats {
                 children: 2,
                 ..SupervisorStats::default()
             }),
-            Order::Stop,
+            SupervisorOrder::Stop,
         ];
         orders
             .iter()
@@ -297,7 +297,7 @@ mod tests {
     #[tokio::test]
     async fn messages_of_another_release_are_read_as_far_as_possible() {
         let (mut ours, theirs) = UnixStream::pair().unwrap();
-        let mut child: Link<Order> = Link::new(theirs).unwrap();
+        let mut child: SupervisorLink<SupervisorOrder> = SupervisorLink::new(theirs).unwrap();
         for line in [
             r#"{"Stats":{"children":2,"new":3}}"#,
             r#"{"New":{"field":4}}"#,
@@ -309,20 +309,23 @@ mod tests {
             children: 2,
             ..SupervisorStats::default()
         };
-        assert_eq!(child.receive().await.unwrap(), Order::Stats(stats));
-        assert_eq!(child.receive().await.unwrap(), Order::Stop);
-        let report: Report =
+        assert_eq!(
+            child.receive().await.unwrap(),
+            SupervisorOrder::Stats(stats)
+        );
+        assert_eq!(child.receive().await.unwrap(), SupervisorOrder::Stop);
+        let report: ProcessReport =
             serde_json::from_str(r#"{"ready":true,"inside":{"position":7}}"#).unwrap();
-        let inside = Inside {
+        let inside = InsideLongEntry {
             position: 7,
-            ..Inside::default()
+            ..InsideLongEntry::default()
         };
         assert_eq!(
             report,
-            Report {
+            ProcessReport {
                 ready: true,
                 inside: Some(inside),
-                ..Report::default()
+                ..ProcessReport::default()
             }
         );
     }
@@ -332,11 +335,11 @@ mod tests {
     #[tokio::test]
     async fn a_slow_reader_receives_only_whole_messages() {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let mut supervisor: Link<Report> = Link::new(ours).unwrap();
-        let mut child: Link<Order> = Link::new(theirs).unwrap();
+        let mut supervisor: SupervisorLink<ProcessReport> = SupervisorLink::new(ours).unwrap();
+        let mut child: SupervisorLink<SupervisorOrder> = SupervisorLink::new(theirs).unwrap();
         let mut sent = 0;
         while supervisor
-            .send(&Order::Stats(SupervisorStats {
+            .send(&SupervisorOrder::Stats(SupervisorStats {
                 children: sent,
                 ..SupervisorStats::default()
             }))
@@ -347,12 +350,12 @@ mod tests {
         assert!(sent > 100, "{sent} messages fill the buffer");
         for expected in 0..sent {
             // The rest of the last message is sent once the buffer has space.
-            let _ = supervisor.send(&Order::Stop);
-            let Order::Stats(stats) = child.receive().await.unwrap() else {
+            let _ = supervisor.send(&SupervisorOrder::Stop);
+            let SupervisorOrder::Stats(stats) = child.receive().await.unwrap() else {
                 panic!("{expected} of {sent} arrived")
             };
             assert_eq!(stats.children, expected);
         }
-        assert_eq!(child.receive().await.unwrap(), Order::Stop);
+        assert_eq!(child.receive().await.unwrap(), SupervisorOrder::Stop);
     }
 }

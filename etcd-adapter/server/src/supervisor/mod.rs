@@ -39,18 +39,20 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use crate::supervisor::process::{CHILD, Launch, MemberLaunch};
-pub use link::{DataSize, Inside, Link, Order, Report, inherited, take};
+pub use crate::supervisor::process::{CHILD, LaunchCommand, MemberLaunch};
+pub use link::{
+    DataSize, InsideLongEntry, ProcessReport, SupervisorLink, SupervisorOrder, inherited, take,
+};
 
 use crate::config::Config;
-use crate::front::listen::{ClientListener, Role};
+use crate::front::listen::{ClientListener, ListenerRole};
 use crate::front::self_signed;
-use crate::supervisor::failover::{Failover, Forwarding};
+use crate::supervisor::failover::{Failover, ForwardingGuard};
 use crate::supervisor::peers::StandbyAdapters;
 use crate::supervisor::process::AdapterProcess;
 use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
-use policy::{Restarts, Step, SupervisionPolicy};
-use restart::{Next, Supervised, keep_running};
+use policy::{RestartCounter, SupervisionPolicy, SupervisorAction};
+use restart::{NextStart, SupervisedChild, keep_running};
 
 /// Time between two checks of a silent adapter process, and between two messages with the
 /// supervisor's statistics.
@@ -81,7 +83,7 @@ pub enum SupervisorError {
 }
 
 /// Runs adapter processes until a signal stops the supervisor, or until a restart would be useless.
-pub async fn run(config: Config, launch: Launch) -> Result<(), SupervisorError> {
+pub async fn run(config: Config, launch: LaunchCommand) -> Result<(), SupervisorError> {
     let listeners: Vec<_> = ClientListener::open_all(&config.listen_client)
         .await?
         .into_iter()
@@ -110,7 +112,7 @@ pub struct MemberHooks {
 /// on `stops` acts like SIGTERM.
 pub async fn run_in_member(
     config: Config,
-    launch: Launch,
+    launch: LaunchCommand,
     listeners: Vec<Arc<ClientListener>>,
     stops: mpsc::Receiver<()>,
     hooks: MemberHooks,
@@ -127,17 +129,17 @@ pub async fn run_in_member(
 
 async fn run_on(
     config: Config,
-    launch: Launch,
+    launch: LaunchCommand,
     listeners: Vec<Arc<ClientListener>>,
     signals: Signals,
     member: Option<MemberHooks>,
 ) -> Result<(), SupervisorError> {
     let standby_adapters = Arc::new(StandbyAdapters::new(&config).map_err(anyhow::Error::from)?);
     let _probing = standby_adapters.start_probing();
-    let restarts = Restarts::new(reached(&config));
+    let restarts = RestartCounter::new(reached(&config));
     let for_clients = listeners
         .iter()
-        .filter(|listener| listener.role == Role::Clients)
+        .filter(|listener| listener.role == ListenerRole::Clients)
         .cloned()
         .collect();
     let supervisor = Supervisor {
@@ -219,20 +221,20 @@ impl Signals {
 
 struct Supervisor {
     config: Config,
-    launch: Launch,
+    launch: LaunchCommand,
     listeners: Vec<Arc<ClientListener>>,
     failover: Arc<Failover>,
     /// Set while the supervisor accepts clients.
-    forwarding: Option<Forwarding>,
+    forwarding: Option<ForwardingGuard>,
     manager: ServiceManager,
     /// An adapter process has been ready since the supervisor started.
     was_ready: bool,
     /// How often the supervisor has tried to start an adapter process.
     children: u64,
-    restarts: Restarts,
+    restarts: RestartCounter,
     /// The entry that is taking long to apply, with its progress at the time of the last log line
     /// about it.
-    inside: Option<Inside>,
+    inside: Option<InsideLongEntry>,
     member: Option<MemberHooks>,
 }
 
@@ -249,10 +251,10 @@ struct AdapterProcesses {
     signals: Signals,
 }
 
-impl Supervised for AdapterProcesses {
+impl SupervisedChild for AdapterProcesses {
     type Error = SupervisorError;
 
-    async fn run_process(&mut self) -> Result<Next<String>, SupervisorError> {
+    async fn run_process(&mut self) -> Result<NextStart<String>, SupervisorError> {
         let AdapterProcesses {
             supervisor,
             policy,
@@ -263,19 +265,19 @@ impl Supervised for AdapterProcesses {
         supervisor.children += 1;
         let next = match AdapterProcess::start(&mut supervisor.launch, &supervisor.listeners) {
             Ok(mut child) => supervisor.supervise(&mut child, policy, signals).await?,
-            Err(error) => Next::After(
+            Err(error) => NextStart::After(
                 anyhow::Error::new(error)
                     .context("it cannot be started")
                     .into(),
             ),
         };
         match next {
-            Next::Stop => Ok(Next::Stop),
-            Next::AtOnce => Ok(Next::AtOnce),
-            Next::After(why) if may_restart(&why, supervisor.was_ready) => {
-                Ok(Next::After(format!("{why:#}")))
+            NextStart::Stop => Ok(NextStart::Stop),
+            NextStart::AtOnce => Ok(NextStart::AtOnce),
+            NextStart::After(why) if may_restart(&why, supervisor.was_ready) => {
+                Ok(NextStart::After(format!("{why:#}")))
             }
-            Next::After(why) => Err(why),
+            NextStart::After(why) => Err(why),
         }
     }
 
@@ -346,7 +348,7 @@ impl Supervisor {
         child: &mut AdapterProcess,
         policy: &mut SupervisionPolicy,
         signals: &mut Signals,
-    ) -> anyhow::Result<Next<SupervisorError>> {
+    ) -> anyhow::Result<NextStart<SupervisorError>> {
         let mut silence = interval(CHECK_EVERY);
         let mut stats = interval(CHECK_EVERY);
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -358,7 +360,7 @@ impl Supervisor {
                 request = signals.next() => match request {
                     SignalRequest::Stop => {
                         self.stop(Some(child), signals).await;
-                        return Ok(Next::Stop);
+                        return Ok(NextStart::Stop);
                     }
                     SignalRequest::Renew => {
                         if self.reload() {
@@ -395,42 +397,42 @@ impl Supervisor {
                     // The link is closed: the adapter process has ended, or is about to.
                     Err(_) => {
                         self.forward();
-                        let Some(status) = self.wait(child, signals).await? else { return Ok(Next::Stop) };
-                        return Ok(Next::After(SupervisorError::AdapterExited(status)));
+                        let Some(status) = self.wait(child, signals).await? else { return Ok(NextStart::Stop) };
+                        return Ok(NextStart::After(SupervisorError::AdapterExited(status)));
                     }
                 },
                 _ = silence.tick() => {
                     policy.on_silence(Instant::now(), child.has_run(), self.failover.standby_adapters.last_caught_up());
                 }
                 _ = stats.tick() => {
-                    child.send(Order::Stats(self.stats(policy)));
+                    child.send(SupervisorOrder::Stats(self.stats(policy)));
                     if let Some(member) = &self.member {
-                        child.send(Order::Notes(member.notes.borrow().clone()));
+                        child.send(SupervisorOrder::Notes(member.notes.borrow().clone()));
                     }
                 }
                 _ = starting.tick(), if !self.was_ready => self.manager.starting(),
             }
             self.failover.standby_adapters.need(policy.needs_others());
             let step = policy.decide(Instant::now(), self.failover.standby_adapters.last_ready());
-            let is_killed = matches!(step, Step::Kill(_));
-            let ends = is_killed || step == Step::End;
+            let is_killed = matches!(step, SupervisorAction::Kill(_));
+            let ends = is_killed || step == SupervisorAction::End;
             match step {
-                Step::Nothing => {}
-                Step::Forward => self.forward(),
+                SupervisorAction::Nothing => {}
+                SupervisorAction::Forward => self.forward(),
                 // The supervisor keeps accepting clients until the adapter process reports that it
                 // accepts them.
-                Step::Accept => {
+                SupervisorAction::Accept => {
                     self.failover.served.set_shared(true);
-                    child.send(Order::Accept {
+                    child.send(SupervisorOrder::Accept {
                         served_elsewhere: self.failover.clients().0 > 0,
                     });
                 }
-                Step::SendAway => {
+                SupervisorAction::SendAway => {
                     tracing::warn!(trouble = %Trouble::FAILED_OVER, "clients are sent to another adapter");
-                    child.send(Order::SendAway);
+                    child.send(SupervisorOrder::SendAway);
                 }
-                Step::End => child.send(Order::Stop),
-                Step::Kill(why) => {
+                SupervisorAction::End => child.send(SupervisorOrder::Stop),
+                SupervisorAction::Kill(why) => {
                     child.kill();
                     tracing::error!(trouble = %Trouble::RESTARTS, "the adapter is killed: {why}");
                 }
@@ -438,11 +440,11 @@ impl Supervisor {
             if ends {
                 self.forward();
                 return Ok(match self.wait(child, signals).await? {
-                    None => Next::Stop,
+                    None => NextStart::Stop,
                     Some(status) if is_killed => {
-                        Next::After(SupervisorError::AdapterExited(status))
+                        NextStart::After(SupervisorError::AdapterExited(status))
                     }
-                    Some(_) => Next::AtOnce,
+                    Some(_) => NextStart::AtOnce,
                 });
             }
         }
@@ -450,8 +452,8 @@ impl Supervisor {
 
     /// Logs that an entry takes long. The process is not killed, because the next process would
     /// have to apply the same entry.
-    fn log_long_entry(&mut self, inside: Option<Inside>) {
-        let Some(Inside {
+    fn log_long_entry(&mut self, inside: Option<InsideLongEntry>) {
+        let Some(InsideLongEntry {
             position,
             keys,
             seconds,
@@ -515,12 +517,15 @@ impl Supervisor {
         // for this process to end, and then back off. A member closes its ports itself, because it
         // may go on with another engine.
         if self.member.is_none() {
-            let for_clients = self.listeners.iter().filter(|it| it.role == Role::Clients);
+            let for_clients = self
+                .listeners
+                .iter()
+                .filter(|it| it.role == ListenerRole::Clients);
             for_clients.for_each(|listener| listener.refuse());
         }
         let here = async {
             if let Some(child) = &mut child {
-                child.send(Order::Stop);
+                child.send(SupervisorOrder::Stop);
                 if timeout(STOP_MAX, child.ended()).await.is_err() {
                     tracing::warn!("the adapter does not end within {STOP_MAX:?}, and is killed");
                 }
@@ -607,7 +612,7 @@ impl Supervisor {
         if self.forwarding.take().is_some() || was_forked {
             // `/readyz` passes only after this message, so it is sent before the service manager is
             // notified.
-            child.send(Order::Stats(self.stats(policy)));
+            child.send(SupervisorOrder::Stats(self.stats(policy)));
             self.announce();
         }
         self.started();
@@ -616,7 +621,10 @@ impl Supervisor {
     /// Logs etcd's line, for which installers and tests wait. The adapter process cannot log it,
     /// because a client that connects right afterwards might still be forwarded.
     fn announce(&self) {
-        let for_clients = self.listeners.iter().filter(|it| it.role == Role::Clients);
+        let for_clients = self
+            .listeners
+            .iter()
+            .filter(|it| it.role == ListenerRole::Clients);
         let addresses: Vec<String> = for_clients.map(|it| it.address()).collect();
         let addresses = addresses.join(",");
         let name = &self.config.name;
@@ -697,13 +705,13 @@ mod tests {
         let mut supervisor = Supervisor {
             failover: Failover::new(&config, Vec::new(), standby_adapters).unwrap(),
             manager: ServiceManager(None),
-            launch: Launch::again(args.to_vec(), &config).unwrap(),
+            launch: LaunchCommand::again(args.to_vec(), &config).unwrap(),
             config,
             listeners: Vec::new(),
             forwarding: None,
             was_ready: true,
             children: 1,
-            restarts: Restarts::new(Position::NONE),
+            restarts: RestartCounter::new(Position::NONE),
             inside: None,
             member: None,
         };

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{Config, Peers, Place, Url};
-use crate::tunnel::{Answer, GREETING, Tunnel, TunnelRequest};
+use crate::config::{Config, PeerConfig, SocketPlace, Url};
+use crate::tunnel::{GREETING, StandbyAnswer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub struct StandbyAdapters {
     /// This adapter's data directory. It holds the file with the served position, which also tells
     /// which journal the adapter belongs to.
     data_dir: PathBuf,
-    peers: Peers,
+    peers: PeerConfig,
     /// Whether authentication was enabled when the adapter process last reported it.
     has_users: AtomicBool,
     tls: Option<Arc<Reloading<ClientConfig, ServerTlsFiles>>>,
@@ -227,8 +227,8 @@ impl StandbyAdapters {
                 state.failures = state.failures.saturating_add(1);
                 // Warn only about a broken standby adapter. One that answers "not ready" is
                 // reachable, so it does not count as broken.
-                let is_only_unready =
-                    why.get_ref().and_then(|why| why.downcast_ref()) == Some(&Answer::NotReady);
+                let is_only_unready = why.get_ref().and_then(|why| why.downcast_ref())
+                    == Some(&StandbyAnswer::NotReady);
                 if state.failures == WARN_AFTER && !is_only_unready {
                     tracing::warn!(
                         trouble = %Trouble::NO_STANDBY,
@@ -258,11 +258,11 @@ impl StandbyAdapters {
     async fn connect(&self, url: &Url) -> io::Result<Box<dyn Io>> {
         let secure = |stream: Box<dyn Io>| self.secure(stream, url);
         match &url.place {
-            Place::Tcp(address) => {
+            SocketPlace::Tcp(address) => {
                 let handshake = |stream| secure(Box::new(stream));
                 self.tcp.connect_with(address, handshake).await
             }
-            Place::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+            SocketPlace::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
         }
     }
 
@@ -328,7 +328,7 @@ mod tests {
         let _stranger = AbortOnDropHandle::new(tokio::spawn(async move {
             let (mut io, _) = admitted(listener.next().await, tls, false).await.unwrap();
             io.read_exact(&mut [0; 48]).await.unwrap();
-            io.write_u8(Answer::Ready as u8).await.unwrap();
+            io.write_u8(StandbyAnswer::Ready as u8).await.unwrap();
             io.write_u64(1).await.unwrap();
             io.flush().await.unwrap();
             let _ = io.read_u8().await;

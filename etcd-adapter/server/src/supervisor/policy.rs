@@ -32,7 +32,7 @@ use journal_client::Backoff;
 use proto::Position;
 use tokio::time::Instant;
 
-use super::link::Report;
+use super::link::ProcessReport;
 use crate::drain::SPREAD;
 
 /// Consecutive checks without a report after which the adapter process counts as dead: ten seconds.
@@ -70,7 +70,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 /// The supervisor's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum SupervisorAction {
     Nothing,
     /// Order the adapter process to accept clients, in place of the supervisor.
     Accept,
@@ -86,7 +86,7 @@ pub enum Step {
 
 /// The decisions about one adapter process.
 pub struct SupervisionPolicy {
-    report: Report,
+    report: ProcessReport,
     /// When the readiness of the adapter process last changed.
     since: Instant,
     /// The time since which other adapters have been continuously ready while this adapter was not.
@@ -144,7 +144,7 @@ struct Renewal {
 impl SupervisionPolicy {
     pub fn begin(now: Instant) -> SupervisionPolicy {
         SupervisionPolicy {
-            report: Report::default(),
+            report: ProcessReport::default(),
             since: now,
             others_since: None,
             silent: 0,
@@ -166,7 +166,7 @@ impl SupervisionPolicy {
         }
     }
 
-    pub fn receive(&mut self, report: Report, now: Instant) {
+    pub fn receive(&mut self, report: ProcessReport, now: Instant) {
         if report.ready != self.report.ready {
             self.since = now;
         }
@@ -225,7 +225,7 @@ impl SupervisionPolicy {
     }
 
     /// Decides the next step. `other` is the time of the last "ready" answer from another adapter.
-    pub fn decide(&mut self, now: Instant, other: Option<Instant>) -> Step {
+    pub fn decide(&mut self, now: Instant, other: Option<Instant>) -> SupervisorAction {
         let others_serve = other.is_some_and(|at| now.duration_since(at) < ANSWER_AGE_MAX);
         let (silent_max, stuck_max) = if others_serve {
             (SILENT_CHECKS_MAX, 0)
@@ -233,24 +233,24 @@ impl SupervisionPolicy {
             (SILENT_CHECKS_ALONE_MAX, STUCK_REPORTS_ALONE_MAX)
         };
         if self.silent > silent_max {
-            return Step::Kill("it reports nothing any more".into());
+            return SupervisorAction::Kill("it reports nothing any more".into());
         }
         if self.is_replaceable && self.report.accepts {
             self.probation = Some(Probation::after(self.probation, now));
-            return Step::Kill("it is frozen, and a standby adapter is ready".into());
+            return SupervisorAction::Kill("it is frozen, and a standby adapter is ready".into());
         }
         // Only `stuck` gets the process killed. An entry that merely takes long to apply
         // (`report.inside`) does not, because the next process would have to apply the same entry.
         if let Some(stuck) = &self.report.stuck
             && self.stuck > stuck_max
         {
-            return Step::Kill(format!("its work does not advance: {stuck}"));
+            return SupervisorAction::Kill(format!("its work does not advance: {stuck}"));
         }
         // The adapter process has not executed the last order yet.
         if self.report.orders != self.orders {
-            return Step::Nothing;
+            return SupervisorAction::Nothing;
         }
-        let Report { accepts, ready, .. } = self.report;
+        let ProcessReport { accepts, ready, .. } = self.report;
         let is_ready_since = |then: Instant| other.is_some_and(|at| at > then);
         self.others_since = match other {
             Some(at) if !ready && at > self.since => Some(self.others_since.unwrap_or(at)),
@@ -264,29 +264,32 @@ impl SupervisionPolicy {
         let step = match &mut self.renewal {
             Some(Renewal {
                 left: Some(left), ..
-            }) if now.duration_since(*left) < SPREAD && others_serve => Step::Forward,
+            }) if now.duration_since(*left) < SPREAD && others_serve => SupervisorAction::Forward,
             Some(Renewal {
                 begun,
                 left: left @ None,
             }) if accepts && now.duration_since(*begun) < ANSWER_MAX => {
                 if !is_ready_since(*begun) {
-                    return Step::Nothing;
+                    return SupervisorAction::Nothing;
                 }
                 *left = Some(now);
-                Step::SendAway
+                SupervisorAction::SendAway
             }
-            Some(_) => Step::End,
+            Some(_) => SupervisorAction::End,
             None => match (accepts, ready) {
-                (false, true) if is_trusted || !others_serve => Step::Accept,
+                (false, true) if is_trusted || !others_serve => SupervisorAction::Accept,
                 (true, false) if must_leave => {
                     self.sent_away = true;
-                    Step::SendAway
+                    SupervisorAction::SendAway
                 }
-                (true, _) => Step::Nothing,
-                (false, _) => Step::Forward,
+                (true, _) => SupervisorAction::Nothing,
+                (false, _) => SupervisorAction::Forward,
             },
         };
-        self.orders += u64::from(matches!(step, Step::Accept | Step::SendAway));
+        self.orders += u64::from(matches!(
+            step,
+            SupervisorAction::Accept | SupervisorAction::SendAway
+        ));
         step
     }
 }
@@ -300,7 +303,7 @@ const PAUSE_AT_ONE_PLACE_MAX: Duration = Duration::from_secs(300);
 const LIVED_LONG: Duration = Duration::from_secs(60);
 
 /// Counts the restarts, and adjusts their backoff.
-pub struct Restarts {
+pub struct RestartCounter {
     /// The highest served position of any process of this adapter.
     reached: Position,
     /// Number of consecutive processes that ended at that position.
@@ -309,9 +312,9 @@ pub struct Restarts {
     pub unplanned: u64,
 }
 
-impl Restarts {
-    pub fn new(reached: Position) -> Restarts {
-        Restarts {
+impl RestartCounter {
+    pub fn new(reached: Position) -> RestartCounter {
+        RestartCounter {
             reached,
             at_one_place: 0,
             unplanned: 0,
@@ -343,13 +346,13 @@ impl Restarts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::supervisor::link::Inside;
+    use crate::supervisor::link::InsideLongEntry;
 
     /// An adapter process that executes orders at once, and a clock in milliseconds.
     struct Scene {
         begun: Instant,
         policy: SupervisionPolicy,
-        report: Report,
+        report: ProcessReport,
         other: Option<u64>,
     }
 
@@ -359,7 +362,7 @@ mod tests {
             Scene {
                 begun,
                 policy: SupervisionPolicy::begin(begun),
-                report: Report::default(),
+                report: ProcessReport::default(),
                 other: None,
             }
         }
@@ -367,8 +370,8 @@ mod tests {
         /// A scene whose adapter process is serving.
         fn serving() -> Scene {
             let mut scene = Scene::begin();
-            assert_eq!(scene.at(0, true), Step::Accept);
-            assert_eq!(scene.at(100, true), Step::Nothing);
+            assert_eq!(scene.at(0, true), SupervisorAction::Accept);
+            assert_eq!(scene.at(100, true), SupervisorAction::Nothing);
             scene
         }
 
@@ -376,15 +379,15 @@ mod tests {
             self.begun + Duration::from_millis(millis)
         }
 
-        fn at(&mut self, millis: u64, ready: bool) -> Step {
+        fn at(&mut self, millis: u64, ready: bool) -> SupervisorAction {
             let now = self.after(millis);
             self.report.ready = ready;
             self.policy.receive(self.report.clone(), now);
             let step = self
                 .policy
                 .decide(now, self.other.map(|other| self.after(other)));
-            if let Step::Accept | Step::SendAway = step {
-                self.report.accepts = step == Step::Accept;
+            if let SupervisorAction::Accept | SupervisorAction::SendAway = step {
+                self.report.accepts = step == SupervisorAction::Accept;
                 self.report.orders += 1;
             }
             step
@@ -403,7 +406,10 @@ mod tests {
                 if answers {
                     caught_up = Some(now + Duration::from_millis(5));
                 }
-                matches!(self.policy.decide(now, caught_up), Step::Kill(_))
+                matches!(
+                    self.policy.decide(now, caught_up),
+                    SupervisorAction::Kill(_)
+                )
             };
             (500..100_000).step_by(500).find(kills).unwrap()
         }
@@ -412,7 +418,7 @@ mod tests {
         fn freeze(&mut self, millis: u64) -> u64 {
             assert_eq!(self.silent_from(millis, |_| (false, true)), 1500);
             self.policy = self.policy.next(self.after(millis + 1500));
-            self.report = Report::default();
+            self.report = ProcessReport::default();
             millis + 1500
         }
 
@@ -421,10 +427,10 @@ mod tests {
         fn clients_return(&mut self, millis: u64) -> u64 {
             let accepts = |at: &u64| {
                 self.other = Some(*at);
-                self.at(*at, true) == Step::Accept
+                self.at(*at, true) == SupervisorAction::Accept
             };
             let returned = (millis..1 << 30).step_by(500).find(accepts).unwrap();
-            assert_eq!(self.at(returned, true), Step::Nothing);
+            assert_eq!(self.at(returned, true), SupervisorAction::Nothing);
             returned
         }
     }
@@ -434,48 +440,55 @@ mod tests {
         let mut scene = Scene::serving();
         scene.other = Some(150);
         scene.report.lacks_space = true;
-        assert_eq!(scene.at(200, false), Step::Nothing);
+        assert_eq!(scene.at(200, false), SupervisorAction::Nothing);
         scene.other = Some(210);
-        assert_eq!(scene.at(400, false), Step::SendAway);
+        assert_eq!(scene.at(400, false), SupervisorAction::SendAway);
     }
 
     #[test]
     fn the_supervisor_forwards_until_the_adapter_process_is_ready() {
         let mut scene = Scene::begin();
-        assert_eq!(scene.at(0, false), Step::Forward);
-        assert_eq!(scene.at(5000, true), Step::Accept);
+        assert_eq!(scene.at(0, false), SupervisorAction::Forward);
+        assert_eq!(scene.at(5000, true), SupervisorAction::Accept);
         // Nothing else is decided until the order is executed.
-        let report = Report {
+        let report = ProcessReport {
             ready: true,
-            ..Report::default()
+            ..ProcessReport::default()
         };
         scene.policy.receive(report, scene.after(5100));
-        assert_eq!(scene.policy.decide(scene.after(5100), None), Step::Nothing);
+        assert_eq!(
+            scene.policy.decide(scene.after(5100), None),
+            SupervisorAction::Nothing
+        );
     }
 
     #[test]
     fn clients_stay_unless_a_standby_adapter_is_ready() {
         let mut scene = Scene::serving();
         scene.other = Some(900);
-        assert_eq!(scene.at(1000, false), Step::Nothing);
+        assert_eq!(scene.at(1000, false), SupervisorAction::Nothing);
         assert_eq!(
             scene.at(60_000, false),
-            Step::Nothing,
+            SupervisorAction::Nothing,
             "an answer from before this adapter became unready does not count"
         );
         scene.other = Some(59_900);
-        assert_eq!(scene.at(60_100, false), Step::Nothing, "once is not enough");
+        assert_eq!(
+            scene.at(60_100, false),
+            SupervisorAction::Nothing,
+            "once is not enough"
+        );
         scene.other = Some(60_900);
-        assert_eq!(scene.at(61_000, false), Step::SendAway);
-        assert_eq!(scene.at(61_100, false), Step::Forward);
+        assert_eq!(scene.at(61_000, false), SupervisorAction::SendAway);
+        assert_eq!(scene.at(61_100, false), SupervisorAction::Forward);
         scene.other = Some(62_000);
         assert_eq!(
             scene.at(62_000, true),
-            Step::Forward,
+            SupervisorAction::Forward,
             "the adapter may be about to fail again"
         );
         scene.other = Some(67_000);
-        assert_eq!(scene.at(67_000, true), Step::Accept);
+        assert_eq!(scene.at(67_000, true), SupervisorAction::Accept);
     }
 
     /// In each case, this adapter becomes unready after one second, because the journal changes its
@@ -537,7 +550,9 @@ mod tests {
                 scene.at(*at, *ready)
             });
             assert_eq!(
-                steps.collect::<Vec<_>>().contains(&Step::SendAway),
+                steps
+                    .collect::<Vec<_>>()
+                    .contains(&SupervisorAction::SendAway),
                 leaves,
                 "{name}"
             );
@@ -551,9 +566,9 @@ mod tests {
         scene.other = Some(1100);
         scene.at(1100, false);
         scene.other = Some(2000);
-        assert_eq!(scene.at(2000, false), Step::SendAway);
+        assert_eq!(scene.at(2000, false), SupervisorAction::SendAway);
         scene.other = None;
-        assert_eq!(scene.at(3000, true), Step::Accept);
+        assert_eq!(scene.at(3000, true), SupervisorAction::Accept);
     }
 
     #[test]
@@ -563,30 +578,30 @@ mod tests {
         scene.policy.renew(scene.after(1000));
         assert_eq!(
             scene.at(1000, true),
-            Step::Nothing,
+            SupervisorAction::Nothing,
             "an earlier answer does not count: that adapter may restart, too"
         );
         scene.other = Some(1200);
-        assert_eq!(scene.at(1300, true), Step::SendAway);
+        assert_eq!(scene.at(1300, true), SupervisorAction::SendAway);
         scene.other = Some(9000);
-        assert_eq!(scene.at(10_000, true), Step::Forward);
+        assert_eq!(scene.at(10_000, true), SupervisorAction::Forward);
         scene.other = Some(11_000);
-        assert_eq!(scene.at(11_400, true), Step::End);
+        assert_eq!(scene.at(11_400, true), SupervisorAction::End);
     }
 
     #[test]
     fn an_upgrade_without_standby_adapters_ends_soon() {
         let mut scene = Scene::serving();
         scene.policy.renew(scene.after(1000));
-        assert_eq!(scene.at(3900, true), Step::Nothing);
-        assert_eq!(scene.at(4000, true), Step::End);
+        assert_eq!(scene.at(3900, true), SupervisorAction::Nothing);
+        assert_eq!(scene.at(4000, true), SupervisorAction::End);
         // The other adapter fails while it serves.
         let mut scene = Scene::serving();
         scene.policy.renew(scene.after(1000));
         scene.other = Some(1100);
-        assert_eq!(scene.at(1100, true), Step::SendAway);
+        assert_eq!(scene.at(1100, true), SupervisorAction::SendAway);
         scene.other = None;
-        assert_eq!(scene.at(1500, true), Step::End);
+        assert_eq!(scene.at(1500, true), SupervisorAction::End);
     }
 
     #[test]
@@ -595,7 +610,7 @@ mod tests {
         for second in 1..100 {
             assert_eq!(
                 scene.at(1000 * second, false),
-                Step::Nothing,
+                SupervisorAction::Nothing,
                 "the journal may be away for long"
             );
         }
@@ -606,7 +621,9 @@ mod tests {
         );
         scene.report.stuck = Some("serve-1".into());
         scene.other = Some(169_000);
-        assert!(matches!(scene.at(170_000, true), Step::Kill(why) if why.ends_with("serve-1")));
+        assert!(
+            matches!(scene.at(170_000, true), SupervisorAction::Kill(why) if why.ends_with("serve-1"))
+        );
     }
 
     #[test]
@@ -615,11 +632,15 @@ mod tests {
         let stuck = Some("serve-1".to_owned());
         for millis in (10_000..100_000).step_by(200) {
             scene.report.stuck = stuck.clone().filter(|_| millis != 50_000);
-            assert_eq!(scene.at(millis, true), Step::Nothing, "it advanced once");
+            assert_eq!(
+                scene.at(millis, true),
+                SupervisorAction::Nothing,
+                "it advanced once"
+            );
         }
         assert!(scene.policy.needs_others());
-        assert_eq!(scene.at(100_000, true), Step::Nothing);
-        assert!(matches!(scene.at(100_200, true), Step::Kill(_)));
+        assert_eq!(scene.at(100_000, true), SupervisorAction::Nothing);
+        assert!(matches!(scene.at(100_200, true), SupervisorAction::Kill(_)));
     }
 
     #[test]
@@ -661,8 +682,14 @@ mod tests {
         for hour in 1..10 {
             let now = scene.after(hour * 3_600_000);
             scene.policy.on_silence(now, false, Some(now));
-            assert_eq!(scene.policy.decide(now, Some(now)), Step::Nothing);
-            assert_eq!(scene.at(hour * 3_600_000 + 10, true), Step::Nothing);
+            assert_eq!(
+                scene.policy.decide(now, Some(now)),
+                SupervisorAction::Nothing
+            );
+            assert_eq!(
+                scene.at(hour * 3_600_000 + 10, true),
+                SupervisorAction::Nothing
+            );
         }
     }
 
@@ -687,14 +714,14 @@ mod tests {
         millis = scene.clients_return(millis);
         millis = scene.freeze(millis);
         scene.other = Some(millis);
-        assert_eq!(scene.at(millis, true), Step::Forward);
+        assert_eq!(scene.at(millis, true), SupervisorAction::Forward);
         scene.other = None;
-        assert_eq!(scene.at(millis, true), Step::Accept);
-        assert_eq!(scene.at(millis, true), Step::Nothing);
+        assert_eq!(scene.at(millis, true), SupervisorAction::Accept);
+        assert_eq!(scene.at(millis, true), SupervisorAction::Nothing);
 
         millis = scene.freeze(millis);
         scene.policy.renew(scene.after(millis));
-        assert_eq!(scene.at(millis, true), Step::End);
+        assert_eq!(scene.at(millis, true), SupervisorAction::End);
         scene.policy = scene.policy.next(scene.after(millis));
         assert_eq!(scene.clients_return(millis), millis);
     }
@@ -705,18 +732,18 @@ mod tests {
     fn a_long_entry_never_gets_the_process_killed() {
         let mut scene = Scene::serving();
         for second in 1..10_000 {
-            scene.report.inside = Some(Inside {
+            scene.report.inside = Some(InsideLongEntry {
                 position: 7,
                 keys: second,
                 seconds: second,
             });
-            assert_eq!(scene.at(1000 * second, true), Step::Nothing);
+            assert_eq!(scene.at(1000 * second, true), SupervisorAction::Nothing);
         }
     }
 
     #[test]
     fn repeated_crashes_at_one_position_are_backed_off() {
-        let mut restarts = Restarts::new(Position(5));
+        let mut restarts = RestartCounter::new(Position(5));
         let mut backoff = Backoff::RESTART;
         let pauses = [9, 9, 9, 9]
             .map(|reached| restarts.died(&mut backoff, Position(reached), Duration::from_secs(90)));
@@ -738,7 +765,7 @@ mod tests {
 
     #[test]
     fn progress_ends_the_long_backoff() {
-        let mut restarts = Restarts::new(Position(5));
+        let mut restarts = RestartCounter::new(Position(5));
         let mut backoff = Backoff::RESTART;
         let longest = (0..20)
             .map(|_| restarts.died(&mut backoff, Position(5), Duration::ZERO))

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::{Child as Process, Command};
 
-use super::link::{self, Link, Order, Report};
+use super::link::{self, ProcessReport, SupervisorLink, SupervisorOrder};
 use crate::config::{Config, program};
 use crate::front::listen::ClientListener;
 use crate::front::passed;
@@ -25,7 +25,7 @@ use crate::front::passed;
 pub const CHILD: &str = "child";
 
 /// The program, arguments and configuration with which each adapter process is started.
-pub struct Launch {
+pub struct LaunchCommand {
     /// A path, not an open file, so that a restart runs a program that was upgraded meanwhile.
     program: PathBuf,
     args: Vec<OsString>,
@@ -48,13 +48,13 @@ pub struct MemberLaunch {
     pub running: Option<(Process, UnixStream)>,
 }
 
-impl Launch {
+impl LaunchCommand {
     /// Reuses the arguments that this process was started with. `config` is the configuration that
     /// they produced.
-    pub fn again(command_line: Vec<OsString>, config: &Config) -> io::Result<Launch> {
+    pub fn again(command_line: Vec<OsString>, config: &Config) -> io::Result<LaunchCommand> {
         let mut args = command_line.into_iter();
         let program = program(args.next().unwrap_or_default().as_ref())?;
-        let mut launch = Launch {
+        let mut launch = LaunchCommand {
             program,
             args: args.collect(),
             file: None,
@@ -64,8 +64,8 @@ impl Launch {
         Ok(launch)
     }
 
-    pub fn of_member(member: MemberLaunch) -> Launch {
-        Launch {
+    pub fn of_member(member: MemberLaunch) -> LaunchCommand {
+        LaunchCommand {
             program: PathBuf::new(),
             args: Vec::new(),
             file: None,
@@ -117,7 +117,7 @@ impl Launch {
 
 pub struct AdapterProcess {
     process: Process,
-    pub link: Link<Report>,
+    pub link: SupervisorLink<ProcessReport>,
     /// The processor time of all its threads at the last call of `has_run`, in clock ticks.
     ticks: u64,
 }
@@ -126,7 +126,7 @@ impl AdapterProcess {
     /// Must be called by a thread that lives as long as the supervisor, because the kernel kills
     /// the adapter process when the thread that started it ends.
     pub fn start(
-        launch: &mut Launch,
+        launch: &mut LaunchCommand,
         listeners: &[Arc<ClientListener>],
     ) -> io::Result<AdapterProcess> {
         let running = launch.member.as_mut().and_then(|it| it.running.take());
@@ -143,12 +143,12 @@ impl AdapterProcess {
         };
         Ok(AdapterProcess {
             process,
-            link: Link::new(ours)?,
+            link: SupervisorLink::new(ours)?,
             ticks: 0,
         })
     }
 
-    pub fn send(&mut self, order: Order) {
+    pub fn send(&mut self, order: SupervisorOrder) {
         if let Err(error) = self.link.send(&order) {
             // Logging is enough, because the task that waits for this process's reports will notice
             // that the process has ended or is silent.
@@ -212,7 +212,7 @@ mod tests {
             command.args(["-c", "while :; do :; done"]);
             command
         });
-        let mut launch = Launch::of_member(MemberLaunch {
+        let mut launch = LaunchCommand::of_member(MemberLaunch {
             command,
             queues: Vec::new(),
             running: None,

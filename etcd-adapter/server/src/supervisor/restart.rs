@@ -8,7 +8,7 @@ use proto::Trouble;
 use tokio::time::Instant;
 
 /// The next action after a process has ended.
-pub enum Next<Why> {
+pub enum NextStart<Why> {
     Stop,
     /// Restart at once, because the end was planned.
     AtOnce,
@@ -18,11 +18,13 @@ pub enum Next<Why> {
 }
 
 /// A child that [`keep_running`] starts again and again.
-pub trait Supervised {
+pub trait SupervisedChild {
     type Error;
 
     /// Runs one process to its end. Fails if a restart would be useless.
-    fn run_process(&mut self) -> impl Future<Output = Result<Next<String>, Self::Error>> + Send;
+    fn run_process(
+        &mut self,
+    ) -> impl Future<Output = Result<NextStart<String>, Self::Error>> + Send;
 
     /// The pause after a process that has failed after running for `lived`. By default, a process
     /// that ran for the longest pause counts as having started, and resets the backoff.
@@ -40,7 +42,7 @@ pub trait Supervised {
 
 /// Runs the processes of `child` one after the other, until a stop is requested or a restart would
 /// be useless.
-pub async fn keep_running<C: Supervised>(
+pub async fn keep_running<C: SupervisedChild>(
     name: &str,
     mut backoff: Backoff,
     mut child: C,
@@ -48,9 +50,9 @@ pub async fn keep_running<C: Supervised>(
     loop {
         let began = Instant::now();
         let why = match child.run_process().await? {
-            Next::Stop => return Ok(()),
-            Next::AtOnce => continue,
-            Next::After(why) => why,
+            NextStart::Stop => return Ok(()),
+            NextStart::AtOnce => continue,
+            NextStart::After(why) => why,
         };
         let pause = child.next_pause(&mut backoff, began.elapsed());
         let again_in_ms = pause.as_millis();
@@ -74,13 +76,13 @@ mod tests {
         pauses_ms: &'a mut Vec<u128>,
     }
 
-    impl Supervised for Failing<'_> {
+    impl SupervisedChild for Failing<'_> {
         type Error = &'static str;
 
-        async fn run_process(&mut self) -> Result<Next<String>, Self::Error> {
+        async fn run_process(&mut self) -> Result<NextStart<String>, Self::Error> {
             let seconds = self.lives.next().ok_or("useless")?;
             sleep(Duration::from_secs(*seconds)).await;
-            Ok(Next::After("failed".into()))
+            Ok(NextStart::After("failed".into()))
         }
 
         async fn pause(&mut self, pause: Duration) -> bool {

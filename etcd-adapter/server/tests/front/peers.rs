@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use etcd_replica::failover::served::{PositionWriter, ServedPosition};
 use etcd_server::adapter::Adapter;
-use etcd_server::tunnel::{Answer, Tunnel, TunnelRequest};
+use etcd_server::tunnel::{StandbyAnswer, Tunnel, TunnelRequest};
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};
 use openssl::ssl::SslVersion;
@@ -74,9 +74,10 @@ impl Member {
                 .write_all(&[&b"etcd-fw1"[..], &journal.to_be_bytes(), &[1; 8], &[0; 24]].concat())
                 .ok()?;
             stream.read_exact(&mut answer).ok()?;
-            if answer != [Answer::NotReady as u8] {
-                return (answer == [Answer::Ready as u8] && stream.read_exact(&mut [0; 8]).is_ok())
-                    .then_some(stream);
+            if answer != [StandbyAnswer::NotReady as u8] {
+                return (answer == [StandbyAnswer::Ready as u8]
+                    && stream.read_exact(&mut [0; 8]).is_ok())
+                .then_some(stream);
             }
             assert!(Instant::now() < deadline, "the adapter stays unready");
             #[expect(
@@ -211,7 +212,7 @@ async fn a_standby_refuses_the_clients_of_another_branch() {
         .await
         .unwrap();
     let refusal = open(8).await.unwrap_err();
-    assert_eq!(refusal.to_string(), Answer::OtherBranch.to_string());
+    assert_eq!(refusal.to_string(), StandbyAnswer::OtherBranch.to_string());
 }
 
 /// The client is forwarded at position 0. Then its own adapter, which drains, answers a last write.

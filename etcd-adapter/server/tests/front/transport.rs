@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::CommonName;
-use etcd_server::front::connection::{Stream, admitted, certificates};
+use etcd_server::front::connection::{AcceptedStream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::TlsFiles;
 use journal_client::tls::{
@@ -201,7 +201,7 @@ async fn a_connection_has_the_common_name_that_its_client_proved() {
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(client))
         .connect("localhost".try_into().unwrap(), near);
     let admitting = admitted(
-        Stream::Given(Box::new(far)),
+        AcceptedStream::Given(Box::new(far)),
         certificates(Some(&server)).unwrap(),
         false,
     );

@@ -16,7 +16,7 @@ use ring::hmac;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::{Shared, status};
+use crate::api::{SharedApiState, status};
 use crate::auth::Credentials;
 
 /// How long a local token is valid. A client needs it only to begin its call.
@@ -64,7 +64,7 @@ fn signed(until: u64, revision: u64) -> Vec<u8> {
     [until.to_le_bytes(), revision.to_le_bytes()].concat()
 }
 
-impl Shared {
+impl SharedApiState {
     /// Logs in a user with the role `root` while there is no journal. Returns `None` if the login
     /// must take the ordinary way.
     pub(super) async fn log_in_locally(
@@ -119,7 +119,7 @@ impl Shared {
             .is_some_and(|token| self.local_tokens.is_valid(token, revision()))
     }
 
-    /// Like [`Shared::check_root`], but also accepts a local token, and does not wait for a journal
+    /// Like [`SharedApiState::check_root`], but also accepts a local token, and does not wait for a journal
     /// that is lost.
     pub(crate) async fn check_root_locally(&self, client: &Credentials) -> Result<(), Status> {
         if self.is_local_root(client) {

@@ -15,17 +15,17 @@ use proto::etcd::*;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use super::{Shared, answer_of, status, status_of_refusal};
+use super::{SharedApiState, answer_of, status, status_of_refusal};
 use crate::auth::Credentials;
 use etcd_state::command::{
     AccessType, AuthCommand, Caller, Command, PasswordHash, Permission, convert,
 };
 use etcd_state::mvcc::{self, AuthRefusal};
-use passwords::TooLong;
+use passwords::PasswordTooLong;
 
 pub use local::LocalTokens;
-pub use passwords::Passwords;
-pub use tokens::Tokens;
+pub use passwords::PasswordHasher;
+pub use tokens::TokenIssuer;
 
 /// The role that permits everything.
 const ROOT: &str = "root";
@@ -41,18 +41,18 @@ const BYTES_MAX: u64 = 16 << 20;
 const LOGGED_NAME_BYTES: usize = 128;
 
 #[derive(Clone)]
-pub struct AuthService(pub Arc<Shared>);
+pub struct AuthService(pub Arc<SharedApiState>);
 
-impl From<TooLong> for Status {
-    fn from(why: TooLong) -> Status {
+impl From<PasswordTooLong> for Status {
+    fn from(why: PasswordTooLong) -> Status {
         Status::unknown(why.to_string())
     }
 }
 
-impl Shared {
+impl SharedApiState {
     /// Logs a failed login, and returns its error. `others` counts the failed logins that the rate
     /// limit left out.
-    fn refuse_login(&self, address: &str, name: &str, error: status::Known) -> Status {
+    fn refuse_login(&self, address: &str, name: &str, error: status::EtcdError) -> Status {
         if let Some(others) = self.failed_logins.lock().due(Instant::now()) {
             let user = name.as_bytes()[..name.len().min(LOGGED_NAME_BYTES)].escape_ascii();
             tracing::warn!(%user, address, others, "a login failed");

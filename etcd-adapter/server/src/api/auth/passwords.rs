@@ -18,9 +18,9 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Why a password cannot be hashed, with the message of etcd's bcrypt library.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("bcrypt: password length exceeds 72 bytes")]
-pub struct TooLong;
+pub struct PasswordTooLong;
 
-pub struct Passwords {
+pub struct PasswordHasher {
     cost: u32,
     blocking_mode: BlockingMode,
     random: RandomSource,
@@ -32,11 +32,11 @@ pub struct Passwords {
     users: PerClient,
 }
 
-impl Passwords {
-    pub fn new(cost: u32, blocking_mode: BlockingMode, random: RandomSource) -> Passwords {
+impl PasswordHasher {
+    pub fn new(cost: u32, blocking_mode: BlockingMode, random: RandomSource) -> PasswordHasher {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let at_once = (processors / 2).max(1);
-        Passwords {
+        PasswordHasher {
             cost,
             blocking_mode,
             random,
@@ -47,9 +47,9 @@ impl Passwords {
     }
 
     /// Hashes a password with a new salt.
-    pub async fn hash(&self, password: String) -> Result<PasswordHash, TooLong> {
+    pub async fn hash(&self, password: String) -> Result<PasswordHash, PasswordTooLong> {
         if password.len() > PASSWORD_BYTES_MAX {
-            return Err(TooLong);
+            return Err(PasswordTooLong);
         }
         let mut salt = [0; 16];
         salt.chunks_mut(8)
@@ -115,7 +115,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_gets_no_more_turns_by_naming_many_users() {
-        let passwords = Passwords::new(4, BlockingMode::Threads, RandomSource::default());
+        let passwords = PasswordHasher::new(4, BlockingMode::Threads, RandomSource::default());
         let hash = passwords.hash("secret".into()).await.unwrap();
         let at_once = passwords.permits.available_permits();
         let log_in = async |address: &'static str, user: usize| {
@@ -138,7 +138,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hash_matches_only_its_own_password() {
-        let passwords = Passwords::new(4, BlockingMode::Threads, RandomSource::default());
+        let passwords = PasswordHasher::new(4, BlockingMode::Threads, RandomSource::default());
         let longest = "ä".repeat(PASSWORD_BYTES_MAX / 2);
         for password in ["", "secret", &longest] {
             let hash = passwords.hash(password.to_owned()).await.unwrap();
@@ -149,7 +149,7 @@ mod tests {
             assert!(passwords.matches(password.to_owned(), hash.clone()).await);
             assert!(!passwords.matches("other".to_owned(), hash).await);
         }
-        assert_eq!(passwords.hash(longest + "x").await, Err(TooLong));
+        assert_eq!(passwords.hash(longest + "x").await, Err(PasswordTooLong));
         // This hash comes from the library that etcd uses.
         let hash =
             PasswordHash("$2a$04$9.MHZxBm.l910O95jq7IlOc6X7ghJdrnaSH1AZofIaDNIKR5aAPX.".into());

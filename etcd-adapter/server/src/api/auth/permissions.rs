@@ -3,7 +3,7 @@
 //! A client is identified again for each request, at the current auth revision. Writes are checked
 //! when they are applied. They are checked here, too, so that a client without permission cannot
 //! fill the journal. Reads are checked only here: once before the read, and again after it by
-//! [`Shared::check_unchanged`]. A watch is checked only when it is created.
+//! [`SharedApiState::check_unchanged`]. A watch is checked only when it is created.
 //!
 //! A method must check the permission before it computes anything from stored keys, because a
 //! refusal or a limit that depends on them reveals them. `tests/front/strangers.rs` checks this for
@@ -15,10 +15,10 @@ use etcd_state::mvcc::{CommandRefusal, MvccState};
 use futures::FutureExt;
 use tonic::Status;
 
-use crate::api::{Shared, status, status_of_refusal};
+use crate::api::{SharedApiState, status, status_of_refusal};
 use crate::auth::Credentials;
 
-impl Shared {
+impl SharedApiState {
     /// Identifies the client of a call: by its token, or else by its certificate. Returns a
     /// `Caller` with an empty user name if the client presents neither, or if authentication is
     /// disabled.
@@ -70,7 +70,7 @@ impl Shared {
     }
 
     /// Identifies the client, and checks a permission against the replicated state. If the call
-    /// reads data afterwards, pass the returned caller to [`Shared::check_unchanged`].
+    /// reads data afterwards, pass the returned caller to [`SharedApiState::check_unchanged`].
     pub async fn permitted<E: Into<CommandRefusal>>(
         &self,
         client: &Credentials,

@@ -16,8 +16,8 @@ use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::{Shared, answer_of, status};
-use crate::auth::jwt::Claims;
+use crate::api::{SharedApiState, answer_of, status};
+use crate::auth::jwt::JwtClaims;
 use crate::config;
 
 /// A login that is in use is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal.
@@ -36,8 +36,8 @@ const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXY
 /// form at once, so after the rollback to etcd, a client logs in again.
 const SEPARATOR: &str = ".p";
 
-pub struct Tokens {
-    kind: config::Tokens,
+pub struct TokenIssuer {
+    kind: config::TokenKind,
     random: RandomSource,
     clock: WallClock,
     /// When each renewal was proposed. The key is the token's digest and the login's expiry time
@@ -45,12 +45,12 @@ pub struct Tokens {
     renewing: Mutex<BTreeMap<(u128, u64), Instant>>,
 }
 
-impl Tokens {
-    pub fn new(kind: config::Tokens, random: RandomSource, clock: WallClock) -> Tokens {
-        if matches!(&kind, config::Tokens::Signed(jwt) if jwt.has_short_secret()) {
+impl TokenIssuer {
+    pub fn new(kind: config::TokenKind, random: RandomSource, clock: WallClock) -> TokenIssuer {
+        if matches!(&kind, config::TokenKind::Signed(jwt) if jwt.has_short_secret()) {
             tracing::warn!("the secret of signed tokens is short: use at least 32 random bytes");
         }
-        Tokens {
+        TokenIssuer {
             kind,
             random,
             clock,
@@ -63,18 +63,18 @@ impl Tokens {
     /// longer be valid.
     pub async fn issue(
         &self,
-        shared: &Shared,
+        shared: &SharedApiState,
         user: &str,
         revision: u64,
     ) -> Result<Option<String>, Status> {
         let now = self.clock.now_ms();
         let ttl = match &self.kind {
-            config::Tokens::Signed(jwt) => {
+            config::TokenKind::Signed(jwt) => {
                 let password = shared
                     .replica
                     .view
                     .with_state(|state| password_digest(state.auth(), user));
-                let claims = Claims {
+                let claims = JwtClaims {
                     caller: Caller::new(user, revision),
                     password,
                 };
@@ -87,7 +87,7 @@ impl Tokens {
                     .with_state(|state| state.auth().revision() == revision);
                 return Ok(is_current.then_some(token));
             }
-            config::Tokens::Simple { ttl } => *ttl,
+            config::TokenKind::Simple { ttl } => *ttl,
         };
         let letter = |_| char::from(LETTERS[self.random.below(LETTERS.len() as u64) as usize]);
         let letters: String = (0..LENGTH).map(letter).collect();
@@ -115,9 +115,13 @@ impl Tokens {
     }
 
     /// The user that a token belongs to. `None` if the token is invalid or has expired.
-    pub async fn caller(&self, shared: &Shared, token: &str) -> Result<Option<Caller>, Status> {
+    pub async fn caller(
+        &self,
+        shared: &SharedApiState,
+        token: &str,
+    ) -> Result<Option<Caller>, Status> {
         let ttl = match &self.kind {
-            config::Tokens::Signed(jwt) => {
+            config::TokenKind::Signed(jwt) => {
                 let Some(claims) = jwt.check(token, self.clock.now_ms() / 1000) else {
                     return Ok(None);
                 };
@@ -131,7 +135,7 @@ impl Tokens {
                     Ok(Some(claims.caller))
                 };
             }
-            config::Tokens::Simple { ttl } => *ttl,
+            config::TokenKind::Simple { ttl } => *ttl,
         };
         let Some((letters, position)) = token.split_once(SEPARATOR) else {
             return Ok(None);
@@ -192,7 +196,7 @@ impl Tokens {
 /// The auth revision alone must not decide this. A token from an earlier revision gives no access
 /// to keys, but root's token must stay valid for managing users, because each such call raises the
 /// revision. A token that does not name its password is valid only at its own revision.
-fn is_revoked(auth: &AuthState, Claims { caller, password }: &Claims) -> bool {
+fn is_revoked(auth: &AuthState, JwtClaims { caller, password }: &JwtClaims) -> bool {
     caller.revision < auth.revision()
         && (password.is_none() || *password != password_digest(auth, &caller.user))
 }
