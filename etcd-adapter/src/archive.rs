@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use etcd_recovery::archive::as_of::AsOf;
+use etcd_recovery::archive::as_of::JournalAsOf;
 use etcd_recovery::archive::branches::{self, branches};
-use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::copy::ArchiveCopier;
 use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics;
 use etcd_recovery::recover::Recoverer;
 use etcd_recovery::rehearsal::verify_repeatedly;
-use etcd_recovery::restore::{Past, env};
+use etcd_recovery::restore::{PastJournal, env};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::end::AdapterEndReason;
 use etcd_server::adapter::Adapter;
@@ -163,9 +163,9 @@ async fn serve(
     find_nodes(&mut journal, &[]).await;
     let work = work.begin()?;
     let from = source_of(&from, &journal)?;
-    let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
+    let PastJournal { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
     let config = Config::ephemeral(flags)?;
-    let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
+    let journal: Arc<dyn Journal> = Arc::new(JournalAsOf::new(journal, end.until).await?);
     let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
     let mut adapter =
         unless_stopped(async { starting.await.map_err(AdapterEndReason::into_error) }).await?;
@@ -214,9 +214,9 @@ async fn archive(run: Run) -> anyhow::Result<()> {
         ..recover.recoverer(&journal, work.clone(), true)?
     };
     let nodes = cluster.fresh().admin();
-    let copier = Copier {
+    let copier = ArchiveCopier {
         keep,
-        ..Copier::new(cluster, journal.name.clone(), archive.clone()).with_interval(every)
+        ..ArchiveCopier::new(cluster, journal.name.clone(), archive.clone()).with_interval(every)
     };
     let verifying = verify_repeatedly(&copier, verify_every, || work.begin());
     let metrics = &copier.metrics;
@@ -232,18 +232,18 @@ pub async fn open(
     from: &str,
     when: &When,
     journal: impl Fn() -> anyhow::Result<JournalConfig>,
-) -> anyhow::Result<Past> {
+) -> anyhow::Result<PastJournal> {
     let moment = when.at.unwrap_or(Moment::Newest);
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
         let journal = JournalConfig {
             name: name.parse()?,
             ..journal()?
         };
-        return Past::of_journal(&connect(&journal)?, &journal.name, moment).await;
+        return PastJournal::of_journal(&connect(&journal)?, &journal.name, moment).await;
     }
     let name = journal().ok().map(|journal| journal.name);
     let name = name.as_ref().map(|name| name.as_str());
-    Past::of_archive(
+    PastJournal::of_archive(
         &Archive::open(from)?,
         when.timeline.as_deref(),
         name,

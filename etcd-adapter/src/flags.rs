@@ -27,9 +27,9 @@ impl Work {
     }
 
     /// A place for one copy of a state.
-    pub fn for_copy(&self) -> anyhow::Result<recover::Work> {
+    pub fn for_copy(&self) -> anyhow::Result<recover::WorkSpace> {
         let dir = self.begin()?;
-        Ok(recover::Work {
+        Ok(recover::WorkSpace {
             env: env(dir.path()),
             file: Box::new(tempfile::tempfile_in(dir.path())?),
             guard: Box::new(dir),

@@ -11,8 +11,8 @@ use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::unless_stopped;
-use etcd_recovery::undelete::history::{self, Deletions, Event};
-use etcd_recovery::undelete::{Selection, Source, Window, printable};
+use etcd_recovery::undelete::history::{self, FoundDeletions, KeyEvent};
+use etcd_recovery::undelete::{HistorySource, KeySelection, ReplayWindow, printable};
 use etcd_server::config::ConfigLoadError;
 use proto::Position;
 use proto::tool::TOOL;
@@ -91,8 +91,8 @@ pub fn usage(problem: impl ToString) -> anyhow::Error {
 }
 
 impl Scope {
-    pub fn selection(&self) -> anyhow::Result<Selection> {
-        Selection::new(
+    pub fn selection(&self) -> anyhow::Result<KeySelection> {
+        KeySelection::new(
             &self.etcd_prefix,
             &self.namespace,
             &self.crd,
@@ -109,7 +109,7 @@ impl Scope {
     }
 
     /// `moment` chooses among the timelines of an archive.
-    pub async fn open(&self, moment: Moment) -> anyhow::Result<Source> {
+    pub async fn open(&self, moment: Moment) -> anyhow::Result<HistorySource> {
         let from = self
             .from
             .as_deref()
@@ -123,8 +123,13 @@ impl Scope {
                 let name = self.journal.journal().ok().map(|journal| journal.name);
                 let timeline = self.timeline.as_deref();
                 let name = name.as_ref().map(|name| name.as_str());
-                return Source::of_archive(open_archive(archive).await?, timeline, name, moment)
-                    .await;
+                return HistorySource::of_archive(
+                    open_archive(archive).await?,
+                    timeline,
+                    name,
+                    moment,
+                )
+                .await;
             }
             _ if self.timeline.is_some() => {
                 return Err(usage("--timeline needs an archive as --from"));
@@ -135,12 +140,12 @@ impl Scope {
         let journal = connect(&self.journal.journal()?)?.journal(&name).await.with_context(|| {
             format!("cannot read the journal `{name}`: check --journal-endpoints and the --journal-*-file flags")
         })?;
-        Source::of_journal(Arc::new(journal.with_history())).await
+        HistorySource::of_journal(Arc::new(journal.with_history())).await
     }
 
     /// Says how far back a replay of this window reads. A day of a busy cluster takes long, so the
     /// operator must learn of `--since` before the replay begins.
-    pub fn announce(&self, window: Window) -> String {
+    pub fn announce(&self, window: ReplayWindow) -> String {
         let advice = if self.since.is_none() {
             " If that takes too long, shorten it with --since, such as `--since 1h`."
         } else {
@@ -213,7 +218,7 @@ pub async fn run(
         ]))?;
     }
     let (fail, mut failures) = mpsc::channel(1);
-    let on_event = move |event: Event<'_>| {
+    let on_event = move |event: KeyEvent<'_>| {
         if (!deleted || event.kind.is_deletion())
             && let Err(error) = show(&event, values.as_deref(), json)
         {
@@ -253,12 +258,12 @@ fn row([time, position, revision, change, bytes, user, manager, key]: [&str; 8])
 }
 
 fn show(
-    Event {
+    KeyEvent {
         change,
         kind,
         value,
         manager,
-    }: &Event<'_>,
+    }: &KeyEvent<'_>,
     values: Option<&Path>,
     json: bool,
 ) -> anyhow::Result<()> {
@@ -307,7 +312,7 @@ fn show(
 }
 
 /// Lists groups of deletions, each with the flags that choose it.
-pub fn describe(deletions: &Deletions) -> String {
+pub fn describe(deletions: &FoundDeletions) -> String {
     let groups = deletions.notable_groups();
     let unlisted = deletions.groups.len() - groups.len();
     let mut lines = vec!["Groups of deletions:".to_owned()];

@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use etcd_file::{DatabaseReader, LogEnd, UnappliedWalTail};
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
+use etcd_recovery::transfer::{
+    ClusterContent, DestinationJournal, ProgressLinePrinter, unless_stopped, until_stopped,
+};
 use etcd_replica::partitions::{TABLE_KEY, TableOrigin};
 use etcd_replica::store::{RocksOptions, Store};
 use journal_client::{FillingKind, PublishedJournal};
@@ -49,7 +51,8 @@ pub async fn run(mut args: Args) -> anyhow::Result<()> {
     find_nodes(&mut args.journal, &[]).await;
     let journal = args.journal.journal()?;
     let name = &journal.name;
-    let destination = Destination::new(connect(&journal)?, name.clone(), FillingKind::Import);
+    let destination =
+        DestinationJournal::new(connect(&journal)?, name.clone(), FillingKind::Import);
     destination.check().await?;
     let work = args.work.begin()?;
     let mut content = unless_stopped(read(&args.source, args.wal_dir, work.path())).await?;
@@ -70,10 +73,10 @@ pub async fn run(mut args: Args) -> anyhow::Result<()> {
 
 /// Fills and publishes the journal, and shows the progress.
 pub async fn publish(
-    destination: &Destination,
-    content: &mut Content,
+    destination: &DestinationJournal,
+    content: &mut ClusterContent,
 ) -> anyhow::Result<PublishedJournal> {
-    let mut line = Line::new("written", content.state().logical_bytes());
+    let mut line = ProgressLinePrinter::new("written", content.state().logical_bytes());
     let published = until_stopped(
         destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes)),
     )
@@ -82,7 +85,7 @@ pub async fn publish(
 }
 
 /// Says which partition table and tier come with the content, because they decide its quotas.
-pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
+pub fn print_partitions(content: &ClusterContent) -> anyhow::Result<()> {
     let Some(in_force) = content.partitions()? else {
         return Ok(());
     };
@@ -110,7 +113,7 @@ pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn print_log_end(content: &Content) {
+pub fn print_log_end(content: &ClusterContent) {
     if let Some(LogEnd { term, index }) = content.log_end {
         println!(
             "This member's log ends at term {term}, index {index}. If the cluster had several members, import each \
@@ -121,7 +124,11 @@ pub fn print_log_end(content: &Content) {
 }
 
 /// Reads a snapshot file, or the database and the WAL in the data directory of an etcd member.
-pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyhow::Result<Content> {
+pub async fn read(
+    source: &Path,
+    wal_dir: Option<PathBuf>,
+    work: &Path,
+) -> anyhow::Result<ClusterContent> {
     let member = source.join("member");
     let is_member = source.is_dir();
     ensure!(
@@ -147,8 +154,8 @@ pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyho
     let bytes = std::fs::metadata(&database)?.len();
     let reading = async {
         let store = Store::rocks(work, &RocksOptions::default())?;
-        let mut line = Line::new("read", bytes);
-        Content::read(&mut reader, log, store, &mut |rows, bytes| {
+        let mut line = ProgressLinePrinter::new("read", bytes);
+        ClusterContent::read(&mut reader, log, store, &mut |rows, bytes| {
             line.show(rows, bytes)
         })
         .await

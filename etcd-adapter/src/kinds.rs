@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_replica::summary::{StoreSummary, address_of};
 use etcd_server::config::kind;
 use etcd_state::kind::ObjectKind;
@@ -19,7 +19,7 @@ pub fn beside<'a>(main: impl IntoIterator<Item = &'a String>, kind: ObjectKind) 
 }
 
 /// The summaries of the adapters that answer at these addresses, whatever their journals.
-pub async fn summaries(dialer: &Dialer, adapters: &[String]) -> Vec<StoreSummary> {
+pub async fn summaries(dialer: &AdapterDialer, adapters: &[String]) -> Vec<StoreSummary> {
     let addresses: BTreeSet<&str> = adapters.iter().map(|it| address_of(it)).collect();
     let asking = addresses
         .into_iter()

@@ -12,8 +12,11 @@ use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_member::place;
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::recover::{self, Event, Fenced, Kinds, Mode, Outcome, Recoverer, Site};
-use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::recover::{
+    self, FenceTarget, Recoverer, RecoveryEvent, RecoveryHost, RecoveryMode, RecoveryOutcome,
+    SplitKinds,
+};
+use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::summary::address_of;
 use etcd_server::config::{ConfigLoadError, JournalConfig, kind};
@@ -131,7 +134,11 @@ pub async fn run(
     // Only hints, because the variable may still name a machine that was replaced long ago.
     hints.extend(endpoints_of_shell());
     let mut recovery = Recovery {
-        mode: if yes { Mode::Act } else { Mode::Look },
+        mode: if yes {
+            RecoveryMode::Act
+        } else {
+            RecoveryMode::Look
+        },
         gone,
         continues,
         hints,
@@ -151,7 +158,7 @@ pub async fn run(
 
 /// One run of the command, which recovers the main journal and then each kind.
 struct Recovery {
-    mode: Mode,
+    mode: RecoveryMode,
     gone: Vec<String>,
     continues: Option<String>,
     /// Addresses at which adapters may listen.
@@ -162,7 +169,7 @@ struct Recovery {
 }
 
 /// How the recovery of one journal has ended, with the kind unless it is the first journal.
-type End = (Option<ObjectKind>, anyhow::Result<Outcome>);
+type End = (Option<ObjectKind>, anyhow::Result<RecoveryOutcome>);
 
 impl Recovery {
     /// The main journal comes first, because only its state says which kinds it lacks.
@@ -171,11 +178,14 @@ impl Recovery {
     /// loses nothing of a kind, because a retired directory keeps every log, and each recovery reads
     /// the retired directories.
     async fn all(&mut self, first: &JournalConfig) -> anyhow::Result<Vec<End>> {
-        let (outcome, Kinds { moved, adapters }) = self.one(first).await?;
+        let (outcome, SplitKinds { moved, adapters }) = self.one(first).await?;
         self.hints.extend(adapters);
-        let works = matches!(outcome, Outcome::Recovered(_) | Outcome::Serving);
+        let works = matches!(
+            outcome,
+            RecoveryOutcome::Recovered(_) | RecoveryOutcome::Serving
+        );
         // Without an adapter, nothing tells the markers of a journal that works.
-        let are_markers_known = works || matches!(outcome, Outcome::Planned);
+        let are_markers_known = works || matches!(outcome, RecoveryOutcome::Planned);
         let mut ends = vec![(None, Ok(outcome))];
         let journals = journals(first)?;
         if let Some(kind) = first.kind {
@@ -243,7 +253,11 @@ impl Recovery {
         Ok(serving.any(|it| it.journal_name == main && !it.moved_kinds().contains(&kind)))
     }
 
-    async fn kind(&mut self, main: &JournalConfig, kind: ObjectKind) -> anyhow::Result<Outcome> {
+    async fn kind(
+        &mut self,
+        main: &JournalConfig,
+        kind: ObjectKind,
+    ) -> anyhow::Result<RecoveryOutcome> {
         let journal = JournalConfig {
             name: kind::journal_of(&main.name, kind).map_err(anyhow::Error::msg)?,
             kind: Some(kind),
@@ -254,14 +268,17 @@ impl Recovery {
     }
 
     /// The addresses at which the main adapters and those of a kind may listen.
-    fn adapters_for(&self, kind: ObjectKind) -> anyhow::Result<(Dialer, Vec<String>)> {
+    fn adapters_for(&self, kind: ObjectKind) -> anyhow::Result<(AdapterDialer, Vec<String>)> {
         let (_, dialer) = self.flags.access.dialer("")?;
         let mut adapters = [self.flags.addresses()?, self.hints.clone()].concat();
         adapters.extend(kinds::beside(&adapters, kind));
         Ok((dialer, adapters))
     }
 
-    async fn one(&mut self, journal: &JournalConfig) -> anyhow::Result<(Outcome, Kinds)> {
+    async fn one(
+        &mut self,
+        journal: &JournalConfig,
+    ) -> anyhow::Result<(RecoveryOutcome, SplitKinds)> {
         let mut recoverer = Recoverer {
             gone: self.gone.clone(),
             continues: self.continues.clone(),
@@ -273,7 +290,7 @@ impl Recovery {
         }
         self.copies.hand_over(journal, &mut recoverer)?;
         let (outcome, kinds) = recoverer.run_and_find_kinds(self.mode).await?;
-        if matches!(outcome, Outcome::Serving) {
+        if matches!(outcome, RecoveryOutcome::Serving) {
             println!(
                 "The journal `{}` works: there is nothing to recover.",
                 recoverer.name
@@ -291,11 +308,11 @@ fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
     let mut failures = Vec::new();
     for (kind, end) in ends {
         let why = match end {
-            Ok(Outcome::Recovered(_) | Outcome::Serving | Outcome::Planned) => continue,
-            Ok(Outcome::Unserved) => {
+            Ok(RecoveryOutcome::Recovered(_) | RecoveryOutcome::Serving | RecoveryOutcome::Planned) => continue,
+            Ok(RecoveryOutcome::Unserved) => {
                 "the journal works, but no adapter runs on it yet: start the adapters".to_owned()
             }
-            Ok(Outcome::Members) => {
+            Ok(RecoveryOutcome::Members) => {
                 "nothing was changed: on members, take these steps yourself (troubleshooting/quorum-loss.md)"
                     .to_owned()
             }
@@ -308,10 +325,10 @@ fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
     }
     ensure!(failures.is_empty(), failures.join("\n"));
     let outcomes = || ends.iter().filter_map(|(_, end)| end.as_ref().ok());
-    if outcomes().any(|it| matches!(it, Outcome::Planned)) {
+    if outcomes().any(|it| matches!(it, RecoveryOutcome::Planned)) {
         return Ok(Conclusion::NEEDS_YES);
     }
-    if outcomes().any(|it| matches!(it, Outcome::Recovered(_))) {
+    if outcomes().any(|it| matches!(it, RecoveryOutcome::Recovered(_))) {
         println!("The cluster works again. Its clients list everything anew.");
     }
     Ok(Conclusion::Done)
@@ -372,19 +389,19 @@ struct Machine {
 }
 
 #[async_trait(?Send)]
-impl Site for Machine {
-    async fn fence(&self, kind: Fenced, name: &str, address: &str) -> Result<(), String> {
+impl RecoveryHost for Machine {
+    async fn fence(&self, kind: FenceTarget, name: &str, address: &str) -> Result<(), String> {
         let mut words = self.fence.as_deref().unwrap_or_default().split_whitespace();
         let program = match (words.next(), kind) {
             (None, _) if self.is_archiver => {
                 return Err(format!("there is no --fence: run `{TOOL} recover`"));
             }
             // The plan names the lost nodes, so `--yes` answers for them.
-            (None, Fenced::Node) => return Ok(()),
-            (None, Fenced::Adapter) => return Err("there is no --fence".into()),
+            (None, FenceTarget::Node) => return Ok(()),
+            (None, FenceTarget::Adapter) => return Err("there is no --fence".into()),
             // The image has no program `true`.
             (Some(program), _) if Path::new(program).ends_with("true") => {
-                return if kind == Fenced::Node {
+                return if kind == FenceTarget::Node {
                     Ok(())
                 } else {
                     Err("`true` answers only for nodes".into())
@@ -409,7 +426,7 @@ impl Site for Machine {
         }
     }
 
-    fn work(&self) -> anyhow::Result<recover::Work> {
+    fn work(&self) -> anyhow::Result<recover::WorkSpace> {
         self.work.for_copy()
     }
 
@@ -417,14 +434,16 @@ impl Site for Machine {
         now_ms()
     }
 
-    fn on_event(&self, event: Event<'_>) {
+    fn on_event(&self, event: RecoveryEvent<'_>) {
         let text = match event {
-            Event::Step(text) | Event::Plan(text) => text.to_owned(),
-            Event::Blocked(blocked) => format!("blocked, trying again: {blocked}"),
-            Event::Copies(lines) => lines.iter().fold("Copies:".to_owned(), |text, line| {
-                format!("{text}\n- {line}")
-            }),
-            Event::Report(report) => report.to_string(),
+            RecoveryEvent::Step(text) | RecoveryEvent::Plan(text) => text.to_owned(),
+            RecoveryEvent::Blocked(blocked) => format!("blocked, trying again: {blocked}"),
+            RecoveryEvent::Copies(lines) => {
+                lines.iter().fold("Copies:".to_owned(), |text, line| {
+                    format!("{text}\n- {line}")
+                })
+            }
+            RecoveryEvent::Report(report) => report.to_string(),
         };
         for line in text.lines() {
             if self.is_archiver {
@@ -442,17 +461,21 @@ mod tests {
 
     #[test]
     fn a_recovery_succeeds_only_if_every_journal_works() {
-        let with_pods =
-            |pods| conclude(&[(None, Ok(Outcome::Serving)), (Some(ObjectKind::Pods), pods)]);
+        let with_pods = |pods| {
+            conclude(&[
+                (None, Ok(RecoveryOutcome::Serving)),
+                (Some(ObjectKind::Pods), pods),
+            ])
+        };
         assert!(matches!(
-            with_pods(Ok(Outcome::Serving)),
+            with_pods(Ok(RecoveryOutcome::Serving)),
             Ok(Conclusion::Done)
         ));
         assert!(matches!(
-            with_pods(Ok(Outcome::Planned)),
+            with_pods(Ok(RecoveryOutcome::Planned)),
             Ok(Conclusion::Undecided(_))
         ));
-        for pods in [Ok(Outcome::Unserved), Err(anyhow!("no copy"))] {
+        for pods in [Ok(RecoveryOutcome::Unserved), Err(anyhow!("no copy"))] {
             let error = with_pods(pods).err().unwrap();
             assert!(
                 error.to_string().starts_with("pods do not work: "),

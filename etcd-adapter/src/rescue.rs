@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcd_recovery::transfer::remote::{Dialer, log_in};
+use etcd_recovery::transfer::remote::{AdapterDialer, log_in};
 pub use etcd_recovery::transfer::remote::{call, request};
 use etcd_replica::summary::address_of;
 use journal_client::TcpConnector;
@@ -57,12 +57,12 @@ pub fn names_adapter(from: &str) -> bool {
 
 impl Access {
     /// The address in a URL, and how to reach it.
-    pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, Dialer)> {
+    pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, AdapterDialer)> {
         let (address, tls) = self.certificates.address(url)?;
         let connector = Arc::new(TcpConnector::to(CertificateRole::Adapter, tls, true)?);
         Ok((
             address.trim_end_matches('/'),
-            Dialer {
+            AdapterDialer {
                 connector,
                 user: self.user.clone(),
             },

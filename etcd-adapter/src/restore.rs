@@ -16,9 +16,11 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{
     self, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
 };
-use etcd_recovery::split::merge::{Beside, Merge, check_archive_is_older};
-use etcd_recovery::split::{Held, Journals, ObjectKind};
-use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
+use etcd_recovery::split::merge::{KindsLocation, MergeJob, check_archive_is_older};
+use etcd_recovery::split::{ObjectKind, ShardedJournals, TemporaryState};
+use etcd_recovery::transfer::{
+    ClusterContent, DestinationJournal, ProgressLinePrinter, unless_stopped, until_stopped,
+};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::directory::{StoreDirectory, is_data_directory, read_stopped};
 use etcd_replica::env::DataDirectory;
@@ -166,7 +168,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
     };
     let journals = journals(&journal)?;
     let cluster = &journals.cluster;
-    let destination = Destination::new(cluster.clone(), name.clone(), filling);
+    let destination = DestinationJournal::new(cluster.clone(), name.clone(), filling);
     let members = async |replaced: Option<&JournalDescription>| match replaced {
         Some(replaced) => {
             members_to_keep(
@@ -202,13 +204,13 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
         let held = read.await?;
         // This check comes before the next step closes any journal.
         destination.check_name(&held.content).await?;
-        let Held { mut content, guard } = held;
+        let TemporaryState { mut content, guard } = held;
         let settled = until_stopped(args.settle_kinds(&journals, &content)).await?;
         settled.context("interrupted: run this command again")??;
         content.members = members;
         Ok((guard, content))
     };
-    let publish = async |destination: &Destination, content: &mut Content| {
+    let publish = async |destination: &DestinationJournal, content: &mut ClusterContent| {
         let published = import::publish(destination, content).await;
         if args.merge && args.replace {
             return published.context(
@@ -353,8 +355,8 @@ impl Args {
     }
 
     /// Reads the state to restore.
-    async fn read_all(&self, form: Form) -> anyhow::Result<Held> {
-        let merge = Merge {
+    async fn read_all(&self, form: Form) -> anyhow::Result<TemporaryState> {
+        let merge = MergeJob {
             without: &self.without,
             work: &|| self.work.for_copy(),
             now_ms: now_ms(),
@@ -393,10 +395,10 @@ impl Args {
 
     async fn merge_kinds(
         &self,
-        merge: Merge<'_>,
+        merge: MergeJob<'_>,
         form: Form,
-        main: &Content,
-    ) -> anyhow::Result<Held> {
+        main: &ClusterContent,
+    ) -> anyhow::Result<TemporaryState> {
         let moment = self.moment_of(main);
         let mut given = Vec::new();
         for from in &self.merge_from {
@@ -412,21 +414,21 @@ impl Args {
             .filter(|_| form == Form::Entries);
         // The running journals of the kinds do not continue a main journal that was replaced.
         let Some(name) = name.filter(|name| !ListedName::parse(name).is_replaced()) else {
-            return merge.read(main, &given, Beside::Nowhere).await;
+            return merge.read(main, &given, KindsLocation::Nowhere).await;
         };
         let main_name: JournalName = name.parse()?;
         if !self.from.starts_with(JOURNAL_PREFIX) {
-            let beside = Beside::Archive(&self.from, &main_name, moment);
+            let beside = KindsLocation::Archive(&self.from, &main_name, moment);
             return merge.read(main, &given, beside).await;
         }
         let journals = self.source_journals(main_name)?;
         merge
-            .read(main, &given, Beside::Journals(&journals, moment))
+            .read(main, &given, KindsLocation::Journals(&journals, moment))
             .await
     }
 
     /// The moment of `--at` in the other journals, where a position would mean another time.
-    fn moment_of(&self, content: &Content) -> Moment {
+    fn moment_of(&self, content: &ClusterContent) -> Moment {
         match self.when.at {
             Some(Moment::Position(_)) => Moment::Time(reported_ms(content.state())),
             Some(moment) => moment,
@@ -435,7 +437,7 @@ impl Args {
     }
 
     /// Fails if `--kind` names another kind than the content holds. Warns of a part.
-    fn check_label(&self, content: &Content) -> anyhow::Result<()> {
+    fn check_label(&self, content: &ClusterContent) -> anyhow::Result<()> {
         let label = content.state().label();
         if let Some(kind) = self.journal.kind()? {
             ensure!(
@@ -454,7 +456,7 @@ impl Args {
     }
 
     /// Fails if a file of this main journal or archive would pass for a backup that it is not.
-    async fn check_whole(&self, content: &Content) -> anyhow::Result<()> {
+    async fn check_whole(&self, content: &ClusterContent) -> anyhow::Result<()> {
         let moved = content.state().moved();
         ensure!(
             moved.is_empty(),
@@ -476,7 +478,7 @@ impl Args {
         Ok(())
     }
 
-    fn source_journals(&self, main_name: JournalName) -> anyhow::Result<Journals> {
+    fn source_journals(&self, main_name: JournalName) -> anyhow::Result<ShardedJournals> {
         journals(&JournalConfig {
             main_name,
             ..self.source_nodes()?
@@ -484,7 +486,11 @@ impl Args {
     }
 
     /// Fits a state to the other journals of the cluster that gets it.
-    async fn settle_kinds(&self, journals: &Journals, content: &Content) -> anyhow::Result<()> {
+    async fn settle_kinds(
+        &self,
+        journals: &ShardedJournals,
+        content: &ClusterContent,
+    ) -> anyhow::Result<()> {
         if !(self.merge && self.replace) {
             journals
                 .check_fits(content, &|| self.work.for_copy())
@@ -499,7 +505,7 @@ impl Args {
     }
 
     /// Prints the commands that take the kinds of a main state to the same moment.
-    fn print_commands(&self, journal: &JournalConfig, form: Form, content: &Content) {
+    fn print_commands(&self, journal: &JournalConfig, form: Form, content: &ClusterContent) {
         for kind in content.state().moved() {
             let mut command = format!(
                 "{TOOL} restore --journal {} --kind {kind}",
@@ -535,7 +541,7 @@ impl Args {
     }
 
     /// Reads a source, and prints what it is and holds.
-    async fn read(&self, from: &str, form: Form, when: &When) -> anyhow::Result<Held> {
+    async fn read(&self, from: &str, form: Form, when: &When) -> anyhow::Result<TemporaryState> {
         let guard = self.work.begin()?;
         let work = guard.path();
         let path = Path::new(from);
@@ -579,7 +585,7 @@ impl Args {
             );
         }
         import::print_log_end(&content);
-        Ok(Held {
+        Ok(TemporaryState {
             content,
             guard: Box::new(guard),
         })
@@ -594,7 +600,7 @@ impl Args {
         Ok(nodes)
     }
 
-    async fn replay(&self, from: &str, when: &When, work: &Path) -> anyhow::Result<Content> {
+    async fn replay(&self, from: &str, when: &When, work: &Path) -> anyhow::Result<ClusterContent> {
         if Path::new(from).is_dir() {
             ensure!(
                 !Archive::open(from)?.timelines().await?.is_empty(),
@@ -611,14 +617,14 @@ impl Args {
     }
 }
 
-fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
+fn write_file(content: &ClusterContent, path: &Path) -> anyhow::Result<()> {
     let directory = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
     let beside = WorkDir::below(directory)?;
     let mut file = BufWriter::new(tempfile::NamedTempFile::new_in(beside.path())?);
-    let mut line = Line::new("written", content.state().logical_bytes());
+    let mut line = ProgressLinePrinter::new("written", content.state().logical_bytes());
     content.write_file(&mut file, &mut |rows, bytes| line.show(rows, bytes))?;
     drop(line);
     let file = file.into_inner().map_err(|error| error.into_error())?;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use anyhow::Context;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::check_api_servers_stopped;
-use etcd_recovery::split::{Journals, ObjectKind, Split};
+use etcd_recovery::split::{ObjectKind, ShardedJournals, SplitJob};
 use etcd_recovery::transfer::remote::{call, request};
 use etcd_recovery::transfer::until_stopped;
 use etcd_replica::partitions::KUBERNETES_KEY;
@@ -65,13 +65,13 @@ pub struct Args {
 }
 
 /// The main journal of these flags, and the way to the journals of its kinds.
-pub fn journals(flags: &JournalConfig) -> anyhow::Result<Journals> {
+pub fn journals(flags: &JournalConfig) -> anyhow::Result<ShardedJournals> {
     // The operator may have named the journal of a kind with --journal.
     let main = match ObjectKind::of_journal(flags.main_name.as_str()) {
         Some((main, _)) => main.parse()?,
         None => flags.main_name.clone(),
     };
-    Ok(Journals {
+    Ok(ShardedJournals {
         main,
         cluster: connect(flags)?,
     })
@@ -132,7 +132,7 @@ impl Args {
                 return Ok(Conclusion::Done);
             }
         }
-        let split = Split {
+        let split = SplitJob {
             journals: &journals,
             main,
             work: self.work.for_copy()?,

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use etcd_recovery::archive::moment::{End, Moment};
+use etcd_recovery::archive::moment::{Moment, RestoreEnd};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::until_stopped;
 use etcd_recovery::undelete::{
-    Done, Mode, Plan, Selection, Source, Target, Undelete, history, is_same_cluster, printable,
+    HistorySource, KeySelection, TargetAdapter, UndeleteJob, UndeleteMode, UndeleteOutcome,
+    UndeletePlan, history, is_same_cluster, printable,
 };
 use journal_client::{JournalIdentity, ReadJournal};
 use journal_server::view::format::plural;
@@ -94,7 +95,7 @@ pub struct Args {
 
 /// What the command has read from its source.
 struct Chosen {
-    undelete: Undelete,
+    undelete: UndeleteJob,
     /// The command that plans the same undelete again. All advice names it, because a run without
     /// its moment could find other deletions, such as the operator's own clean-up.
     command: String,
@@ -159,7 +160,7 @@ impl Args {
             ));
         }
         let unsure = plan.unsure.clone();
-        let mut done = Done::default();
+        let mut done = UndeleteOutcome::default();
         // A dry run gets here only with a plan that has no writes.
         let written = undelete.write(&target, plan, &mut done).await;
         let count = done.written.len();
@@ -207,7 +208,11 @@ impl Args {
         Ok(Conclusion::Done)
     }
 
-    async fn check(&self, undelete: &Undelete, done: &mut Done) -> anyhow::Result<()> {
+    async fn check(
+        &self,
+        undelete: &UndeleteJob,
+        done: &mut UndeleteOutcome,
+    ) -> anyhow::Result<()> {
         let mut tries = 1;
         loop {
             match async { undelete.check(&self.target().await?, done).await }.await {
@@ -218,7 +223,7 @@ impl Args {
         }
     }
 
-    fn check_flags(&self) -> anyhow::Result<Selection> {
+    fn check_flags(&self) -> anyhow::Result<KeySelection> {
         let selection = self.scope.selection()?;
         selection.check_writable().map_err(usage)?;
         if let Some(kind) = self.scope.journal.kind()? {
@@ -260,17 +265,17 @@ impl Args {
         Ok(selection)
     }
 
-    fn mode(&self) -> Mode {
+    fn mode(&self) -> UndeleteMode {
         if self.exact {
-            Mode::Exact
+            UndeleteMode::Exact
         } else {
-            Mode::Missing {
+            UndeleteMode::Missing {
                 is_unverified: self.unverified,
             }
         }
     }
 
-    async fn target(&self) -> anyhow::Result<Target> {
+    async fn target(&self) -> anyhow::Result<TargetAdapter> {
         Ok(self
             .connection
             .open()
@@ -308,7 +313,7 @@ impl Args {
     }
 
     /// Leaves out the kinds that have journals of their own, and says so.
-    async fn without_moved(&self, mut selection: Selection) -> anyhow::Result<Selection> {
+    async fn without_moved(&self, mut selection: KeySelection) -> anyhow::Result<KeySelection> {
         let summary = self.target().await?.summary().await?;
         for kind in summary.moved_kinds() {
             if selection.leave_out(kind)? {
@@ -327,7 +332,7 @@ impl Args {
     }
 
     /// The temporary copy of the data is deleted before the first write.
-    async fn read_snapshot(&self, file: &Path, selection: Selection) -> anyhow::Result<Chosen> {
+    async fn read_snapshot(&self, file: &Path, selection: KeySelection) -> anyhow::Result<Chosen> {
         let summary = self.target().await?.summary().await?;
         ensure!(!summary.is_ephemeral, ONLY_THE_PAST);
         let selection = self.without_moved(selection).await?;
@@ -352,7 +357,7 @@ impl Args {
             println!("{SNAPSHOT_HAS_NO_DELETIONS}");
         }
         Ok(Chosen {
-            undelete: Undelete::before(&content, None, selection, self.mode())?,
+            undelete: UndeleteJob::before(&content, None, selection, self.mode())?,
             command: undelete_command(None),
             save: None,
         })
@@ -360,7 +365,7 @@ impl Args {
 
     /// Replays a journal or an archive once. Returns `None` if the operator must choose among the
     /// groups of deletions. The temporary copy of the data is deleted before the first write.
-    async fn read_past(&self, selection: Selection) -> anyhow::Result<Option<Chosen>> {
+    async fn read_past(&self, selection: KeySelection) -> anyhow::Result<Option<Chosen>> {
         let at = parse_moment(self.at.as_deref())?;
         let until = parse_moment(self.until.as_deref())?;
         let source = self.scope.open(at.unwrap_or(Moment::Newest)).await?;
@@ -378,7 +383,8 @@ impl Args {
         if self.exact {
             let work = self.scope.work.begin()?;
             let env = env(work.path());
-            let undelete = Undelete::at(&source, end, selection, Mode::Exact, &env).await?;
+            let undelete =
+                UndeleteJob::at(&source, end, selection, UndeleteMode::Exact, &env).await?;
             return Ok(Some(Chosen::of(undelete, &source, at, None)));
         }
         let until = match until {
@@ -395,8 +401,8 @@ impl Args {
     /// Reads the deletions from `at` to `until`, or else the first group after `at`.
     async fn read_group(
         &self,
-        source: &Source,
-        selection: Selection,
+        source: &HistorySource,
+        selection: KeySelection,
         at: Position,
         until: Option<Position>,
     ) -> anyhow::Result<Option<Chosen>> {
@@ -416,7 +422,7 @@ impl Args {
         );
         print_deletions(&deletions);
         let until = Some(deletions.until);
-        let undelete = Undelete::before(&content, Some(deletions), selection, self.mode())?;
+        let undelete = UndeleteJob::before(&content, Some(deletions), selection, self.mode())?;
         Ok(Some(Chosen::of(undelete, source, at, until)))
     }
 
@@ -424,8 +430,8 @@ impl Args {
     /// clean-up, or a permission that was revoked on purpose.
     async fn read_only_group(
         &self,
-        source: &Source,
-        selection: Selection,
+        source: &HistorySource,
+        selection: KeySelection,
     ) -> anyhow::Result<Option<Chosen>> {
         let work = self.scope.work.begin()?;
         let env = env(work.path());
@@ -456,14 +462,19 @@ impl Args {
         }
         print_deletions(&deletions);
         let until = Some(deletions.until);
-        let undelete = Undelete::before(&content, Some(deletions), selection, self.mode())?;
+        let undelete = UndeleteJob::before(&content, Some(deletions), selection, self.mode())?;
         Ok(Some(Chosen::of(undelete, source, at, until)))
     }
 }
 
 impl Chosen {
     /// Only an exact undelete has no `until`.
-    fn of(undelete: Undelete, source: &Source, at: Position, until: Option<Position>) -> Chosen {
+    fn of(
+        undelete: UndeleteJob,
+        source: &HistorySource,
+        at: Position,
+        until: Option<Position>,
+    ) -> Chosen {
         let flags = until.map_or_else(|| format!("--at {at}"), |until| span(at, until));
         let name = &source.description.name;
         let save = format!("{TOOL} restore --from journal:{name} --at {at} --file moment.db");
@@ -486,14 +497,14 @@ fn is_fixed(moment: &str) -> bool {
 }
 
 /// Finds a moment. If the moment has expired, the error says what is still possible.
-async fn find(source: &Source, moment: Moment) -> anyhow::Result<End> {
+async fn find(source: &HistorySource, moment: Moment) -> anyhow::Result<RestoreEnd> {
     match source.find(moment).await {
         Err(error) if source.has_lost(moment) => Err(anyhow!("{error:#}\n{STILL_POSSIBLE}")),
         found => found,
     }
 }
 
-fn print_deletions(deletions: &history::Deletions) {
+fn print_deletions(deletions: &history::FoundDeletions) {
     println!("{}", describe(deletions));
     let younger = deletions.younger();
     if younger > 0 {
@@ -505,7 +516,7 @@ fn print_deletions(deletions: &history::Deletions) {
     }
 }
 
-fn print_plan(plan: &Plan, is_exact: bool) {
+fn print_plan(plan: &UndeletePlan, is_exact: bool) {
     let mut counts = [("create", 0), ("overwrite", 0), ("delete", 0)];
     for write in plan.writes() {
         let (verb, count) = &mut counts[if write.value.is_none() {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use etcd_recovery::archive::copy::{Copier, Found};
+use etcd_recovery::archive::copy::{ArchiveCopier, JournalToArchive};
 use etcd_recovery::archive::store::Archive;
 use futures::FutureExt;
 use journal_client::{Entry, Journal, JournalStage, MemoryJournal, ReadJournal};
@@ -81,13 +81,13 @@ async fn the_adapters_commands_refuse_another_programs_journal() {
     // An archiver cannot tell whose journal it copies if it begins before the first entry.
     let entries = MemoryJournal::new("machine");
     entries.append(Entry::new("first-entry")).await.unwrap();
-    let copier = Copier::new(
+    let copier = ArchiveCopier::new(
         deployment.cluster().client().unwrap(),
         "machine".parse().unwrap(),
         archive.clone(),
     );
-    let open = Arc::new(move |_| Found::of(entries.clone()).boxed());
-    let copier = Copier {
+    let open = Arc::new(move |_| JournalToArchive::of(entries.clone()).boxed());
+    let copier = ArchiveCopier {
         open,
         every: Duration::from_millis(10),
         ..copier

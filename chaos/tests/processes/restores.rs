@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{env, restore};
-use etcd_recovery::transfer::Destination;
+use etcd_recovery::transfer::DestinationJournal;
 use futures::{StreamExt, stream};
 use journal_client::{FillingKind, ReadJournal};
 use local_cluster::{Deployment, Options, Process, Running, eventually, run, sibling_program};
@@ -82,7 +82,7 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
     let mut polls = 1;
     let mut invisible = 0;
     let lines = loop {
-        let destination = Destination::new(
+        let destination = DestinationJournal::new(
             cluster.client().unwrap(),
             name.clone(),
             FillingKind::Replacement,

@@ -1,6 +1,6 @@
 //! `etcd-adapter split`, and what `restore` does for kinds.
 
-use etcd_recovery::split::Journals;
+use etcd_recovery::split::ShardedJournals;
 use local_cluster::{Adapter, Deployment, eventually, run};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::{
@@ -184,7 +184,7 @@ async fn no_command_passes_over_an_open_journal_of_a_kind() {
     assert_has(&backup.unwrap_err(), "archive may have newer");
 
     // The advised merge is killed after this step. A split would now copy the old pods.
-    let journals = Journals {
+    let journals = ShardedJournals {
         main: "kubernetes".parse().unwrap(),
         cluster: deployment.cluster().client().unwrap(),
     };

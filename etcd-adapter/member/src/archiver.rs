@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_recovery::archive::copy::{Copier, LAST_WRITE_MAX};
+use etcd_recovery::archive::copy::{ArchiveCopier, LAST_WRITE_MAX};
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::metrics::Metrics;
+use etcd_recovery::metrics::ArchiverMetrics;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::work::WorkDir;
 use etcd_server::config::EntrySource;
@@ -174,13 +174,13 @@ pub async fn work(
             return Err(error);
         }
     };
-    let copier = Copier::in_cluster(
+    let copier = ArchiveCopier::in_cluster(
         cluster,
         own_cluster(&settings),
         journal.name.clone(),
         archive,
     );
-    let copier = Copier {
+    let copier = ArchiveCopier {
         keep: settings.archive_keep,
         ..copier.with_interval(settings.archive_every)
     };
@@ -211,7 +211,7 @@ pub async fn work(
     tokio::task::spawn_blocking(archive).await?
 }
 
-async fn serve_metrics(scrapes: passed::SocketReceiver, shown: Arc<Metrics>) {
+async fn serve_metrics(scrapes: passed::SocketReceiver, shown: Arc<ArchiverMetrics>) {
     loop {
         match scrapes.next().await {
             Ok((stream, _)) => metrics::answer(stream, shown.page()),

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_recovery::recover::{Given, Mode, Recoverer};
+use etcd_recovery::recover::{GivenCopy, Recoverer, RecoveryMode};
 use etcd_replica::boot;
 use etcd_replica::env::AdapterEnv;
 use etcd_replica::record::{AdapterRecord, JournalForked};
@@ -84,7 +84,7 @@ async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
     // From now on, an interrupted start is finished by the next one.
     boot::record_fork(&config.replica(), &env, &fork);
     let dir = config.data_dir.clone();
-    let open = move || Given::stopped_adapter(&dir).or_else(|_| Given::without_store(&dir));
+    let open = move || GivenCopy::stopped_adapter(&dir).or_else(|_| GivenCopy::without_store(&dir));
     let served = spawn_blocking(open).await??;
     Recoverer {
         given: vec![served.of_adapter(&config.name)],
@@ -92,7 +92,7 @@ async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
         must_reach,
         ..recoverer(member, cluster, log)?
     }
-    .run(Mode::Force)
+    .run(RecoveryMode::Force)
     .await?;
     Ok(())
 }

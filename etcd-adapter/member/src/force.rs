@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
-use etcd_recovery::archive::branches::{Branch, branches};
+use etcd_recovery::archive::branches::{OpenTimeline, branches};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::recover::{Event, Fenced, Given, Mode, Recoverer, Site, Work};
+use etcd_recovery::recover::{
+    FenceTarget, GivenCopy, Recoverer, RecoveryEvent, RecoveryHost, RecoveryMode, WorkSpace,
+};
 use etcd_recovery::restore::env;
-use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_recovery::work::WorkDir;
 use futures::future::join_all;
 use journal_client::{Cluster, ReadJournal};
@@ -193,7 +195,7 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
         let log =
             spawn_blocking(move || stopped_journal(Arc::new(RealFs), &dir, &name, true)).await?;
         let advice = "repair it (troubleshooting/disks.md), or move all that it holds elsewhere to continue from the store alone";
-        given.push(Given::log(
+        given.push(GivenCopy::log(
             &path,
             log.with_context(|| format!("cannot read {path}: {advice}"))?,
         ));
@@ -201,7 +203,7 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
     }
     let config = &member.settings.config;
     let store_dir = member.settings.config.data_dir.clone();
-    match spawn_blocking(move || Given::stopped_adapter(&store_dir)).await? {
+    match spawn_blocking(move || GivenCopy::stopped_adapter(&store_dir)).await? {
         Ok(store) => {
             given.push(store.of_adapter(&config.name));
             // The operator has chosen this member. So after a fork, the branch that it has served
@@ -212,7 +214,7 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
         Err(error) => {
             tracing::warn!("forcing a new cluster without the store: {error:#}");
             // The verdict can still say how far the adapter has served the log's journal.
-            let served = Given::without_store(&config.data_dir).ok();
+            let served = GivenCopy::without_store(&config.data_dir).ok();
             let served = served.filter(|it| given.iter().any(|log| log.journal() == it.journal()));
             given.extend(served.map(|it| it.of_adapter(&config.name)));
         }
@@ -229,15 +231,15 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
         archive,
         ..recoverer
     }
-    .run(Mode::Force)
+    .run(RecoveryMode::Force)
     .await?;
     Ok(())
 }
 
-/// A recovery for [`Mode::Force`] in the cluster of this member's node. `log` gets its lines.
+/// A recovery for [`RecoveryMode::Force`] in the cluster of this member's node. `log` gets its lines.
 pub fn recoverer(member: &Member, cluster: Cluster, log: fn(&str)) -> anyhow::Result<Recoverer> {
     // No adapter is asked in this mode.
-    let dialer = Dialer {
+    let dialer = AdapterDialer {
         connector: member.peers.clone(),
         user: None,
     };
@@ -254,7 +256,7 @@ pub fn recoverer(member: &Member, cluster: Cluster, log: fn(&str)) -> anyhow::Re
 /// The member's archive, if it has one. Fails unless one of its branches is the member's own
 /// journal, because a later one may come from a member that was once forced by mistake, and then
 /// lacks all writes since.
-async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<Archive>> {
+async fn own_archive(member: &Member, given: &[GivenCopy]) -> anyhow::Result<Option<Archive>> {
     if member.settings.archive.is_none() {
         return Ok(None);
     }
@@ -262,7 +264,7 @@ async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<
     let name = member.journal_name()?;
     let listing = branches(&archive, Some(name.as_str()), Moment::Newest);
     let branches = timeout(ARCHIVE_MAX, listing).await.context("no answer")??;
-    let is_own = |it: &Branch| {
+    let is_own = |it: &OpenTimeline| {
         given
             .iter()
             .any(|copy| copy.journal() == it.timeline.identity())
@@ -282,16 +284,16 @@ struct Alone {
 }
 
 #[async_trait(?Send)]
-impl Site for Alone {
+impl RecoveryHost for Alone {
     /// The operator has given up all other members, or there are none.
-    async fn fence(&self, _: Fenced, _: &str, _: &str) -> Result<(), String> {
+    async fn fence(&self, _: FenceTarget, _: &str, _: &str) -> Result<(), String> {
         Ok(())
     }
 
-    fn work(&self) -> anyhow::Result<Work> {
+    fn work(&self) -> anyhow::Result<WorkSpace> {
         let dir = WorkDir::below(&self.dir)
             .with_context(|| format!("cannot write to {}", self.dir.display()))?;
-        Ok(Work {
+        Ok(WorkSpace {
             env: env(dir.path()),
             file: Box::new(tempfile::tempfile_in(dir.path())?),
             guard: Box::new(dir),
@@ -302,13 +304,13 @@ impl Site for Alone {
         WallClock::default().now_ms()
     }
 
-    fn on_event(&self, event: Event<'_>) {
+    fn on_event(&self, event: RecoveryEvent<'_>) {
         let text = match event {
-            Event::Step(step) => step.to_owned(),
-            Event::Blocked(blocked) => blocked.to_string(),
-            Event::Report(report) => report.to_string(),
+            RecoveryEvent::Step(step) => step.to_owned(),
+            RecoveryEvent::Blocked(blocked) => blocked.to_string(),
+            RecoveryEvent::Report(report) => report.to_string(),
             // The report has both.
-            Event::Copies(_) | Event::Plan(_) => return,
+            RecoveryEvent::Copies(_) | RecoveryEvent::Plan(_) => return,
         };
         text.lines().for_each(self.log);
     }

@@ -4,13 +4,13 @@ use std::fmt;
 
 /// Why a recovery cannot go on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Blocked {
-    pub cause: Cause,
+pub struct RecoveryBlocked {
+    pub cause: BlockedCause,
     pub why: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub enum BlockedCause {
     /// The old majority may return.
     MayReturn,
     /// A node or an adapter still sees a leader.
@@ -29,37 +29,37 @@ pub enum Cause {
     Failed,
 }
 
-impl Cause {
+impl BlockedCause {
     /// Whether a person is needed. Without evidence there may be no outage at all, and an outage
     /// pages by itself.
     pub fn pages(self) -> bool {
-        !matches!(self, Cause::MayReturn | Cause::HasLeader)
+        !matches!(self, BlockedCause::MayReturn | BlockedCause::HasLeader)
     }
 
-    pub fn because(self, why: impl Into<String>) -> Blocked {
-        Blocked {
+    pub fn because(self, why: impl Into<String>) -> RecoveryBlocked {
+        RecoveryBlocked {
             cause: self,
             why: why.into(),
         }
     }
 }
 
-impl fmt::Display for Blocked {
+impl fmt::Display for RecoveryBlocked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.why)
     }
 }
 
-impl std::error::Error for Blocked {}
+impl std::error::Error for RecoveryBlocked {}
 
-impl From<anyhow::Error> for Blocked {
-    fn from(error: anyhow::Error) -> Blocked {
-        Cause::Failed.because(format!("{error:#}"))
+impl From<anyhow::Error> for RecoveryBlocked {
+    fn from(error: anyhow::Error) -> RecoveryBlocked {
+        BlockedCause::Failed.because(format!("{error:#}"))
     }
 }
 
-impl From<journal_client::Error> for Blocked {
-    fn from(error: journal_client::Error) -> Blocked {
+impl From<journal_client::Error> for RecoveryBlocked {
+    fn from(error: journal_client::Error) -> RecoveryBlocked {
         anyhow::Error::new(error).into()
     }
 }

@@ -15,8 +15,8 @@ use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use crate::archive::restorable::Restorable;
-use crate::blocked::Cause;
+use crate::archive::restorable::LastRestorableMoment;
+use crate::blocked::BlockedCause;
 
 proto::declare_metrics! {
     /// The archiver's metrics, apart from those of the process.
@@ -37,8 +37,8 @@ proto::declare_metrics! {
 /// The `last_` fields are times in seconds since 1970, or 0 if the event has not happened in this
 /// process. The other fields are counters.
 #[derive(Debug, Default)]
-pub struct Metrics {
-    pub restorable: Mutex<Restorable>,
+pub struct ArchiverMetrics {
+    pub restorable: Mutex<LastRestorableMoment>,
     pub last_checkpoint: AtomicU64,
     pub last_verified: AtomicU64,
     /// 1 or 0.
@@ -48,7 +48,7 @@ pub struct Metrics {
     /// Whether another timeline goes on beside the journal's own.
     pub has_branches: AtomicBool,
     /// Why the journal, which does not work, is not being recovered.
-    pub recovery_blocked: Mutex<Option<Cause>>,
+    pub recovery_blocked: Mutex<Option<BlockedCause>>,
     /// Like the `last_` fields.
     pub recovery_loss: AtomicU64,
     pub failures: AtomicU64,
@@ -61,7 +61,7 @@ pub fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
-impl Metrics {
+impl ArchiverMetrics {
     /// Whether the archive holds another branch than the journal.
     pub fn is_forked(&self) -> bool {
         self.forked.load(Ordering::Relaxed) > 0 || self.has_branches.load(Ordering::Relaxed)
@@ -84,7 +84,11 @@ impl Metrics {
         page.one(archive_forked, u8::from(self.is_forked()));
         page.one(
             archive_recovery_blocked,
-            u8::from(self.recovery_blocked.lock().is_some_and(Cause::pages)),
+            u8::from(
+                self.recovery_blocked
+                    .lock()
+                    .is_some_and(BlockedCause::pages),
+            ),
         );
         page.one(
             archive_recovery_loss_timestamp_seconds,
@@ -106,7 +110,7 @@ impl Metrics {
 const CONNECTIONS_MAX: usize = 64;
 
 /// Serves `/metrics` until the process ends.
-pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
+pub async fn serve(listener: TcpListener, metrics: Arc<ArchiverMetrics>) {
     let limit = Arc::new(PendingHandshakes::new(CONNECTIONS_MAX));
     loop {
         let Ok((stream, address)) = listener.accept().await else {
@@ -144,7 +148,7 @@ mod tests {
         let texts = ["alerts.yaml", "dashboard.json"]
             .map(|file| std::fs::read_to_string(deploy.join(file)).unwrap());
         let text = texts.concat();
-        let page = Metrics::default().page();
+        let page = ArchiverMetrics::default().page();
         for word in text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_') {
             assert!(
                 !word.starts_with("archive_") || page.contains(&format!("\n{word} ")),

@@ -15,8 +15,8 @@ use journal_client::{JournalDescription, ReadJournal};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
-use crate::archive::as_of::AsOf;
-use crate::archive::copy::Copier;
+use crate::archive::as_of::JournalAsOf;
+use crate::archive::copy::ArchiveCopier;
 use crate::archive::journal::{ArchivedJournal, bounds};
 use crate::archive::moment::{Moment, end_in_archive, end_in_journal};
 use crate::archive::store::{Archive, Timeline};
@@ -63,11 +63,11 @@ pub async fn verify(
 /// The archiver's trial restores of the timeline that `copier` writes. Returns only if
 /// `verify_every` is zero.
 pub async fn verify_repeatedly(
-    copier: &Copier,
+    copier: &ArchiveCopier,
     verify_every: Duration,
     work: impl Fn() -> anyhow::Result<WorkDir>,
 ) {
-    let Copier {
+    let ArchiveCopier {
         archive, metrics, ..
     } = copier;
     if verify_every.is_zero() {
@@ -102,7 +102,7 @@ pub async fn verify_repeatedly(
 
 /// The timeline that a copier writes, because another one may be a drill's. A copier that has not
 /// found its journal writes none.
-async fn timeline_of(copier: &Copier) -> anyhow::Result<Timeline> {
+async fn timeline_of(copier: &ArchiveCopier) -> anyhow::Result<Timeline> {
     let own = copier.metrics.restorable.lock().timeline();
     if let Some(own) = own {
         return Ok(own);
@@ -113,7 +113,7 @@ async fn timeline_of(copier: &Copier) -> anyhow::Result<Timeline> {
 
 /// Waits until the copier's timeline can be replayed up to its end. Checking more often than the
 /// copier writes would find nothing new.
-async fn until_restorable(copier: &Copier) {
+async fn until_restorable(copier: &ArchiveCopier) {
     loop {
         sleep(copier.every.max(LIST_EVERY_MIN)).await;
         if let Ok(timeline) = timeline_of(copier).await
@@ -147,7 +147,7 @@ pub async fn of_journal(
         .chain([Position::NONE])
         .filter(|base| base.next() >= range.start);
     let base = base(bases.collect(), since)?;
-    let past = AsOf::new(journal.clone(), range.tail)
+    let past = JournalAsOf::new(journal.clone(), range.tail)
         .await?
         .with_base(base);
     let replayed = replay(Arc::new(past), &history, env).await;

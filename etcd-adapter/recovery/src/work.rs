@@ -20,28 +20,28 @@ const PREFIX: &str = "etcd-adapter-work-";
 const TRIES_MAX: u32 = 10;
 
 /// Room for one temporary copy of the data.
-pub struct Work {
+pub struct WorkSpace {
     /// Has an empty data directory.
     pub env: AdapterEnv,
     /// An empty file, for an adapter's snapshot.
-    pub file: Box<dyn File>,
+    pub file: Box<dyn SeekableFile>,
     /// Is dropped once the copy is not needed any more.
     pub guard: Box<dyn Any>,
 }
 
-pub trait File: Read + Write + Seek {}
+pub trait SeekableFile: Read + Write + Seek {}
 
-impl<T: Read + Write + Seek> File for T {}
+impl<T: Read + Write + Seek> SeekableFile for T {}
 
-impl Work {
+impl WorkSpace {
     /// Needs no files and no threads.
-    pub fn in_memory() -> Work {
+    pub fn in_memory() -> WorkSpace {
         let env = AdapterEnv {
             data_directory: Some(Arc::new(InMemoryDirectory::default())),
             blocking_mode: BlockingMode::Tasks,
             ..AdapterEnv::default()
         };
-        Work {
+        WorkSpace {
             env,
             file: Box::new(Cursor::new(Vec::new())),
             guard: Box::new(()),

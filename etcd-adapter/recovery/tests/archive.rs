@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use etcd_recovery::archive::as_of::AsOf;
+use etcd_recovery::archive::as_of::JournalAsOf;
 use etcd_recovery::archive::journal::ArchivedJournal;
 use etcd_recovery::archive::moment::{Moment, end_in_journal};
-use etcd_recovery::archive::store::{Archive, Contents};
+use etcd_recovery::archive::store::{Archive, TimelineContents};
 use etcd_recovery::rehearsal::{self, verify};
 use etcd_recovery::restore::env;
 use etcd_server::adapter::Adapter;
@@ -187,7 +187,7 @@ async fn a_trial_restore_fails_if_a_content_hash_differs() {
         .rev()
         .find_map(|it| it.registered)
         .unwrap();
-    let has_newest = |contents: &Contents| {
+    let has_newest = |contents: &TimelineContents| {
         contents
             .checkpoints
             .iter()
@@ -333,7 +333,7 @@ async fn an_earlier_moment_is_served_without_a_change_to_the_cluster() {
         .await
         .unwrap()
         .until;
-    let past = AsOf::new(Arc::new(world.journal.clone()), position)
+    let past = JournalAsOf::new(Arc::new(world.journal.clone()), position)
         .await
         .unwrap();
     let dir = tempfile::tempdir().unwrap();

@@ -17,10 +17,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_recovery::archive::copy::{Copier, Found};
+use etcd_recovery::archive::copy::{ArchiveCopier, JournalToArchive};
 use etcd_recovery::archive::store::{Archive, Timeline};
 use etcd_recovery::rehearsal::verify;
-use etcd_recovery::work::Work;
+use etcd_recovery::work::WorkSpace;
 use etcd_replica::env::{AdapterEnv, BlockingMode, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
@@ -155,8 +155,8 @@ impl Cluster {
 
     fn start_archiver(&self, step: Duration) {
         let journal = self.journal.clone();
-        let copier = Copier {
-            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+        let copier = ArchiveCopier {
+            open: Arc::new(move |_| JournalToArchive::of(journal.clone()).boxed()),
             name: "kubernetes".parse().unwrap(),
             archive: self.archive.clone(),
             every: Duration::from_secs(30),
@@ -207,7 +207,7 @@ impl Cluster {
             ("memory", size(memory, 3000, MEMORY_SLACK)),
         ];
         let timeline = Timeline::of(&description);
-        let env = Work::in_memory().env;
+        let env = WorkSpace::in_memory().env;
         verify(&self.archive, timeline, &env).await.unwrap();
 
         let name = format!("guest-{number}");

@@ -2,7 +2,7 @@
 //! table.
 
 use anyhow::{Context, bail};
-use etcd_recovery::undelete::{Target, Write};
+use etcd_recovery::undelete::{PlannedWrite, TargetAdapter};
 use etcd_replica::partitions::{KUBERNETES_KEY, PartitionTable, SizeTier, TABLE_KEY};
 use etcd_server::front::capacity::CapacityPage;
 use etcd_state::kind::ObjectKind;
@@ -30,7 +30,7 @@ pub struct Connection {
 /// A connection to one adapter, and a login that all adapters accept.
 pub struct Client<'a> {
     access: &'a Access,
-    pub target: Target,
+    pub target: TargetAdapter,
 }
 
 /// The table's key, as it was read.
@@ -72,7 +72,7 @@ impl Connection {
                 let token = self.access.log_in(channel.clone()).await?;
                 let client = Client {
                     access: &self.access,
-                    target: Target { channel, token },
+                    target: TargetAdapter { channel, token },
                 };
                 let stored = client.read().await?;
                 anyhow::Ok((client, stored))
@@ -157,7 +157,7 @@ impl Client<'_> {
         let value = (!text.is_empty()).then(|| text.to_owned().into());
         let answer = self
             .target
-            .commit(&[Write {
+            .commit(&[PlannedWrite {
                 key: TABLE_KEY.into(),
                 value,
                 revision: stored.revision,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::recover::{Given, Place, Recoverer};
+use etcd_recovery::recover::{CopyLocation, GivenCopy, Recoverer};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::directory::is_data_directory;
 use etcd_server::config::JournalConfig;
@@ -27,7 +27,7 @@ pub struct Copies {
     /// The directories of stopped nodes, each with the one of its journals that holds its lock.
     nodes: Vec<(String, RetiredJournal)>,
     /// The snapshots and the stores that no recovery has got yet.
-    states: Vec<Given>,
+    states: Vec<GivenCopy>,
     /// They hold the temporary copies of the snapshots.
     work_dirs: Vec<WorkDir>,
 }
@@ -49,10 +49,10 @@ impl Copies {
             let dir = work.begin()?;
             let content = import::read(path, None, dir.path()).await?;
             self.work_dirs.push(dir);
-            return self.add_state(Given::snapshot(place, content)?, first);
+            return self.add_state(GivenCopy::snapshot(place, content)?, first);
         }
         if is_data_directory(path) {
-            return self.add_state(Given::stopped_adapter(path)?, first);
+            return self.add_state(GivenCopy::stopped_adapter(path)?, first);
         }
         if path.join("node").is_file() {
             let advice = "it must be writable, and its node stopped; the data of a retired node is in a directory below `retired`";
@@ -76,7 +76,7 @@ impl Copies {
         Ok(())
     }
 
-    fn add_state(&mut self, state: Given, first: &JournalConfig) -> anyhow::Result<()> {
+    fn add_state(&mut self, state: GivenCopy, first: &JournalConfig) -> anyhow::Result<()> {
         if let Some(kind) = first.kind {
             ensure!(
                 state.kind() == Some(kind),
@@ -95,14 +95,14 @@ impl Copies {
         let name = journal.name.as_str();
         for (place, locked) in &self.nodes {
             if locked.description().name == name {
-                to.given.push(Given::log(place, locked.clone()));
+                to.given.push(GivenCopy::log(place, locked.clone()));
             } else if locked.others().iter().any(|other| other == name) {
                 let log = open_log(Path::new(place), &journal.name, false);
                 let log = log.with_context(|| format!("cannot use {place}"))?;
-                to.given.push(Given::log(place, log));
+                to.given.push(GivenCopy::log(place, log));
             }
         }
-        let is_own = |state: &Given| match (state.kind(), journal.kind) {
+        let is_own = |state: &GivenCopy| match (state.kind(), journal.kind) {
             // The operator may have named the journal of a kind with --journal.
             (Some(held), None) => name.ends_with(&format!("-{held}")),
             (held, wanted) => held == wanted,
@@ -112,9 +112,9 @@ impl Copies {
     }
 
     /// The snapshots and stores of kinds that no recovery has got.
-    pub fn unused(&self) -> impl Iterator<Item = (ObjectKind, &Place)> {
+    pub fn unused(&self) -> impl Iterator<Item = (ObjectKind, &CopyLocation)> {
         let states = self.states.iter();
-        states.filter_map(|it| Some((it.kind()?, it.place())))
+        states.filter_map(|it| Some((it.kind()?, it.location())))
     }
 }
 

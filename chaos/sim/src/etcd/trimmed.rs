@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::copy::ArchiveCopier;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::recover::Work;
-use etcd_recovery::restore::Past;
+use etcd_recovery::recover::WorkSpace;
+use etcd_recovery::restore::PastJournal;
 use journal_client::ReadJournal;
 use proto::{JournalName, Position};
 use rand::Rng;
@@ -72,16 +72,16 @@ pub async fn read_again(
         "the history has no checkpoint"
     );
     let archive = Archive::open_with("memory:///late", [])?;
-    let copier = Copier::new(client.clone(), name.clone(), archive.clone());
+    let copier = ArchiveCopier::new(client.clone(), name.clone(), archive.clone());
     copier.run(sleep(ARCHIVING)).await?;
 
     for (position, revision) in moments {
         ensure!(position <= listed.start, "{position} is not trimmed");
         let moment = Moment::Position(position);
-        let of_journal = Past::of_journal(&client, &name, moment).await?;
-        let of_archive = Past::of_archive(&archive, None, None, moment).await?;
+        let of_journal = PastJournal::of_journal(&client, &name, moment).await?;
+        let of_archive = PastJournal::of_archive(&archive, None, None, moment).await?;
         for (source, past) in [("journal", of_journal), ("archive", of_archive)] {
-            let work = Work::in_memory();
+            let work = WorkSpace::in_memory();
             let replayed = timeout(RECOVERY, past.replay(&work.env)).await?;
             let content = replayed.with_context(|| format!("the {source} lacks {moment}"))?;
             let restored = content.state().revision();

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_load::{API_SERVERS, LoadPlan, Outcome, Profile};
-use etcd_recovery::transfer::Line;
-use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::transfer::ProgressLinePrinter;
+use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{SizeTier, TABLE_KEY};
 use etcd_server::api::SharedApiState;
@@ -94,7 +94,7 @@ impl Trial<'_> {
         } = *self.tier;
         // Checkpoints during the fill would cost time and disk space, and test nothing.
         self.shared.replica.checkpoints.lock().is_held = true;
-        let dialer = Dialer {
+        let dialer = AdapterDialer {
             connector: Arc::new(TcpConnector::new(None, false)?),
             user: None,
         };
@@ -168,7 +168,7 @@ impl Trial<'_> {
             "Filling {} with {objects} objects of 1 KiB and their history.",
             size(bytes)
         );
-        let mut line = Line::new("filled", bytes);
+        let mut line = ProgressLinePrinter::new("filled", bytes);
         self.write(kv, 0..objects, &mut line).await?;
         let revision = self.write(kv, objects..dropped, &mut line).await?;
         self.write(kv, dropped..versions, &mut line).await?;
@@ -188,7 +188,7 @@ impl Trial<'_> {
         &self,
         kv: &KvClient<Channel>,
         versions: Range<u64>,
-        line: &mut Line,
+        line: &mut ProgressLinePrinter,
     ) -> anyhow::Result<i64> {
         let objects = self.tier.objects;
         let end = versions.end;
@@ -275,9 +275,11 @@ impl Trial<'_> {
         .await
         .context("the compaction was refused")?;
         let dropped = self.tier.writes_per_second * COMPACT_EVERY.as_secs() * VERSION_BYTES;
-        let took = wait(Line::new("compacted", dropped), COMPACT_EVERY, || {
-            (metrics.compaction.count() == 0).then(|| metrics.forgotten.get() * VERSION_BYTES)
-        });
+        let took = wait(
+            ProgressLinePrinter::new("compacted", dropped),
+            COMPACT_EVERY,
+            || (metrics.compaction.count() == 0).then(|| metrics.forgotten.get() * VERSION_BYTES),
+        );
         println!(
             "Compacted in {} s.",
             took.await.context("the compaction is too slow")?.as_secs()
@@ -287,10 +289,14 @@ impl Trial<'_> {
         let earlier = checkpoints.lock().registered;
         checkpoints.lock().is_held = false;
         let compressed = self.shared.replica.view.logical_bytes() / 4;
-        let took = wait(Line::new("written", compressed), CHECKPOINT_MAX, || {
-            let progress = *checkpoints.lock();
-            (progress.registered == earlier).then_some(progress.written_bytes)
-        });
+        let took = wait(
+            ProgressLinePrinter::new("written", compressed),
+            CHECKPOINT_MAX,
+            || {
+                let progress = *checkpoints.lock();
+                (progress.registered == earlier).then_some(progress.written_bytes)
+            },
+        );
         println!(
             "The checkpoint took {} s.",
             took.await.context("the checkpoint is too slow")?.as_secs()
@@ -348,7 +354,7 @@ async fn send(mut kv: KvClient<Channel>, txn: TxnRequest) -> anyhow::Result<i64>
 
 /// Shows the bytes that `progress` returns, until it returns `None`. Returns how long that took.
 async fn wait(
-    mut line: Line,
+    mut line: ProgressLinePrinter,
     max: Duration,
     progress: impl Fn() -> Option<u64>,
 ) -> anyhow::Result<Duration> {

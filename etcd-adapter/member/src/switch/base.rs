@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use etcd_file::LiveDatabase;
-use etcd_recovery::transfer::{Content, Progress};
+use etcd_recovery::transfer::{ClusterContent, RowProgressCallback};
 use etcd_replica::store::Store;
 use etcd_state::mvcc::{AuthState, ContentHasher, ImportedState, MvccState, Row, VersionPlace};
 use proto::tool::TOOL;
@@ -58,8 +58,8 @@ pub async fn import(
     base: Base,
     auth: AuthState,
     store: Store,
-    progress: Progress<'_>,
-) -> anyhow::Result<(Content, u64)> {
+    progress: RowProgressCallback<'_>,
+) -> anyhow::Result<(ClusterContent, u64)> {
     let imported = ImportedState {
         revision: base.revision,
         compact_revision: base.compact_revision,
@@ -70,7 +70,7 @@ pub async fn import(
         auth,
     };
     let mut rows = BaseRows::new(file, base);
-    let content = Content::of_rows(imported, || rows.read(), store, progress).await?;
+    let content = ClusterContent::of_rows(imported, || rows.read(), store, progress).await?;
     check_whole(content.state())?;
     Ok((content, rows.sum))
 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use etcd_file::{DatabaseReader, LiveDatabase};
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::transfer::{Content, Destination};
+use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::directory::StoreDirectory;
 use etcd_replica::env::{AdapterEnv, OpenStore};
 use etcd_replica::process::store_space::file_sizes;
@@ -326,11 +326,11 @@ impl Worker<'_> {
     /// Replaces what an earlier attempt has left under the journal's name.
     async fn publish(
         &self,
-        content: &mut Content,
+        content: &mut ClusterContent,
         progress: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<JournalId> {
         let destination =
-            Destination::new(self.cluster.clone(), self.name.clone(), FillingKind::Import);
+            DestinationJournal::new(self.cluster.clone(), self.name.clone(), FillingKind::Import);
         let mut tries = 0;
         loop {
             tries += 1;
@@ -368,10 +368,10 @@ impl Worker<'_> {
     }
 
     /// Brings the store in `dir` to the journal's end.
-    async fn replay(&self, dir: &Path) -> anyhow::Result<Content> {
+    async fn replay(&self, dir: &Path) -> anyhow::Result<ClusterContent> {
         let journal: Arc<dyn ReadJournal> = Arc::new(self.cluster.journal(&self.name).await?);
         let description = journal.describe().await?;
-        let content = Content::replay(
+        let content = ClusterContent::replay(
             &self.settings.config.replica(),
             &env_in(dir),
             journal,

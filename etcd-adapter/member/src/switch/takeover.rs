@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_file::{DatabaseReader, EtcdFileError, UnappliedWalTail};
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::transfer::{Content, Destination};
+use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::store::{RocksOptions, Store};
 use journal_client::FillingKind;
 use tokio::time::timeout;
@@ -97,7 +97,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     let fill = async {
         let store = Store::rocks(&files.work().join("store"), &RocksOptions::default())?;
         let newer = log(&reader)?;
-        let content = Content::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
+        let content = ClusterContent::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
         let mut content = content.context("cannot read etcd's files")?;
         check_whole(content.state())?;
         content.members = members.clone();
@@ -112,7 +112,8 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
             .context("the node's file is gone")?
             .node_id
             .0;
-        let destination = Destination::new(cluster, member.journal_name()?, FillingKind::Import);
+        let destination =
+            DestinationJournal::new(cluster, member.journal_name()?, FillingKind::Import);
         destination
             .publish(&mut content, now_ms(), &mut |_, _| ())
             .await?;

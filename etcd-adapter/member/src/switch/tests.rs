@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_file::{DatabaseReader, DatabaseWriter, LiveDatabase, RunningChecksum, UnappliedWalTail};
-use etcd_recovery::transfer::{Content, FIRST};
+use etcd_recovery::transfer::{ClusterContent, FIRST};
 use etcd_replica::boot::{self, progress::BootProgress};
 use etcd_replica::env::{AdapterEnv, InMemoryDirectory};
 use etcd_replica::store::{MemoryEngine, Store};
@@ -263,7 +263,7 @@ async fn assert_equals_an_offline_import(copy: &LocalCopy, etcd: &Etcd) {
     let listed = reader.members().unwrap().into_iter();
     let members: Vec<Member> = listed.map(|it| Member { added: true, ..it }).collect();
     let mut progress = |_: u64, _: u64| ();
-    let offline = Content::read(
+    let offline = ClusterContent::read(
         &mut reader,
         None::<UnappliedWalTail<File>>,
         empty_store(),

@@ -16,7 +16,7 @@ use proto::{JournalId, Position};
 
 use crate::archive::journal::{bounds, up_to};
 
-pub struct AsOf {
+pub struct JournalAsOf {
     past: Arc<dyn ReadJournal>,
     /// Positions below this are read from `past`, all others from `future`.
     until: Position,
@@ -25,16 +25,16 @@ pub struct AsOf {
     checkpoints_until: Position,
 }
 
-impl AsOf {
+impl JournalAsOf {
     /// Cuts `past` off before the position `until`, which must not be beyond the tail of `past`.
-    pub async fn new(past: Arc<dyn ReadJournal>, until: Position) -> Result<AsOf, Error> {
+    pub async fn new(past: Arc<dyn ReadJournal>, until: Position) -> Result<JournalAsOf, Error> {
         let entry_bytes_max = past.describe().await?.entry_bytes_max;
         let future = MemoryJournal::with_entry_bytes_max(
             "future",
             entry_bytes_max.try_into().unwrap_or(usize::MAX),
         );
         future.begin_at(until);
-        Ok(AsOf {
+        Ok(JournalAsOf {
             past,
             until,
             future,
@@ -43,8 +43,8 @@ impl AsOf {
     }
 
     /// Hides the checkpoints after `base`, so that a replay begins there.
-    pub fn with_base(self, base: Position) -> AsOf {
-        AsOf {
+    pub fn with_base(self, base: Position) -> JournalAsOf {
+        JournalAsOf {
             checkpoints_until: self.until.min(base.next()),
             ..self
         }
@@ -59,7 +59,7 @@ fn read_only() -> Refusal {
 }
 
 #[async_trait]
-impl ReadJournal for AsOf {
+impl ReadJournal for JournalAsOf {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let until = self.until;
         let later = self.future.tail(from.max(until)).await?;
@@ -97,7 +97,7 @@ impl ReadJournal for AsOf {
 }
 
 #[async_trait]
-impl Journal for AsOf {
+impl Journal for JournalAsOf {
     async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
         self.future.append(entry).await
     }

@@ -13,15 +13,15 @@ use anyhow::ensure;
 use proto::tool::TOOL;
 
 use super::moment::{Moment, time};
-use super::store::{Archive, Contents, Listed, Part, Timeline};
+use super::store::{Archive, ArchivePart, ListedTimeline, Timeline, TimelineContents};
 
 /// By how many milliseconds the clocks of one cluster's nodes may differ.
 const SKEW_MS: u64 = 60_000;
 
 /// A timeline that has not ended.
-pub struct Branch {
+pub struct OpenTimeline {
     pub timeline: Timeline,
-    pub contents: Contents,
+    pub contents: TimelineContents,
     /// When its nodes got their data from other nodes that then went on, as in a drill.
     pub copied_ms: Option<u64>,
 }
@@ -36,8 +36,8 @@ pub fn went_on(generation: u64, written_ms: u64, replacements: impl Iterator<Ite
 
 /// Whether two timelines hold the same cluster, because they have a lineage in common. A journal
 /// that was filled from another under a new name has its lineage, but runs beside it.
-pub(super) fn are_related(one: &Listed, other: &Listed) -> bool {
-    let lineages = |(timeline, record): &Listed| {
+pub(super) fn are_related(one: &ListedTimeline, other: &ListedTimeline) -> bool {
+    let lineages = |(timeline, record): &ListedTimeline| {
         let replaced = record.iter().flat_map(|it| it.replaces.iter().copied());
         Vec::from_iter(replaced.chain([timeline.lineage.0]))
     };
@@ -48,7 +48,7 @@ pub(super) fn are_related(one: &Listed, other: &Listed) -> bool {
 }
 
 /// Whether the readers of the `earlier` journal would follow the `later` one.
-pub(super) fn replaces(later: &Listed, earlier: &Listed) -> bool {
+pub(super) fn replaces(later: &ListedTimeline, earlier: &ListedTimeline) -> bool {
     let lineage = earlier.0.lineage;
     let stands_in = later.1.iter().any(|it| it.replaces.contains(&lineage.0));
     are_related(later, earlier)
@@ -56,20 +56,20 @@ pub(super) fn replaces(later: &Listed, earlier: &Listed) -> bool {
         && (later.0.lineage == lineage || stands_in)
 }
 
-pub(super) fn have_same_nodes(one: &Listed, other: &Listed) -> bool {
+pub(super) fn have_same_nodes(one: &ListedTimeline, other: &ListedTimeline) -> bool {
     let records = one.1.as_ref().zip(other.1.as_ref());
     records.is_some_and(|(one, other)| one.cluster_id == other.cluster_id)
 }
 
 /// A timeline with the times of its first and its last part.
 struct Timed {
-    listed: Listed,
+    listed: ListedTimeline,
     first_ms: Option<u64>,
     last_ms: Option<u64>,
 }
 
 impl Timed {
-    fn new(listed: Listed, parts: &[Part]) -> Timed {
+    fn new(listed: ListedTimeline, parts: &[ArchivePart]) -> Timed {
         let times = || parts.iter().map(|part| part.time_ms).filter(|it| *it > 0);
         Timed {
             listed,
@@ -82,7 +82,7 @@ impl Timed {
         other.listed.1.as_ref().and_then(|it| it.source) == Some(self.listed.0.key)
     }
 
-    /// See [`Branch::copied_ms`]. A later restore within the same nodes changes nothing about it.
+    /// See [`OpenTimeline::copied_ms`]. A later restore within the same nodes changes nothing about it.
     fn copied_ms(&self, all: &[Timed]) -> Option<u64> {
         let beside = |one: &Timed, other: &Timed| have_same_nodes(&one.listed, &other.listed);
         let own = all.iter().filter(|it| beside(it, self));
@@ -128,7 +128,7 @@ pub async fn branches(
     archive: &Archive,
     name: Option<&str>,
     moment: Moment,
-) -> anyhow::Result<Vec<Branch>> {
+) -> anyhow::Result<Vec<OpenTimeline>> {
     let mut listed = archive.timelines().await?;
     if let Moment::Time(time_ms) = moment {
         listed.retain(|(timeline, _)| timeline.generation <= time_ms);
@@ -144,7 +144,7 @@ pub async fn branches(
         }
     }
     // The last objects of an expired timeline do not show that its own nodes have replaced it.
-    let is_remnant = |it: &Timed, contents: &Contents| {
+    let is_remnant = |it: &Timed, contents: &TimelineContents| {
         it.listed.1.is_none()
             && contents.bases().next().is_none()
             && all.iter().any(|later| replaces(&later.listed, &it.listed))
@@ -160,7 +160,7 @@ pub async fn branches(
     };
     open.retain(|(it, _)| are_related(&it.listed, &best.listed));
     open.sort_by_key(|(it, _)| it.listed.0.generation);
-    let branch = |(it, contents): (&Timed, Contents)| Branch {
+    let branch = |(it, contents): (&Timed, TimelineContents)| OpenTimeline {
         timeline: it.listed.0,
         contents,
         copied_ms: it.copied_ms(&all),
@@ -173,7 +173,7 @@ pub async fn choose(
     archive: &Archive,
     name: Option<&str>,
     moment: Moment,
-) -> anyhow::Result<(Timeline, Contents)> {
+) -> anyhow::Result<(Timeline, TimelineContents)> {
     let mut branches = branches(archive, name, moment).await?;
     ensure!(
         branches.len() < 2,
@@ -199,7 +199,7 @@ pub async fn beside(
         return Ok(None);
     }
     let nodes = main_archive.record(main).await?.cluster_id;
-    for Branch { timeline, .. } in branches {
+    for OpenTimeline { timeline, .. } in branches {
         let record = archive.record(timeline).await;
         if record.is_ok_and(|it| it.cluster_id == nodes) {
             return Ok(Some(timeline));
@@ -209,7 +209,7 @@ pub async fn beside(
 }
 
 /// Says which branch is which.
-pub fn describe(branches: &[Branch]) -> String {
+pub fn describe(branches: &[OpenTimeline]) -> String {
     let mut text = "the archive has two branches.".to_owned();
     let has_copy = branches.iter().any(|it| it.copied_ms.is_some());
     for branch in branches {
@@ -248,7 +248,7 @@ pub mod tests {
         minutes: std::ops::RangeInclusive<u64>,
     ) -> Timeline {
         let timelines = archive.timelines().await.unwrap();
-        let has_nodes = |it: &&Listed| it.1.iter().any(|it| it.cluster_id == nodes);
+        let has_nodes = |it: &&ListedTimeline| it.1.iter().any(|it| it.cluster_id == nodes);
         let source = timelines.iter().rfind(has_nodes).or(timelines.first());
         archive_restored(archive, nodes, minutes, source.map(|it| it.0)).await
     }
@@ -289,7 +289,7 @@ pub mod tests {
             archive_life(&archive, nodes, *first..=*last).await;
         }
         let open = branches(&archive, Some("prod"), Moment::Newest).await;
-        let first_minute = |it: &Branch| it.timeline.generation / MINUTE_MS;
+        let first_minute = |it: &OpenTimeline| it.timeline.generation / MINUTE_MS;
         open.unwrap().iter().map(first_minute).collect()
     }
 

@@ -28,23 +28,23 @@ type Variables = [(String, String)];
 
 /// The clients of one store.
 #[derive(Clone)]
-pub struct Stores {
+pub struct ObjectStoreClients {
     /// For listings, deletions and small objects.
     pub quick: Arc<dyn ObjectStore>,
     /// For parts. It has no useful time limit of its own, so its calls go through [`transfer`].
     pub bulk: Arc<dyn ObjectStore>,
 }
 
-impl Stores {
-    pub fn of(store: Arc<dyn ObjectStore>) -> Stores {
-        Stores {
+impl ObjectStoreClients {
+    pub fn of(store: Arc<dyn ObjectStore>) -> ObjectStoreClients {
+        ObjectStoreClients {
             quick: store.clone(),
             bulk: store,
         }
     }
 
     /// Also returns the archive's prefix in the store.
-    pub fn open(place: &str, variables: &Variables) -> anyhow::Result<(Stores, Path)> {
+    pub fn open(place: &str, variables: &Variables) -> anyhow::Result<(ObjectStoreClients, Path)> {
         // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an
         // earlier `open` has installed it already.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -52,8 +52,8 @@ impl Stores {
         let url = url_of(place)?;
         let (scheme, root) = ObjectStoreScheme::parse(&url).with_context(cannot_open)?;
         let stores = match scheme {
-            ObjectStoreScheme::Local => Stores::of(files()),
-            ObjectStoreScheme::Memory => Stores::of(client(&url, &scheme, &[])?),
+            ObjectStoreScheme::Local => ObjectStoreClients::of(files()),
+            ObjectStoreScheme::Memory => ObjectStoreClients::of(client(&url, &scheme, &[])?),
             _ => {
                 // The operator's own variables come later, and win.
                 let variables = &variables_for(&scheme, variables);
@@ -65,7 +65,7 @@ impl Stores {
                 let quick = [&settings[..], variables].concat();
                 settings.push(("timeout".to_owned(), "1 day".to_owned()));
                 let bulk = [&settings[..], variables].concat();
-                Stores {
+                ObjectStoreClients {
                     quick: client(&url, &scheme, &quick).with_context(cannot_open)?,
                     bulk: client(&url, &scheme, &bulk).with_context(cannot_open)?,
                 }
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     fn refusal(place: &str, name: &str, value: &str) -> Option<String> {
-        let opened = Stores::open(place, &[(name.into(), value.into())]);
+        let opened = ObjectStoreClients::open(place, &[(name.into(), value.into())]);
         opened.err().map(|error| format!("{error:#}"))
     }
 

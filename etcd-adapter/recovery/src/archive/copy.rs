@@ -46,21 +46,24 @@ use crate::archive::branches::{self, are_related, branches};
 use crate::archive::journal::bounds;
 use crate::archive::moment::Moment;
 use crate::archive::prune;
-use crate::archive::store::{Archive, Contents, JournalRecord, Part, ReadError, Timeline, holes};
+use crate::archive::store::{
+    Archive, ArchivePart, ArchiveReadError, ArchivedJournalRecord, Timeline, TimelineContents,
+    holes,
+};
 use crate::foreign;
-use crate::metrics::Metrics;
+use crate::metrics::ArchiverMetrics;
 
 /// A part (one object in the archive) is written as soon as its payloads reach this many bytes. A
 /// failed write begins anew, so a larger part would waste more of a slow link.
 const PART_BYTES: usize = 8 << 20;
-/// The archive is listed after this many times [`Copier::every`], because object stores charge for
+/// The archive is listed after this many times [`ArchiveCopier::every`], because object stores charge for
 /// each request. By default that is ten minutes, which is also the most.
 const CHECK_FACTOR: u32 = 20;
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(600);
 /// Longest interval between two checks for a new checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits on the pause after a failure, and between two checks for a replacement of the journal.
-/// Between them, the pause is [`Copier::every`].
+/// Between them, the pause is [`ArchiveCopier::every`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Limits on the attempts to archive the rest of a replaced journal, and on the time for each. They
@@ -76,13 +79,13 @@ pub const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 
 /// Finds the journal that has the name now. The argument is the journal that the archive holds, if
 /// it holds one.
-pub type Open = Arc<
-    dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, CopyError>>
+pub type JournalOpener = Arc<
+    dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<JournalToArchive, CopyError>>
         + Send
         + Sync,
 >;
 
-pub struct Found {
+pub struct JournalToArchive {
     pub journal: Arc<dyn ReadJournal>,
     pub description: JournalDescription,
     /// The journal on the same nodes that has the id of the archived journal. It may not exist, or
@@ -90,10 +93,10 @@ pub struct Found {
     pub earlier: Option<Arc<dyn ReadJournal>>,
 }
 
-impl Found {
+impl JournalToArchive {
     /// A journal that has no earlier one beside it.
-    pub async fn of(journal: impl ReadJournal) -> Result<Found, CopyError> {
-        Ok(Found {
+    pub async fn of(journal: impl ReadJournal) -> Result<JournalToArchive, CopyError> {
+        Ok(JournalToArchive {
             description: journal.describe().await?,
             journal: Arc::new(journal),
             earlier: None,
@@ -101,8 +104,8 @@ impl Found {
     }
 }
 
-pub struct Copier {
-    pub open: Open,
+pub struct ArchiveCopier {
+    pub open: JournalOpener,
     pub name: JournalName,
     pub archive: Archive,
     /// Longest time that an entry waits to be archived, provided that the archive is reachable.
@@ -115,7 +118,7 @@ pub struct Copier {
     /// The retention period: how far back in time a restore can go. With `None`, nothing is
     /// deleted.
     pub keep: Option<Duration>,
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<ArchiverMetrics>,
 }
 
 /// The runs that were received but are not archived yet. They outlive the stream that delivered
@@ -130,7 +133,7 @@ struct Received {
 /// A timeline, as a listing has found it.
 struct Listing {
     timeline: Timeline,
-    contents: Contents,
+    contents: TimelineContents,
     /// The position that its entries should reach.
     end: Position,
     /// Whether it has its object `journal`.
@@ -184,21 +187,21 @@ impl From<TailError> for CopyError {
     }
 }
 
-impl Copier {
+impl ArchiveCopier {
     /// A copier with the defaults of `archive run`.
-    pub fn new(cluster: Cluster, name: JournalName, archive: Archive) -> Copier {
-        Copier::in_cluster(cluster, None, name, archive)
+    pub fn new(cluster: Cluster, name: JournalName, archive: Archive) -> ArchiveCopier {
+        ArchiveCopier::in_cluster(cluster, None, name, archive)
     }
 
-    /// Like [`Copier::new`]. With `own_cluster`, the journals of other clusters do not count.
+    /// Like [`ArchiveCopier::new`]. With `own_cluster`, the journals of other clusters do not count.
     pub fn in_cluster(
         cluster: Cluster,
         own_cluster: Option<OwnClusterIdSource>,
         name: JournalName,
         archive: Archive,
-    ) -> Copier {
+    ) -> ArchiveCopier {
         let wanted = name.clone();
-        let open: Open = Arc::new(move |archived| {
+        let open: JournalOpener = Arc::new(move |archived| {
             let cluster = cluster.clone();
             let name = wanted.clone();
             let own_cluster = own_cluster.as_ref().and_then(|id| id());
@@ -218,7 +221,7 @@ impl Copier {
                     let earlier = journal.cluster().journal_with_id(id);
                     Arc::new(earlier.with_history()) as Arc<dyn ReadJournal>
                 });
-                Ok(Found {
+                Ok(JournalToArchive {
                     journal: Arc::new(journal.with_history()),
                     description,
                     earlier,
@@ -228,7 +231,7 @@ impl Copier {
         });
         let every = Duration::from_secs(30);
         let checkpoint_every = Duration::from_secs(6 * 3600);
-        Copier {
+        ArchiveCopier {
             open,
             name,
             archive,
@@ -240,10 +243,10 @@ impl Copier {
         }
     }
 
-    /// Sets [`Copier::every`], and the time between two listings with it.
-    pub fn with_interval(self, every: Duration) -> Copier {
+    /// Sets [`ArchiveCopier::every`], and the time between two listings with it.
+    pub fn with_interval(self, every: Duration) -> ArchiveCopier {
         let check_every = every.saturating_mul(CHECK_FACTOR);
-        Copier {
+        ArchiveCopier {
             every,
             check_every: check_every.clamp(RETRY_MIN, CHECK_EVERY_MAX),
             ..self
@@ -319,16 +322,16 @@ impl Copier {
     }
 
     /// The timelines of this name in the archive, oldest generation first.
-    async fn archived(&self) -> Result<Vec<(Timeline, JournalRecord)>, CopyError> {
+    async fn archived(&self) -> Result<Vec<(Timeline, ArchivedJournalRecord)>, CopyError> {
         let timelines = self
             .archive
             .timelines()
             .await
             .map_err(|error| match error {
-                ReadError::WrongKey { .. } => CopyError::Unsuitable(error.into()),
-                ReadError::Missing(error)
-                | ReadError::Unavailable(error)
-                | ReadError::Damaged(error) => CopyError::Failed(error),
+                ArchiveReadError::WrongKey { .. } => CopyError::Unsuitable(error.into()),
+                ArchiveReadError::Missing(error)
+                | ArchiveReadError::Unavailable(error)
+                | ArchiveReadError::Damaged(error) => CopyError::Failed(error),
             })?;
         let recorded = timelines.into_iter();
         let mut named = Vec::from_iter(recorded.filter_map(|(it, record)| Some((it, record?))));
@@ -338,7 +341,10 @@ impl Copier {
     }
 
     /// Finds the journal that has the name now. `known` is a timeline of the archive.
-    async fn find(&self, known: Option<&(Timeline, JournalRecord)>) -> Result<Found, CopyError> {
+    async fn find(
+        &self,
+        known: Option<&(Timeline, ArchivedJournalRecord)>,
+    ) -> Result<JournalToArchive, CopyError> {
         let known = known.map(|(timeline, record)| (*timeline, JournalId(record.id)));
         (self.open)(known).await.map_err(|error| match error {
             CopyError::Failed(error) => error.context("cannot open the journal").into(),
@@ -358,7 +364,7 @@ impl Copier {
     async fn follow(&self, received: &mut Received) -> Result<(), CopyError> {
         self.write_received(received).await?;
         let archived = self.archived().await?;
-        let Found {
+        let JournalToArchive {
             journal,
             description,
             ..
@@ -366,7 +372,7 @@ impl Copier {
         let timeline = Timeline::of(&description);
         let id = description.id;
         let description = self.with_own_name(description);
-        let own = (timeline, Some(JournalRecord::of(&description)));
+        let own = (timeline, Some(ArchivedJournalRecord::of(&description)));
         if let Some((latest, record)) = archived.last()
             && !are_related(&own, &(*latest, Some(record.clone())))
         {
@@ -469,7 +475,7 @@ impl Copier {
     /// this, because all of the nodes' disks may have been reset to an earlier state.
     async fn compare(
         &self,
-        parts: &[Part],
+        parts: &[ArchivePart],
         journal: &dyn ReadJournal,
         bounds: CheckedTail,
     ) -> Result<(), CopyError> {
@@ -480,18 +486,18 @@ impl Copier {
                 "it ends at {tail}, and the archive at {end}"
             ))));
         }
-        let mut latest: Vec<&Part> = parts.iter().collect();
+        let mut latest: Vec<&ArchivePart> = parts.iter().collect();
         latest.sort_by_key(|part| part.to);
         let mut archived = Vec::new();
         for part in latest.into_iter().rev().take(PARTS_COMPARED) {
             archived = match self.archive.read(part).await {
                 Ok(runs) => runs,
-                Err(ReadError::Missing(error) | ReadError::Unavailable(error)) => {
+                Err(ArchiveReadError::Missing(error) | ArchiveReadError::Unavailable(error)) => {
                     return Err(CopyError::Failed(error));
                 }
                 // A damaged part proves nothing, and must not stop the archiving. A trial restore
                 // reports the damage.
-                Err(ReadError::WrongKey { .. } | ReadError::Damaged(_)) => Vec::new(),
+                Err(ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_)) => Vec::new(),
             };
             if let Some(mark) = archived.last().and_then(|run| run.mark) {
                 // Every later call compares the mark, too.
@@ -605,7 +611,7 @@ impl Copier {
         Ok(())
     }
 
-    async fn write(&self, directory: &Path, runs: Vec<EntryRun>) -> anyhow::Result<Part> {
+    async fn write(&self, directory: &Path, runs: Vec<EntryRun>) -> anyhow::Result<ArchivePart> {
         let part = self.archive.write(directory, runs).await?;
         self.metrics.bytes.fetch_add(part.bytes, Ordering::Relaxed);
         Ok(part)
@@ -686,7 +692,7 @@ impl Copier {
         contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
         let has_record = match self.archive.record(timeline).await {
             Ok(_) => true,
-            Err(ReadError::Unavailable(error)) => return Err(error.into()),
+            Err(ArchiveReadError::Unavailable(error)) => return Err(error.into()),
             Err(_) => false,
         };
         let restorable = &self.metrics.restorable;
@@ -910,7 +916,7 @@ mod tests {
     use crate::archive::moment::tests::written;
 
     /// A journal with two entries, and a copier that archives later ones only after an hour.
-    async fn slow_copier() -> (MemoryJournal, Copier, Timeline) {
+    async fn slow_copier() -> (MemoryJournal, ArchiveCopier, Timeline) {
         let journal = MemoryJournal::new("copied");
         for payload in ["one", "two"] {
             journal.append(Entry::new(payload)).await.unwrap();
@@ -920,11 +926,13 @@ mod tests {
         // second time.
         let opened = journal.clone();
         let began = Instant::now();
-        let open: Open = Arc::new(move |_| {
+        let open: JournalOpener = Arc::new(move |_| {
             let opened = began.elapsed().is_zero().then(|| opened.clone());
             async {
-                Found::of(opened.ok_or_else(|| Error::Unavailable("the journal is gone".into()))?)
-                    .await
+                JournalToArchive::of(
+                    opened.ok_or_else(|| Error::Unavailable("the journal is gone".into()))?,
+                )
+                .await
             }
             .boxed()
         });
@@ -932,7 +940,7 @@ mod tests {
         let every = Duration::from_secs(3600);
         let name = "copied".parse().unwrap();
         let metrics = Arc::default();
-        let copier = Copier {
+        let copier = ArchiveCopier {
             open,
             name,
             archive,
@@ -946,7 +954,11 @@ mod tests {
     }
 
     /// Appends a third entry, which a running slow copier receives, and keeps in memory.
-    async fn append_unarchived(journal: &MemoryJournal, copier: &Copier, timeline: Timeline) {
+    async fn append_unarchived(
+        journal: &MemoryJournal,
+        copier: &ArchiveCopier,
+        timeline: Timeline,
+    ) {
         sleep(Duration::from_secs(1)).await;
         journal.append(Entry::new("three")).await.unwrap();
         sleep(Duration::from_secs(1)).await;
@@ -977,16 +989,16 @@ mod tests {
         let mut replacement = journal.describe().await.unwrap();
         replacement.generation += 1;
         let began = Instant::now();
-        let open: Open = Arc::new(move |_| {
+        let open: JournalOpener = Arc::new(move |_| {
             let is_replaced = !began.elapsed().is_zero();
-            let found = Found::of(journal.clone());
+            let found = JournalToArchive::of(journal.clone());
             Box::pin(async move {
                 let mut found = found.await?;
                 found.description.generation += u64::from(is_replaced);
                 Ok(found)
             })
         });
-        let copier = Copier {
+        let copier = ArchiveCopier {
             open,
             every: Duration::from_secs(30),
             ..copier
@@ -1052,8 +1064,8 @@ mod tests {
                 reset.append(Entry::new(*payload)).await.unwrap();
             }
             assert_eq!(Timeline::of(&reset.describe().await.unwrap()), timeline);
-            let copier = Copier {
-                open: Arc::new(move |_| Found::of(reset.clone()).boxed()),
+            let copier = ArchiveCopier {
+                open: Arc::new(move |_| JournalToArchive::of(reset.clone()).boxed()),
                 ..copier
             };
             copier.run(sleep(Duration::from_secs(1))).await.unwrap();
@@ -1075,8 +1087,8 @@ mod tests {
         copier.run(sleep(Duration::from_secs(1))).await.unwrap();
         copier.archive.forge_part(timeline, 3, 1_000_000_000).await;
         journal.append(Entry::new("three")).await.unwrap();
-        let copier = Copier {
-            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+        let copier = ArchiveCopier {
+            open: Arc::new(move |_| JournalToArchive::of(journal.clone()).boxed()),
             ..copier
         };
         copier.run(sleep(Duration::from_secs(1))).await.unwrap();
@@ -1090,8 +1102,8 @@ mod tests {
     async fn a_restarted_copier_knows_the_age_of_the_archive() {
         let (journal, archive, _) = written([5000, 7000].into_iter()).await;
         let (_, copier, _) = slow_copier().await;
-        let copier = Copier {
-            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+        let copier = ArchiveCopier {
+            open: Arc::new(move |_| JournalToArchive::of(journal.clone()).boxed()),
             archive,
             ..copier
         };
@@ -1100,11 +1112,11 @@ mod tests {
     }
 
     /// A copier with the default times, for a journal that can always be opened.
-    async fn usual_copier(journal: &MemoryJournal) -> Copier {
+    async fn usual_copier(journal: &MemoryJournal) -> ArchiveCopier {
         let journal = journal.clone();
         let (_, copier, _) = slow_copier().await;
-        let copier = Copier {
-            open: Arc::new(move |_| Found::of(journal.clone()).boxed()),
+        let copier = ArchiveCopier {
+            open: Arc::new(move |_| JournalToArchive::of(journal.clone()).boxed()),
             name: "prod".parse().unwrap(),
             ..copier
         };
@@ -1173,7 +1185,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_original_is_archived_and_reported_beside_a_drill() {
         let journal = MemoryJournal::new("prod");
-        let copier = Copier {
+        let copier = ArchiveCopier {
             keep: Some(Duration::from_secs(60)),
             ..usual_copier(&journal).await
         };

@@ -54,7 +54,7 @@ impl ArchivedJournal {
 
     /// Like `open`, but the returned journal has only the checkpoints whose positions are in
     /// `bases`. The range must start at a position from
-    /// [`Contents::bases_before`](crate::archive::store::Contents::bases_before).
+    /// [`TimelineContents::bases_before`](crate::archive::store::TimelineContents::bases_before).
     pub async fn after(
         archive: &Archive,
         timeline: Timeline,

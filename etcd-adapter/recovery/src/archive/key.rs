@@ -30,7 +30,7 @@ const MARK: &[u8; 8] = b"\0aesgcm1";
 /// At most this many bytes of a key file are read. A key has 44.
 const FILE_BYTES_MAX: u64 = 1024;
 
-pub struct Key {
+pub struct EncryptionKey {
     cipher: LessSafeKey,
     /// The beginning of the key's SHA-256. It only tells a wrong key from a changed object.
     id: [u8; 8],
@@ -74,8 +74,8 @@ pub enum DecryptError {
     Changed,
 }
 
-impl Key {
-    pub fn read(path: &str) -> anyhow::Result<Key> {
+impl EncryptionKey {
+    pub fn read(path: &str) -> anyhow::Result<EncryptionKey> {
         // A template with a missing value must not turn the encryption off.
         ensure!(
             !path.is_empty(),
@@ -88,15 +88,15 @@ impl Key {
         let key = BASE64_STANDARD
             .decode(text.trim_ascii())
             .ok()
-            .and_then(|secret| Key::new(&secret));
+            .and_then(|secret| EncryptionKey::new(&secret));
         key.with_context(|| {
             format!("{VARIABLE}: {path} holds no key, which is the output of `head -c 32 /dev/urandom | base64`")
         })
     }
 
-    fn new(secret: &[u8]) -> Option<Key> {
+    fn new(secret: &[u8]) -> Option<EncryptionKey> {
         let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, secret).ok()?);
-        Some(Key {
+        Some(EncryptionKey {
             cipher,
             id: *digest(&SHA256, secret).as_ref().first_chunk()?,
         })
@@ -104,7 +104,11 @@ impl Key {
 }
 
 /// The bytes to store for the object `name`.
-pub fn encrypt(key: Option<&Key>, name: &str, mut content: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+pub fn encrypt(
+    key: Option<&EncryptionKey>,
+    name: &str,
+    mut content: Vec<u8>,
+) -> anyhow::Result<Vec<u8>> {
     let Some(key) = key else { return Ok(content) };
     let nonce: [u8; NONCE_LEN] = generate(&SystemRandom::new())
         .map_err(|_| anyhow!("no random numbers"))?
@@ -120,7 +124,11 @@ pub fn encrypt(key: Option<&Key>, name: &str, mut content: Vec<u8>) -> anyhow::R
 
 /// The content of the object `name`. Returns no byte of an encrypted object unless all of it is
 /// authentic.
-pub fn decrypt(key: Option<&Key>, name: &str, stored: Bytes) -> Result<Bytes, DecryptError> {
+pub fn decrypt(
+    key: Option<&EncryptionKey>,
+    name: &str,
+    stored: Bytes,
+) -> Result<Bytes, DecryptError> {
     let (key, rest) = match (key, stored.strip_prefix(MARK)) {
         (None, None) => return Ok(stored),
         (None, Some(_)) => return Err(DecryptError::WrongKey(WrongKey::Missing)),
@@ -150,13 +158,13 @@ mod tests {
 
     const SECRET: &[u8] = b"the password of the payroll";
 
-    fn stored(key: &Key) -> Vec<u8> {
+    fn stored(key: &EncryptionKey) -> Vec<u8> {
         encrypt(Some(key), "entries/1", SECRET.to_vec()).unwrap()
     }
 
     #[test]
     fn only_the_whole_object_under_its_name_is_decrypted() {
-        let key = Key::new(&[1; 32]).unwrap();
+        let key = EncryptionKey::new(&[1; 32]).unwrap();
         let whole = stored(&key);
         let read = |name, bytes: &[u8]| decrypt(Some(&key), name, bytes.to_vec().into());
         assert_eq!(read("entries/1", &whole).unwrap(), SECRET);
@@ -183,7 +191,7 @@ mod tests {
 
     #[test]
     fn equal_objects_are_stored_differently_and_hide_their_content() {
-        let key = Key::new(&[1; 32]).unwrap();
+        let key = EncryptionKey::new(&[1; 32]).unwrap();
         assert_ne!(stored(&key), stored(&key));
         assert!(!stored(&key).windows(8).any(|bytes| bytes == b"password"));
     }
@@ -193,11 +201,11 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            Key::read(file.path().to_str().unwrap()).map(|key| key.id)
+            EncryptionKey::read(file.path().to_str().unwrap()).map(|key| key.id)
         };
         assert_eq!(
             read(&(BASE64_STANDARD.encode([1; 32]) + "\n")).unwrap(),
-            Key::new(&[1; 32]).unwrap().id
+            EncryptionKey::new(&[1; 32]).unwrap().id
         );
         for text in ["", "a passphrase", &BASE64_STANDARD.encode([1; 16])] {
             assert!(
@@ -205,6 +213,6 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(Key::read("/dev/zero").is_err());
+        assert!(EncryptionKey::read("/dev/zero").is_err());
     }
 }

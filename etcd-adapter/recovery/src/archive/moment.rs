@@ -24,7 +24,7 @@ use journal_service::moment;
 use proto::Position;
 
 use crate::archive::journal::bounds;
-use crate::archive::store::{Archive, Contents};
+use crate::archive::store::{Archive, TimelineContents};
 
 /// Number of parts (objects in the archive) that are read to find the position for a moment.
 /// Reading starts at the last part that lies entirely before the moment. Later parts must be read
@@ -102,7 +102,7 @@ pub fn time(time_ms: u64) -> String {
 
 /// The place in a journal at which a restore of a moment ends.
 #[derive(Clone, Copy, Debug)]
-pub struct End {
+pub struct RestoreEnd {
     /// The first position that is left out.
     pub until: Position,
     /// When the last entry before `until` was admitted, in milliseconds since 1970. `None` if the
@@ -110,7 +110,7 @@ pub struct End {
     pub time_ms: Option<u64>,
 }
 
-impl fmt::Display for End {
+impl fmt::Display for RestoreEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.time_ms {
             Some(time_ms) => write!(f, "{} UTC (position {})", time(time_ms), self.until),
@@ -186,12 +186,12 @@ impl Search {
     }
 
     /// Where the moment ends. `None` if all entries are later than the moment.
-    fn found(&self) -> Option<End> {
+    fn found(&self) -> Option<RestoreEnd> {
         let until = match self.time_ms {
             Some(_) => self.last?.0.next(),
             None => self.end,
         };
-        Some(End {
+        Some(RestoreEnd {
             until,
             time_ms: self.last.map(|(_, time_ms)| time_ms),
         })
@@ -201,7 +201,7 @@ impl Search {
 /// The first position of the last part that lies entirely at or before `moment`. `Search` counts
 /// each part as if it were one entry, so the parts with correct times outvote a few parts with
 /// wrong times.
-pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<Position>> {
+pub fn last_part(contents: &TimelineContents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
     contents
         .timed_parts()
@@ -212,9 +212,9 @@ pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<P
 /// Finds where a moment ends in an archive.
 pub async fn end_in_archive(
     archive: &Archive,
-    contents: &Contents,
+    contents: &TimelineContents,
     moment: Moment,
-) -> anyhow::Result<End> {
+) -> anyhow::Result<RestoreEnd> {
     let mut search = Search::new(moment, contents.end().context("the archive is empty")?)?;
     let nearby = last_part(contents, moment)?.unwrap_or_default()..search.end;
     for part in contents
@@ -234,7 +234,10 @@ pub async fn end_in_archive(
 }
 
 /// Finds where a moment ends in a running or closed journal.
-pub async fn end_in_journal(journal: &dyn ReadJournal, moment: Moment) -> anyhow::Result<End> {
+pub async fn end_in_journal(
+    journal: &dyn ReadJournal,
+    moment: Moment,
+) -> anyhow::Result<RestoreEnd> {
     let CheckedTail { start, tail, .. } = bounds(journal).await?;
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
@@ -298,7 +301,9 @@ pub mod tests {
 
     /// A journal whose entries have these times, and an archive of it with ten entries in each
     /// part.
-    pub async fn written(times: impl Iterator<Item = u64>) -> (MemoryJournal, Archive, Contents) {
+    pub async fn written(
+        times: impl Iterator<Item = u64>,
+    ) -> (MemoryJournal, Archive, TimelineContents) {
         let journal = MemoryJournal::new("clocks");
         for time_ms in times {
             journal.set_clock(move || time_ms);

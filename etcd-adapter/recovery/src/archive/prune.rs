@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::branches::{have_same_nodes, replaces};
 use super::moment::{Moment, last_part};
-use super::store::{Archive, Contents, Listed, Timeline};
+use super::store::{Archive, ListedTimeline, Timeline, TimelineContents};
 use crate::metrics::now_ms;
 
 /// The first moment that must stay restorable, in milliseconds since 1970.
 ///
 /// The period counts back from the newest archived entry or from the local time, whichever is
 /// earlier, so that one fast clock cannot cause early deletion.
-pub fn oldest_kept_ms(contents: &Contents, keep: Duration) -> u64 {
+pub fn oldest_kept_ms(contents: &TimelineContents, keep: Duration) -> u64 {
     let newest = contents.timed_parts().next_back();
     let newest_ms = newest.map_or(0, |part| part.time_ms).min(now_ms());
     newest_ms.saturating_sub(keep.as_millis() as u64)
@@ -21,7 +21,7 @@ pub fn oldest_kept_ms(contents: &Contents, keep: Duration) -> u64 {
 pub async fn delete_old(
     archive: &Archive,
     timeline: Timeline,
-    contents: &Contents,
+    contents: &TimelineContents,
     oldest_ms: u64,
 ) -> anyhow::Result<()> {
     // Find the last part before the period, and keep everything from the last checkpoint before
@@ -76,8 +76,8 @@ pub async fn delete_replaced(
 /// Whether the timeline's own nodes have closed it, or a recovery has heard from all its adapters.
 async fn has_surely_ended(
     archive: &Archive,
-    old: &Listed,
-    replacements: &[&Listed],
+    old: &ListedTimeline,
+    replacements: &[&ListedTimeline],
 ) -> anyhow::Result<bool> {
     for later in replacements {
         if have_same_nodes(old, later) {
@@ -105,7 +105,7 @@ mod tests {
     use crate::archive::branches::tests::{MINUTE_MS, archive_life};
     use crate::archive::moment::end_in_archive;
     use crate::archive::moment::tests::written;
-    use crate::archive::store::ReportRecord;
+    use crate::archive::store::ArchivedRecoveryReport;
 
     #[tokio::test]
     async fn a_replaced_timeline_goes_once_its_replacement_has_outlasted_the_period() {
@@ -133,7 +133,7 @@ mod tests {
         assert!(is_kept().await);
         for is_lossy in [true, false] {
             let lines = Vec::new();
-            let report = ReportRecord { is_lossy, lines };
+            let report = ArchivedRecoveryReport { is_lossy, lines };
             archive.keep_report(new, &report).await.unwrap();
             assert_eq!(is_kept().await, is_lossy);
         }

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 
 use proto::Position;
 
-use super::store::{Contents, Part, Timeline, sort};
+use super::store::{ArchivePart, Timeline, TimelineContents, sort};
 
 #[derive(Debug, Default)]
-pub struct Restorable {
+pub struct LastRestorableMoment {
     /// The timeline that the copier follows.
     timeline: Option<Timeline>,
     /// In milliseconds since 1970, or 0 if nothing can be restored. `None` before the first listing.
@@ -19,12 +19,12 @@ pub struct Restorable {
     /// The positions at which a replay could go on if a part had them.
     ends: BTreeSet<Position>,
     /// The parts that were written since the last listing began, which may have missed them.
-    recent: Vec<Part>,
+    recent: Vec<ArchivePart>,
     /// The end of all parts that were written. It shows the loss of the last ones.
     written_end: Position,
 }
 
-impl Restorable {
+impl LastRestorableMoment {
     pub fn timeline(&self) -> Option<Timeline> {
         self.timeline
     }
@@ -35,14 +35,14 @@ impl Restorable {
 
     pub(super) fn follow(&mut self, timeline: Timeline) {
         if self.timeline != Some(timeline) {
-            *self = Restorable {
+            *self = LastRestorableMoment {
                 timeline: Some(timeline),
-                ..Restorable::default()
+                ..LastRestorableMoment::default()
             };
         }
     }
 
-    pub(super) fn on_written(&mut self, timeline: Timeline, part: Part) {
+    pub(super) fn on_written(&mut self, timeline: Timeline, part: ArchivePart) {
         if self.timeline == Some(timeline) {
             self.extend(&part);
             self.written_end = self.written_end.max(part.to);
@@ -56,7 +56,11 @@ impl Restorable {
 
     /// Takes the result of a listing, and adds the parts to it that were written meanwhile. Returns
     /// the position that the timeline should reach.
-    pub(super) fn on_listed(&mut self, contents: &mut Contents, has_record: bool) -> Position {
+    pub(super) fn on_listed(
+        &mut self,
+        contents: &mut TimelineContents,
+        has_record: bool,
+    ) -> Position {
         contents.parts.extend(self.recent.iter().cloned());
         sort(&mut contents.parts);
         contents.parts.dedup_by_key(|part| (part.from, part.to));
@@ -68,7 +72,7 @@ impl Restorable {
         contents.end().unwrap_or_default().max(self.written_end)
     }
 
-    fn extend(&mut self, part: &Part) {
+    fn extend(&mut self, part: &ArchivePart) {
         let first_end = self.ends.range(part.from..).next();
         if first_end.is_none_or(|end| *end >= part.to) {
             return;

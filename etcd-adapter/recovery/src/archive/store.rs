@@ -45,8 +45,8 @@ use proto::journal::TailRun;
 use proto::{Lineage, Position};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::connect::{Stores, store_error, transfer};
-use crate::archive::key::{self, DecryptError, Key, WrongKey};
+use crate::archive::connect::{ObjectStoreClients, store_error, transfer};
+use crate::archive::key::{self, DecryptError, EncryptionKey, WrongKey};
 
 const FORMAT: u32 = 1;
 /// The name of the object with a checkpoint's metadata.
@@ -123,7 +123,7 @@ impl Timeline {
 
 /// The metadata of an archived journal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct JournalRecord {
+pub struct ArchivedJournalRecord {
     format: u32,
     /// The name under which the journal was in use.
     pub name: String,
@@ -138,9 +138,9 @@ pub struct JournalRecord {
     pub source: Option<u64>,
 }
 
-impl JournalRecord {
-    pub(super) fn of(journal: &JournalDescription) -> JournalRecord {
-        JournalRecord {
+impl ArchivedJournalRecord {
+    pub(super) fn of(journal: &JournalDescription) -> ArchivedJournalRecord {
+        ArchivedJournalRecord {
             format: FORMAT,
             name: journal.name.clone(),
             entry_bytes_max: journal.entry_bytes_max,
@@ -153,7 +153,7 @@ impl JournalRecord {
 }
 
 /// A timeline, with the metadata of its journal if that can be read.
-pub type Listed = (Timeline, Option<JournalRecord>);
+pub type ListedTimeline = (Timeline, Option<ArchivedJournalRecord>);
 
 /// The metadata of an archived checkpoint.
 #[derive(Serialize, Deserialize)]
@@ -167,7 +167,7 @@ struct CheckpointRecord {
 /// One object in the archive. It holds the entries at the positions `[from, to)` of a journal, or
 /// of a checkpoint.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Part {
+pub struct ArchivePart {
     pub from: Position,
     pub to: Position,
     /// When the latest of its entries was admitted, in milliseconds since 1970.
@@ -177,15 +177,15 @@ pub struct Part {
     path: Path,
 }
 
-impl Part {
-    fn parse(object: &ObjectMeta) -> Option<Part> {
+impl ArchivePart {
+    fn parse(object: &ObjectMeta) -> Option<ArchivePart> {
         let numbers = object
             .location
             .filename()?
             .split('-')
             .map(|number| number.parse().ok());
         let [from, to, time_ms] = numbers.collect::<Option<Vec<u64>>>()?.try_into().ok()?;
-        Some(Part {
+        Some(ArchivePart {
             from: Position(from),
             to: Position(to),
             time_ms,
@@ -197,7 +197,7 @@ impl Part {
 
 /// Why an object of the archive cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
+pub enum ArchiveReadError {
     /// The object store has no such object.
     #[error(transparent)]
     Missing(anyhow::Error),
@@ -213,7 +213,7 @@ pub enum ReadError {
 
 /// The report of a recovery, as the archive keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReportRecord {
+pub struct ArchivedRecoveryReport {
     /// Whether writes are lost, or may be.
     pub is_lossy: bool,
     /// The text for an operator.
@@ -223,9 +223,9 @@ pub struct ReportRecord {
 /// A location in an object store or a directory that holds archived journals.
 #[derive(Clone)]
 pub struct Archive {
-    stores: Stores,
+    stores: ObjectStoreClients,
     root: Path,
-    key: Option<Arc<Key>>,
+    key: Option<Arc<EncryptionKey>>,
 }
 
 impl Archive {
@@ -251,17 +251,17 @@ impl Archive {
         let variables = Vec::from_iter(variables);
         let key_file = variables.iter().find(|(name, _)| name == key::VARIABLE);
         let key = key_file
-            .map(|(_, file)| Key::read(file))
+            .map(|(_, file)| EncryptionKey::read(file))
             .transpose()?
             .map(Arc::new);
-        let (stores, root) = Stores::open(place, &variables)?;
+        let (stores, root) = ObjectStoreClients::open(place, &variables)?;
         Ok(Archive { stores, root, key })
     }
 
     /// An archive without encryption that fills a whole store. The simulation brings its own.
     pub fn in_store(store: Arc<dyn ObjectStore>) -> Archive {
         Archive {
-            stores: Stores::of(store),
+            stores: ObjectStoreClients::of(store),
             root: Path::default(),
             key: None,
         }
@@ -296,7 +296,7 @@ impl Archive {
             .trim_start_matches('/')
     }
 
-    async fn get(&self, path: &Path) -> Result<Bytes, ReadError> {
+    async fn get(&self, path: &Path) -> Result<Bytes, ArchiveReadError> {
         let stored = async { self.stores.quick.get(path).await?.bytes().await };
         self.decrypt(path, stored.await)
     }
@@ -307,20 +307,20 @@ impl Archive {
         &self,
         path: &Path,
         stored: object_store::Result<Bytes>,
-    ) -> Result<Bytes, ReadError> {
+    ) -> Result<Bytes, ArchiveReadError> {
         let what = || format!("cannot read {path} from the archive");
         let stored = stored.map_err(|error| match error {
             object_store::Error::NotFound { .. } => {
-                ReadError::Missing(store_error(error).context(what()))
+                ArchiveReadError::Missing(store_error(error).context(what()))
             }
-            _ => ReadError::Unavailable(store_error(error).context(what())),
+            _ => ArchiveReadError::Unavailable(store_error(error).context(what())),
         })?;
         key::decrypt(self.key.as_deref(), self.name(path), stored).map_err(|error| match error {
-            DecryptError::WrongKey(why) => ReadError::WrongKey {
+            DecryptError::WrongKey(why) => ArchiveReadError::WrongKey {
                 path: path.clone(),
                 why,
             },
-            DecryptError::Changed => ReadError::Damaged(anyhow!(error).context(what())),
+            DecryptError::Changed => ArchiveReadError::Damaged(anyhow!(error).context(what())),
         })
     }
 
@@ -341,13 +341,13 @@ impl Archive {
     /// was partly deleted must not make the others unusable. It is still listed, so that a restore
     /// never takes an older one in its place.
     ///
-    /// Fails with [`ReadError::WrongKey`] if the key suits no record. Readers and the copier begin
+    /// Fails with [`ArchiveReadError::WrongKey`] if the key suits no record. Readers and the copier begin
     /// here, so the copier never takes the archive of another key for an empty one, and never mixes
     /// two keys in it.
-    pub async fn timelines(&self) -> Result<Vec<Listed>, ReadError> {
+    pub async fn timelines(&self) -> Result<Vec<ListedTimeline>, ArchiveReadError> {
         let listed = self.stores.quick.list_with_delimiter(Some(&self.root));
         let listed = listed.await.map_err(cannot_list);
-        let listed = listed.map_err(ReadError::Unavailable)?;
+        let listed = listed.map_err(ArchiveReadError::Unavailable)?;
         let mut timelines = Vec::new();
         let mut wrong_key = None;
         for directory in listed.common_prefixes {
@@ -355,12 +355,12 @@ impl Archive {
                 let record = match self.record(timeline).await {
                     Ok(record) => Some(record),
                     // A store that does not answer proves nothing about the record.
-                    Err(error @ ReadError::Unavailable(_)) => return Err(error),
-                    Err(error @ ReadError::WrongKey { .. }) => {
+                    Err(error @ ArchiveReadError::Unavailable(_)) => return Err(error),
+                    Err(error @ ArchiveReadError::WrongKey { .. }) => {
                         wrong_key = Some(error);
                         None
                     }
-                    Err(ReadError::Missing(_) | ReadError::Damaged(_)) => None,
+                    Err(ArchiveReadError::Missing(_) | ArchiveReadError::Damaged(_)) => None,
                 };
                 timelines.push((timeline, record));
             }
@@ -374,16 +374,19 @@ impl Archive {
         Ok(timelines)
     }
 
-    pub async fn record(&self, timeline: Timeline) -> Result<JournalRecord, ReadError> {
+    pub async fn record(
+        &self,
+        timeline: Timeline,
+    ) -> Result<ArchivedJournalRecord, ArchiveReadError> {
         let path = self.directory(timeline).join("journal");
         let stored = self.get(&path).await?;
-        read_journal_record(&path, &stored).map_err(ReadError::Damaged)
+        read_journal_record(&path, &stored).map_err(ArchiveReadError::Damaged)
     }
 
     /// Creates the timeline of a journal. Idempotent.
     pub async fn begin(&self, journal: &JournalDescription) -> anyhow::Result<Timeline> {
         let timeline = Timeline::of(journal);
-        let record = serde_json::to_vec(&JournalRecord::of(journal))?;
+        let record = serde_json::to_vec(&ArchivedJournalRecord::of(journal))?;
         self.put(&self.directory(timeline).join("journal"), record)
             .await?;
         Ok(timeline)
@@ -401,7 +404,7 @@ impl Archive {
     pub async fn keep_report(
         &self,
         timeline: Timeline,
-        report: &ReportRecord,
+        report: &ArchivedRecoveryReport,
     ) -> anyhow::Result<()> {
         self.put(
             &self.report_path(timeline),
@@ -411,10 +414,13 @@ impl Archive {
     }
 
     /// The report of the recovery that began this timeline. `None` if it began in another way.
-    pub async fn report(&self, timeline: Timeline) -> Result<Option<ReportRecord>, ReadError> {
+    pub async fn report(
+        &self,
+        timeline: Timeline,
+    ) -> Result<Option<ArchivedRecoveryReport>, ArchiveReadError> {
         let stored = match self.get(&self.report_path(timeline)).await {
             Ok(stored) => stored,
-            Err(ReadError::Missing(_)) => return Ok(None),
+            Err(ArchiveReadError::Missing(_)) => return Ok(None),
             Err(error) => return Err(error),
         };
         // A malformed report counts as lossy, because damage must not hide a loss.
@@ -423,7 +429,7 @@ impl Archive {
                 .lines()
                 .map(str::to_owned)
                 .collect();
-            ReportRecord {
+            ArchivedRecoveryReport {
                 is_lossy: true,
                 lines,
             }
@@ -435,14 +441,14 @@ impl Archive {
 
     /// Lists the archived entries of a timeline, and those of its checkpoints that have all their
     /// objects.
-    pub async fn contents(&self, timeline: Timeline) -> anyhow::Result<Contents> {
+    pub async fn contents(&self, timeline: Timeline) -> anyhow::Result<TimelineContents> {
         let parts = self.parts(&self.entries(timeline)).await?;
         // `registered` is written last. Without it, a checkpoint is still being copied, or its copy
         // was abandoned.
         let mut registered = Vec::new();
-        let mut pieces: BTreeMap<Position, Vec<Part>> = BTreeMap::new();
+        let mut pieces: BTreeMap<Position, Vec<ArchivePart>> = BTreeMap::new();
         for (position, object) in self.checkpoint_objects(timeline).await? {
-            match Part::parse(&object) {
+            match ArchivePart::parse(&object) {
                 Some(part) => pieces.entry(position).or_default().push(part),
                 None if object.location.filename() == Some(REGISTERED) => registered.push(position),
                 None => {}
@@ -459,7 +465,7 @@ impl Archive {
         };
         let mut checkpoints = Vec::from_iter(records.into_iter().flatten().filter(is_complete));
         checkpoints.sort_by_key(|checkpoint| checkpoint.position);
-        Ok(Contents { checkpoints, parts })
+        Ok(TimelineContents { checkpoints, parts })
     }
 
     /// The objects of all checkpoints of a timeline, each with the position of its checkpoint.
@@ -486,11 +492,13 @@ impl Archive {
     ) -> anyhow::Result<Option<RegisteredCheckpoint>> {
         let path = self.checkpoint(timeline, position).join(REGISTERED);
         let read = self.get(&path).await;
-        match read.and_then(|record| read_record(position, &record).map_err(ReadError::Damaged)) {
+        match read
+            .and_then(|record| read_record(position, &record).map_err(ArchiveReadError::Damaged))
+        {
             Ok(checkpoint) => Ok(Some(checkpoint)),
-            Err(ReadError::Missing(_)) => Ok(None),
-            Err(ReadError::Unavailable(error)) => Err(error),
-            Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
+            Err(ArchiveReadError::Missing(_)) => Ok(None),
+            Err(ArchiveReadError::Unavailable(error)) => Err(error),
+            Err(error @ (ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_))) => {
                 tracing::error!(%path, "the record of an archived checkpoint is damaged: {error:#}");
                 Ok(None)
             }
@@ -527,10 +535,10 @@ impl Archive {
     }
 
     /// The parts in a directory, in order.
-    pub async fn parts(&self, directory: &Path) -> anyhow::Result<Vec<Part>> {
+    pub async fn parts(&self, directory: &Path) -> anyhow::Result<Vec<ArchivePart>> {
         let objects = self.stores.quick.list(Some(directory));
-        let parts = objects.try_filter_map(|object| async move { Ok(Part::parse(&object)) });
-        let mut parts: Vec<Part> = parts.try_collect().await.map_err(cannot_list)?;
+        let parts = objects.try_filter_map(|object| async move { Ok(ArchivePart::parse(&object)) });
+        let mut parts: Vec<ArchivePart> = parts.try_collect().await.map_err(cannot_list)?;
         sort(&mut parts);
         Ok(parts)
     }
@@ -539,16 +547,19 @@ impl Archive {
     /// its name, so without this, one stray object would say how far the archive reaches.
     ///
     /// A restore does not call this. It must fail at a damaged end, instead of restoring less.
-    pub async fn without_unreadable_end(&self, mut parts: Vec<Part>) -> anyhow::Result<Vec<Part>> {
+    pub async fn without_unreadable_end(
+        &self,
+        mut parts: Vec<ArchivePart>,
+    ) -> anyhow::Result<Vec<ArchivePart>> {
         parts.sort_by_key(|part| part.to);
         let listed = parts.len();
         while let Some(last) = parts.last() {
             match self.read(last).await {
                 Ok(_) => break,
-                Err(ReadError::Missing(error) | ReadError::Unavailable(error)) => {
+                Err(ArchiveReadError::Missing(error) | ArchiveReadError::Unavailable(error)) => {
                     return Err(error);
                 }
-                Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
+                Err(error @ (ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_))) => {
                     ensure!(
                         listed - parts.len() < UNREADABLE_END_MAX,
                         "the archive ends with more than {UNREADABLE_END_MAX} unreadable parts: {error:#}"
@@ -584,7 +595,11 @@ impl Archive {
     }
 
     /// Writes a part. The runs must be consecutive.
-    pub async fn write(&self, directory: &Path, runs: Vec<EntryRun>) -> anyhow::Result<Part> {
+    pub async fn write(
+        &self,
+        directory: &Path,
+        runs: Vec<EntryRun>,
+    ) -> anyhow::Result<ArchivePart> {
         let from = runs.first().map(|run| run.from);
         let to = runs.last().map(|run| run.to);
         let (from, to) = from.zip(to).context("a part must have at least one run")?;
@@ -602,7 +617,7 @@ impl Archive {
         let path = directory.clone().join(name);
         let bytes = compressed.len() as u64;
         self.put(&path, compressed).await?;
-        Ok(Part {
+        Ok(ArchivePart {
             from,
             to,
             time_ms,
@@ -612,10 +627,10 @@ impl Archive {
     }
 
     /// Reads a part, and checks that it is complete and undamaged.
-    pub async fn read(&self, part: &Part) -> Result<Vec<EntryRun>, ReadError> {
+    pub async fn read(&self, part: &ArchivePart) -> Result<Vec<EntryRun>, ArchiveReadError> {
         let stored = async { self.stores.bulk.get(&part.path).await?.bytes().await };
         let compressed = self.decrypt(&part.path, transfer(part.bytes, stored).await)?;
-        read_part(part, &compressed).map_err(ReadError::Damaged)
+        read_part(part, &compressed).map_err(ArchiveReadError::Damaged)
     }
 
     /// Streams the runs in a directory, starting at `from`. Ends after the last part. A damaged
@@ -624,8 +639,8 @@ impl Archive {
         let archive = self.clone();
         let opened = async move {
             let parts = archive.parts(&directory).await.map_err(unavailable)?;
-            let parts: Vec<Part> = parts.into_iter().filter(|part| part.to > from).collect();
-            let read = move |part: Part| {
+            let parts: Vec<ArchivePart> = parts.into_iter().filter(|part| part.to > from).collect();
+            let read = move |part: ArchivePart| {
                 let archive = archive.clone();
                 async move {
                     archive
@@ -693,12 +708,12 @@ fn cannot_list(error: object_store::Error) -> anyhow::Error {
     store_error(error).context("cannot list the archive")
 }
 
-pub(super) fn sort(parts: &mut [Part]) {
+pub(super) fn sort(parts: &mut [ArchivePart]) {
     parts.sort_by_key(|part| (part.from, part.to));
 }
 
 /// The positions in `wanted` that none of these sorted parts covers.
-pub(super) fn holes(parts: &[Part], wanted: Range<Position>) -> Vec<Range<Position>> {
+pub(super) fn holes(parts: &[ArchivePart], wanted: Range<Position>) -> Vec<Range<Position>> {
     let mut holes = Vec::new();
     let mut next = wanted.start;
     for part in parts.iter().take_while(|part| part.from < wanted.end) {
@@ -731,17 +746,19 @@ fn unavailable(error: anyhow::Error) -> TailError {
 /// Classifies a failure to read a part. An error of the object store may be temporary, so the
 /// reader can retry. Any other error means that the part is damaged and its entries are lost, so it
 /// is reported as a gap.
-fn read_error(part: &Part, error: ReadError) -> TailError {
+fn read_error(part: &ArchivePart, error: ArchiveReadError) -> TailError {
     match error {
-        ReadError::Missing(error) | ReadError::Unavailable(error) => unavailable(error),
-        ReadError::WrongKey { .. } | ReadError::Damaged(_) => {
+        ArchiveReadError::Missing(error) | ArchiveReadError::Unavailable(error) => {
+            unavailable(error)
+        }
+        ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_) => {
             tracing::error!("a part of the archive cannot be read: {error:#}");
             TailError::Gap { start: part.to }
         }
     }
 }
 
-fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<EntryRun>> {
+fn read_part(part: &ArchivePart, compressed: &[u8]) -> anyhow::Result<Vec<EntryRun>> {
     let damaged = || format!("{} is damaged", part.path);
     let mut plain = Vec::new();
     let decoder = zstd::Decoder::new(compressed)?;
@@ -760,8 +777,8 @@ fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<EntryRun>> {
     Ok(runs)
 }
 
-fn read_journal_record(path: &Path, record: &[u8]) -> anyhow::Result<JournalRecord> {
-    let record: JournalRecord = serde_json::from_slice(record)?;
+fn read_journal_record(path: &Path, record: &[u8]) -> anyhow::Result<ArchivedJournalRecord> {
+    let record: ArchivedJournalRecord = serde_json::from_slice(record)?;
     ensure!(
         record.format <= FORMAT,
         "{path} is of format {}, which this program does not know",
@@ -858,17 +875,17 @@ pub struct Stretch {
 
 /// The archived checkpoints and parts of a timeline.
 #[derive(Debug)]
-pub struct Contents {
+pub struct TimelineContents {
     /// In the order of their positions.
     pub checkpoints: Vec<RegisteredCheckpoint>,
     /// In the order of their first positions.
-    pub parts: Vec<Part>,
+    pub parts: Vec<ArchivePart>,
 }
 
-impl Contents {
+impl TimelineContents {
     /// The first position at or after `from` that no part covers.
     pub fn end_from(&self, from: Position) -> Position {
-        let follow = |next: Position, part: &Part| {
+        let follow = |next: Position, part: &ArchivePart| {
             if part.from <= next {
                 next.max(part.to)
             } else {
@@ -907,7 +924,7 @@ impl Contents {
 
     /// The parts that have entries, and therefore a timestamp. They are in journal order, so the
     /// last part is the newest, even if a fast clock gave some other part a higher timestamp.
-    pub fn timed_parts(&self) -> impl DoubleEndedIterator<Item = &Part> {
+    pub fn timed_parts(&self) -> impl DoubleEndedIterator<Item = &ArchivePart> {
         self.parts.iter().filter(|part| part.time_ms > 0)
     }
 
@@ -1163,7 +1180,7 @@ mod tests {
     async fn a_report_keeps_its_verdict_and_damage_counts_as_a_loss() {
         let archive = archive(&[], &[]).await;
         assert_eq!(archive.report(TIMELINE).await.unwrap(), None);
-        let report = ReportRecord {
+        let report = ArchivedRecoveryReport {
             is_lossy: false,
             lines: vec!["any text".into()],
         };
@@ -1214,7 +1231,7 @@ mod tests {
         ] {
             let error = timelines(archive, key).await.unwrap_err();
             assert!(
-                matches!(&error, ReadError::WrongKey { why, .. } if *why == wrong),
+                matches!(&error, ArchiveReadError::WrongKey { why, .. } if *why == wrong),
                 "{error:#}"
             );
         }
@@ -1257,7 +1274,7 @@ mod tests {
             .unwrap();
         assert!(matches!(
             archive.read(&part).await,
-            Err(ReadError::WrongKey {
+            Err(ArchiveReadError::WrongKey {
                 why: WrongKey::Unused,
                 ..
             })

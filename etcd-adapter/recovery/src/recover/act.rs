@@ -10,15 +10,15 @@ use proto::Position;
 use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
 
-use super::outage::{Outage, Read};
-use super::plan::{Plan, Step};
-use super::report::Report;
-use super::round::Round;
-use super::survey::{Known, Place, Survey};
-use super::{Event, Outcome, Recoverer};
+use super::outage::{OutageObservations, VerifiedSource};
+use super::plan::{RecoveryPlan, RecoveryStep};
+use super::report::RecoveryReport;
+use super::round::RoundOutcome;
+use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal};
+use super::{Recoverer, RecoveryEvent, RecoveryOutcome};
 use crate::archive::moment::time;
-use crate::blocked::{Blocked, Cause};
-use crate::transfer::{self, Destination};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
+use crate::transfer::{self, DestinationJournal};
 
 /// The catalogue's limit on the clusters that one publication supersedes.
 const SUPERSEDED_CLUSTERS_MAX: usize = 16;
@@ -31,10 +31,10 @@ impl Recoverer {
     /// another plan.
     async fn confirm(
         &self,
-        outage: &mut Outage,
-        survey: &Survey,
-        plan: &Plan,
-    ) -> Result<Option<Survey>, Blocked> {
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Result<Option<RecoverySurvey>, RecoveryBlocked> {
         let fenced = survey.missing();
         self.fence(&plan.lost, fenced.clone()).await?;
         let (now, Some(next)) = self.decide(outage).await? else {
@@ -51,10 +51,10 @@ impl Recoverer {
 
     pub(super) async fn act(
         &self,
-        outage: &mut Outage,
-        survey: &Survey,
-        plan: &Plan,
-    ) -> Result<Round, Blocked> {
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Result<RoundOutcome, RecoveryBlocked> {
         // `waits_for` has recorded this evidence, and the clock never goes back, whatever the
         // survey says.
         let has_held = |(journal, since): (_, Instant)| {
@@ -65,16 +65,16 @@ impl Recoverer {
             "a recovery acts before its evidence has held"
         );
         assert!(outage.mode.may_change(), "a dry run acts");
-        if let Step::Fill { cluster_id, holder } = &plan.step {
+        if let RecoveryStep::Fill { cluster_id, holder } = &plan.step {
             return self
                 .publish(outage, survey, plan, cluster_id, *holder)
                 .await;
         }
         if self.confirm(outage, survey, plan).await?.is_none() {
-            return Ok(Round::Again);
+            return Ok(RoundOutcome::Again);
         }
         match (&plan.step, &survey.serving) {
-            (Step::Close, Some(journal)) => {
+            (RecoveryStep::Close, Some(journal)) => {
                 self.tell(outage, &format!("closing the journal `{}`", self.name));
                 outage.has_acted = true;
                 let cluster = self.cluster.within(&journal.cluster_id, &journal.nodes)?;
@@ -84,7 +84,7 @@ impl Recoverer {
                     .await
                     .context("cannot close the journal")?;
             }
-            (Step::Retire(nodes), _) => {
+            (RecoveryStep::Retire(nodes), _) => {
                 for (address, cluster) in nodes {
                     self.tell(outage, &format!("retiring the node at {address}"));
                     outage.has_acted = true;
@@ -99,19 +99,26 @@ impl Recoverer {
                 outage.sources.failed_reads.clear();
                 outage.sources.skipped.clear();
             }
-            _ => return Err(Cause::Failed.because("the cluster has changed: run this again")),
+            _ => {
+                return Err(BlockedCause::Failed.because("the cluster has changed: run this again"));
+            }
         }
-        Ok(Round::Acted)
+        Ok(RoundOutcome::Acted)
     }
 
     /// The report, if its loss is acceptable.
-    fn check_loss(&self, outage: &Outage, survey: &Survey, plan: &Plan) -> Result<Report, Blocked> {
+    fn check_loss(
+        &self,
+        outage: &OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Result<RecoveryReport, RecoveryBlocked> {
         let report = outage
             .sources
             .report(survey, plan)
             .context("the source is not the furthest any more")?;
         if report.end < self.must_reach {
-            return Err(Cause::MaxLoss.because(format!(
+            return Err(BlockedCause::MaxLoss.because(format!(
                 "the furthest usable copy is {}, which ends at position {}, below {}",
                 report.source, report.end, self.must_reach
             )));
@@ -119,7 +126,7 @@ impl Recoverer {
         let began_ms = outage.waits.began_ms.unwrap_or_else(|| self.site.now_ms());
         let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
         if report.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
-            return Err(Cause::MaxLoss.because(format!(
+            return Err(BlockedCause::MaxLoss.because(format!(
                 "the furthest copy is {}, which ends at {} UTC, but the outage was first seen at {} UTC: that is more \
                  than --max-loss. Bring back an adapter or a disk, or accept the loss with `{TOOL} recover`",
                 report.source,
@@ -133,30 +140,30 @@ impl Recoverer {
     /// Fills a journal with the source that was read, and publishes it.
     async fn publish(
         &self,
-        outage: &mut Outage,
-        survey: &Survey,
-        plan: &Plan,
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
         cluster_id: &str,
         holder: Option<JournalIdentity>,
-    ) -> Result<Round, Blocked> {
+    ) -> Result<RoundOutcome, RecoveryBlocked> {
         // Check first, because writing takes long.
         self.fence(&plan.lost, survey.missing()).await?;
         let report = self.check_loss(outage, survey, plan)?;
         outage.waits.has_begun = true;
         let old = plan.old.identity;
         let name = &self.name;
-        let Read {
+        let VerifiedSource {
             content, chosen, ..
         } = outage.sources.read.as_mut().context("no source was read")?;
         // An adapter that lacks space deletes its old store if the new journal claims to hold all
         // of it. So claim only what is verified, and nothing if a store may have another branch.
-        let is_adapter = |place: &Place| matches!(place, Place::Adapter { .. });
+        let is_adapter = |location: &CopyLocation| matches!(location, CopyLocation::Adapter { .. });
         let position = if report.is_forked || report.uncompared.iter().any(is_adapter) {
             Position::NONE
         } else {
             chosen.verified
         };
-        content.source = Some(transfer::Source {
+        content.source = Some(transfer::SourcePosition {
             journal: old,
             position,
         });
@@ -176,14 +183,14 @@ impl Recoverer {
             .max()
             .unwrap_or(0);
         content.replaces = journals.iter().map(|it| it.identity.lineage).collect();
-        self.site.on_event(Event::Step(&format!(
+        self.site.on_event(RecoveryEvent::Step(&format!(
             "writing {} keys to the new journal",
             content.state().index().live()
         )));
         let cluster = self
             .cluster
             .within(cluster_id, &survey.nodes.survivors(cluster_id))?;
-        let destination = Destination::new(cluster, name.clone(), FillingKind::Replacement);
+        let destination = DestinationJournal::new(cluster, name.clone(), FillingKind::Replacement);
         let filling = destination
             .write(content, self.site.now_ms(), &mut |_, _| ())
             .await?;
@@ -205,21 +212,21 @@ impl Recoverer {
             else {
                 return Ok(None);
             };
-            let report = Report {
+            let report = RecoveryReport {
                 new,
                 ..self.check_loss(outage, &now, plan)?
             };
-            Ok::<_, Blocked>(Some((superseded(&now, plan, cluster_id), report)))
+            Ok::<_, RecoveryBlocked>(Some((superseded(&now, plan, cluster_id), report)))
         };
         let (superseded, report) = match prepared.await {
             Ok(Some(prepared)) => prepared,
             other => {
                 // A filling that cannot be deleted does no harm, because it stays invisible.
                 let _ = filling.abandon().await;
-                return other.map(|_| Round::Again);
+                return other.map(|_| RoundOutcome::Again);
             }
         };
-        self.site.on_event(Event::Report(&report));
+        self.site.on_event(RecoveryEvent::Report(&report));
         if let Some(archive) = &self.archive {
             let kept = timeout(
                 self.timeout,
@@ -236,23 +243,25 @@ impl Recoverer {
             .context("the new journal may not be published yet")?;
         self.tell(outage, &format!("the journal `{name}` is recovered"));
         if !outage.mode.awaits_adapters() {
-            return Ok(Round::Done(Outcome::Recovered(Box::new(report))));
+            return Ok(RoundOutcome::Done(RecoveryOutcome::Recovered(Box::new(
+                report,
+            ))));
         }
         outage.forget_reads();
         outage.published = Some(Box::new(report));
-        Ok(Round::Acted)
+        Ok(RoundOutcome::Acted)
     }
 }
 
 /// The lost cluster, and those that it had superseded in turn, as far as retired directories name
 /// them. Their members become spares, and so do the empty nodes that answer, because no node
 /// remembers the spares if all disks were lost.
-fn superseded(survey: &Survey, plan: &Plan, own: &str) -> Option<Superseded> {
+fn superseded(survey: &RecoverySurvey, plan: &RecoveryPlan, own: &str) -> Option<Superseded> {
     let old = &plan.old;
     let earlier = survey
         .logs
         .iter()
-        .map(|log| Known::of(&log.description))
+        .map(|log| SurveyedJournal::of(&log.description))
         .filter(|log| old.continues(log));
     let earlier: BTreeSet<String> = earlier
         .map(|log| log.cluster_id)

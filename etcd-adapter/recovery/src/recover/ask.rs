@@ -12,15 +12,18 @@ use proto::journal::{Fork, Stage};
 use proto::{Lineage, Position};
 use tokio::time::{Instant, timeout};
 
-use super::given::Held;
+use super::given::GivenCopyContent;
 use super::plan::works;
-use super::read::Compared;
-use super::survey::{Archived, Known, Log, Place, Survey, directory_of, group_on};
-use super::{LONG, Mode, Recoverer};
-use crate::archive::branches::{Branch, branches};
+use super::read::EntryComparison;
+use super::survey::{
+    CopyLocation, RecoverySurvey, SurveyedJournal, SurveyedLog, SurveyedTimeline, directory_of,
+    group_on,
+};
+use super::{LONG, Recoverer, RecoveryMode};
+use crate::archive::branches::{OpenTimeline, branches};
 use crate::archive::moment::{Moment, end_in_journal};
-use crate::archive::store::{Archive, JournalRecord, ReadError};
-use crate::blocked::{Blocked, Cause};
+use crate::archive::store::{Archive, ArchiveReadError, ArchivedJournalRecord};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
 use crate::foreign::other_journal;
 
 /// Limit on the adapters that are learned from copies, because a member list may name any number.
@@ -28,30 +31,30 @@ const EXPECTED_MAX: usize = 256;
 
 /// What one survey passes to the next. A recovery that starts without it comes to the same result.
 #[derive(Default)]
-pub struct Seen {
-    /// See [`Survey::expected`].
+pub struct SeenInEarlierSurveys {
+    /// See [`RecoverySurvey::expected`].
     pub expected: BTreeMap<String, String>,
-    /// See [`Survey::running`].
+    /// See [`RecoverySurvey::running`].
     running: BTreeSet<String>,
-    /// See [`Survey::members`].
+    /// See [`RecoverySurvey::members`].
     pub members: BTreeMap<String, String>,
     /// A retired directory never changes, and opening its log may take long.
-    retired: BTreeMap<Place, Result<RetiredJournal, Error>>,
+    retired: BTreeMap<CopyLocation, Result<RetiredJournal, Error>>,
     /// The logs of the last survey.
-    pub logs: BTreeMap<Place, RetiredJournal>,
-    /// See [`Survey::log_times`]. Each time has the committed position at which it was read.
-    log_times: BTreeMap<Place, (Position, u64)>,
-    /// See [`Survey::forked`].
-    pub forked: BTreeMap<Place, String>,
-    /// See [`Survey::differing`].
-    pub differing: BTreeSet<(Place, Place)>,
+    pub logs: BTreeMap<CopyLocation, RetiredJournal>,
+    /// See [`RecoverySurvey::log_times`]. Each time has the committed position at which it was read.
+    log_times: BTreeMap<CopyLocation, (Position, u64)>,
+    /// See [`RecoverySurvey::forked`].
+    pub forked: BTreeMap<CopyLocation, String>,
+    /// See [`RecoverySurvey::differing`].
+    pub differing: BTreeSet<(CopyLocation, CopyLocation)>,
     /// The last journal that was seen to work.
     serving: Option<JournalIdentity>,
     /// The last listing of the archive, and until when it may be used.
-    archive: Option<(Instant, Result<Vec<Archived>, String>)>,
+    archive: Option<(Instant, Result<Vec<SurveyedTimeline>, String>)>,
 }
 
-impl Seen {
+impl SeenInEarlierSurveys {
     pub fn forget_forks(&mut self) {
         self.forked.clear();
         self.differing.clear();
@@ -97,17 +100,23 @@ impl Recoverer {
         ))
     }
 
-    pub(super) async fn survey(&self, seen: &mut Seen, mode: Mode) -> Result<Survey, Blocked> {
-        let mut survey = Survey {
+    pub(super) async fn survey(
+        &self,
+        seen: &mut SeenInEarlierSurveys,
+        mode: RecoveryMode,
+    ) -> Result<RecoverySurvey, RecoveryBlocked> {
+        let mut survey = RecoverySurvey {
             archive: self.archived(seen).await,
             members: seen.members.clone(),
             named: self.adapters.clone(),
-            ..Survey::default()
+            ..RecoverySurvey::default()
         };
         for given in &self.given {
             if let Some(summary) = given.summary() {
                 seen.expect(&summary.known, &summary.departed);
-                survey.stores.push((given.place.clone(), summary.clone()));
+                survey
+                    .stores
+                    .push((given.location.clone(), summary.clone()));
             }
         }
         if mode.asks_others() {
@@ -141,25 +150,27 @@ impl Recoverer {
 
     /// Finds out how long each log went on, if another copy has a later journal. A log that cannot
     /// be read proves nothing.
-    async fn read_log_times(&self, survey: &mut Survey, seen: &mut Seen) {
+    async fn read_log_times(&self, survey: &mut RecoverySurvey, seen: &mut SeenInEarlierSurveys) {
         let copies = survey.copies(self.name.as_str());
         let latest = copies.iter().map(|(_, it)| it.identity.generation).max();
-        let is_earlier = |log: &&Log| Some(log.description.generation) < latest;
-        for Log {
-            place, committed, ..
+        let is_earlier = |log: &&SurveyedLog| Some(log.description.generation) < latest;
+        for SurveyedLog {
+            location,
+            committed,
+            ..
         } in survey.logs.iter().filter(is_earlier)
         {
-            let known = seen.log_times.get(place);
+            let known = seen.log_times.get(location);
             if known.is_none_or(|(read_at, _)| read_at != committed)
-                && let Some(log) = seen.logs.get(place)
+                && let Some(log) = seen.logs.get(location)
                 && let reading = end_in_journal(log, Moment::Position(*committed))
                 && let Ok(Ok(end)) = timeout(self.timeout, reading).await
             {
                 let read = (*committed, end.time_ms.unwrap_or(0));
-                seen.log_times.insert(place.clone(), read);
+                seen.log_times.insert(location.clone(), read);
             }
-            if let Some((_, time_ms)) = seen.log_times.get(place) {
-                survey.log_times.insert(place.clone(), *time_ms);
+            if let Some((_, time_ms)) = seen.log_times.get(location) {
+                survey.log_times.insert(location.clone(), *time_ms);
             }
         }
     }
@@ -169,15 +180,15 @@ impl Recoverer {
     async fn find_forks(
         &self,
         serving: Option<(RemoteJournal, JournalDescription)>,
-        survey: &Survey,
-        seen: &mut Seen,
+        survey: &RecoverySurvey,
+        seen: &mut SeenInEarlierSurveys,
     ) {
-        let differing = |compared: anyhow::Result<Vec<Compared>>| {
+        let differing = |compared: anyhow::Result<Vec<EntryComparison>>| {
             compared.into_iter().flatten().filter(|it| !it.is_equal)
         };
-        let of_journal = |it: Compared| {
+        let of_journal = |it: EntryComparison| {
             (
-                it.place,
+                it.location,
                 format!("it differs from the journal below position {}", it.end),
             )
         };
@@ -193,7 +204,8 @@ impl Recoverer {
             // A mark can be compared even if its entry is trimmed. Running adapters compare their
             // own.
             let marks = survey.marks(description.identity()).into_iter();
-            for (place, mark) in marks.filter(|(place, _)| !matches!(place, Place::Adapter { .. }))
+            for (location, mark) in
+                marks.filter(|(location, _)| !matches!(location, CopyLocation::Adapter { .. }))
             {
                 let reader = journal.cluster().journal_with_id(description.id);
                 reader.remember(mark);
@@ -203,34 +215,34 @@ impl Recoverer {
                         .ok()
                         .and_then(Result::err)
                         .filter(Error::is_fork)
-                        .map(|it| (place, it.to_string())),
+                        .map(|it| (location, it.to_string())),
                 );
             }
-        } else if let Some(log) = survey.closed().find_map(|log| seen.logs.get(&log.place)) {
+        } else if let Some(log) = survey.closed().find_map(|log| seen.logs.get(&log.location)) {
             forked.extend(
                 differing(self.compare(log, log.description(), survey, seen).await).map(of_journal),
             );
         } else if let Some(latest) =
             latest.filter(|it| survey.logs_of(it.description.identity()).count() > 1)
-            && let Some(log) = seen.logs.get(&latest.place)
+            && let Some(log) = seen.logs.get(&latest.location)
         {
             // Leave out the archive, because an outage may last long, and object stores charge for
             // each request.
-            let logs = Survey {
+            let logs = RecoverySurvey {
                 logs: survey.logs.clone(),
-                ..Survey::default()
+                ..RecoverySurvey::default()
             };
             let compared = self.compare(log, log.description(), &logs, seen).await;
-            for Compared { place, end, .. } in
+            for EntryComparison { location, end, .. } in
                 differing(compared).filter(|it| it.end <= latest.committed)
             {
                 forked.push((
-                    latest.place.clone(),
-                    format!("it differs from {place} below position {end}"),
+                    latest.location.clone(),
+                    format!("it differs from {location} below position {end}"),
                 ));
                 forked.push((
-                    place,
-                    format!("it differs from {} below position {end}", latest.place),
+                    location,
+                    format!("it differs from {} below position {end}", latest.location),
                 ));
             }
         }
@@ -244,7 +256,7 @@ impl Recoverer {
             forked.extend(
                 node.fork
                     .as_ref()
-                    .map(|fork| (Place::running(address, node), why(fork))),
+                    .map(|fork| (CopyLocation::running(address, node), why(fork))),
             );
         }
         seen.forked.extend(forked);
@@ -252,7 +264,7 @@ impl Recoverer {
 
     /// Whether a majority of the journal's voters answers. The journal may then work even without
     /// the catalogue.
-    fn has_voters(&self, survey: &Survey, cluster_id: &str) -> bool {
+    fn has_voters(&self, survey: &RecoverySurvey, cluster_id: &str) -> bool {
         let nodes = || {
             survey
                 .answers()
@@ -265,7 +277,7 @@ impl Recoverer {
     }
 
     /// Asks the known adapters, and then those that their answers name.
-    async fn ask_adapters(&self, survey: &mut Survey, seen: &mut Seen) {
+    async fn ask_adapters(&self, survey: &mut RecoverySurvey, seen: &mut SeenInEarlierSurveys) {
         loop {
             let known = self
                 .adapters
@@ -313,9 +325,9 @@ impl Recoverer {
     }
 
     /// Fails if the operator has named a store or a snapshot of another journal.
-    fn check_stores(&self, survey: &Survey) -> Result<(), Blocked> {
+    fn check_stores(&self, survey: &RecoverySurvey) -> Result<(), RecoveryBlocked> {
         let name = self.name.as_str();
-        for (place, store) in &survey.stores {
+        for (location, store) in &survey.stores {
             let groups = survey.answers().flat_map(|(_, node)| &node.groups);
             let related: Vec<&str> = groups
                 .filter_map(|group| group.journal.as_ref())
@@ -325,8 +337,8 @@ impl Recoverer {
                 .collect();
             let recorded = Some(store.journal_name.as_str()).filter(|it| !it.is_empty());
             if let Some(other) = other_journal(name, recorded, &related) {
-                return Err(Cause::OtherJournal.because(format!(
-                    "{place} comes from the journal `{other}`, and not from `{name}`: leave it out, or pass \
+                return Err(BlockedCause::OtherJournal.because(format!(
+                    "{location} comes from the journal `{other}`, and not from `{name}`: leave it out, or pass \
                      --journal {other}"
                 )));
             }
@@ -334,11 +346,15 @@ impl Recoverer {
         Ok(())
     }
 
-    async fn open_logs(&self, survey: &mut Survey, seen: &mut Seen) -> Result<(), Blocked> {
+    async fn open_logs(
+        &self,
+        survey: &mut RecoverySurvey,
+        seen: &mut SeenInEarlierSurveys,
+    ) -> Result<(), RecoveryBlocked> {
         let admin = self.cluster.admin();
         let mut opened = Vec::new();
         for (address, node) in survey.answers() {
-            let running = Place::running(address, node);
+            let running = CopyLocation::running(address, node);
             let own = directory_of(node);
             if group_on(node, self.name.as_str()).is_some() {
                 // A failure need not stop a recovery, because the log is opened again once its node
@@ -360,12 +376,12 @@ impl Recoverer {
                 .map(|it| it.name.clone());
             // A forked node does not run on its data.
             for directory in retired.chain(node.fork.as_ref().map(|_| own.clone())) {
-                let place = Place::Log {
+                let location = CopyLocation::Log {
                     name: node.name.clone(),
                     address: address.into(),
                     directory: directory.clone(),
                 };
-                let log = match seen.retired.get(&place) {
+                let log = match seen.retired.get(&location) {
                     Some(log) => log.clone(),
                     None => admin.retired_journal(address, &directory, &self.name).await,
                 };
@@ -377,30 +393,29 @@ impl Recoverer {
                         ) => {}
                     // Do not go on without it, because it may be the furthest copy.
                     Err(error) => {
-                        return Err(
-                            Cause::Failed.because(format!("cannot open a log of {place}: {error}"))
-                        );
+                        return Err(BlockedCause::Failed
+                            .because(format!("cannot open a log of {location}: {error}")));
                     }
                     Ok(_) => {}
                 }
-                seen.retired.insert(place.clone(), log.clone());
-                opened.push((place, (false, directory != own), log));
+                seen.retired.insert(location.clone(), log.clone());
+                opened.push((location, (false, directory != own), log));
             }
         }
         for given in &self.given {
-            if let Held::Log(log) = &given.held {
-                opened.push((given.place.clone(), (false, false), Ok((**log).clone())));
+            if let GivenCopyContent::Log(log) = &given.held {
+                opened.push((given.location.clone(), (false, false), Ok((**log).clone())));
             }
         }
         seen.logs.clear();
-        for (place, (is_running, is_retired), log) in opened {
+        for (location, (is_running, is_retired), log) in opened {
             match log {
                 Ok(log) => {
                     let description = log.description().clone();
                     let others = log.others().to_vec();
                     let committed = log.committed();
-                    survey.logs.push(Log {
-                        place: place.clone(),
+                    survey.logs.push(SurveyedLog {
+                        location: location.clone(),
                         is_running,
                         is_retired,
                         description,
@@ -408,10 +423,10 @@ impl Recoverer {
                         marks: log.marks().to_vec(),
                         others,
                     });
-                    seen.logs.insert(place, log);
+                    seen.logs.insert(location, log);
                 }
                 Err(Error::Refused(it)) if it.reason == RefusalReason::NoSuchJournal => {}
-                Err(error) => survey.damaged.push((place, error.to_string())),
+                Err(error) => survey.damaged.push((location, error.to_string())),
             }
         }
         Ok(())
@@ -419,7 +434,10 @@ impl Recoverer {
 
     /// Lists the archive only now and then, because object stores charge for each request, and one
     /// that cannot be reached would delay every survey.
-    async fn archived(&self, seen: &mut Seen) -> Result<Vec<Archived>, String> {
+    async fn archived(
+        &self,
+        seen: &mut SeenInEarlierSurveys,
+    ) -> Result<Vec<SurveyedTimeline>, String> {
         let Some(archive) = &self.archive else {
             return Ok(Vec::new());
         };
@@ -444,12 +462,12 @@ impl Recoverer {
     }
 }
 
-async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
+async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<SurveyedTimeline>> {
     let timelines = archive.timelines().await?;
     let branches = branches(archive, Some(name), Moment::Newest).await?;
     let has_several = branches.len() > 1;
     let mut all = Vec::new();
-    for Branch {
+    for OpenTimeline {
         timeline,
         mut contents,
         copied_ms,
@@ -459,7 +477,7 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
         let record = match archive.record(timeline).await {
             Ok(record) => Some(record),
             // A drill that is partly expired is still a branch, and must not hide the original.
-            Err(ReadError::Missing(_)) if has_several => None,
+            Err(ArchiveReadError::Missing(_)) if has_several => None,
             Err(error) => return Err(error.into()),
         };
         if record.as_ref().is_some_and(|it| it.name != name) {
@@ -470,7 +488,7 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
         let (cluster_id, replaces) = record
             .map(|it| (it.cluster_id, it.replaces))
             .unwrap_or_default();
-        let has_nodes = |it: &JournalRecord| it.cluster_id == cluster_id && it.name == name;
+        let has_nodes = |it: &ArchivedJournalRecord| it.cluster_id == cluster_id && it.name == name;
         let beside = timelines
             .iter()
             .filter(|it| it.1.as_ref().is_some_and(has_nodes));
@@ -482,8 +500,8 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<Archived>> {
         } else {
             Vec::new()
         };
-        all.push(Archived {
-            journal: Known {
+        all.push(SurveyedTimeline {
+            journal: SurveyedJournal {
                 identity: timeline.identity(),
                 cluster_id,
                 replaces: replaces.into_iter().map(Lineage).collect(),

@@ -38,16 +38,16 @@ use journal_client::JournalIdentity;
 use proto::tool::TOOL;
 use proto::{BranchMark, Position};
 
-use super::plan::Orders;
-use super::survey::{Archived, Known, Place, Survey};
+use super::plan::RecoveryOptions;
+use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal, SurveyedTimeline};
 use crate::archive::branches::went_on;
 use crate::archive::moment::time;
-use crate::blocked::{Blocked, Cause};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
 
 /// What one copy shows of its branch.
 #[derive(Clone)]
 struct Marked {
-    place: Place,
+    location: CopyLocation,
     /// In ascending order.
     marks: Vec<BranchMark>,
     /// For a log, the position from which its entries may be a deposed leader's.
@@ -59,11 +59,11 @@ struct Marked {
 }
 
 impl Marked {
-    fn of(survey: &Survey, place: &Place) -> Marked {
-        let state = survey.summaries().find(|(other, _)| other == place);
+    fn of(survey: &RecoverySurvey, location: &CopyLocation) -> Marked {
+        let state = survey.summaries().find(|(other, _)| other == location);
         let state = state.map(|(_, summary)| summary);
-        let log = survey.logs.iter().find(|log| log.place == *place);
-        let archived = survey.archived().find(|it| it.place() == *place);
+        let log = survey.logs.iter().find(|log| log.location == *location);
+        let archived = survey.archived().find(|it| it.location() == *location);
         let mut marks = Vec::new();
         let of_state = state.iter().flat_map(|it| &it.marks);
         let of_log = log.iter().flat_map(|it| &it.marks);
@@ -76,7 +76,7 @@ impl Marked {
         }
         marks.extend(archived.and_then(|it| it.mark));
         Marked {
-            place: place.clone(),
+            location: location.clone(),
             marks,
             committed: log.map(|it| it.committed),
             applied: Position(state.map_or(0, |it| it.applied)),
@@ -115,9 +115,9 @@ impl Marked {
     }
 
     /// Whether neither copy can be a prefix of the other.
-    fn differs_from(&self, other: &Marked, survey: &Survey) -> bool {
+    fn differs_from(&self, other: &Marked, survey: &RecoverySurvey) -> bool {
         let was_found = |one: &Marked, other: &Marked| {
-            let pair = (one.place.clone(), other.place.clone());
+            let pair = (one.location.clone(), other.location.clone());
             survey.differing.contains(&pair)
         };
         let has_other_hash = self.applied == other.applied
@@ -140,20 +140,23 @@ fn shared_end(one: &[BranchMark], other: &[BranchMark]) -> Position {
 }
 
 /// The copies of one journal.
-fn copies_of(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Marked> {
+fn copies_of(survey: &RecoverySurvey, name: &str, journal: JournalIdentity) -> Vec<Marked> {
     let copies = survey.copies(name).into_iter();
     copies
         .filter(|(_, it)| it.identity == journal)
-        .map(|(place, _)| Marked::of(survey, &place))
+        .map(|(location, _)| Marked::of(survey, &location))
         .collect()
 }
 
 /// The committed parts of the copies of a journal that are not set apart, furthest first.
-fn continuing(survey: &Survey, journal: JournalIdentity) -> Vec<Marked> {
-    let places = survey.ends(journal).into_iter().map(|(place, _)| place);
+fn continuing(survey: &RecoverySurvey, journal: JournalIdentity) -> Vec<Marked> {
+    let places = survey
+        .ends(journal)
+        .into_iter()
+        .map(|(location, _)| location);
     let mut copies: Vec<Marked> = places
-        .filter(|place| !survey.apart.contains_key(place))
-        .map(|place| Marked::of(survey, &place).without_uncommitted())
+        .filter(|location| !survey.apart.contains_key(location))
+        .map(|location| Marked::of(survey, &location).without_uncommitted())
         .collect();
     copies.sort_by_key(|it| Reverse(it.last()));
     copies
@@ -161,7 +164,11 @@ fn continuing(survey: &Survey, journal: JournalIdentity) -> Vec<Marked> {
 
 /// The position below which the marks of the continuing copies show the entries of this log to be
 /// committed, although its node may not have known that.
-pub fn confirmed_end(survey: &Survey, journal: JournalIdentity, log: &Place) -> Position {
+pub fn confirmed_end(
+    survey: &RecoverySurvey,
+    journal: JournalIdentity,
+    log: &CopyLocation,
+) -> Position {
     let log = Marked::of(survey, log);
     let copies = continuing(survey, journal).into_iter();
     let ends = copies.map(|copy| shared_end(&copy.marks, &log.marks));
@@ -171,10 +178,10 @@ pub fn confirmed_end(survey: &Survey, journal: JournalIdentity, log: &Place) -> 
 /// The copies in the survey `now` whose marks neither contradict the source's branch nor belong to
 /// it. `before` is the survey by which the source was chosen.
 pub fn uncompared(
-    [before, now]: [&Survey; 2],
+    [before, now]: [&RecoverySurvey; 2],
     journal: JournalIdentity,
-    source: &Place,
-) -> Vec<Place> {
+    source: &CopyLocation,
+) -> Vec<CopyLocation> {
     // After a fork, such copies are set apart.
     if now.chosen.is_some() {
         return Vec::new();
@@ -186,21 +193,21 @@ pub fn uncompared(
     for copy in continuing(now, journal) {
         if copy.is_in(&branch) || source.is_in(&copy.marks) {
             branch.extend(copy.marks);
-        } else if copy.place != source.place && !copy.marks.is_empty() {
-            uncompared.push(copy.place);
+        } else if copy.location != source.location && !copy.marks.is_empty() {
+            uncompared.push(copy.location);
         }
     }
     uncompared
 }
 
 /// Adds the forks that the records, ends, hashes and marks of the copies show.
-pub fn mark_forks(survey: &mut Survey, name: &str) {
+pub fn mark_forks(survey: &mut RecoverySurvey, name: &str) {
     let mut forked = BTreeMap::new();
-    for (place, it) in survey.summaries() {
+    for (location, it) in survey.summaries() {
         // Adapters that run on a journal compare their hashes themselves.
         let differs = survey
             .witnesses(it.journal())
-            .take_while(|(other, _)| *other != place)
+            .take_while(|(other, _)| *other != location)
             .find(|(_, other)| {
                 other.applied == it.applied
                     && other.hash != it.hash
@@ -208,10 +215,10 @@ pub fn mark_forks(survey: &mut Survey, name: &str) {
                     && !it.has_leader
             });
         if let Some(fork) = &it.fork {
-            forked.insert(place.clone(), fork.clone());
+            forked.insert(location.clone(), fork.clone());
         } else if let Some((other, _)) = differs.filter(|_| !it.disagrees) {
             forked.insert(
-                place.clone(),
+                location.clone(),
                 format!("it differs from {other} at the same position"),
             );
         }
@@ -223,12 +230,12 @@ pub fn mark_forks(survey: &mut Survey, name: &str) {
         let id = journal.identity();
         let states = survey
             .witnesses(id)
-            .map(|(place, it)| (place, Position(it.applied)));
+            .map(|(location, it)| (location, Position(it.applied)));
         let logs = survey
             .logs_of(id)
             .filter(|log| !log.is_running)
-            .map(|log| (log.place.clone(), log.committed));
-        let archived = survey.archive_of(id).map(|it| (it.place(), it.end));
+            .map(|log| (log.location.clone(), log.committed));
+        let archived = survey.archive_of(id).map(|it| (it.location(), it.end));
         // The entry that closes a journal lies at its tail.
         let limit = if journal.closed {
             journal.tail.next()
@@ -239,9 +246,9 @@ pub fn mark_forks(survey: &mut Survey, name: &str) {
             .chain(logs)
             .chain(archived)
             .filter(|(_, end)| *end > limit);
-        forked.extend(ahead.map(|(place, _)| {
+        forked.extend(ahead.map(|(location, _)| {
             (
-                place,
+                location,
                 format!("it has more than the journal, which ends at {limit}"),
             )
         }));
@@ -259,15 +266,15 @@ pub fn mark_forks(survey: &mut Survey, name: &str) {
 /// Compares the committed marks of all copies of a journal with each other, because the branches
 /// may never have met. Of two copies that contradict each other, the working journal's log stays
 /// unmarked, or else the further copy.
-fn mark_contradictions(survey: &mut Survey, name: &str, journal: JournalIdentity) {
+fn mark_contradictions(survey: &mut RecoverySurvey, name: &str, journal: JournalIdentity) {
     let is_on_nodes = survey.is_on_nodes(journal);
     let is_journal = |copy: &Marked| {
         let mut running = survey.logs.iter().filter(|log| log.is_running);
-        is_on_nodes && running.any(|log| log.place == copy.place)
+        is_on_nodes && running.any(|log| log.location == copy.location)
     };
     let mut copies: Vec<Marked> = copies_of(survey, name, journal)
         .into_iter()
-        .filter(|copy| !survey.forked.contains_key(&copy.place))
+        .filter(|copy| !survey.forked.contains_key(&copy.location))
         .map(Marked::without_uncommitted)
         .collect();
     copies.sort_by_key(|copy| Reverse((is_journal(copy), copy.last())));
@@ -280,17 +287,17 @@ fn mark_contradictions(survey: &mut Survey, name: &str, journal: JournalIdentity
         let why = if is_on_nodes {
             "it differs from the journal".to_owned()
         } else {
-            format!("it differs from {}", other.place)
+            format!("it differs from {}", other.location)
         };
-        survey.forked.insert(copy.place, why);
+        survey.forked.insert(copy.location, why);
     }
 }
 
 /// Groups the copies of a journal, so that each group is one branch. A log counts with its
 /// uncommitted entries, because it would continue with them.
-fn branches(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Vec<Marked>> {
+fn branches(survey: &RecoverySurvey, name: &str, journal: JournalIdentity) -> Vec<Vec<Marked>> {
     let mut copies = copies_of(survey, name, journal);
-    let is_forked = |copy: &Marked| survey.forked.contains_key(&copy.place);
+    let is_forked = |copy: &Marked| survey.forked.contains_key(&copy.location);
     if !copies.iter().any(is_forked) {
         return vec![copies];
     }
@@ -315,7 +322,7 @@ fn branches(survey: &Survey, name: &str, journal: JournalIdentity) -> Vec<Vec<Ma
     branches
 }
 
-fn is_prefix(copy: &Marked, branch: &[Marked], survey: &Survey) -> bool {
+fn is_prefix(copy: &Marked, branch: &[Marked], survey: &RecoverySurvey) -> bool {
     branch.iter().any(|it| copy.is_in(&it.marks))
         && !branch.iter().any(|it| copy.differs_from(it, survey))
 }
@@ -323,25 +330,25 @@ fn is_prefix(copy: &Marked, branch: &[Marked], survey: &Survey) -> bool {
 /// The copies of a journal that are not of the branch of `chosen`, each with the position below
 /// which it is known to be of that branch all the same.
 fn apart_from(
-    survey: &Survey,
+    survey: &RecoverySurvey,
     name: &str,
     journal: JournalIdentity,
-    chosen: &Place,
-) -> BTreeMap<Place, Position> {
+    chosen: &CopyLocation,
+) -> BTreeMap<CopyLocation, Position> {
     let (own, others): (Vec<_>, Vec<_>) = branches(survey, name, journal)
         .into_iter()
-        .partition(|branch| branch.iter().any(|copy| copy.place == *chosen));
+        .partition(|branch| branch.iter().any(|copy| copy.location == *chosen));
     let own = own.concat();
-    let is_forked = |place: &Place| survey.forked.contains_key(place);
+    let is_forked = |location: &CopyLocation| survey.forked.contains_key(location);
     let mut apart = BTreeMap::new();
     for copy in others.into_iter().flatten() {
         // A copy that ends before the fork belongs to both branches.
         let is_overruled =
-            survey.is_on_nodes(journal) && is_forked(&copy.place) != is_forked(chosen);
+            survey.is_on_nodes(journal) && is_forked(&copy.location) != is_forked(chosen);
         if is_overruled || !is_prefix(&copy, &own, survey) {
             let ends = own.iter().map(|it| shared_end(&it.marks, &copy.marks));
             let shared = ends.max().unwrap_or(Position::NONE);
-            apart.insert(copy.place, shared);
+            apart.insert(copy.location, shared);
         }
     }
     apart
@@ -359,27 +366,32 @@ enum Evidence {
 }
 
 impl Evidence {
-    fn of(place: &Place) -> Evidence {
-        match place {
-            Place::Archive(_) => Evidence::Archived,
-            Place::Given(_) => Evidence::Given,
-            Place::Log { .. } | Place::Adapter { .. } => Evidence::OnServer,
+    fn of(location: &CopyLocation) -> Evidence {
+        match location {
+            CopyLocation::Archive(_) => Evidence::Archived,
+            CopyLocation::Given(_) => Evidence::Given,
+            CopyLocation::Log { .. } | CopyLocation::Adapter { .. } => Evidence::OnServer,
         }
     }
 
     /// The best evidence for any journal of the nodes that have this one.
-    fn for_nodes(survey: &Survey, name: &str, journal: &Known) -> Evidence {
+    fn for_nodes(survey: &RecoverySurvey, name: &str, journal: &SurveyedJournal) -> Evidence {
         let copies = survey.copies(name).into_iter();
         let of_nodes = copies.filter(|(_, it)| it.cluster_id == journal.cluster_id);
-        let best = of_nodes.map(|(place, _)| Evidence::of(&place)).max();
+        let best = of_nodes.map(|(location, _)| Evidence::of(&location)).max();
         best.unwrap_or(Evidence::Archived)
     }
 }
 
 /// Whether this copy of an earlier journal is a branch beside the `latest` one. That does not count
 /// while the latest one works, because a recovery then has nothing to choose.
-fn is_beside(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known) -> bool {
-    let (place, journal) = copy;
+fn is_beside(
+    survey: &RecoverySurvey,
+    name: &str,
+    copy: (&CopyLocation, &SurveyedJournal),
+    latest: &SurveyedJournal,
+) -> bool {
+    let (location, journal) = copy;
     let serving = survey.serving.as_ref().map(|it| it.identity());
     if serving == Some(latest.identity) {
         return false;
@@ -388,7 +400,7 @@ fn is_beside(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known
     let is_archived = survey
         .archived()
         .any(|it| it.journal.identity == latest.identity);
-    if matches!(place, Place::Archive(_)) && is_archived {
+    if matches!(location, CopyLocation::Archive(_)) && is_archived {
         return true;
     }
     // Nodes close their own journal when they replace it. A snapshot does not name its nodes.
@@ -397,49 +409,53 @@ fn is_beside(survey: &Survey, name: &str, copy: (&Place, &Known), latest: &Known
     }
     // This cluster may never have moved to the latest journal. That one may come from a drill
     // during the outage, and lack the writes that were not archived yet.
-    if Evidence::of(place) > Evidence::for_nodes(survey, name, latest) {
+    if Evidence::of(location) > Evidence::for_nodes(survey, name, latest) {
         return true;
     }
-    let has_nodes = |it: &Known| it.cluster_id == latest.cluster_id;
+    let has_nodes = |it: &SurveyedJournal| it.cluster_id == latest.cluster_id;
     let copies = survey.copies(name).into_iter().map(|(_, it)| it);
     let of_copies = copies.filter(has_nodes).map(|it| it.identity.generation);
     let archived = survey.archived().filter(|it| has_nodes(&it.journal));
     let of_archive = archived.flat_map(|it| it.generations.iter().copied());
     went_on(
         journal.identity.generation,
-        survey.written_ms(place),
+        survey.written_ms(location),
         of_copies.chain(of_archive),
     )
 }
 
 /// Says which branch is the original, if another one is known to be a restored copy.
-fn which_is_which(survey: &Survey, name: &str, latest: &Known) -> Option<String> {
+fn which_is_which(survey: &RecoverySurvey, name: &str, latest: &SurveyedJournal) -> Option<String> {
     let is_on_no_server = Evidence::for_nodes(survey, name, latest) < Evidence::OnServer;
-    let is_foreign = |it: &&Archived| it.journal.identity == latest.identity && is_on_no_server;
+    let is_foreign =
+        |it: &&SurveyedTimeline| it.journal.identity == latest.identity && is_on_no_server;
     let copy = survey.archived().find(|it| it.copied_ms.is_some());
     let copy = copy.or_else(|| survey.archived().find(is_foreign))?;
     let restored = &copy.journal;
-    let is_original = |it: &Known| {
+    let is_original = |it: &SurveyedJournal| {
         it.cluster_id != restored.cluster_id && (restored.continues(it) || it.continues(restored))
     };
     let originals = survey.copies(name).into_iter();
     let originals = originals.filter(|(_, it)| is_original(it));
-    let (original, _) = originals.max_by_key(|(place, _)| survey.written_ms(place))?;
+    let (original, _) = originals.max_by_key(|(location, _)| survey.written_ms(location))?;
     Some(format!(
         " The one in {} is a copy from {} UTC, as a drill makes. The original is in {original}.",
-        copy.place(),
+        copy.location(),
         time(copy.copied_ms.unwrap_or(restored.identity.generation)),
     ))
 }
 
 /// The journal that continues. After a fork, fails unless the operator has chosen, and sets
-/// [`Survey::chosen`] and [`Survey::apart`].
-pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Blocked> {
-    let name = orders.name;
-    let copies = survey.copies(orders.name);
-    let serving = survey.serving.as_ref().map(Known::of);
+/// [`RecoverySurvey::chosen`] and [`RecoverySurvey::apart`].
+pub fn choose(
+    survey: &mut RecoverySurvey,
+    options: &RecoveryOptions<'_>,
+) -> Result<Option<SurveyedJournal>, RecoveryBlocked> {
+    let name = options.name;
+    let copies = survey.copies(options.name);
+    let serving = survey.serving.as_ref().map(SurveyedJournal::of);
     // Not every copy knows what its journal replaces, and a snapshot does not know its cluster.
-    let rank = |it: &&Known| {
+    let rank = |it: &&SurveyedJournal| {
         (
             it.identity.generation,
             it.replaces.len(),
@@ -450,9 +466,9 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
     let Some(latest) = journals().max_by_key(rank) else {
         return Ok(None);
     };
-    let contradicts = |(place, it): &&(Place, Known)| {
+    let contradicts = |(location, it): &&(CopyLocation, SurveyedJournal)| {
         if it.identity == latest.identity {
-            return survey.forked.contains_key(place);
+            return survey.forked.contains_key(location);
         }
         // An earlier generation that still works may have taken writes since the later one was
         // published. So may one that was closed just now, on the way to ending this fork.
@@ -465,22 +481,33 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
                         .any(|log| log.description.identity() == it.identity)
             }
         };
-        !latest.continues(it) || has_worked || is_beside(survey, name, (place, it), latest)
+        !latest.continues(it) || has_worked || is_beside(survey, name, (location, it), latest)
     };
     let others: Vec<_> = copies.iter().filter(contradicts).collect();
     if others.is_empty() {
         return Ok(Some(latest.clone()));
     }
-    let is_meant = |place: &Place| orders.continues.is_some_and(|text| place.is_named(text));
-    let mut meant: Vec<_> = copies.iter().filter(|(place, _)| is_meant(place)).collect();
+    let is_meant = |location: &CopyLocation| {
+        options
+            .continues
+            .is_some_and(|text| location.is_named(text))
+    };
+    let mut meant: Vec<_> = copies
+        .iter()
+        .filter(|(location, _)| is_meant(location))
+        .collect();
     // A member's name stands for its node if its adapter has no store to answer from.
-    if meant.is_empty() && orders.continues.is_some() {
-        meant.extend(copies.iter().filter(|(place, _)| {
-            matches!(place, Place::Log { address, .. } if survey.member_at(address) == orders.continues)
+    if meant.is_empty() && options.continues.is_some() {
+        meant.extend(copies.iter().filter(|(location, _)| {
+            matches!(location, CopyLocation::Log { address, .. } if survey.member_at(address) == options.continues)
         }));
     }
-    let is_adapter = |(place, _): &&(Place, Known)| matches!(place, Place::Adapter { .. });
-    let is_archive = |(place, _): &&&(Place, Known)| matches!(place, Place::Archive(_));
+    let is_adapter = |(location, _): &&(CopyLocation, SurveyedJournal)| {
+        matches!(location, CopyLocation::Adapter { .. })
+    };
+    let is_archive = |(location, _): &&&(CopyLocation, SurveyedJournal)| {
+        matches!(location, CopyLocation::Archive(_))
+    };
     let is_ambiguous = meant.iter().any(is_adapter) && !meant.iter().all(is_adapter)
         || meant.iter().filter(is_archive).count() > 1;
     // A node's name also fits its retired logs. The log that it runs on comes first, and wins a
@@ -490,7 +517,7 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
         .rev()
         .max_by_key(|(_, it)| it.identity.generation);
     let Some((chosen, known)) = chosen.filter(|_| !is_ambiguous) else {
-        return Err(ask_for_choice(survey, orders, latest, &others));
+        return Err(ask_for_choice(survey, options, latest, &others));
     };
     let old = journals()
         .filter(|it| it.identity == known.identity)
@@ -498,9 +525,9 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
         .unwrap_or(known)
         .clone();
     let mut apart = apart_from(survey, name, old.identity, chosen);
-    for (place, it) in copies.iter().filter(|(_, it)| it.identity != old.identity) {
-        if !old.continues(it) || others.iter().any(|(other, _)| other == place) {
-            apart.insert(place.clone(), Position::NONE);
+    for (location, it) in copies.iter().filter(|(_, it)| it.identity != old.identity) {
+        if !old.continues(it) || others.iter().any(|(other, _)| other == location) {
+            apart.insert(location.clone(), Position::NONE);
         }
     }
     survey.chosen = Some(chosen.clone());
@@ -510,12 +537,12 @@ pub fn choose(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>,
 
 /// Lists the branches. `others` are the copies that contradict the `latest` journal.
 fn ask_for_choice(
-    survey: &Survey,
-    orders: &Orders<'_>,
-    latest: &Known,
-    others: &[&(Place, Known)],
-) -> Blocked {
-    let name = orders.name;
+    survey: &RecoverySurvey,
+    options: &RecoveryOptions<'_>,
+    latest: &SurveyedJournal,
+    others: &[&(CopyLocation, SurveyedJournal)],
+) -> RecoveryBlocked {
+    let name = options.name;
     let which = which_is_which(survey, name, latest).unwrap_or_default();
     let latest = latest.identity;
     let mut journals = vec![latest];
@@ -526,10 +553,10 @@ fn ask_for_choice(
     }
     let mut listed = Vec::new();
     for journal in journals {
-        let with_reason = |Marked { place, .. }: &Marked| match survey.forked.get(place) {
-            Some(why) => format!("{place}: {why}"),
-            None if journal != latest => format!("{place}: it has another journal of this name"),
-            None => place.to_string(),
+        let with_reason = |Marked { location, .. }: &Marked| match survey.forked.get(location) {
+            Some(why) => format!("{location}: {why}"),
+            None if journal != latest => format!("{location}: it has another journal of this name"),
+            None => location.to_string(),
         };
         for branch in branches(survey, name, journal) {
             let copies: Vec<String> = branch.iter().map(with_reason).collect();
@@ -539,10 +566,10 @@ fn ask_for_choice(
     if listed.len() == 1 {
         listed.insert(0, "no copy that answers".to_owned());
     }
-    let unclear = orders.continues.map(|text| {
+    let unclear = options.continues.map(|text| {
         format!(" `{text}` does not name exactly one copy: use its address or its timeline.")
     });
-    Cause::Forked.because(format!(
+    BlockedCause::Forked.because(format!(
         "`{name}` has two branches. One is in {}.{which} Wipe none of them. Name any copy of the branch that continues \
          with `{TOOL} recover --continue NAME`; the other is kept.{}",
         listed.join(". Another is in "),

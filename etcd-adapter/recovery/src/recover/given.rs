@@ -16,42 +16,42 @@ use journal_client::{JournalIdentity, RetiredJournal};
 use proto::Position;
 use proto::tool::TOOL;
 
-use super::survey::Place;
-use crate::transfer::{Content, Source};
+use super::survey::CopyLocation;
+use crate::transfer::{ClusterContent, SourcePosition};
 
 /// One more copy, which does not change.
-pub struct Given {
-    pub(super) place: Place,
-    pub(super) held: Held,
+pub struct GivenCopy {
+    pub(super) location: CopyLocation,
+    pub(super) held: GivenCopyContent,
 }
 
-pub(super) enum Held {
+pub(super) enum GivenCopyContent {
     Log(Box<RetiredJournal>),
-    /// The summary names no adapter, except after [`Given::of_adapter`].
-    State(Box<(StoreSummary, Content)>),
+    /// The summary names no adapter, except after [`GivenCopy::of_adapter`].
+    State(Box<(StoreSummary, ClusterContent)>),
     /// An adapter without a store. It shows what the adapter has served, and is never a source.
     Served(Box<StoreSummary>),
 }
 
-impl Given {
+impl GivenCopy {
     /// The journal in the data directory of a stopped node.
-    pub fn log(path: &str, log: RetiredJournal) -> Given {
-        Given {
-            place: Place::Given(path.to_owned()),
-            held: Held::Log(Box::new(log)),
+    pub fn log(path: &str, log: RetiredJournal) -> GivenCopy {
+        GivenCopy {
+            location: CopyLocation::Given(path.to_owned()),
+            held: GivenCopyContent::Log(Box::new(log)),
         }
     }
 
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
-    pub fn stopped_adapter(dir: &Path) -> anyhow::Result<Given> {
+    pub fn stopped_adapter(dir: &Path) -> anyhow::Result<GivenCopy> {
         let (_, store, state) = read_stopped(dir)?;
         let record = record_in(dir)?;
-        let given = Given::store(&dir.display().to_string(), record, (store, state), None)?;
+        let given = GivenCopy::store(&dir.display().to_string(), record, (store, state), None)?;
         Ok(given.with_served(dir))
     }
 
     /// The data directory of a stopped adapter whose store is empty or cannot be read.
-    pub fn without_store(dir: &Path) -> anyhow::Result<Given> {
+    pub fn without_store(dir: &Path) -> anyhow::Result<GivenCopy> {
         let record = record_in(dir)?;
         let summary = StoreSummary {
             fork: record.contradiction(),
@@ -62,15 +62,15 @@ impl Given {
             generation: record.identity.generation,
             ..StoreSummary::default()
         };
-        let given = Given {
-            place: Place::Given(dir.display().to_string()),
-            held: Held::Served(Box::new(summary)),
+        let given = GivenCopy {
+            location: CopyLocation::Given(dir.display().to_string()),
+            held: GivenCopyContent::Served(Box::new(summary)),
         };
         Ok(given.with_served(dir))
     }
 
     /// Adds the served position and the marks in an adapter's data directory.
-    fn with_served(mut self, dir: &Path) -> Given {
+    fn with_served(mut self, dir: &Path) -> GivenCopy {
         if let Some(summary) = self.summary_mut() {
             let served = served::read(dir).filter(|(key, _)| *key == summary.key);
             let marks = served::marks(dir, summary.key).into_iter();
@@ -83,17 +83,17 @@ impl Given {
     /// `None` for a log.
     pub(super) fn summary(&self) -> Option<&StoreSummary> {
         match &self.held {
-            Held::Log(_) => None,
-            Held::State(state) => Some(&state.0),
-            Held::Served(summary) => Some(summary.as_ref()),
+            GivenCopyContent::Log(_) => None,
+            GivenCopyContent::State(state) => Some(&state.0),
+            GivenCopyContent::Served(summary) => Some(summary.as_ref()),
         }
     }
 
     fn summary_mut(&mut self) -> Option<&mut StoreSummary> {
         match &mut self.held {
-            Held::Log(_) => None,
-            Held::State(state) => Some(&mut state.0),
-            Held::Served(summary) => Some(summary.as_mut()),
+            GivenCopyContent::Log(_) => None,
+            GivenCopyContent::State(state) => Some(&mut state.0),
+            GivenCopyContent::Served(summary) => Some(summary.as_mut()),
         }
     }
 
@@ -103,7 +103,7 @@ impl Given {
         record: AdapterRecord,
         (store, state): (Store, MvccState),
         served: Option<Position>,
-    ) -> anyhow::Result<Given> {
+    ) -> anyhow::Result<GivenCopy> {
         let summary = StoreSummary {
             fork: record.contradiction(),
             journal_name: record.name,
@@ -115,17 +115,17 @@ impl Given {
                 .is_some_and(|origin| origin.dispute.is_some()),
             ..StoreSummary::default()
         };
-        Given::state(
+        GivenCopy::state(
             path,
             summary,
-            Content::of_store(record.identity, store, state),
+            ClusterContent::of_store(record.identity, store, state),
         )
     }
 
     /// Says that this store is the present one of the adapter `name`, and no older copy. That
     /// adapter counts as heard.
     #[must_use]
-    pub fn of_adapter(mut self, name: &str) -> Given {
+    pub fn of_adapter(mut self, name: &str) -> GivenCopy {
         if let Some(summary) = self.summary_mut() {
             name.clone_into(&mut summary.name);
         }
@@ -135,31 +135,35 @@ impl Given {
     /// The journal that this is a copy of.
     pub fn journal(&self) -> JournalIdentity {
         match &self.held {
-            Held::Log(log) => log.description().identity(),
-            Held::State(state) => state.0.journal(),
-            Held::Served(summary) => summary.journal(),
+            GivenCopyContent::Log(log) => log.description().identity(),
+            GivenCopyContent::State(state) => state.0.journal(),
+            GivenCopyContent::Served(summary) => summary.journal(),
         }
     }
 
     /// The kind whose store this is. `None` for a main store, and for a copy without a state.
     pub fn kind(&self) -> Option<ObjectKind> {
         match &self.held {
-            Held::State(state) => state.1.state().label(),
-            Held::Log(_) | Held::Served(_) => None,
+            GivenCopyContent::State(state) => state.1.state().label(),
+            GivenCopyContent::Log(_) | GivenCopyContent::Served(_) => None,
         }
     }
 
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn location(&self) -> &CopyLocation {
+        &self.location
     }
 
     /// A snapshot that an adapter has made. It has no state hash, because it lacks the producers.
-    pub fn snapshot(path: &str, content: Content) -> anyhow::Result<Given> {
-        Given::state(path, StoreSummary::default(), content)
+    pub fn snapshot(path: &str, content: ClusterContent) -> anyhow::Result<GivenCopy> {
+        GivenCopy::state(path, StoreSummary::default(), content)
     }
 
-    fn state(path: &str, summary: StoreSummary, content: Content) -> anyhow::Result<Given> {
-        let Source { journal, position } = content.source.context(
+    fn state(
+        path: &str,
+        summary: StoreSummary,
+        content: ClusterContent,
+    ) -> anyhow::Result<GivenCopy> {
+        let SourcePosition { journal, position } = content.source.context(
             format!("it does not come from an adapter, so it cannot be compared with other copies: use `{TOOL} restore`"),
         )?;
         let summary = StoreSummary {
@@ -172,9 +176,9 @@ impl Given {
             time_ms: reported_ms(content.state()),
             ..summary
         };
-        Ok(Given {
-            place: Place::Given(path.to_owned()),
-            held: Held::State(Box::new((summary, content))),
+        Ok(GivenCopy {
+            location: CopyLocation::Given(path.to_owned()),
+            held: GivenCopyContent::State(Box::new((summary, content))),
         })
     }
 }

@@ -7,19 +7,22 @@
 use journal_client::NodeStatus;
 use proto::NodeKind;
 
-use super::report::Report;
-use super::survey::{Known, Place, Survey};
-use crate::blocked::{Blocked, Cause};
+use super::report::RecoveryReport;
+use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
 
 /// Fails if the cluster of the `old` journal may work again, or if a silent node may hold more than
 /// the copies. A member whose adapter is silent too is left to the fence.
-pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
+pub fn check_evidence(
+    survey: &RecoverySurvey,
+    old: &SurveyedJournal,
+) -> Result<(), RecoveryBlocked> {
     let led = survey
         .summaries()
         .find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
-    if let Some((place, _)) = led.filter(|_| survey.serving.is_none()) {
-        return Err(Cause::HasLeader.because(format!(
-            "{place} still has a leader, so a quorum works out of this machine's reach: check the network, and the \
+    if let Some((location, _)) = led.filter(|_| survey.serving.is_none()) {
+        return Err(BlockedCause::HasLeader.because(format!(
+            "{location} still has a leader, so a quorum works out of this machine's reach: check the network, and the \
              certificate for the peer ports"
         )));
     }
@@ -42,7 +45,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
     };
     // After a fork, nodes with different branches form no majority.
     if survey.chosen.is_none() && nodes().any(is_majority) {
-        return Err(Cause::MayReturn.because(
+        return Err(BlockedCause::MayReturn.because(
             "a quorum of the members runs, but has no leader: check that they reach each other, and read their \
              /readyz. Stop a member that cannot vote again, and give it up with --gone",
         ));
@@ -60,7 +63,7 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
         let is_settled =
             survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);
         if !is_settled && let Err(error) = answer {
-            return Err(Cause::MayReturn.because(format!(
+            return Err(BlockedCause::MayReturn.because(format!(
                 "the node of the member {name} is silent, and may hold the newest writes ({error}). Make it answer, or \
                  add {name} to --gone"
             )));
@@ -70,29 +73,29 @@ pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
 }
 
 /// Names the furthest copy and the steps that continue it, and says what they lose.
-pub fn steps(survey: &Survey, report: &Report) -> String {
+pub fn steps(survey: &RecoverySurvey, report: &RecoveryReport) -> String {
     let is_separate = |address: &str| {
         let mut nodes = survey.answers();
         nodes.any(|(at, node)| at == address && node.kind() == NodeKind::Separate)
     };
     let member = |name: &str| format!("The furthest member is {name}. On its machine:");
     let steps = match &report.source {
-        Place::Log { address, .. } if is_separate(address) => format!(
+        CopyLocation::Log { address, .. } if is_separate(address) => format!(
             "The furthest copy is {}, which belongs to no member. Stop that node, and copy its data directory to DIR \
              on a member's machine. Then:{}",
             report.source,
             start_anew("DIR")
         ),
-        Place::Given(path) => format!(
+        CopyLocation::Given(path) => format!(
             "The furthest copy is {path}. If that is part of a member's data directory, start that member, and run \
              this command again. Otherwise:{}",
             start_anew(path)
         ),
-        Place::Log { address, .. } => {
+        CopyLocation::Log { address, .. } => {
             member(survey.member_at(address).unwrap_or(address)) + &force(survey, report)
         }
-        Place::Adapter { name, .. } => member(name) + &force(survey, report),
-        Place::Archive(_) => format!(
+        CopyLocation::Adapter { name, .. } => member(name) + &force(survey, report),
+        CopyLocation::Archive(_) => format!(
             "The archive is further than all members. On one remaining member, which must have it as ETCD_ARCHIVE:{}",
             force(survey, report)
         ),
@@ -109,9 +112,9 @@ fn start_anew(copy: &str) -> String {
     )
 }
 
-fn force(survey: &Survey, report: &Report) -> String {
-    let is_own_store = |place: &Place| match (place, &report.source) {
-        (Place::Adapter { name, .. }, Place::Log { address, .. }) => {
+fn force(survey: &RecoverySurvey, report: &RecoveryReport) -> String {
+    let is_own_store = |location: &CopyLocation| match (location, &report.source) {
+        (CopyLocation::Adapter { name, .. }, CopyLocation::Log { address, .. }) => {
             survey.member_at(address) == Some(name.as_str())
         }
         _ => false,

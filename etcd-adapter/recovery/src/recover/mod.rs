@@ -1,8 +1,8 @@
 //! Makes a cluster work again from the furthest copy of its journal (disaster recovery). This is
 //! the only code that chooses among copies: for `etcd-adapter recover`, for the archiver, and for
-//! a member that continues by itself ([`Mode`]).
+//! a member that continues by itself ([`RecoveryMode`]).
 //!
-//! Each round takes a [`Survey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase
+//! Each round takes a [`RecoverySurvey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase
 //! (`round.rs`):
 //!
 //! 1. It groups the copies by their branches (`branch.rs`), and reads and verifies the furthest
@@ -12,7 +12,7 @@
 //! 3. If the quorum is lost, it retires the survivors, which set their data aside. The empty
 //!    nodes then form a new cluster by themselves. For this, the evidence must have held for
 //!    [`Recoverer::wait`].
-//! 4. It writes the state into a filling, gives the [`Report`], and publishes the filling as the
+//! 4. It writes the state into a filling, gives the [`RecoveryReport`], and publishes the filling as the
 //!    next generation. That one catalogue command is the commit. Adapters follow as after any
 //!    restore, and raise the revision.
 //!
@@ -22,7 +22,7 @@
 //! Nothing is deleted, and every step can be seen in the next survey. So a recovery may be killed
 //! at any point, and any instance continues another's work. Of several instances only one
 //! publishes, because the command is refused once the name has changed hands. This module uses only
-//! tokio's clock, and reaches the machine only through a [`Site`], because the simulation runs it
+//! tokio's clock, and reaches the machine only through a [`RecoveryHost`], because the simulation runs it
 //! too.
 
 mod act;
@@ -53,19 +53,21 @@ use proto::tool::TOOL;
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::given::Given;
-use self::outage::Outage;
-pub use self::plan::Mode;
-pub use self::report::{Report, SWITCH_JOURNAL, Verdict};
-use self::round::Round;
+pub use self::given::GivenCopy;
+use self::outage::OutageObservations;
+pub use self::plan::RecoveryMode;
+pub use self::report::{LossVerdict, RecoveryReport, SWITCH_JOURNAL};
+use self::round::RoundOutcome;
 use self::survey::is_ahead;
-pub use self::survey::{Archived, Known, Log, Place, Survey};
-use crate::archive::store::{Archive, ReportRecord};
-use crate::blocked::{Blocked, Cause};
-use crate::metrics::Metrics;
-use crate::split::Journals;
-use crate::transfer::remote::Dialer;
-pub use crate::work::Work;
+pub use self::survey::{
+    CopyLocation, RecoverySurvey, SurveyedJournal, SurveyedLog, SurveyedTimeline,
+};
+use crate::archive::store::{Archive, ArchivedRecoveryReport};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
+use crate::metrics::ArchiverMetrics;
+use crate::split::ShardedJournals;
+use crate::transfer::remote::AdapterDialer;
+pub use crate::work::WorkSpace;
 
 /// Limit on waits for slow things, in units of [`Recoverer::timeout`]: a minute by default.
 const LONG: u32 = 12;
@@ -76,20 +78,20 @@ const AGAIN_MAX: usize = 10;
 
 /// What a recovery needs from the machine that it runs on.
 #[async_trait(?Send)]
-pub trait Site {
+pub trait RecoveryHost {
     /// Succeeds only if no earlier machine of this name still runs. Must change nothing.
-    async fn fence(&self, kind: Fenced, name: &str, address: &str) -> Result<(), String>;
-    fn work(&self) -> anyhow::Result<Work>;
+    async fn fence(&self, kind: FenceTarget, name: &str, address: &str) -> Result<(), String>;
+    fn work(&self) -> anyhow::Result<WorkSpace>;
     /// The time in milliseconds since 1970.
     fn now_ms(&self) -> u64;
-    fn on_event(&self, event: Event<'_>);
+    fn on_event(&self, event: RecoveryEvent<'_>);
     /// Lets the simulation falsify a survey.
-    fn on_survey(&self, _: &mut Survey) {}
+    fn on_survey(&self, _: &mut RecoverySurvey) {}
 }
 
 /// What the fence is asked about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fenced {
+pub enum FenceTarget {
     /// A lost voter. An empty node of its name answers at its address.
     Node,
     /// An adapter that does not answer. Nothing else suggests that it has ended, and it may hold
@@ -97,27 +99,27 @@ pub enum Fenced {
     Adapter,
 }
 
-pub enum Event<'a> {
+pub enum RecoveryEvent<'a> {
     Step(&'a str),
     /// Is not repeated while the reason stays the same.
-    Blocked(&'a Blocked),
+    Blocked(&'a RecoveryBlocked),
     /// One line about each copy. An operator gets them before the plan, or else at the end.
     Copies(&'a [String]),
     /// What will be done, and what that loses.
     Plan(&'a str),
     /// Comes before the publication, so that a kill cannot hide a loss. The publication may still
     /// fail.
-    Report(&'a Report),
+    Report(&'a RecoveryReport),
 }
 
 #[derive(Debug)]
-pub enum Outcome {
-    Recovered(Box<Report>),
+pub enum RecoveryOutcome {
+    Recovered(Box<RecoveryReport>),
     /// The cluster works. Another instance may have recovered it.
     Serving,
     /// The journal works, but all adapters are given up, so no client is served.
     Unserved,
-    /// [`Mode::Look`] has found a plan.
+    /// [`RecoveryMode::Look`] has found a plan.
     Planned,
     /// Members of the program `etcd` have no majority. The plan names the steps, and nothing was
     /// changed.
@@ -126,7 +128,7 @@ pub enum Outcome {
 
 /// What the recovery of a main journal has learned of the kinds that have journals of their own.
 #[derive(Debug)]
-pub struct Kinds {
+pub struct SplitKinds {
     /// The markers, from the source, or else from the adapters of the working journal.
     pub moved: BTreeSet<ObjectKind>,
     /// The addresses of the main adapters, beside which the adapters of the kinds may run.
@@ -141,9 +143,9 @@ pub struct Recoverer {
     /// Addresses at which an adapter may listen. Their silence means nothing once a copy lists the
     /// adapters.
     pub hints: Vec<String>,
-    pub dialer: Dialer,
+    pub dialer: AdapterDialer,
     pub archive: Option<Archive>,
-    pub given: Vec<Given>,
+    pub given: Vec<GivenCopy>,
     /// The names or addresses of the silent nodes and adapters that the operator has given up.
     pub gone: Vec<String>,
     /// Any copy of the branch that continues. It counts only while there is a fork, so the command
@@ -160,15 +162,15 @@ pub struct Recoverer {
     pub poll: Duration,
     /// How long an adapter may take to answer. All other waits are multiples of it.
     pub timeout: Duration,
-    pub site: Rc<dyn Site>,
+    pub site: Rc<dyn RecoveryHost>,
 }
 
 impl Recoverer {
     pub fn new(
         cluster: Cluster,
         name: JournalName,
-        dialer: Dialer,
-        site: Rc<dyn Site>,
+        dialer: AdapterDialer,
+        site: Rc<dyn RecoveryHost>,
     ) -> Recoverer {
         Recoverer {
             cluster,
@@ -191,14 +193,17 @@ impl Recoverer {
 
     /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to
     /// start, or if the copies keep changing.
-    pub async fn run(&self, mode: Mode) -> Result<Outcome, Blocked> {
+    pub async fn run(&self, mode: RecoveryMode) -> Result<RecoveryOutcome, RecoveryBlocked> {
         let (outcome, _) = self.run_and_find_kinds(mode).await?;
         Ok(outcome)
     }
 
     /// Like [`Recoverer::run`]. Each of the kinds needs a recovery of its own.
-    pub async fn run_and_find_kinds(&self, mode: Mode) -> Result<(Outcome, Kinds), Blocked> {
-        let mut outage = Outage::new(mode);
+    pub async fn run_and_find_kinds(
+        &self,
+        mode: RecoveryMode,
+    ) -> Result<(RecoveryOutcome, SplitKinds), RecoveryBlocked> {
+        let mut outage = OutageObservations::new(mode);
         let mut blocked_since = None;
         let mut again = 0;
         if mode.asks_others() {
@@ -207,25 +212,25 @@ impl Recoverer {
         let ended = loop {
             let round = self.round(&mut outage).await;
             // Most steps take effect at once, and the cluster is down until the last one.
-            let pause = if matches!(round, Ok(Round::Waiting)) {
+            let pause = if matches!(round, Ok(RoundOutcome::Waiting)) {
                 self.poll
             } else {
                 self.poll / 4
             };
             match round {
-                Ok(Round::Done(outcome)) => break Ok(outcome),
-                Ok(Round::Waiting) => blocked_since = None,
-                Ok(Round::Acted) => {
+                Ok(RoundOutcome::Done(outcome)) => break Ok(outcome),
+                Ok(RoundOutcome::Waiting) => blocked_since = None,
+                Ok(RoundOutcome::Acted) => {
                     blocked_since = None;
                     again = 0;
                 }
-                Ok(Round::Again) if again >= AGAIN_MAX + outage.sources.failures() => {
-                    break Err(Cause::Failed.because(
+                Ok(RoundOutcome::Again) if again >= AGAIN_MAX + outage.sources.failures() => {
+                    break Err(BlockedCause::Failed.because(
                         format!("the copies keep changing, so something still writes to them: see `{TOOL} status`, \
                          and run this again"),
                     ));
                 }
-                Ok(Round::Again) => again += 1,
+                Ok(RoundOutcome::Again) => again += 1,
                 Err(blocked) => {
                     let patience = self.timeout * if outage.has_acted { LONG } else { 2 };
                     let is_late =
@@ -239,9 +244,10 @@ impl Recoverer {
             sleep(pause).await;
         };
         if !outage.shown.has_plan {
-            self.site.on_event(Event::Copies(&outage.shown.listing));
+            self.site
+                .on_event(RecoveryEvent::Copies(&outage.shown.listing));
         }
-        let kinds = Kinds {
+        let kinds = SplitKinds {
             moved: outage.moved,
             adapters: outage.seen.expected.into_values().collect(),
         };
@@ -249,8 +255,8 @@ impl Recoverer {
     }
 
     /// Recovers whenever the quorum is lost, for the archiver.
-    pub async fn watch(&self, metrics: &Metrics) -> Infallible {
-        let mut outage = Outage::new(Mode::Watch);
+    pub async fn watch(&self, metrics: &ArchiverMetrics) -> Infallible {
+        let mut outage = OutageObservations::new(RecoveryMode::Watch);
         let mut reported = None;
         let mut markers = None;
         let mut unaccounted = None;
@@ -268,7 +274,7 @@ impl Recoverer {
                 .await
                 .map(|(_, description)| description);
             if let Some(serving) = serving.as_ref().filter(|_| surveyed.elapsed() >= self.wait) {
-                self.retire_strays(&Known::of(serving)).await;
+                self.retire_strays(&SurveyedJournal::of(serving)).await;
                 unaccounted = self.check_kinds(serving.identity(), &mut markers).await;
                 surveyed = Instant::now();
             }
@@ -282,23 +288,23 @@ impl Recoverer {
                 reported = Some(journal);
             }
             let round = if serving.is_some() {
-                Ok(Round::Done(Outcome::Serving))
+                Ok(RoundOutcome::Done(RecoveryOutcome::Serving))
             } else {
                 self.round(&mut outage).await
             };
-            if !matches!(round, Ok(Round::Again | Round::Acted)) {
+            if !matches!(round, Ok(RoundOutcome::Again | RoundOutcome::Acted)) {
                 let cause = round.as_ref().err().map(|blocked| blocked.cause);
                 *metrics.recovery_blocked.lock() = cause.or(unaccounted);
             }
             let pause = match round {
-                Ok(Round::Done(outcome)) => {
-                    if let Outcome::Recovered(report) = outcome {
+                Ok(RoundOutcome::Done(outcome)) => {
+                    if let RecoveryOutcome::Recovered(report) = outcome {
                         note_report(report.new, report.is_lossy());
                     }
-                    outage = Outage::new(Mode::Watch);
+                    outage = OutageObservations::new(RecoveryMode::Watch);
                     self.timeout
                 }
-                Ok(Round::Waiting | Round::Again | Round::Acted) => self.poll,
+                Ok(RoundOutcome::Waiting | RoundOutcome::Again | RoundOutcome::Acted) => self.poll,
                 Err(blocked) => {
                     self.tell_blocked(&mut outage, &blocked);
                     if outage.is_exhausted(&blocked) {
@@ -306,7 +312,7 @@ impl Recoverer {
                         // state.
                         outage.forget_reads();
                         self.timeout * LONG
-                    } else if blocked.cause == Cause::Fence {
+                    } else if blocked.cause == BlockedCause::Fence {
                         self.timeout
                     } else {
                         self.poll
@@ -325,8 +331,8 @@ impl Recoverer {
         &self,
         serving: JournalIdentity,
         markers: &mut Option<(JournalIdentity, BTreeSet<ObjectKind>)>,
-    ) -> Option<Cause> {
-        let journals = Journals {
+    ) -> Option<BlockedCause> {
+        let journals = ShardedJournals {
             main: self.name.clone(),
             cluster: self.cluster.fresh(),
         };
@@ -358,8 +364,8 @@ impl Recoverer {
             checked = check => checked.err()?,
             () = outage => return None,
         };
-        let blocked = Cause::OtherJournal.because(format!("{error:#}"));
-        self.site.on_event(Event::Blocked(&blocked));
+        let blocked = BlockedCause::OtherJournal.because(format!("{error:#}"));
+        self.site.on_event(RecoveryEvent::Blocked(&blocked));
         Some(blocked.cause)
     }
 
@@ -371,7 +377,7 @@ impl Recoverer {
     /// A node that may hold a later journal than `serving` stays. So does one with a later journal
     /// of a kind, because the recovery of a journal that works reads no retired directories. For the
     /// others, the conditions of a recovery apply.
-    async fn retire_strays(&self, serving: &Known) {
+    async fn retire_strays(&self, serving: &SurveyedJournal) {
         let nodes = self.cluster.admin().survey().await;
         let answers = nodes.nodes.values().flatten();
         let working: Vec<_> = answers
@@ -389,7 +395,8 @@ impl Recoverer {
                     .flatten()
                     .filter(|node| node.cluster_id == cluster)
             };
-            let mut journals = strays().filter_map(|node| Known::on(node, self.name.as_str()));
+            let mut journals =
+                strays().filter_map(|node| SurveyedJournal::on(node, self.name.as_str()));
             let is_dead = nodes
                 .without_leader(cluster)
                 .is_some_and(|time| time >= self.wait);
@@ -412,19 +419,22 @@ impl Recoverer {
                         "cannot retire {address}, which is left in another cluster: {error}"
                     ),
                 };
-                self.site.on_event(Event::Step(&step));
+                self.site.on_event(RecoveryEvent::Step(&step));
             }
         }
     }
 
     /// The report in the archive of the recovery that made the working journal, if there is one.
-    pub async fn last_report(&self) -> Option<ReportRecord> {
+    pub async fn last_report(&self) -> Option<ArchivedRecoveryReport> {
         self.report_of(self.serving(|_| true).await?.1.identity())
             .await
             .ok()?
     }
 
-    async fn report_of(&self, journal: JournalIdentity) -> anyhow::Result<Option<ReportRecord>> {
+    async fn report_of(
+        &self,
+        journal: JournalIdentity,
+    ) -> anyhow::Result<Option<ArchivedRecoveryReport>> {
         let Some(archive) = &self.archive else {
             return Ok(None);
         };

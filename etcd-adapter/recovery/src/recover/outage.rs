@@ -9,25 +9,25 @@ use journal_client::JournalIdentity;
 use proto::Position;
 use tokio::time::Instant;
 
-use super::ask::Seen;
-use super::plan::{Mode, Plan, Source, Step};
-use super::report::{Chosen, Report};
-use super::survey::{Place, Survey};
-use crate::blocked::{Blocked, Cause};
-use crate::transfer::Content;
+use super::ask::SeenInEarlierSurveys;
+use super::plan::{RecoveryMode, RecoveryPlan, RecoverySource, RecoveryStep};
+use super::report::{ChosenSource, RecoveryReport};
+use super::survey::{CopyLocation, RecoverySurvey};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
+use crate::transfer::ClusterContent;
 
 #[derive(Default)]
-pub(super) struct Outage {
-    pub mode: Mode,
-    pub seen: Seen,
+pub(super) struct OutageObservations {
+    pub mode: RecoveryMode,
+    pub seen: SeenInEarlierSurveys,
     pub waits: Waits,
     pub sources: Sources,
     pub shown: Shown,
     /// Whether this instance has changed anything.
     pub has_acted: bool,
     /// The report, once this instance has published the new journal.
-    pub published: Option<Box<Report>>,
-    /// See [`Kinds::moved`](super::Kinds::moved).
+    pub published: Option<Box<RecoveryReport>>,
+    /// See [`SplitKinds::moved`](super::SplitKinds::moved).
     pub moved: BTreeSet<ObjectKind>,
 }
 
@@ -51,19 +51,19 @@ pub(super) struct Waits {
 /// The results of reading sources.
 #[derive(Default)]
 pub(super) struct Sources {
-    pub read: Option<Read>,
-    pub failed_reads: BTreeMap<Place, u32>,
+    pub read: Option<VerifiedSource>,
+    pub failed_reads: BTreeMap<CopyLocation, u32>,
     /// The sources that were found unusable, each with the reason.
-    pub skipped: BTreeMap<Place, String>,
+    pub skipped: BTreeMap<CopyLocation, String>,
 }
 
 /// A source that was read and verified.
-pub(super) struct Read {
+pub(super) struct VerifiedSource {
     pub old: JournalIdentity,
     /// The survey by which it was chosen.
-    pub survey: Survey,
-    pub chosen: Chosen,
-    pub content: Content,
+    pub survey: RecoverySurvey,
+    pub chosen: ChosenSource,
+    pub content: ClusterContent,
     pub _guard: Box<dyn Any>,
 }
 
@@ -78,22 +78,22 @@ pub(super) struct Shown {
     pub told: String,
 }
 
-impl Outage {
-    pub fn new(mode: Mode) -> Outage {
-        Outage {
+impl OutageObservations {
+    pub fn new(mode: RecoveryMode) -> OutageObservations {
+        OutageObservations {
             mode,
-            ..Outage::default()
+            ..OutageObservations::default()
         }
     }
 
     /// Whether the sources were read, and none will do without a person.
-    pub fn is_exhausted(&self, blocked: &Blocked) -> bool {
+    pub fn is_exhausted(&self, blocked: &RecoveryBlocked) -> bool {
         // Until an adapter follows the new journal, it still reports the fork that has just ended.
         if self.published.is_some() {
             return false;
         }
-        matches!(blocked.cause, Cause::MaxLoss | Cause::Forked)
-            || blocked.cause == Cause::NoSource && !self.sources.skipped.is_empty()
+        matches!(blocked.cause, BlockedCause::MaxLoss | BlockedCause::Forked)
+            || blocked.cause == BlockedCause::NoSource && !self.sources.skipped.is_empty()
     }
 
     pub fn forget_reads(&mut self) {
@@ -109,36 +109,45 @@ impl Sources {
     }
 
     /// The source that was read, if it has all that the plan's source has.
-    pub fn read_for(&self, survey: &Survey, plan: &Plan) -> Option<&Read> {
+    pub fn read_for(
+        &self,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Option<&VerifiedSource> {
         let read = self.read.as_ref().filter(|it| {
             it.old == plan.old.identity && it.survey.apart.keys().eq(survey.apart.keys())
         })?;
-        let Chosen {
+        let ChosenSource {
             source, verified, ..
         } = &read.chosen;
         // A log with a later term may have other entries after the verified ones.
-        let covers = |best: &Source| {
+        let covers = |best: &RecoverySource| {
             best.end <= *verified || best.end <= source.end && best.term <= source.term
         };
         let mut hashed = survey.witnesses(read.old).filter(|(_, it)| it.hash != 0);
         let is_best = plan.source.as_ref().is_none_or(covers)
             && hashed.all(|(_, it)| Position(it.applied) <= *verified);
         // A journal that is not closed yet grows, and is read again afterwards.
-        (is_best || plan.step == Step::Close).then_some(read)
+        (is_best || plan.step == RecoveryStep::Close).then_some(read)
     }
 
-    pub fn report(&self, survey: &Survey, plan: &Plan) -> Option<Report> {
-        let Read {
+    pub fn report(&self, survey: &RecoverySurvey, plan: &RecoveryPlan) -> Option<RecoveryReport> {
+        let VerifiedSource {
             old,
             survey: before,
             chosen,
             ..
         } = self.read_for(survey, plan)?;
-        let now = if plan.step == Step::Close {
+        let now = if plan.step == RecoveryStep::Close {
             before
         } else {
             survey
         };
-        Some(Report::new(*old, chosen, [before, now], &self.skipped))
+        Some(RecoveryReport::new(
+            *old,
+            chosen,
+            [before, now],
+            &self.skipped,
+        ))
     }
 }

@@ -19,10 +19,10 @@ use journal_client::{JournalIdentity, NamedNode};
 use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
-use super::survey::{Known, Place, Survey};
+use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal};
 use super::{branch, members};
-use crate::blocked::{Blocked, Cause};
-use crate::transfer::remote::Unheard;
+use crate::blocked::{BlockedCause, RecoveryBlocked};
+use crate::transfer::remote::SummaryError;
 
 /// A cluster counts as working if a node has seen a leader within this time. A working one stays
 /// below a second.
@@ -34,7 +34,7 @@ const SET_ASIDE: &str = "If a node reports `node-quarantined` or `forked`, and n
 
 /// Who runs a recovery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Mode {
+pub enum RecoveryMode {
     /// The archiver. It acts only after a quorum loss, and never closes a journal.
     #[default]
     Watch,
@@ -47,54 +47,54 @@ pub enum Mode {
     Force,
 }
 
-impl Mode {
+impl RecoveryMode {
     /// Whether no operator has asked for this recovery, or sees its plan.
     pub(super) fn is_unattended(self) -> bool {
-        self == Mode::Watch
+        self == RecoveryMode::Watch
     }
 
     pub(super) fn may_change(self) -> bool {
-        self != Mode::Look
+        self != RecoveryMode::Look
     }
 
     /// Whether the recovery asks running adapters, and gives way to another instance.
     pub(super) fn asks_others(self) -> bool {
-        self != Mode::Force
+        self != RecoveryMode::Force
     }
 
     /// Whether the recovery ends only once the adapters and the nodes run on the journal.
     pub(super) fn awaits_adapters(self) -> bool {
-        matches!(self, Mode::Look | Mode::Act)
+        matches!(self, RecoveryMode::Look | RecoveryMode::Act)
     }
 }
 
 /// What a plan depends on, apart from the survey.
-pub struct Orders<'a> {
+pub struct RecoveryOptions<'a> {
     pub name: &'a str,
-    pub mode: Mode,
+    pub mode: RecoveryMode,
     /// Any copy of the branch that continues after a fork.
     pub continues: Option<&'a str>,
     /// The sources that were found unusable, each with the reason.
-    pub skipped: &'a BTreeMap<Place, String>,
+    pub skipped: &'a BTreeMap<CopyLocation, String>,
 }
 
 /// A recovery for which the first two conditions hold.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
-    pub old: Known,
+pub struct RecoveryPlan {
+    pub old: SurveyedJournal,
     /// Whether the cluster of the old journal is given up, so that the evidence must hold for some
     /// time.
     pub is_lost: bool,
     /// The nodes that the fence must answer for, apart from the silent adapters.
     pub lost: Vec<NamedNode>,
-    /// `None` only in [`Step::Retire`], because the log of a retired node may become readable, and
+    /// `None` only in [`RecoveryStep::Retire`], because the log of a retired node may become readable, and
     /// a restore needs new nodes, too.
-    pub source: Option<Source>,
-    pub step: Step,
+    pub source: Option<RecoverySource>,
+    pub step: RecoveryStep,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum RecoveryStep {
     /// Close the old journal, which still takes writes, so that a copy can have all of them.
     Close,
     /// Retire these nodes in this order. Each has its address and the id of its cluster.
@@ -109,8 +109,8 @@ pub enum Step {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Source {
-    pub place: Place,
+pub struct RecoverySource {
+    pub location: CopyLocation,
     /// For a log of another branch, the end of the part that both branches have.
     pub end: Position,
     /// The term of a whole log's last entry; 0 for other sources.
@@ -119,17 +119,20 @@ pub struct Source {
 
 /// Returns `None` if the cluster works. Marks the copies that are forked, and those that do not
 /// continue.
-pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Blocked> {
-    if orders.mode == Mode::Watch && survey.serving.is_some() {
+pub fn plan(
+    survey: &mut RecoverySurvey,
+    options: &RecoveryOptions<'_>,
+) -> Result<Option<RecoveryPlan>, RecoveryBlocked> {
+    if options.mode == RecoveryMode::Watch && survey.serving.is_some() {
         return Ok(None);
     }
-    branch::mark_forks(survey, orders.name);
-    let Some(old) = branch::choose(survey, orders)? else {
+    branch::mark_forks(survey, options.name);
+    let Some(old) = branch::choose(survey, options)? else {
         check_adapters(survey)?;
         let why = format!(
             "no node, adapter or archive that answers has a copy of `{}`: name the adapters with --endpoints, or \
              another copy as a PLACE",
-            orders.name
+            options.name
         );
         return Err(may_return(survey, &why));
     };
@@ -140,7 +143,7 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         .is_some_and(|it| it.identity() == old.identity);
     // The working journal is in the branch that continues, unless the operator has chosen a forked
     // copy.
-    let is_forked = |chosen: &Place| survey.forked.contains_key(chosen);
+    let is_forked = |chosen: &CopyLocation| survey.forked.contains_key(chosen);
     let must_close = is_serving && !survey.chosen.as_ref().is_some_and(is_forked);
     // The lost voters, if the cluster of the old journal is given up.
     let mut lost = None;
@@ -148,58 +151,62 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         // A leader claims its majority for a moment after it has lost it.
         let is_led = has_leader(survey, &old.cluster_id)
             && survey.nodes.lost_voters(&old.cluster_id).is_err();
-        if orders.mode == Mode::Watch || !is_led {
-            return Err(Cause::HasLeader
+        if options.mode == RecoveryMode::Watch || !is_led {
+            return Err(BlockedCause::HasLeader
                 .because("a node of the old cluster has a leader, or has only just started"));
         }
         if is_serving && survey.chosen.is_none() {
             return Ok(None);
         }
         if must_close {
-            Step::Close
+            RecoveryStep::Close
         } else {
-            fill(survey, orders, &old.cluster_id)?
+            fill(survey, options, &old.cluster_id)?
         }
-    } else if orders.mode == Mode::Force {
+    } else if options.mode == RecoveryMode::Force {
         let formed = led_cluster(survey);
-        let formed =
-            formed.ok_or_else(|| Cause::Failed.because("the new cluster has not formed yet"))?;
-        fill(survey, orders, formed)?
-    } else if survey.has_members() && orders.mode != Mode::Watch {
+        let formed = formed
+            .ok_or_else(|| BlockedCause::Failed.because("the new cluster has not formed yet"))?;
+        fill(survey, options, formed)?
+    } else if survey.has_members() && options.mode != RecoveryMode::Watch {
         members::check_evidence(survey, &old)?;
         // The operator may have started the members anew. `fill` replaces their journal only if the
         // operator has chosen the old one.
         match led_cluster(survey) {
-            Some(formed) => fill(survey, orders, formed)?,
-            None => Step::HandOver,
+            Some(formed) => fill(survey, options, formed)?,
+            None => RecoveryStep::HandOver,
         }
     } else {
-        let (voters, step) = give_up(survey, orders, &old, is_serving)?;
+        let (voters, step) = give_up(survey, options, &old, is_serving)?;
         lost = Some(voters);
-        if must_close { Step::Close } else { step }
+        if must_close {
+            RecoveryStep::Close
+        } else {
+            step
+        }
     };
     check_adapters(survey)?;
     // `--force-new-cluster` on a member of the other branch would continue that branch.
-    let shared =
-        shared_part(survey, old.identity, orders.skipped).filter(|_| step != Step::HandOver);
+    let shared = shared_part(survey, old.identity, options.skipped)
+        .filter(|_| step != RecoveryStep::HandOver);
     // Of equal ends the last wins, which is a whole copy.
     let sources = shared
         .into_iter()
-        .chain(furthest(survey, old.identity, orders.skipped));
+        .chain(furthest(survey, old.identity, options.skipped));
     let source = sources.max_by_key(|it| it.end);
-    if source.is_none() && !matches!(step, Step::Retire(_)) {
-        return Err(no_source(survey, orders.name, old.identity));
+    if source.is_none() && !matches!(step, RecoveryStep::Retire(_)) {
+        return Err(no_source(survey, options.name, old.identity));
     }
     // The branches above make these hold for any survey.
     assert!(
-        lost.is_some() || !matches!(step, Step::Retire(_)),
+        lost.is_some() || !matches!(step, RecoveryStep::Retire(_)),
         "nodes retire although their cluster is not given up"
     );
-    if orders.mode.is_unattended() {
+    if options.mode.is_unattended() {
         assert!(lost.is_some(), "the archiver acts without a quorum loss");
-        assert_ne!(step, Step::Close, "the archiver closes a journal");
+        assert_ne!(step, RecoveryStep::Close, "the archiver closes a journal");
     }
-    Ok(Some(Plan {
+    Ok(Some(RecoveryPlan {
         old,
         is_lost: lost.is_some(),
         lost: lost.unwrap_or_default(),
@@ -211,19 +218,21 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
 /// Checks the evidence that the cluster of the old journal is lost. Returns the lost voters, and
 /// the next step.
 fn give_up(
-    survey: &Survey,
-    orders: &Orders<'_>,
-    old: &Known,
+    survey: &RecoverySurvey,
+    options: &RecoveryOptions<'_>,
+    old: &SurveyedJournal,
     is_serving: bool,
-) -> Result<(Vec<NamedNode>, Step), Blocked> {
+) -> Result<(Vec<NamedNode>, RecoveryStep), RecoveryBlocked> {
     let nodes = &survey.nodes;
     // If only the catalogue has lost its quorum, adapters have a leader until shortly after their
     // journal is closed.
     let led = survey
         .summaries()
         .find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
-    if let Some((place, _)) = led.filter(|_| !is_serving && !survey.is_closed(old.identity)) {
-        return Err(Cause::HasLeader.because(format!("{place} has a leader of the old cluster")));
+    if let Some((location, _)) = led.filter(|_| !is_serving && !survey.is_closed(old.identity)) {
+        return Err(
+            BlockedCause::HasLeader.because(format!("{location} has a leader of the old cluster"))
+        );
     }
     let advice =
         "Bring the nodes back, or start empty ones in their place, or give them up with --gone";
@@ -259,7 +268,7 @@ fn give_up(
     lost.sort_by(|a, b| a.address.cmp(&b.address));
     lost.dedup_by(|a, b| (&a.name, &a.address) == (&b.name, &b.address));
     if !retire.is_empty() {
-        return Ok((lost, Step::Retire(retire)));
+        return Ok((lost, RecoveryStep::Retire(retire)));
     }
     let cluster_of = |node: &NamedNode| {
         Some(
@@ -274,14 +283,14 @@ fn give_up(
     };
     let clusters: BTreeSet<_> = initial.iter().filter_map(cluster_of).collect();
     match Vec::from_iter(clusters)[..] {
-        [formed] if works(survey, formed) => Ok((lost, fill(survey, orders, formed)?)),
-        _ => Err(Cause::Failed.because("the new cluster has not formed yet")),
+        [formed] if works(survey, formed) => Ok((lost, fill(survey, options, formed)?)),
+        _ => Err(BlockedCause::Failed.because("the new cluster has not formed yet")),
     }
 }
 
 /// Whether a node of the cluster has seen a leader of the catalogue a moment ago, or has only just
 /// started.
-pub fn works(survey: &Survey, cluster_id: &str) -> bool {
+pub fn works(survey: &RecoverySurvey, cluster_id: &str) -> bool {
     !cluster_id.is_empty()
         && survey
             .nodes
@@ -290,7 +299,7 @@ pub fn works(survey: &Survey, cluster_id: &str) -> bool {
 }
 
 /// Whether the leader of the catalogue says itself that it has a majority.
-fn has_leader(survey: &Survey, cluster_id: &str) -> bool {
+fn has_leader(survey: &RecoverySurvey, cluster_id: &str) -> bool {
     survey
         .answers()
         .filter(|(_, node)| node.cluster_id == cluster_id)
@@ -302,19 +311,26 @@ fn has_leader(survey: &Survey, cluster_id: &str) -> bool {
 }
 
 /// A cluster whose catalogue has a leader.
-fn led_cluster(survey: &Survey) -> Option<&str> {
+fn led_cluster(survey: &RecoverySurvey) -> Option<&str> {
     let mut clusters = survey.nodes.clusters().into_iter();
     clusters.find(|cluster| has_leader(survey, cluster))
 }
 
 /// The step that publishes in this cluster. A journal that has the name there is replaced only if
 /// it is closed, or if the operator has chosen another branch.
-fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, Blocked> {
+fn fill(
+    survey: &RecoverySurvey,
+    options: &RecoveryOptions<'_>,
+    cluster_id: &str,
+) -> Result<RecoveryStep, RecoveryBlocked> {
     let nodes = survey
         .answers()
         .filter(|(_, node)| node.cluster_id == cluster_id);
     let holders = nodes.filter_map(|(address, node)| {
-        Some((Place::running(address, node), Known::on(node, orders.name)?))
+        Some((
+            CopyLocation::running(address, node),
+            SurveyedJournal::on(node, options.name)?,
+        ))
     });
     let holder = holders
         .map(|(_, it)| it.identity)
@@ -323,25 +339,25 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
         .closed()
         .any(|it| Some(it.description.identity()) == holder);
     let is_given_up = is_closed || survey.serving.is_some() && survey.chosen.is_some();
-    if holder.is_some() && (orders.mode == Mode::Watch || !is_given_up) {
-        let cause = if orders.mode == Mode::Watch {
-            Cause::OtherJournal
+    if holder.is_some() && (options.mode == RecoveryMode::Watch || !is_given_up) {
+        let cause = if options.mode == RecoveryMode::Watch {
+            BlockedCause::OtherJournal
         } else {
-            Cause::HasLeader
+            BlockedCause::HasLeader
         };
         return Err(cause.because(format!(
             "the catalogue works, but its journal `{}` does not, or is an older one: see `{JOURNAL_TOOL} status`. {SET_ASIDE}",
-            orders.name
+            options.name
         )));
     }
-    Ok(Step::Fill {
+    Ok(RecoveryStep::Fill {
         cluster_id: cluster_id.to_owned(),
         holder,
     })
 }
 
 /// The first condition.
-fn lost_voters(survey: &Survey, cluster_id: &str) -> Result<Vec<NamedNode>, String> {
+fn lost_voters(survey: &RecoverySurvey, cluster_id: &str) -> Result<Vec<NamedNode>, String> {
     let nodes = &survey.nodes;
     if !cluster_id.is_empty()
         && (!nodes.members(cluster_id).is_empty() || !nodes.survivors(cluster_id).is_empty())
@@ -369,13 +385,13 @@ fn lost_voters(survey: &Survey, cluster_id: &str) -> Result<Vec<NamedNode>, Stri
 
 /// An adapter that refuses is not silent. It may hold the furthest copy, and the fault is probably
 /// the caller's.
-fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
+fn check_adapters(survey: &RecoverySurvey) -> Result<(), RecoveryBlocked> {
     for (_, address) in survey.missing() {
-        if let Some(Err(Unheard::Refuses(why))) = survey.adapters.get(&address) {
+        if let Some(Err(SummaryError::Refuses(why))) = survey.adapters.get(&address) {
             let why = format!(
                 "the adapter at {address} refuses: {why}. Check --cacert, --cert and --user"
             );
-            return Err(Cause::AdapterRefuses.because(why));
+            return Err(BlockedCause::AdapterRefuses.because(why));
         }
     }
     Ok(())
@@ -388,41 +404,41 @@ fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
 /// hold more, but also a deposed leader's entries. So the driver checks a log against the others,
 /// and skips it if it differs. Among logs, the rule of Raft's elections decides.
 pub fn furthest(
-    survey: &Survey,
+    survey: &RecoverySurvey,
     journal: JournalIdentity,
-    skipped: &BTreeMap<Place, String>,
-) -> Option<Source> {
+    skipped: &BTreeMap<CopyLocation, String>,
+) -> Option<RecoverySource> {
     let archived = survey
         .archive_of(journal)
         .filter(|it| it.is_restorable)
-        .map(|it| (it.place(), it.end));
+        .map(|it| (it.location(), it.end));
     let states = survey
         .witnesses(journal)
         .filter(|(_, it)| it.applied > 0)
-        .map(|(place, it)| (place, Position(it.applied)));
+        .map(|(location, it)| (location, Position(it.applied)));
     // Of equal ends the last wins, which is an adapter, because its state needs no replay.
     let committed = archived
         .into_iter()
         .chain(states)
-        .filter(|(place, _)| !skipped.contains_key(place));
+        .filter(|(location, _)| !skipped.contains_key(location));
     let committed = committed
         .max_by_key(|(_, end)| *end)
-        .map(|(place, end)| Source {
-            place,
+        .map(|(location, end)| RecoverySource {
+            location,
             end,
             term: 0,
         });
     let logs = survey.logs_of(journal).filter(|log| {
         let it = &log.description;
-        !skipped.contains_key(&log.place)
+        !skipped.contains_key(&log.location)
             && (it.start <= Position(1) || !it.checkpoints.is_empty())
             && committed.as_ref().is_none_or(|other| it.tail > other.end)
     });
     let log = logs.max_by_key(|log| (log.description.term, log.description.tail, log.committed));
     let committed_end = committed.as_ref().map(|it| it.end);
     let furthest = log
-        .map(|it| Source {
-            place: it.place.clone(),
+        .map(|it| RecoverySource {
+            location: it.location.clone(),
             end: it.description.tail,
             term: it.description.term,
         })
@@ -435,7 +451,7 @@ pub fn furthest(
     assert!(
         furthest
             .as_ref()
-            .is_none_or(|it| !skipped.contains_key(&it.place)),
+            .is_none_or(|it| !skipped.contains_key(&it.location)),
         "an unusable source is chosen"
     );
     furthest
@@ -444,18 +460,18 @@ pub fn furthest(
 /// The longest beginning of the chosen branch that a log of another branch holds. It is the best
 /// source if a crash has left the stores of the chosen branch behind the fork.
 fn shared_part(
-    survey: &Survey,
+    survey: &RecoverySurvey,
     journal: JournalIdentity,
-    skipped: &BTreeMap<Place, String>,
-) -> Option<Source> {
+    skipped: &BTreeMap<CopyLocation, String>,
+) -> Option<RecoverySource> {
     let parts = survey.logs.iter().filter_map(|log| {
         let it = &log.description;
-        let end = it.tail.min(*survey.apart.get(&log.place)?);
+        let end = it.tail.min(*survey.apart.get(&log.location)?);
         let mut checkpoints = it.checkpoints.iter().filter_map(|it| it.registered);
         let has_base = it.start <= Position(1) || checkpoints.any(|it| it.position < end);
-        let is_usable = it.identity() == journal && !skipped.contains_key(&log.place);
-        (is_usable && has_base && end > it.start).then(|| Source {
-            place: log.place.clone(),
+        let is_usable = it.identity() == journal && !skipped.contains_key(&log.location);
+        (is_usable && has_base && end > it.start).then(|| RecoverySource {
+            location: log.location.clone(),
             end,
             term: 0,
         })
@@ -465,25 +481,25 @@ fn shared_part(
 
 /// Only a person may go back a generation, because the latest one may be a restore that has undone
 /// the earlier one.
-fn no_source(survey: &Survey, name: &str, latest: JournalIdentity) -> Blocked {
+fn no_source(survey: &RecoverySurvey, name: &str, latest: JournalIdentity) -> RecoveryBlocked {
     let mut why = format!("no node, adapter or archive has a usable copy of the latest `{name}`");
     let earlier = survey.summaries().filter(|(_, it)| it.journal() != latest);
-    if let Some((place, _)) = earlier.max_by_key(|(_, it)| (it.generation, it.applied)) {
+    if let Some((location, _)) = earlier.max_by_key(|(_, it)| (it.generation, it.applied)) {
         why += &format!(
-            "; {place} holds an earlier one: to go back to it, run `{TOOL} restore --replace`"
+            "; {location} holds an earlier one: to go back to it, run `{TOOL} restore --replace`"
         );
     }
-    Cause::NoSource.because(why)
+    BlockedCause::NoSource.because(why)
 }
 
 /// Adds the errors of the silent nodes, because a wrong certificate looks like silence.
-fn may_return(survey: &Survey, why: &str) -> Blocked {
+fn may_return(survey: &RecoverySurvey, why: &str) -> RecoveryBlocked {
     let errors = survey
         .nodes
         .nodes
         .iter()
         .filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
-    Cause::MayReturn.because(errors.fold(why.to_owned(), |why, (address, error)| {
+    BlockedCause::MayReturn.because(errors.fold(why.to_owned(), |why, (address, error)| {
         format!("{why}; {address}: {error}")
     }))
 }

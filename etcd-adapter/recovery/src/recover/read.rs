@@ -17,19 +17,19 @@ use proto::{JournalId, Position};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::ask::Seen;
+use super::ask::SeenInEarlierSurveys;
 use super::branch::confirmed_end;
-use super::given::Held;
-use super::plan::Source;
-use super::report::Chosen;
-use super::survey::{Place, Survey};
-use super::{Event, LONG, Recoverer};
-use crate::archive::as_of::AsOf;
+use super::given::GivenCopyContent;
+use super::plan::RecoverySource;
+use super::report::ChosenSource;
+use super::survey::{CopyLocation, RecoverySurvey};
+use super::{LONG, Recoverer, RecoveryEvent};
+use crate::archive::as_of::JournalAsOf;
 use crate::archive::journal::ArchivedJournal;
 use crate::archive::store::Timeline;
 use crate::restore::restore;
-use crate::transfer::Content;
-use crate::work::File;
+use crate::transfer::ClusterContent;
+use crate::work::SeekableFile;
 
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -37,14 +37,14 @@ pub enum SourceError {
     /// The log and this other copy differ below this position, so reading the log again would not
     /// help.
     #[error("it differs from {0} below {1}, so it ends in a deposed leader's entries")]
-    Differs(Place, Position),
+    Differs(CopyLocation, Position),
     #[error(transparent)]
     Failed(#[from] anyhow::Error),
 }
 
 /// The result of comparing one committed entry of a copy with a journal.
-pub(super) struct Compared {
-    pub place: Place,
+pub(super) struct EntryComparison {
+    pub location: CopyLocation,
     /// The position after the entry.
     pub end: Position,
     pub is_equal: bool,
@@ -55,26 +55,28 @@ impl Recoverer {
     pub(super) async fn read_source(
         &self,
         old: JournalIdentity,
-        source: Source,
-        (survey, seen): (&Survey, &Seen),
-        (env, file): (&AdapterEnv, Box<dyn File>),
-    ) -> Result<(Content, Chosen), SourceError> {
-        let place = source.place.clone();
+        source: RecoverySource,
+        (survey, seen): (&RecoverySurvey, &SeenInEarlierSurveys),
+        (env, file): (&AdapterEnv, Box<dyn SeekableFile>),
+    ) -> Result<(ClusterContent, ChosenSource), SourceError> {
+        let location = source.location.clone();
         let given = self
             .given
             .iter()
-            .find(|it| it.place == place)
+            .find(|it| it.location == location)
             .map(|it| &it.held);
-        match (&place, given) {
-            (Place::Adapter { address, .. }, _) => {
+        match (&location, given) {
+            (CopyLocation::Adapter { address, .. }, _) => {
                 Ok(self.read_adapter(old, source, address, env, file).await?)
             }
-            (Place::Archive(_), _) => Ok(self.read_archive(old, source, survey, env).await?),
-            (_, Some(Held::State(state))) => {
+            (CopyLocation::Archive(_), _) => {
+                Ok(self.read_archive(old, source, survey, env).await?)
+            }
+            (_, Some(GivenCopyContent::State(state))) => {
                 let (summary, content) = (**state).clone();
                 Ok((
                     content,
-                    Chosen {
+                    ChosenSource {
                         verified: source.end,
                         source,
                         time_ms: summary.time_ms,
@@ -91,11 +93,11 @@ impl Recoverer {
     async fn read_adapter(
         &self,
         old: JournalIdentity,
-        source: Source,
+        source: RecoverySource,
         address: &str,
         env: &AdapterEnv,
-        mut file: Box<dyn File>,
-    ) -> anyhow::Result<(Content, Chosen)> {
+        mut file: Box<dyn SeekableFile>,
+    ) -> anyhow::Result<(ClusterContent, ChosenSource)> {
         self.dialer.save(address, &mut file, &mut |_, _| ()).await?;
         // The adapter may have been killed since the survey, and have lost the end of its store.
         let summary = self.dialer.summary(address, self.timeout * LONG).await;
@@ -111,7 +113,7 @@ impl Recoverer {
             .as_ref()
             .context("there is no place for a store")?
             .open()?;
-        let content = Content::read(
+        let content = ClusterContent::read(
             &mut DatabaseReader::new(file)?,
             None::<Wal<Empty>>,
             store,
@@ -124,7 +126,7 @@ impl Recoverer {
         );
         Ok((
             content,
-            Chosen {
+            ChosenSource {
                 verified: source.end,
                 source,
                 time_ms: summary.time_ms,
@@ -137,21 +139,21 @@ impl Recoverer {
     async fn read_archive(
         &self,
         old: JournalIdentity,
-        source: Source,
-        survey: &Survey,
+        source: RecoverySource,
+        survey: &RecoverySurvey,
         env: &AdapterEnv,
-    ) -> anyhow::Result<(Content, Chosen)> {
+    ) -> anyhow::Result<(ClusterContent, ChosenSource)> {
         let archive = self.archive.as_ref().context("there is no archive")?;
         let (journal, history) =
             ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
         let content = replay(Arc::new(journal), &history, env, self.timeout * LONG).await?;
-        let written_ms = survey.written_ms(&source.place);
+        let written_ms = survey.written_ms(&source.location);
         let time_ms = reported_ms(content.state()).max(written_ms);
         let known = known_adapters(content.state());
         let departed = departed_adapters(content.state());
         Ok((
             content,
-            Chosen {
+            ChosenSource {
                 verified: source.end,
                 source,
                 time_ms,
@@ -167,34 +169,34 @@ impl Recoverer {
     /// copies, get new revisions. A log of another branch is replayed only up to the fork.
     async fn read_log(
         &self,
-        source: Source,
-        survey: &Survey,
-        seen: &Seen,
+        source: RecoverySource,
+        survey: &RecoverySurvey,
+        seen: &SeenInEarlierSurveys,
         env: &AdapterEnv,
-    ) -> Result<(Content, Chosen), SourceError> {
-        let log = seen.logs.get(&source.place).context("it is not open")?;
-        let confirmed = confirmed_end(survey, log.description().identity(), &source.place);
+    ) -> Result<(ClusterContent, ChosenSource), SourceError> {
+        let log = seen.logs.get(&source.location).context("it is not open")?;
+        let confirmed = confirmed_end(survey, log.description().identity(), &source.location);
         let mut verified = log.committed().max(confirmed).min(source.end);
         let mut log: Arc<dyn ReadJournal> = Arc::new(log.clone());
-        if survey.apart.contains_key(&source.place) {
-            let shared = AsOf::new(log, source.end).await;
+        if survey.apart.contains_key(&source.location) {
+            let shared = JournalAsOf::new(log, source.end).await;
             log = Arc::new(shared.map_err(anyhow::Error::from)?);
         }
         let history = &log.describe().await.map_err(anyhow::Error::from)?;
-        for Compared {
-            place,
+        for EntryComparison {
+            location,
             end,
             is_equal,
         } in self.compare(&*log, history, survey, seen).await?
         {
             if !is_equal {
-                return Err(SourceError::Differs(place, end));
+                return Err(SourceError::Differs(location, end));
             }
             verified = verified.max(end);
         }
         let witnesses: Vec<_> = survey
             .witnesses(history.identity())
-            .map(|(place, it)| (place, Position(it.applied), it.hash))
+            .map(|(location, it)| (location, Position(it.applied), it.hash))
             .collect();
         let hashed = witnesses.iter().filter(|(.., hash)| *hash != 0);
         let verified = hashed
@@ -210,7 +212,7 @@ impl Recoverer {
         content.renumber_after(revision, self.site.now_ms()).await?;
         Ok((
             content,
-            Chosen {
+            ChosenSource {
                 verified: verified.min(source.end),
                 source,
                 time_ms,
@@ -228,9 +230,9 @@ impl Recoverer {
         &self,
         journal: &dyn ReadJournal,
         history: &JournalDescription,
-        survey: &Survey,
-        seen: &Seen,
-    ) -> anyhow::Result<Vec<Compared>> {
+        survey: &RecoverySurvey,
+        seen: &SeenInEarlierSurveys,
+    ) -> anyhow::Result<Vec<EntryComparison>> {
         let mut entries = Vec::new();
         let range = history.start..history.tail;
         let part = survey
@@ -239,7 +241,7 @@ impl Recoverer {
         if let Some((archive, part)) = self.archive.as_ref().zip(part) {
             let runs = async { anyhow::Ok(timeout(self.timeout, archive.read(part)).await??) };
             let runs = runs.await.unwrap_or_else(|error| {
-                self.site.on_event(Event::Step(&format!(
+                self.site.on_event(RecoveryEvent::Step(&format!(
                     "the archive is not compared: {error:#}"
                 )));
                 Vec::new()
@@ -248,26 +250,26 @@ impl Recoverer {
                 .into_iter()
                 .flat_map(|run| run.entries)
                 .rfind(|it| range.contains(&it.position));
-            entries.extend(last.map(|last| (Place::Archive(Timeline::of(history)), last)));
+            entries.extend(last.map(|last| (CopyLocation::Archive(Timeline::of(history)), last)));
         }
         for log in survey.logs_of(history.identity()) {
             let last = Position(log.committed.min(history.tail).0.saturating_sub(1));
             if let Some(open) = seen
                 .logs
-                .get(&log.place)
+                .get(&log.location)
                 .filter(|_| last >= log.description.start.max(history.start))
                 && let Ok(Ok(Some(entry))) = timeout(self.timeout, entry_at(open, last)).await
             {
-                entries.push((log.place.clone(), entry));
+                entries.push((log.location.clone(), entry));
             }
         }
         let mut compared = Vec::new();
-        for (place, entry) in entries {
+        for (location, entry) in entries {
             let own = timeout(self.timeout * LONG, entry_at(journal, entry.position))
                 .await
                 .context("no answer")??;
-            compared.push(Compared {
-                place,
+            compared.push(EntryComparison {
+                location,
                 end: entry.position.next(),
                 is_equal: own == Some(entry),
             });
@@ -303,11 +305,11 @@ async fn entry_at(
 /// Also returns the revision at `verified`.
 pub(super) async fn replay_through(
     log: Arc<dyn ReadJournal>,
-    witnesses: &[(Place, Position, u128)],
+    witnesses: &[(CopyLocation, Position, u128)],
     verified: Position,
     env: &AdapterEnv,
     stall_max: Duration,
-) -> Result<(Content, i64), SourceError> {
+) -> Result<(ClusterContent, i64), SourceError> {
     let positions = witnesses
         .iter()
         .map(|(_, position, _)| *position)
@@ -318,9 +320,9 @@ pub(super) async fn replay_through(
     };
     let history = log.describe().await.map_err(anyhow::Error::from)?;
     let content = replay(log, &history, &env, stall_max).await?;
-    for (place, position, hash) in witnesses.iter().filter(|(.., hash)| *hash != 0) {
+    for (location, position, hash) in witnesses.iter().filter(|(.., hash)| *hash != 0) {
         if env.hashes.get(*position).is_some_and(|own| own != *hash) {
-            return Err(SourceError::Differs(place.clone(), *position));
+            return Err(SourceError::Differs(location.clone(), *position));
         }
     }
     Ok((
@@ -338,7 +340,7 @@ async fn replay(
     history: &JournalDescription,
     env: &AdapterEnv,
     stall_max: Duration,
-) -> anyhow::Result<Content> {
+) -> anyhow::Result<ClusterContent> {
     let arrived = Arc::new(Notify::new());
     let watched = Arc::new(Watched {
         journal,

@@ -10,18 +10,18 @@ use proto::Position;
 use proto::tool::JOURNAL_TOOL;
 
 use super::branch::uncompared;
-use super::plan::Source;
-use super::survey::{Place, Survey, main_of};
+use super::plan::RecoverySource;
+use super::survey::{CopyLocation, RecoverySurvey, main_of};
 use crate::archive::moment::time;
-use crate::archive::store::ReportRecord;
+use crate::archive::store::ArchivedRecoveryReport;
 
 /// The journal in which members agree on a switch. It holds no client's data, and needs no recovery.
 pub const SWITCH_JOURNAL: &str = "switch";
 
 /// What was learned by reading a source.
 #[derive(Debug, Clone)]
-pub struct Chosen {
-    pub source: Source,
+pub struct ChosenSource {
+    pub source: RecoverySource,
     /// The source has every committed entry below this position. Only for a log, this may be below
     /// its end.
     pub verified: Position,
@@ -34,11 +34,11 @@ pub struct Chosen {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub struct RecoveryReport {
     pub old: JournalIdentity,
     /// The journal that is about to be published.
     pub new: JournalIdentity,
-    pub source: Place,
+    pub source: CopyLocation,
     pub end: Position,
     /// The new journal holds every acknowledged entry below this position.
     pub verified: Position,
@@ -46,20 +46,20 @@ pub struct Report {
     /// The adapters that may have acknowledged writes from `verified` on.
     pub unheard: Vec<String>,
     /// What the branch that continues loses.
-    pub verdict: Verdict,
+    pub verdict: LossVerdict,
     /// Whether the operator has chosen this branch, so that another does not continue.
     pub is_forked: bool,
     /// The positions at which the other branches of the old journal have entries of their own.
     /// They begin at 0 if the position of the fork is not known.
     pub dropped: Option<Range<Position>>,
     /// The copies that may hold another branch, because their marks prove nothing.
-    pub uncompared: Vec<Place>,
+    pub uncompared: Vec<CopyLocation>,
     /// One line about each copy.
     pub notes: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LossVerdict {
     /// All adapters that are members in the source have answered, and none has served further.
     NothingLost,
     /// Some adapters are unheard, or no adapter is known at all.
@@ -68,18 +68,18 @@ pub enum Verdict {
     Lost { to: Position },
 }
 
-impl Report {
+impl RecoveryReport {
     /// `before` is the survey by which the source was chosen, and `now` the latest. An adapter
     /// counts as heard only if it answers now, because the old majority may have returned to it
     /// meanwhile. `skipped` has the reasons why other sources were not used.
     pub fn new(
         old: JournalIdentity,
-        chosen: &Chosen,
-        [before, now]: [&Survey; 2],
-        skipped: &BTreeMap<Place, String>,
-    ) -> Report {
-        let Chosen {
-            source: Source { place, end, .. },
+        chosen: &ChosenSource,
+        [before, now]: [&RecoverySurvey; 2],
+        skipped: &BTreeMap<CopyLocation, String>,
+    ) -> RecoveryReport {
+        let ChosenSource {
+            source: RecoverySource { location, end, .. },
             verified,
             time_ms,
             known,
@@ -88,7 +88,7 @@ impl Report {
         let all = before
             .summaries()
             .chain(now.summaries())
-            .filter(|(place, _)| !now.apart.contains_key(place));
+            .filter(|(location, _)| !now.apart.contains_key(location));
         let summaries: Vec<&StoreSummary> = all
             .map(|(_, it)| it)
             .filter(|it| it.journal() == old)
@@ -125,9 +125,9 @@ impl Report {
             .map(|it| served(it))
             .chain(now.logs_of(old).map(|log| log.committed));
         let verdict = match reached.chain(now.archive_of(old).map(|it| it.end)).max() {
-            Some(to) if to > end => Verdict::Lost { to },
-            _ if unheard.is_empty() && has_answers => Verdict::NothingLost,
-            _ => Verdict::MayBeLost,
+            Some(to) if to > end => LossVerdict::Lost { to },
+            _ if unheard.is_empty() && has_answers => LossVerdict::NothingLost,
+            _ => LossVerdict::MayBeLost,
         };
         let mut notes = listing(now, Some(old), skipped);
         let mut dropped: Option<Range<Position>> = None;
@@ -161,11 +161,11 @@ impl Report {
             )
         };
         notes.extend(others.iter().map(stays));
-        Report {
+        RecoveryReport {
             old,
             new: old,
-            uncompared: uncompared([before, now], old, &place),
-            source: place,
+            uncompared: uncompared([before, now], old, &location),
+            source: location,
             end,
             verified,
             time_ms,
@@ -179,13 +179,13 @@ impl Report {
 
     /// Whether writes are lost, or may be.
     pub fn is_lossy(&self) -> bool {
-        self.is_forked || self.verdict != Verdict::NothingLost
+        self.is_forked || self.verdict != LossVerdict::NothingLost
     }
 
     /// The form in which an archive keeps the report.
-    pub fn record(&self) -> ReportRecord {
+    pub fn record(&self) -> ArchivedRecoveryReport {
         let lines = self.to_string().lines().map(str::to_owned).collect();
-        ReportRecord {
+        ArchivedRecoveryReport {
             is_lossy: self.is_lossy(),
             lines,
         }
@@ -193,7 +193,7 @@ impl Report {
 
     /// The last line of the report.
     pub fn loss(&self) -> String {
-        let Report {
+        let RecoveryReport {
             end,
             verified,
             unheard,
@@ -209,9 +209,9 @@ impl Report {
             when(self.time_ms)
         );
         let lost = match self.verdict {
-            Verdict::NothingLost => "no known adapter acknowledged more".to_owned(),
-            Verdict::MayBeLost => may,
-            Verdict::Lost { to } => format!("the positions {end} to {to} are lost, and {may}"),
+            LossVerdict::NothingLost => "no known adapter acknowledged more".to_owned(),
+            LossVerdict::MayBeLost => may,
+            LossVerdict::Lost { to } => format!("the positions {end} to {to} are lost, and {may}"),
         };
         let mut line = if self.is_forked {
             let positions = match &self.dropped {
@@ -226,9 +226,9 @@ impl Report {
         } else {
             format!("Verdict: {lost}.")
         };
-        for place in &self.uncompared {
+        for location in &self.uncompared {
             line += &format!(
-                " But {place} cannot be compared with the source, and may hold other writes if nodes have returned \
+                " But {location} cannot be compared with the source, and may hold other writes if nodes have returned \
                  to old images."
             );
         }
@@ -248,12 +248,12 @@ fn when(time_ms: u64) -> String {
 /// One line about each copy, and about each machine that may have one. `journal` is the one that
 /// continues.
 pub fn listing(
-    survey: &Survey,
+    survey: &RecoverySurvey,
     journal: Option<JournalIdentity>,
-    skipped: &BTreeMap<Place, String>,
+    skipped: &BTreeMap<CopyLocation, String>,
 ) -> Vec<String> {
-    let line = |place: &Place, of: JournalIdentity, end: String| {
-        let mut line = format!("{place} ends at position {end}");
+    let line = |location: &CopyLocation, of: JournalIdentity, end: String| {
+        let mut line = format!("{location} ends at position {end}");
         if journal != Some(of) {
             let since = if of.generation == 0 {
                 "the first".into()
@@ -262,15 +262,15 @@ pub fn listing(
             };
             line += &format!(", in the journal {:016x} (generation: {since})", of.key);
         }
-        if survey.apart.contains_key(place)
-            || survey.chosen.is_none() && survey.forked.contains_key(place)
+        if survey.apart.contains_key(location)
+            || survey.chosen.is_none() && survey.forked.contains_key(location)
         {
             line += ", and holds another branch";
         }
         line
     };
     let mut lines = Vec::new();
-    for (place, it) in survey.summaries() {
+    for (location, it) in survey.summaries() {
         let mut end = format!("{} ({})", it.applied, when(it.time_ms));
         end.extend(
             it.served
@@ -278,21 +278,21 @@ pub fn listing(
                 .map(|to| format!(", but has served up to {to}")),
         );
         end.extend(it.disagrees.then_some(", with a state that may be wrong"));
-        lines.push(line(&place, it.journal(), end));
+        lines.push(line(&location, it.journal(), end));
     }
     for log in &survey.logs {
         let JournalDescription { tail, term, .. } = log.description;
         let mut end = format!("{tail} in term {term}, committed up to {}", log.committed);
         if log.is_retired
-            && let Place::Log { directory, .. } = &log.place
+            && let CopyLocation::Log { directory, .. } = &log.location
         {
             end += &format!(", in retired/{directory}");
         }
-        lines.push(line(&log.place, log.description.identity(), end));
+        lines.push(line(&log.location, log.description.identity(), end));
     }
     for it in survey.archived() {
         let end = format!("{} ({})", it.end, when(it.time_ms()));
-        lines.push(line(&it.place(), it.journal.identity, end));
+        lines.push(line(&it.location(), it.journal.identity, end));
     }
     let state = |name: &str, address: &str| {
         if survey.nodes.is_gone(name, address) {
@@ -334,14 +334,14 @@ pub fn listing(
     );
     let unusable = skipped
         .iter()
-        .chain(survey.damaged.iter().map(|(place, why)| (place, why)));
-    lines.extend(unusable.map(|(place, why)| format!("{place} is skipped: {why}")));
+        .chain(survey.damaged.iter().map(|(location, why)| (location, why)));
+    lines.extend(unusable.map(|(location, why)| format!("{location} is skipped: {why}")));
     lines
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for RecoveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { source, end, .. } = self;
+        let RecoveryReport { source, end, .. } = self;
         let made = time(self.new.generation);
         writeln!(
             f,

@@ -7,20 +7,22 @@ use journal_client::NamedNode;
 use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
 
-use super::outage::Outage;
-use super::plan::{self, Mode, Orders, Plan, Source, Step};
+use super::outage::OutageObservations;
+use super::plan::{
+    self, RecoveryMode, RecoveryOptions, RecoveryPlan, RecoverySource, RecoveryStep,
+};
 use super::report::listing;
-use super::survey::{Known, Survey, main_of};
-use super::{Event, Fenced, LONG, Outcome, Recoverer, members};
-use crate::blocked::{Blocked, Cause};
+use super::survey::{RecoverySurvey, SurveyedJournal, main_of};
+use super::{FenceTarget, LONG, Recoverer, RecoveryEvent, RecoveryOutcome, members};
+use crate::blocked::{BlockedCause, RecoveryBlocked};
 use crate::foreign;
 
 /// Another instance counts as dead if its filling has not grown for this many timeouts. A live one
 /// needs up to two for its last survey, and some time for the fence.
 const FILLING_STALLED: u32 = 4;
 
-pub(super) enum Round {
-    Done(Outcome),
+pub(super) enum RoundOutcome {
+    Done(RecoveryOutcome),
     /// Only time is missing.
     Waiting,
     /// Something was learned.
@@ -34,7 +36,7 @@ pub(super) enum Round {
 /// the journal works, and [`Recoverer::finish`] ends the recovery.
 enum Phase {
     /// Read and verify this source (`source.rs`).
-    Read(Source),
+    Read(RecoverySource),
     /// Show the copies, the plan and its loss to the operator.
     Show,
     /// Wait for what this text names.
@@ -44,7 +46,12 @@ enum Phase {
 }
 
 impl Phase {
-    fn of(outage: &Outage, survey: &Survey, plan: &Plan, waits_for: Option<&str>) -> Phase {
+    fn of(
+        outage: &OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+        waits_for: Option<&str>,
+    ) -> Phase {
         let is_unattended = outage.mode.is_unattended();
         let is_read = outage.sources.read_for(survey, plan).is_some();
         let unread = plan.source.clone().filter(|_| !is_read);
@@ -60,7 +67,10 @@ impl Phase {
 }
 
 impl Recoverer {
-    pub(super) async fn round(&self, outage: &mut Outage) -> Result<Round, Blocked> {
+    pub(super) async fn round(
+        &self,
+        outage: &mut OutageObservations,
+    ) -> Result<RoundOutcome, RecoveryBlocked> {
         let mode = outage.mode;
         let (survey, plan) = self.decide(outage).await.inspect_err(|_| {
             if !outage.waits.has_begun {
@@ -72,15 +82,14 @@ impl Recoverer {
         if let Err(why) = &survey.archive
             && !mode.is_unattended()
         {
-            return Err(
-                Cause::Failed.because(format!("cannot read the archive (or leave it out): {why}"))
-            );
+            return Err(BlockedCause::Failed
+                .because(format!("cannot read the archive (or leave it out): {why}")));
         }
         let Some(plan) = plan else {
             return self.finish(outage, &survey).await;
         };
         if outage.published.is_some() {
-            return Err(Cause::Failed
+            return Err(BlockedCause::Failed
                 .because("the new journal is published, but does not work: run this again"));
         }
         let waits_for = self.waits_for(outage, &survey, &plan);
@@ -92,17 +101,17 @@ impl Recoverer {
                         self.fence(&plan.lost, survey.missing()).await?;
                     }
                     self.read(outage, survey, plan.old.identity, source).await?;
-                    return Ok(Round::Again);
+                    return Ok(RoundOutcome::Again);
                 }
                 Phase::Show => {
                     self.check_adapters_known(mode, &survey)?;
                     if let Some(outcome) = self.show(outage, &survey, &plan).await? {
-                        return Ok(Round::Done(outcome));
+                        return Ok(RoundOutcome::Done(outcome));
                     }
                 }
                 Phase::Wait(why) => {
                     self.tell(outage, &format!("waiting {why}"));
-                    return Ok(Round::Waiting);
+                    return Ok(RoundOutcome::Waiting);
                 }
                 Phase::Act => {
                     self.check_adapters_known(mode, &survey)?;
@@ -112,11 +121,15 @@ impl Recoverer {
         }
     }
 
-    fn check_adapters_known(&self, mode: Mode, survey: &Survey) -> Result<(), Blocked> {
+    fn check_adapters_known(
+        &self,
+        mode: RecoveryMode,
+        survey: &RecoverySurvey,
+    ) -> Result<(), RecoveryBlocked> {
         let is_none_known =
             survey.adapters.is_empty() && survey.expected.is_empty() && self.gone.is_empty();
         if mode.asks_others() && is_none_known {
-            return Err(Cause::Fence.because(
+            return Err(BlockedCause::Fence.because(
                 "no copy lists the adapters, which may hold the newest writes: name their addresses with \
                  --endpoints, or give them up with --gone",
             ));
@@ -127,8 +140,8 @@ impl Recoverer {
     /// Takes a survey, and makes a plan from it.
     pub(super) async fn decide(
         &self,
-        outage: &mut Outage,
-    ) -> Result<(Survey, Option<Plan>), Blocked> {
+        outage: &mut OutageObservations,
+    ) -> Result<(RecoverySurvey, Option<RecoveryPlan>), RecoveryBlocked> {
         let mut survey = self.survey(&mut outage.seen, outage.mode).await?;
         for (address, answer) in &survey.adapters {
             let names = answer.iter().flat_map(|summary| [&summary.name, address]);
@@ -147,7 +160,7 @@ impl Recoverer {
         let continues = self.continues.as_deref();
         let plan = plan::plan(
             &mut survey,
-            &Orders {
+            &RecoveryOptions {
                 name,
                 mode: outage.mode,
                 continues,
@@ -164,30 +177,30 @@ impl Recoverer {
             let checked = survey
                 .logs_of(plan.old.identity)
                 .try_for_each(|log| foreign::check_policy(&log.description));
-            checked.map_err(|other| Cause::OtherJournal.because(other.to_string()))?;
+            checked.map_err(|other| BlockedCause::OtherJournal.because(other.to_string()))?;
         }
         match plan {
             Ok(plan) => Ok((survey, plan)),
             Err(mut blocked) => {
-                if blocked.cause == Cause::HasLeader {
+                if blocked.cause == BlockedCause::HasLeader {
                     outage.waits.began_ms = None;
                     outage.waits.has_begun = false;
                 }
-                if blocked.cause == Cause::MayReturn && outage.has_acted {
+                if blocked.cause == BlockedCause::MayReturn && outage.has_acted {
                     blocked.why.insert_str(
                         0,
                         "a node that has retired is silent while it restarts. If this lasts: ",
                     );
                 }
-                if blocked.cause == Cause::NoSource {
+                if blocked.cause == BlockedCause::NoSource {
                     let unusable = outage
                         .sources
                         .skipped
                         .iter()
-                        .chain(survey.damaged.iter().map(|(place, why)| (place, why)));
+                        .chain(survey.damaged.iter().map(|(location, why)| (location, why)));
                     blocked
                         .why
-                        .extend(unusable.map(|(place, why)| format!("; {place}: {why}")));
+                        .extend(unusable.map(|(location, why)| format!("; {location}: {why}")));
                 }
                 Err(blocked)
             }
@@ -196,13 +209,17 @@ impl Recoverer {
 
     /// Ends a recovery whose journal works. For an operator, the adapters and the nodes must run on
     /// it, too.
-    async fn finish(&self, outage: &mut Outage, survey: &Survey) -> Result<Round, Blocked> {
+    async fn finish(
+        &self,
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+    ) -> Result<RoundOutcome, RecoveryBlocked> {
         if let Some(serving) = &survey.serving
             && outage.mode.awaits_adapters()
         {
             // An earlier run may have been interrupted before the old majority returned.
             if outage.mode.may_change() {
-                self.retire_strays(&Known::of(serving)).await;
+                self.retire_strays(&SurveyedJournal::of(serving)).await;
             }
             self.end_forks(outage.mode, survey).await?;
             let running: Vec<_> = survey.adapters.values().flatten().collect();
@@ -220,37 +237,39 @@ impl Recoverer {
                 .map(|(name, _)| name)
                 .filter(is_awaited);
             if let Some(name) = behind.map(|it| it.name.clone()).chain(silent).next() {
-                return Err(Cause::Failed.because(format!(
+                return Err(BlockedCause::Failed.because(format!(
                     "the journal works, but the adapter {name} does not run on it yet. It may be stopped or still \
                      loading: see its /readyz. If the nodes have new addresses, put them into its JOURNAL_ENDPOINTS"
                 )));
             }
             // A forked adapter without a store answers no call, so only its silence shows the fork.
             if let Some(name) = survey.silent_running_member() {
-                return Err(Cause::Failed.because(format!(
+                return Err(BlockedCause::Failed.because(format!(
                     "the journal works, but the member {name} runs, and does not answer: see its /readyz. If it is \
                      forked, keep its data directory, and replace that member (guides/members.md)"
                 )));
             }
             let Some(furthest) = running.iter().max_by_key(|it| it.applied) else {
-                return Ok(Round::Done(Outcome::Unserved));
+                return Ok(RoundOutcome::Done(RecoveryOutcome::Unserved));
             };
             // A source that was read, but not published, may be older than the working journal.
             if outage.published.is_none() {
                 outage.moved = furthest.moved_kinds();
             }
         }
-        Ok(Round::Done(
-            outage
-                .published
-                .take()
-                .map_or(Outcome::Serving, Outcome::Recovered),
-        ))
+        Ok(RoundOutcome::Done(outage.published.take().map_or(
+            RecoveryOutcome::Serving,
+            RecoveryOutcome::Recovered,
+        )))
     }
 
     /// Fails while a node is forked. The plan has found no other branch of this journal there, so
     /// the node may retire.
-    async fn end_forks(&self, mode: Mode, survey: &Survey) -> Result<(), Blocked> {
+    async fn end_forks(
+        &self,
+        mode: RecoveryMode,
+        survey: &RecoverySurvey,
+    ) -> Result<(), RecoveryBlocked> {
         let Some((address, node)) = survey.answers().find(|(_, node)| node.fork.is_some()) else {
             return Ok(());
         };
@@ -265,7 +284,7 @@ impl Recoverer {
                 |()| "it has set its data aside".into(),
             )
         };
-        Err(Cause::Failed.because(format!(
+        Err(BlockedCause::Failed.because(format!(
             "the journal works, but the node {} was forked: {next}",
             node.name
         )))
@@ -274,36 +293,36 @@ impl Recoverer {
     /// Shows the copies, the plan and its loss. Returns an outcome if nothing more is to be done.
     async fn show(
         &self,
-        outage: &mut Outage,
-        survey: &Survey,
-        plan: &Plan,
-    ) -> Result<Option<Outcome>, Blocked> {
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Result<Option<RecoveryOutcome>, RecoveryBlocked> {
         self.fence(&plan.lost, survey.missing()).await?;
         let report = outage.sources.report(survey, plan);
         let name = &self.name;
-        self.site.on_event(Event::Copies(
+        self.site.on_event(RecoveryEvent::Copies(
             report
                 .as_ref()
                 .map_or(&outage.shown.listing, |report| &report.notes),
         ));
         outage.shown.has_plan = true;
-        if let (Step::HandOver, Some(report)) = (&plan.step, &report) {
+        if let (RecoveryStep::HandOver, Some(report)) = (&plan.step, &report) {
             self.site
-                .on_event(Event::Plan(&members::steps(survey, report)));
-            return Ok(Some(Outcome::Members));
+                .on_event(RecoveryEvent::Plan(&members::steps(survey, report)));
+            return Ok(Some(RecoveryOutcome::Members));
         }
         let mut text = "Plan:".to_owned();
         if matches!(
             plan.step,
-            Step::Close
-                | Step::Fill {
+            RecoveryStep::Close
+                | RecoveryStep::Fill {
                     holder: Some(_),
                     ..
                 }
         ) {
             text += &format!(" The present `{name}` is closed, and kept.");
         }
-        if plan.is_lost && !matches!(plan.step, Step::Fill { .. }) {
+        if plan.is_lost && !matches!(plan.step, RecoveryStep::Fill { .. }) {
             text += " The remaining nodes set their data aside, and the nodes form a new cluster.";
         }
         text += &match &report {
@@ -321,21 +340,25 @@ impl Recoverer {
             );
         }
         text.extend(report.map(|report| format!("\n{}", report.loss())));
-        self.site.on_event(Event::Plan(&text));
-        Ok((!outage.mode.may_change()).then_some(Outcome::Planned))
+        self.site.on_event(RecoveryEvent::Plan(&text));
+        Ok((!outage.mode.may_change()).then_some(RecoveryOutcome::Planned))
     }
 
     /// How long the evidence must hold. A kind does not wait again once its main journal has moved
     /// to the new cluster, because all journals share their nodes.
-    pub(super) fn wait_for_evidence(&self, survey: &Survey, plan: &Plan) -> Duration {
-        let Step::Fill { cluster_id, .. } = &plan.step else {
+    pub(super) fn wait_for_evidence(
+        &self,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Duration {
+        let RecoveryStep::Fill { cluster_id, .. } = &plan.step else {
             return self.wait;
         };
         let main = main_of(self.name.as_str());
         let mut journals = survey
             .answers()
-            .filter_map(|(_, node)| Known::on(node, main));
-        let is_new = |it: Known| {
+            .filter_map(|(_, node)| SurveyedJournal::on(node, main));
+        let is_new = |it: SurveyedJournal| {
             it.cluster_id == *cluster_id && it.identity.generation > plan.old.identity.generation
         };
         if main != self.name.as_str() && journals.any(is_new) {
@@ -345,7 +368,12 @@ impl Recoverer {
     }
 
     /// What the recovery still waits for, although it has a plan.
-    fn waits_for(&self, outage: &mut Outage, survey: &Survey, plan: &Plan) -> Option<String> {
+    fn waits_for(
+        &self,
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+        plan: &RecoveryPlan,
+    ) -> Option<String> {
         let since = match outage.waits.evidence {
             Some((journal, since)) if journal == plan.old.identity => since,
             _ => {
@@ -380,7 +408,7 @@ impl Recoverer {
 
     /// A new filling deletes the earlier one. So two instances would undo each other's work for
     /// ever, unless the second waits while the filling of the first grows.
-    fn is_being_filled(&self, outage: &mut Outage, survey: &Survey) -> bool {
+    fn is_being_filled(&self, outage: &mut OutageObservations, survey: &RecoverySurvey) -> bool {
         let Some(progress) = survey.filling(self.name.as_str()) else {
             return false;
         };
@@ -397,14 +425,14 @@ impl Recoverer {
         &self,
         lost: &[NamedNode],
         silent: Vec<(String, String)>,
-    ) -> Result<(), Blocked> {
+    ) -> Result<(), RecoveryBlocked> {
         let lost = lost
             .iter()
-            .map(|node| (Fenced::Node, node.name.clone(), node.address.clone()));
+            .map(|node| (FenceTarget::Node, node.name.clone(), node.address.clone()));
         for (kind, name, address) in lost.chain(
             silent
                 .iter()
-                .map(|it| (Fenced::Adapter, it.0.clone(), it.1.clone())),
+                .map(|it| (FenceTarget::Adapter, it.0.clone(), it.1.clone())),
         ) {
             let answer = timeout(self.timeout * LONG, self.site.fence(kind, &name, &address)).await;
             if let Err(why) = answer.unwrap_or_else(|_| Err("no answer".into())) {
@@ -413,9 +441,9 @@ impl Recoverer {
                     .map(|(name, _)| name.as_str())
                     .collect::<Vec<_>>()
                     .join(",");
-                return Err(Cause::Fence.because(match kind {
-                    Fenced::Node => format!("the fence does not hold for {name} ({address}): {why}"),
-                    Fenced::Adapter => format!(
+                return Err(BlockedCause::Fence.because(match kind {
+                    FenceTarget::Node => format!("the fence does not hold for {name} ({address}): {why}"),
+                    FenceTarget::Adapter => format!(
                         "the adapter {name} ({address}) is silent, and may hold the newest writes ({why}). Make it \
                          answer, or give it up with `{TOOL} recover --gone {all}`. An adapter that has started without \
                          a store is silent too, and loses nothing if it is given up"
@@ -426,17 +454,17 @@ impl Recoverer {
         Ok(())
     }
 
-    pub(super) fn tell(&self, outage: &mut Outage, step: &str) {
+    pub(super) fn tell(&self, outage: &mut OutageObservations, step: &str) {
         if outage.shown.told != step {
             step.clone_into(&mut outage.shown.told);
-            self.site.on_event(Event::Step(step));
+            self.site.on_event(RecoveryEvent::Step(step));
         }
     }
 
-    pub(super) fn tell_blocked(&self, outage: &mut Outage, blocked: &Blocked) {
+    pub(super) fn tell_blocked(&self, outage: &mut OutageObservations, blocked: &RecoveryBlocked) {
         if outage.shown.told != blocked.why {
             outage.shown.told.clone_from(&blocked.why);
-            self.site.on_event(Event::Blocked(blocked));
+            self.site.on_event(RecoveryEvent::Blocked(blocked));
         }
     }
 }

@@ -4,13 +4,13 @@ use etcd_state::mvcc::Member;
 use journal_client::JournalIdentity;
 use proto::Position;
 
-use super::outage::{Outage, Read};
-use super::plan::{self, Orders, Source};
+use super::outage::{OutageObservations, VerifiedSource};
+use super::plan::{self, RecoveryOptions, RecoverySource};
 use super::read::SourceError;
-use super::survey::{Known, Place, Survey};
+use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal};
 use super::{Recoverer, branch};
-use crate::blocked::{Blocked, Cause};
-use crate::work::Work;
+use crate::blocked::{BlockedCause, RecoveryBlocked};
+use crate::work::WorkSpace;
 
 /// Attempts to read a log or the archive, before the next source is taken.
 const READ_TRIES: u32 = 3;
@@ -18,7 +18,7 @@ const READ_TRIES: u32 = 3;
 impl Recoverer {
     /// Reads a copy for its member list, unless adapters are known already. The first round reports
     /// any failure.
-    pub(super) async fn find_adapters(&self, outage: &mut Outage) {
+    pub(super) async fn find_adapters(&self, outage: &mut OutageObservations) {
         let Ok(survey) = self.survey(&mut outage.seen, outage.mode).await else {
             return;
         };
@@ -26,7 +26,7 @@ impl Recoverer {
             return;
         }
         let name = self.name.as_str();
-        let orders = Orders {
+        let options = RecoveryOptions {
             name,
             mode: outage.mode,
             continues: self.continues.as_deref(),
@@ -34,15 +34,15 @@ impl Recoverer {
         };
         // A drill's adapters have the same names as production's, at other addresses. So take those
         // of the chosen branch, or else of one that is not only in the archive.
-        let chosen = branch::choose(&mut survey.clone(), &orders);
-        let is_preferred = |place: &Place, it: &Known| match &chosen {
+        let chosen = branch::choose(&mut survey.clone(), &options);
+        let is_preferred = |location: &CopyLocation, it: &SurveyedJournal| match &chosen {
             Ok(chosen) => chosen
                 .as_ref()
                 .is_some_and(|old| old.identity == it.identity),
-            Err(_) => !matches!(place, Place::Archive(_)),
+            Err(_) => !matches!(location, CopyLocation::Archive(_)),
         };
         let mut copies = survey.copies(name);
-        copies.sort_by_key(|(place, it)| (is_preferred(place, it), it.identity.generation));
+        copies.sort_by_key(|(location, it)| (is_preferred(location, it), it.identity.generation));
         let journals = Vec::from_iter(copies.into_iter().map(|(_, it)| it.identity));
         let furthest = |old: JournalIdentity| {
             Some((old, plan::furthest(&survey, old, &outage.sources.skipped)?))
@@ -55,11 +55,11 @@ impl Recoverer {
                 let places = survey
                     .copies(self.name.as_str())
                     .into_iter()
-                    .map(|(place, _)| place);
-                let others = places.filter(|place| *place != source.place);
-                let apart = others.map(|place| (place, Position::NONE)).collect();
+                    .map(|(location, _)| location);
+                let others = places.filter(|location| *location != source.location);
+                let apart = others.map(|location| (location, Position::NONE)).collect();
                 let _ = self
-                    .read(outage, Survey { apart, ..survey }, old, source)
+                    .read(outage, RecoverySurvey { apart, ..survey }, old, source)
                     .await;
                 outage.sources.read = None;
             }
@@ -69,18 +69,18 @@ impl Recoverer {
     /// Reads and verifies a source, and keeps it for the next rounds.
     pub(super) async fn read(
         &self,
-        outage: &mut Outage,
-        survey: Survey,
+        outage: &mut OutageObservations,
+        survey: RecoverySurvey,
         old: JournalIdentity,
-        source: Source,
-    ) -> Result<(), Blocked> {
-        let place = source.place.clone();
+        source: RecoverySource,
+    ) -> Result<(), RecoveryBlocked> {
+        let location = source.location.clone();
         self.tell(
             outage,
-            &format!("reading {place}, which ends at position {}", source.end),
+            &format!("reading {location}, which ends at position {}", source.end),
         );
         outage.sources.read = None;
-        let Work { env, file, guard } = self.site.work()?;
+        let WorkSpace { env, file, guard } = self.site.work()?;
         let read = async {
             let (mut content, chosen) = self
                 .read_source(old, source, (&survey, &outage.seen), (&env, file))
@@ -97,7 +97,7 @@ impl Recoverer {
         };
         let (content, mut chosen) = match read.await {
             Ok(read) => read,
-            Err(error) => return self.on_failed_read(outage, &survey, place, &error),
+            Err(error) => return self.on_failed_read(outage, &survey, location, &error),
         };
         // A journal that no adapter has written to is as new as its generation.
         chosen.time_ms = chosen.time_ms.max(old.generation);
@@ -109,7 +109,7 @@ impl Recoverer {
                 outage.seen.members.insert(address.to_owned(), name);
             }
         }
-        outage.sources.read = Some(Read {
+        outage.sources.read = Some(VerifiedSource {
             old,
             survey,
             chosen,
@@ -121,7 +121,7 @@ impl Recoverer {
 
     /// The members of the program `etcd`, as the furthest adapter that is not forked lists them.
     /// The source may have no list, because a snapshot has none, and a forked adapter is offline.
-    async fn present_members(&self, survey: &Survey) -> Option<Vec<Member>> {
+    async fn present_members(&self, survey: &RecoverySurvey) -> Option<Vec<Member>> {
         let answers = survey
             .adapters
             .iter()
@@ -134,40 +134,43 @@ impl Recoverer {
 
     fn on_failed_read(
         &self,
-        outage: &mut Outage,
-        survey: &Survey,
-        place: Place,
+        outage: &mut OutageObservations,
+        survey: &RecoverySurvey,
+        location: CopyLocation,
         error: &SourceError,
-    ) -> Result<(), Blocked> {
+    ) -> Result<(), RecoveryBlocked> {
         // An adapter that answers is never skipped, because it is certain to hold acknowledged
         // writes.
-        if matches!(place, Place::Adapter { .. }) {
-            return Err(Cause::Failed.because(format!("cannot read {place}: {error:#}")));
+        if matches!(location, CopyLocation::Adapter { .. }) {
+            return Err(BlockedCause::Failed.because(format!("cannot read {location}: {error:#}")));
         }
         // Only the uncommitted end of a log can be a deposed leader's.
         if let SourceError::Differs(other, end) = error
-            && !survey.apart.contains_key(&place)
+            && !survey.apart.contains_key(&location)
             && survey
                 .logs
                 .iter()
-                .any(|log| log.place == place && *end <= log.committed)
+                .any(|log| log.location == location && *end <= log.committed)
         {
             outage.seen.forked.insert(
                 other.clone(),
-                format!("it differs from {place} below {end}"),
+                format!("it differs from {location} below {end}"),
             );
-            outage.seen.differing.insert((place, other.clone()));
+            outage.seen.differing.insert((location, other.clone()));
             return Ok(());
         }
-        self.tell(outage, &format!("cannot use {place}: {error:#}"));
+        self.tell(outage, &format!("cannot use {location}: {error:#}"));
         let failed = outage
             .sources
             .failed_reads
-            .entry(place.clone())
+            .entry(location.clone())
             .or_default();
         *failed += 1;
         if *failed >= READ_TRIES || matches!(error, SourceError::Differs(..)) {
-            outage.sources.skipped.insert(place, format!("{error:#}"));
+            outage
+                .sources
+                .skipped
+                .insert(location, format!("{error:#}"));
         }
         Ok(())
     }

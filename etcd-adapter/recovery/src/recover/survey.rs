@@ -10,16 +10,16 @@ use journal_client::{JournalDescription, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
 use proto::{BranchMark, JournalId, Lineage, ListedName, NodeId, NodeKind, Position};
 
-use crate::archive::store::{Part, Timeline};
-use crate::transfer::remote::Unheard;
+use crate::archive::store::{ArchivePart, Timeline};
+use crate::transfer::remote::SummaryError;
 
 #[derive(Debug, Clone)]
-pub struct Survey {
+pub struct RecoverySurvey {
     pub nodes: journal_client::NodeSurvey,
     /// The journal of the name, if a majority has just confirmed its tail.
     pub serving: Option<JournalDescription>,
     /// By address.
-    pub adapters: BTreeMap<String, Result<StoreSummary, Unheard>>,
+    pub adapters: BTreeMap<String, Result<StoreSummary, SummaryError>>,
     /// The addresses at which the adapter of another journal answers, each with that journal's
     /// name. They are not among `adapters`.
     pub other_adapters: BTreeMap<String, String>,
@@ -34,29 +34,29 @@ pub struct Survey {
     /// hints count too.
     pub named: Vec<String>,
     /// The stores and snapshots that the operator has named.
-    pub stores: Vec<(Place, StoreSummary)>,
-    pub logs: Vec<Log>,
+    pub stores: Vec<(CopyLocation, StoreSummary)>,
+    pub logs: Vec<SurveyedLog>,
     /// The logs that cannot be opened, each with the reason.
-    pub damaged: Vec<(Place, String)>,
+    pub damaged: Vec<(CopyLocation, String)>,
     /// The branches of the name in the archive. Usually there is one, if there is an archive.
-    pub archive: Result<Vec<Archived>, String>,
+    pub archive: Result<Vec<SurveyedTimeline>, String>,
     /// The times of the last committed entries of the logs that a later journal may have replaced.
-    pub log_times: BTreeMap<Place, u64>,
+    pub log_times: BTreeMap<CopyLocation, u64>,
     /// The copies that contradict other copies of their journal, each with the reason.
-    pub forked: BTreeMap<Place, String>,
+    pub forked: BTreeMap<CopyLocation, String>,
     /// The pairs of copies in which a replay or a comparison of entries has found a difference.
-    pub differing: BTreeSet<(Place, Place)>,
+    pub differing: BTreeSet<(CopyLocation, CopyLocation)>,
     /// After a fork, the copy that the operator has named.
-    pub chosen: Option<Place>,
+    pub chosen: Option<CopyLocation>,
     /// After a fork, the copies of the branches that do not continue, each with the position below
     /// which it is known to have the chosen branch. They are no witness, and only that beginning
     /// of a log may be a source.
-    pub apart: BTreeMap<Place, Position>,
+    pub apart: BTreeMap<CopyLocation, Position>,
 }
 
-impl Default for Survey {
-    fn default() -> Survey {
-        Survey {
+impl Default for RecoverySurvey {
+    fn default() -> RecoverySurvey {
+        RecoverySurvey {
             nodes: Default::default(),
             serving: None,
             adapters: BTreeMap::new(),
@@ -80,8 +80,8 @@ impl Default for Survey {
 
 /// The journal of the name in a node's data directory.
 #[derive(Debug, Clone)]
-pub struct Log {
-    pub place: Place,
+pub struct SurveyedLog {
+    pub location: CopyLocation,
     /// Whether a node runs on this log.
     pub is_running: bool,
     /// Whether it lies in a retired directory of its node.
@@ -98,24 +98,24 @@ pub struct Log {
 
 /// A timeline of the name in the archive that no other has ended.
 #[derive(Debug, Clone)]
-pub struct Archived {
-    pub journal: Known,
+pub struct SurveyedTimeline {
+    pub journal: SurveyedJournal,
     pub end: Position,
     /// Whether a replay can reach `end`.
     pub is_restorable: bool,
     /// The last part that has entries.
-    pub last: Option<Part>,
+    pub last: Option<ArchivePart>,
     /// The mark at the end of that part.
     pub mark: Option<BranchMark>,
     /// The generations of all timelines of its nodes.
     pub generations: Vec<u64>,
-    /// See [`Branch::copied_ms`](crate::archive::branches::Branch::copied_ms).
+    /// See [`OpenTimeline::copied_ms`](crate::archive::branches::OpenTimeline::copied_ms).
     pub copied_ms: Option<u64>,
 }
 
-impl Archived {
-    pub fn place(&self) -> Place {
-        Place::Archive(self.journal.identity.into())
+impl SurveyedTimeline {
+    pub fn location(&self) -> CopyLocation {
+        CopyLocation::Archive(self.journal.identity.into())
     }
 
     /// The time of its last entry, or 0.
@@ -126,7 +126,7 @@ impl Archived {
 
 /// A journal of the name, of which something has a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct SurveyedJournal {
     pub identity: JournalIdentity,
     pub cluster_id: String,
     /// The other lineages that it stands in for. An adapter does not know them.
@@ -135,7 +135,7 @@ pub struct Known {
 
 /// Where a copy is.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum CopyLocation {
     /// `directory` is the name below `retired` that the log has, or gets when its node retires.
     Log {
         name: String,
@@ -151,10 +151,10 @@ pub enum Place {
     Given(String),
 }
 
-impl Place {
+impl CopyLocation {
     /// The log that the node at this address runs on.
-    pub fn running(address: &str, node: &NodeStatus) -> Place {
-        Place::Log {
+    pub fn running(address: &str, node: &NodeStatus) -> CopyLocation {
+        CopyLocation::Log {
             name: node.name.clone(),
             address: address.to_owned(),
             directory: directory_of(node),
@@ -164,40 +164,40 @@ impl Place {
     /// Whether the operator may mean this copy by `text`.
     pub fn is_named(&self, text: &str) -> bool {
         match self {
-            Place::Log {
+            CopyLocation::Log {
                 name,
                 address,
                 directory,
             } => [name, address, directory].iter().any(|it| *it == text),
-            Place::Adapter { name, address } => name == text || address == text,
-            Place::Archive(timeline) => text == "archive" || text == timeline.to_string(),
-            Place::Given(path) => path == text,
+            CopyLocation::Adapter { name, address } => name == text || address == text,
+            CopyLocation::Archive(timeline) => text == "archive" || text == timeline.to_string(),
+            CopyLocation::Given(path) => path == text,
         }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for CopyLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Log { name, address, .. } => write!(f, "the node {name} ({address})"),
-            Place::Adapter { name, address } => write!(f, "the adapter {name} ({address})"),
-            Place::Archive(timeline) => write!(f, "the archive ({timeline})"),
-            Place::Given(path) => f.write_str(path),
+            CopyLocation::Log { name, address, .. } => write!(f, "the node {name} ({address})"),
+            CopyLocation::Adapter { name, address } => write!(f, "the adapter {name} ({address})"),
+            CopyLocation::Archive(timeline) => write!(f, "the archive ({timeline})"),
+            CopyLocation::Given(path) => f.write_str(path),
         }
     }
 }
 
-impl Known {
-    pub fn of(it: &JournalDescription) -> Known {
-        Known {
+impl SurveyedJournal {
+    pub fn of(it: &JournalDescription) -> SurveyedJournal {
+        SurveyedJournal {
             identity: it.identity(),
             cluster_id: it.cluster_id.clone(),
             replaces: it.replaces.clone(),
         }
     }
 
-    fn in_summary(it: &StoreSummary) -> Known {
-        Known {
+    fn in_summary(it: &StoreSummary) -> SurveyedJournal {
+        SurveyedJournal {
             identity: it.journal(),
             cluster_id: it.cluster_id.clone(),
             replaces: Vec::new(),
@@ -205,7 +205,7 @@ impl Known {
     }
 
     /// Whether this is the other journal, or a replacement of it.
-    pub fn continues(&self, other: &Known) -> bool {
+    pub fn continues(&self, other: &SurveyedJournal) -> bool {
         let own = self.identity;
         let other = other.identity;
         own == other
@@ -214,10 +214,10 @@ impl Known {
     }
 
     /// The journal that has this name on a running node.
-    pub fn on(node: &NodeStatus, name: &str) -> Option<Known> {
+    pub fn on(node: &NodeStatus, name: &str) -> Option<SurveyedJournal> {
         let it = group_on(node, name)?.journal.as_ref()?;
         let key = JournalIdentity::key_of(&node.cluster_id, JournalId(it.id));
-        Some(Known {
+        Some(SurveyedJournal {
             identity: JournalIdentity {
                 key,
                 lineage: Lineage(it.lineage),
@@ -241,7 +241,8 @@ pub fn is_ahead(node: &NodeStatus, working: &[&NodeStatus], name: &str) -> bool 
     let of_kinds = ObjectKind::ALL.map(|kind| format!("{main}-{kind}"));
     let mut names = of_kinds.iter().map(String::as_str).chain([main]);
     names.any(|name| {
-        let generation = |node: &NodeStatus| Known::on(node, name).map(|it| it.identity.generation);
+        let generation =
+            |node: &NodeStatus| SurveyedJournal::on(node, name).map(|it| it.identity.generation);
         let latest = working.iter().filter_map(|&it| generation(it)).max();
         latest.is_some() && generation(node) > latest
     })
@@ -263,7 +264,7 @@ pub fn group_on<'a>(node: &'a NodeStatus, name: &str) -> Option<&'a GroupStatus>
     node.groups.iter().find(has_name)
 }
 
-impl Survey {
+impl RecoverySurvey {
     /// The nodes that have answered, by address.
     pub fn answers(&self) -> impl Iterator<Item = (&str, &NodeStatus)> {
         self.nodes
@@ -293,11 +294,11 @@ impl Survey {
     }
 
     /// The adapters that have answered, and the given stores and snapshots.
-    pub fn summaries(&self) -> impl Iterator<Item = (Place, &StoreSummary)> {
+    pub fn summaries(&self) -> impl Iterator<Item = (CopyLocation, &StoreSummary)> {
         let adapters = self.adapters.iter().filter_map(|(address, answer)| {
             let summary = answer.as_ref().ok()?;
             Some((
-                Place::Adapter {
+                CopyLocation::Adapter {
                     name: summary.name.clone(),
                     address: address.clone(),
                 },
@@ -306,7 +307,7 @@ impl Survey {
         });
         self.stores
             .iter()
-            .map(|(place, it)| (place.clone(), it))
+            .map(|(location, it)| (location.clone(), it))
             .chain(adapters)
     }
 
@@ -315,51 +316,56 @@ impl Survey {
     pub fn witnesses(
         &self,
         journal: JournalIdentity,
-    ) -> impl Iterator<Item = (Place, &StoreSummary)> {
-        self.summaries().filter(move |(place, it)| {
-            it.journal() == journal && !it.disagrees && !self.apart.contains_key(place)
+    ) -> impl Iterator<Item = (CopyLocation, &StoreSummary)> {
+        self.summaries().filter(move |(location, it)| {
+            it.journal() == journal && !it.disagrees && !self.apart.contains_key(location)
         })
     }
 
     /// The last marks of the states and of the archive, as far as they belong to this journal.
-    pub fn marks(&self, journal: JournalIdentity) -> Vec<(Place, BranchMark)> {
+    pub fn marks(&self, journal: JournalIdentity) -> Vec<(CopyLocation, BranchMark)> {
         let states = self
             .witnesses(journal)
-            .filter_map(|(place, it)| Some((place, BranchMark::from(*it.marks.last()?))));
+            .filter_map(|(location, it)| Some((location, BranchMark::from(*it.marks.last()?))));
         states
             .chain(
                 self.archive_of(journal)
-                    .and_then(|it| Some((it.place(), it.mark?))),
+                    .and_then(|it| Some((it.location(), it.mark?))),
             )
             .collect()
     }
 
-    pub fn logs_of(&self, journal: JournalIdentity) -> impl Iterator<Item = &Log> {
+    pub fn logs_of(&self, journal: JournalIdentity) -> impl Iterator<Item = &SurveyedLog> {
         self.logs.iter().filter(move |log| {
-            log.description.identity() == journal && !self.apart.contains_key(&log.place)
+            log.description.identity() == journal && !self.apart.contains_key(&log.location)
         })
     }
 
-    pub fn archived(&self) -> impl Iterator<Item = &Archived> {
+    pub fn archived(&self) -> impl Iterator<Item = &SurveyedTimeline> {
         self.archive.iter().flatten()
     }
 
-    pub fn archive_of(&self, journal: JournalIdentity) -> Option<&Archived> {
+    pub fn archive_of(&self, journal: JournalIdentity) -> Option<&SurveyedTimeline> {
         self.archived()
-            .find(|it| it.journal.identity == journal && !self.apart.contains_key(&it.place()))
+            .find(|it| it.journal.identity == journal && !self.apart.contains_key(&it.location()))
     }
 
     /// The time of a copy's last entry, or 0 if it is not known.
-    pub fn written_ms(&self, place: &Place) -> u64 {
-        let states = self.summaries().map(|(place, it)| (place, it.time_ms));
-        let archived = self.archived().map(|it| (it.place(), it.time_ms()));
+    pub fn written_ms(&self, location: &CopyLocation) -> u64 {
+        let states = self
+            .summaries()
+            .map(|(location, it)| (location, it.time_ms));
+        let archived = self.archived().map(|it| (it.location(), it.time_ms()));
         let logs = self.log_times.clone();
-        let found = states.chain(archived).chain(logs).find(|it| it.0 == *place);
+        let found = states
+            .chain(archived)
+            .chain(logs)
+            .find(|it| it.0 == *location);
         found.map_or(0, |(_, time_ms)| time_ms)
     }
 
     /// The logs of running nodes whose journal is closed, but still has the name.
-    pub fn closed(&self) -> impl Iterator<Item = &Log> {
+    pub fn closed(&self) -> impl Iterator<Item = &SurveyedLog> {
         self.logs
             .iter()
             .filter(|log| log.is_running && log.description.closed)
@@ -374,17 +380,17 @@ impl Survey {
     }
 
     /// How far each copy of this journal shows that its branch has come, also if it is set apart.
-    pub fn ends(&self, journal: JournalIdentity) -> Vec<(Place, Position)> {
+    pub fn ends(&self, journal: JournalIdentity) -> Vec<(CopyLocation, Position)> {
         let mut ends = Vec::new();
-        for (place, it) in self.summaries().filter(|(_, it)| it.journal() == journal) {
-            ends.push((place, Position(it.applied.max(it.served.unwrap_or(0)))));
+        for (location, it) in self.summaries().filter(|(_, it)| it.journal() == journal) {
+            ends.push((location, Position(it.applied.max(it.served.unwrap_or(0)))));
         }
         let logs = self.logs.iter();
         for log in logs.filter(|log| log.description.identity() == journal) {
-            ends.push((log.place.clone(), log.description.tail));
+            ends.push((log.location.clone(), log.description.tail));
         }
         let archived = self.archived().filter(|it| it.journal.identity == journal);
-        ends.extend(archived.map(|it| (it.place(), it.end)));
+        ends.extend(archived.map(|it| (it.location(), it.end)));
         ends
     }
 
@@ -395,22 +401,28 @@ impl Survey {
     }
 
     /// Every copy of a journal of this name.
-    pub fn copies(&self, name: &str) -> Vec<(Place, Known)> {
-        let running = self
-            .answers()
-            .filter_map(|(at, node)| Some((Place::running(at, node), Known::on(node, name)?)));
+    pub fn copies(&self, name: &str) -> Vec<(CopyLocation, SurveyedJournal)> {
+        let running = self.answers().filter_map(|(at, node)| {
+            Some((
+                CopyLocation::running(at, node),
+                SurveyedJournal::on(node, name)?,
+            ))
+        });
         let mut all: Vec<_> = running.collect();
         all.extend(
             self.summaries()
-                .map(|(place, it)| (place, Known::in_summary(it))),
+                .map(|(location, it)| (location, SurveyedJournal::in_summary(it))),
         );
-        all.extend(self.archived().map(|it| (it.place(), it.journal.clone())));
+        all.extend(
+            self.archived()
+                .map(|it| (it.location(), it.journal.clone())),
+        );
         // Retired directories are never deleted, so they may hold a cluster that the operator has
         // given up.
-        let counts = |(place, log): &(Place, Known)| {
+        let counts = |(location, log): &(CopyLocation, SurveyedJournal)| {
             self.logs
                 .iter()
-                .any(|it| it.place == *place && !it.is_retired)
+                .any(|it| it.location == *location && !it.is_retired)
                 || all.is_empty()
                 || all
                     .iter()
@@ -418,7 +430,7 @@ impl Survey {
         };
         let stopped = self.logs.iter().filter(|log| !log.is_running);
         let stopped: Vec<_> = stopped
-            .map(|log| (log.place.clone(), Known::of(&log.description)))
+            .map(|log| (log.location.clone(), SurveyedJournal::of(&log.description)))
             .filter(counts)
             .collect();
         all.extend(stopped);
@@ -443,7 +455,10 @@ impl Survey {
     pub fn has_left(&self, name: &str, address: &str) -> bool {
         // An address that several adapters advertise, as on loopback, says nothing about one.
         let owners = self.expected.values().filter(|it| *it == address).count();
-        let is_closed = matches!(self.adapters.get(address), Some(Err(Unheard::Closed(_))));
+        let is_closed = matches!(
+            self.adapters.get(address),
+            Some(Err(SummaryError::Closed(_)))
+        );
         let is_named = self.named.iter().any(|it| it == address);
         let mut running = self.adapters.values().flatten();
         running.any(|witness| witness.departed.contains(name))
@@ -453,7 +468,7 @@ impl Survey {
             && !is_named
     }
 
-    /// A member whose node answers, and whose adapter is [missing](Survey::missing).
+    /// A member whose node answers, and whose adapter is [missing](RecoverySurvey::missing).
     pub fn silent_running_member(&self) -> Option<&str> {
         let missing = self.missing();
         let mut running = self.answers().filter_map(|(at, _)| self.member_at(at));

@@ -13,11 +13,11 @@ use journal_client::{
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
 use proto::{BranchMark, JournalId, Lineage, NodeKind, Position};
 
-use super::plan::{Orders, Plan, Source, Step, plan};
+use super::plan::{RecoveryOptions, RecoveryPlan, RecoverySource, RecoveryStep, plan};
 use super::read::{SourceError, replay_through};
-use super::report::Chosen;
+use super::report::ChosenSource;
 use super::*;
-use crate::transfer::remote::Unheard;
+use crate::transfer::remote::SummaryError;
 
 const NAME: &str = "kubernetes";
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -94,22 +94,22 @@ fn drill() -> JournalIdentity {
     }
 }
 
-fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
+fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> RecoverySurvey {
     let nodes = nodes
         .into_iter()
         .map(|node| (node.address.clone(), Ok(node)))
         .collect();
-    Survey {
+    RecoverySurvey {
         nodes: journal_client::NodeSurvey {
             nodes,
             gone: Vec::new(),
         },
-        ..Survey::default()
+        ..RecoverySurvey::default()
     }
 }
 
 /// The new cluster, after the survivor has retired.
-fn formed() -> Survey {
+fn formed() -> RecoverySurvey {
     let leaders = vec![SeenLeader {
         node_id: 11,
         ago_ms: 0,
@@ -154,15 +154,15 @@ fn summary(name: &str, applied: u64) -> StoreSummary {
     }
 }
 
-fn adapter(name: &str) -> Place {
-    Place::Adapter {
+fn adapter(name: &str) -> CopyLocation {
+    CopyLocation::Adapter {
         name: name.into(),
         address: format!("{name}:1"),
     }
 }
 
-fn log_place(term: u64) -> Place {
-    Place::Log {
+fn log_place(term: u64) -> CopyLocation {
+    CopyLocation::Log {
         name: "n3".into(),
         address: "h:3".into(),
         directory: term.to_string(),
@@ -195,14 +195,14 @@ fn leading() -> NodeStatus {
     }
 }
 
-impl Survey {
-    fn with(mut self, summary: StoreSummary) -> Survey {
+impl RecoverySurvey {
+    fn with(mut self, summary: StoreSummary) -> RecoverySurvey {
         self.adapters
             .insert(format!("{}:1", summary.name), Ok(summary));
         self
     }
 
-    fn with_log(mut self, term: u64, start: u64, tail: u64) -> Survey {
+    fn with_log(mut self, term: u64, start: u64, tail: u64) -> RecoverySurvey {
         let base = futures::executor::block_on(MemoryJournal::new(NAME).describe()).unwrap();
         let id = JournalId(5);
         let cluster_id = "old".into();
@@ -218,10 +218,10 @@ impl Survey {
             tail,
             ..base
         };
-        let place = log_place(term);
+        let location = log_place(term);
         let committed = Position(40);
-        self.logs.push(Log {
-            place,
+        self.logs.push(SurveyedLog {
+            location,
             is_running: false,
             is_retired: true,
             description,
@@ -232,13 +232,13 @@ impl Survey {
         self
     }
 
-    fn with_archive(self, end: u64) -> Survey {
-        let journal = Known {
+    fn with_archive(self, end: u64) -> RecoverySurvey {
+        let journal = SurveyedJournal {
             identity: old(),
             cluster_id: "old".into(),
             replaces: Vec::new(),
         };
-        let archived = Archived {
+        let archived = SurveyedTimeline {
             journal,
             end: Position(end),
             is_restorable: true,
@@ -247,16 +247,16 @@ impl Survey {
             generations: Vec::new(),
             copied_ms: None,
         };
-        Survey {
+        RecoverySurvey {
             archive: Ok(vec![archived]),
             ..self
         }
     }
 
     /// Adds the timeline of a drill that began at the time 100.
-    fn with_drill(mut self) -> Survey {
-        let drill = Archived {
-            journal: Known {
+    fn with_drill(mut self) -> RecoverySurvey {
+        let drill = SurveyedTimeline {
+            journal: SurveyedJournal {
                 identity: drill(),
                 cluster_id: "drill".into(),
                 replaces: Vec::new(),
@@ -273,16 +273,16 @@ impl Survey {
     }
 
     /// The plan of the archiver.
-    fn plan(&self, skipped: &[Place]) -> Result<Plan, Blocked> {
+    fn plan(&self, skipped: &[CopyLocation]) -> Result<RecoveryPlan, RecoveryBlocked> {
         let skipped = &skipped
             .iter()
-            .map(|place| (place.clone(), String::new()))
+            .map(|location| (location.clone(), String::new()))
             .collect();
         plan(
             &mut self.clone(),
-            &Orders {
+            &RecoveryOptions {
                 name: NAME,
-                mode: Mode::Watch,
+                mode: RecoveryMode::Watch,
                 continues: None,
                 skipped,
             },
@@ -290,62 +290,65 @@ impl Survey {
         .map(Option::unwrap)
     }
 
-    fn step(&self) -> Result<Step, Cause> {
+    fn step(&self) -> Result<RecoveryStep, BlockedCause> {
         self.plan(&[])
             .map(|plan| plan.step)
             .map_err(|blocked| blocked.cause)
     }
 
     /// The step and the source of an operator's plan.
-    fn by_hand(&self, continues: Option<&str>) -> Result<Option<(Step, Place)>, Cause> {
+    fn by_hand(
+        &self,
+        continues: Option<&str>,
+    ) -> Result<Option<(RecoveryStep, CopyLocation)>, BlockedCause> {
         let plan = plan(
             &mut self.clone(),
-            &Orders {
+            &RecoveryOptions {
                 name: NAME,
-                mode: Mode::Act,
+                mode: RecoveryMode::Act,
                 continues,
                 skipped: &BTreeMap::new(),
             },
         );
         Ok(plan
             .map_err(|blocked| blocked.cause)?
-            .map(|plan| (plan.step, plan.source.unwrap().place)))
+            .map(|plan| (plan.step, plan.source.unwrap().location)))
     }
 
     /// Gives these terms to the log that was added last.
-    fn with_terms(mut self, terms: &[(u64, u64, u32)]) -> Survey {
+    fn with_terms(mut self, terms: &[(u64, u64, u32)]) -> RecoverySurvey {
         self.logs.last_mut().unwrap().marks = marks(terms);
         self
     }
 
     /// The report of an operator's plan, if its source is verified to its end.
-    fn report(mut self, continues: Option<&str>) -> Result<Report, Cause> {
+    fn report(mut self, continues: Option<&str>) -> Result<RecoveryReport, BlockedCause> {
         let skipped = &BTreeMap::new();
-        let orders = Orders {
+        let options = RecoveryOptions {
             name: NAME,
-            mode: Mode::Act,
+            mode: RecoveryMode::Act,
             continues,
             skipped,
         };
-        let plan = plan(&mut self, &orders).map_err(|blocked| blocked.cause)?;
+        let plan = plan(&mut self, &options).map_err(|blocked| blocked.cause)?;
         let source = plan.unwrap().source.unwrap();
-        let chosen = Chosen {
+        let chosen = ChosenSource {
             verified: source.end,
             source,
             time_ms: 0,
             known: BTreeMap::new(),
             departed: Default::default(),
         };
-        Ok(Report::new(old(), &chosen, [&self, &self], skipped))
+        Ok(RecoveryReport::new(old(), &chosen, [&self, &self], skipped))
     }
 
     /// Lets the old journal work, with its tail at 50.
-    fn serving(mut self) -> Survey {
+    fn serving(mut self) -> RecoverySurvey {
         self = self.with_log(2, 1, 50);
         let log = self.logs.last_mut().unwrap();
-        (log.place, log.is_running, log.is_retired) =
-            (Place::running("h:3", &survivor()), true, false);
-        Survey {
+        (log.location, log.is_running, log.is_retired) =
+            (CopyLocation::running("h:3", &survivor()), true, false);
+        RecoverySurvey {
             serving: Some(log.description.clone()),
             ..self
         }
@@ -355,24 +358,24 @@ impl Survey {
 #[test]
 fn a_survivor_is_retired_only_on_evidence() {
     let lost = || survey_of([empty(11), empty(12), survivor()]);
-    let Plan {
+    let RecoveryPlan {
         lost: voters, step, ..
     } = lost().plan(&[]).unwrap();
     assert_eq!(
         (voters, step),
         (
             [1, 2].map(named).to_vec(),
-            Step::Retire(vec![("h:3".into(), "old".into())])
+            RecoveryStep::Retire(vec![("h:3".into(), "old".into())])
         )
     );
 
-    let mut refusing = Survey {
+    let mut refusing = RecoverySurvey {
         named: vec!["a:1".into()],
         ..lost()
     };
     refusing.adapters.insert(
         "a:1".into(),
-        Err(Unheard::Refuses("bad certificate".into())),
+        Err(SummaryError::Refuses("bad certificate".into())),
     );
     let led = NodeStatus {
         leaders: vec![SeenLeader {
@@ -382,14 +385,17 @@ fn a_survivor_is_retired_only_on_evidence() {
         ..survivor()
     };
     let table = [
-        (survey_of([empty(11), survivor()]), Cause::MayReturn),
-        (survey_of([empty(11), empty(12), led]), Cause::HasLeader),
+        (survey_of([empty(11), survivor()]), BlockedCause::MayReturn),
+        (
+            survey_of([empty(11), empty(12), led]),
+            BlockedCause::HasLeader,
+        ),
         (
             lost().with(StoreSummary {
                 has_leader: true,
                 ..summary("a", 9)
             }),
-            Cause::HasLeader,
+            BlockedCause::HasLeader,
         ),
         (
             lost().with(StoreSummary {
@@ -397,9 +403,9 @@ fn a_survivor_is_retired_only_on_evidence() {
                 key: 2,
                 ..summary("a", 9)
             }),
-            Cause::Forked,
+            BlockedCause::Forked,
         ),
-        (refusing, Cause::AdapterRefuses),
+        (refusing, BlockedCause::AdapterRefuses),
     ];
     for (survey, cause) in table {
         assert_eq!(survey.step(), Err(cause), "{survey:?}");
@@ -420,7 +426,7 @@ fn without_a_survivor_every_endpoint_must_answer() {
         .nodes
         .nodes
         .insert("h:4".into(), Err(Error::Unavailable("no answer".into())));
-    assert_eq!(survey.step(), Err(Cause::MayReturn));
+    assert_eq!(survey.step(), Err(BlockedCause::MayReturn));
 }
 
 /// The operator has deleted the journal, and its copies are still there.
@@ -433,7 +439,7 @@ fn a_journal_of_a_working_cluster_is_not_recovered() {
                 ..summary("a", 9)
             })
             .step(),
-        Err(Cause::HasLeader)
+        Err(BlockedCause::HasLeader)
     );
 }
 
@@ -466,7 +472,7 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
                 .with_log(2, 1, 50)
                 .with(summary("a", 60))
                 .with_archive(61),
-            Place::Archive(old().into()),
+            CopyLocation::Archive(old().into()),
         ),
         (
             formed().with(summary("a", 60)).with(StoreSummary {
@@ -480,15 +486,15 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
             adapter("a"),
         ),
     ];
-    for (survey, place) in table {
-        assert_eq!(survey.plan(&[]).unwrap().source.unwrap().place, place);
+    for (survey, location) in table {
+        assert_eq!(survey.plan(&[]).unwrap().source.unwrap().location, location);
     }
     let blocked = formed()
         .with_log(2, 30, 90)
         .with(earlier)
         .plan(&[])
         .unwrap_err();
-    assert_eq!(blocked.cause, Cause::NoSource);
+    assert_eq!(blocked.cause, BlockedCause::NoSource);
     assert!(
         blocked
             .why
@@ -499,8 +505,8 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
     let source = survey.plan(&[log_place(2)]).unwrap().source;
     assert_eq!(
         source,
-        Some(Source {
-            place: adapter("a"),
+        Some(RecoverySource {
+            location: adapter("a"),
             end: Position(60),
             term: 0
         })
@@ -516,7 +522,7 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
         Ok(None),
         "a repeated command changes nothing"
     );
-    let replace = Step::Fill {
+    let replace = RecoveryStep::Fill {
         cluster_id: "old".into(),
         holder: Some(old()),
     };
@@ -535,8 +541,8 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
     ];
     for other in others {
         let forked = working().with(other.clone());
-        assert_eq!(forked.by_hand(None), Err(Cause::Forked), "{other:?}");
-        assert_eq!(forked.by_hand(Some("typo")), Err(Cause::Forked));
+        assert_eq!(forked.by_hand(None), Err(BlockedCause::Forked), "{other:?}");
+        assert_eq!(forked.by_hand(Some("typo")), Err(BlockedCause::Forked));
         assert_eq!(
             forked.by_hand(Some("b")),
             Ok(Some((replace.clone(), adapter("b")))),
@@ -544,7 +550,7 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_branch() {
         );
         assert_eq!(
             forked.by_hand(Some("n3")),
-            Ok(Some((Step::Close, adapter("a")))),
+            Ok(Some((RecoveryStep::Close, adapter("a")))),
             "{other:?}"
         );
     }
@@ -557,10 +563,10 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
         time_ms,
         ..summary("a1", 50)
     };
-    let source = |survey: &Survey, continues| Ok(survey.by_hand(continues)?.unwrap().1);
-    let of_drill = Place::Archive(drill().into());
+    let source = |survey: &RecoverySurvey, continues| Ok(survey.by_hand(continues)?.unwrap().1);
+    let of_drill = CopyLocation::Archive(drill().into());
     let in_the_outage = lost().with(until(99)).with_drill();
-    assert_eq!(source(&in_the_outage, None), Err(Cause::Forked));
+    assert_eq!(source(&in_the_outage, None), Err(BlockedCause::Forked));
 
     let moved = StoreSummary {
         cluster_id: "drill".into(),
@@ -569,28 +575,31 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
         ..summary("a2", 1000)
     };
     let mut with_its_disk = lost().with(until(99)).with_drill();
-    let disk = (Place::Given("disk".into()), moved.clone());
+    let disk = (CopyLocation::Given("disk".into()), moved.clone());
     with_its_disk.stores.push(disk);
-    assert_eq!(source(&with_its_disk, None), Err(Cause::Forked));
+    assert_eq!(source(&with_its_disk, None), Err(BlockedCause::Forked));
 
     // An adapter has followed the later journal, so only the times can tell.
     let replaced = || lost().with(moved.clone()).with_drill();
     let has_stopped = replaced().with(until(100));
     assert_eq!(source(&has_stopped, None), Ok(of_drill.clone()));
     let went_on = replaced().with(until(101));
-    assert_eq!(source(&went_on, None), Err(Cause::Forked));
+    assert_eq!(source(&went_on, None), Err(BlockedCause::Forked));
 
     let by_adapter = lost().with(until(101)).with_drill();
     let by_archive = lost().with_archive(50).with_drill();
     let mut by_log = replaced().with_log(2, 1, 50);
     by_log.log_times.insert(log_place(2), 101);
     for survey in [&by_adapter, &by_archive, &by_log] {
-        assert_eq!(survey.step(), Err(Cause::Forked));
-        assert_eq!(source(survey, None), Err(Cause::Forked));
+        assert_eq!(survey.step(), Err(BlockedCause::Forked));
+        assert_eq!(source(survey, None), Err(BlockedCause::Forked));
     }
     assert_eq!(source(&by_adapter, Some("a1")), Ok(adapter("a1")));
     assert_eq!(source(&by_adapter, Some("archive")), Ok(of_drill.clone()));
-    assert_eq!(source(&by_archive, Some("archive")), Err(Cause::Forked));
+    assert_eq!(
+        source(&by_archive, Some("archive")),
+        Err(BlockedCause::Forked)
+    );
     let timeline = crate::archive::store::Timeline::from(drill()).to_string();
     assert_eq!(source(&by_archive, Some(&timeline)), Ok(of_drill));
     let why = by_adapter.plan(&[]).unwrap_err().why;
@@ -604,12 +613,16 @@ fn two_branches_that_never_met_stop_the_plan() {
         ..summary(name, end)
     };
     let beside = |other| formed().with(marked("a", 400, 100, 7)).with(other);
-    let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
+    let source =
+        |survey: RecoverySurvey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
     for same_branch in [marked("b", 200, 100, 7), marked("b", 90, 1, 5)] {
         assert_eq!(source(beside(same_branch), None), Ok(adapter("a")));
     }
     for other in [marked("b", 200, 100, 8), marked("b", 200, 1, 5)] {
-        assert_eq!(source(beside(other.clone()), None), Err(Cause::Forked));
+        assert_eq!(
+            source(beside(other.clone()), None),
+            Err(BlockedCause::Forked)
+        );
         assert_eq!(source(beside(other), Some("b")), Ok(adapter("b")));
     }
 }
@@ -625,15 +638,16 @@ fn a_log_is_not_listed_under_the_branch_of_a_further_adapter() {
         survey.logs[0].marks = marks(&[(30, 49, nonce)]);
         survey
     };
-    let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
+    let source =
+        |survey: RecoverySurvey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
     assert_eq!(source(beside_adapter(7), None), Ok(adapter("a")));
-    assert_eq!(source(beside_adapter(8), None), Err(Cause::Forked));
+    assert_eq!(source(beside_adapter(8), None), Err(BlockedCause::Forked));
     assert_eq!(source(beside_adapter(8), Some("n3")), Ok(log_place(3)));
 }
 
 /// The working journal has had a second branch since position 30. The adapter `b` has served the
 /// first one up to 45, but a crash has left its store at 10.
-fn forked_beside_a_stale_store() -> Survey {
+fn forked_beside_a_stale_store() -> RecoverySurvey {
     let second = [(1, 29, 5), (30, 49, 8)];
     let stale = StoreSummary {
         fork: Some("from 30 on".into()),
@@ -651,7 +665,7 @@ fn the_furthest_copy_of_the_chosen_branch_is_the_source() {
     };
     let report = with_log(5).report(Some("b")).unwrap();
     assert_eq!((report.source, report.end), (log_place(1), Position(46)));
-    assert_eq!(report.verdict, Verdict::NothingLost);
+    assert_eq!(report.verdict, LossVerdict::NothingLost);
     assert_eq!(report.dropped, Some(Position(30)..Position(50)));
 
     let report = with_log(5).report(Some("a")).unwrap();
@@ -664,8 +678,8 @@ fn the_furthest_copy_of_the_chosen_branch_is_the_source() {
 
 #[test]
 fn a_fork_does_not_end_a_recovery_that_has_published() {
-    let forked = Cause::Forked.because("an adapter has not followed yet");
-    let mut outage = Outage::default();
+    let forked = BlockedCause::Forked.because("an adapter has not followed yet");
+    let mut outage = OutageObservations::default();
     assert!(outage.is_exhausted(&forked));
 
     let survey = forked_beside_a_stale_store().with_log(1, 1, 46);
@@ -677,7 +691,7 @@ fn a_fork_does_not_end_a_recovery_that_has_published() {
 #[test]
 fn a_stale_store_does_not_lose_what_both_branches_have() {
     let report = forked_beside_a_stale_store().report(Some("b")).unwrap();
-    let running = Place::running("h:3", &survivor());
+    let running = CopyLocation::running("h:3", &survivor());
     assert_eq!((&report.source, report.end), (&running, Position(30)));
     let loss = report.loss();
     for expected in [
@@ -691,7 +705,7 @@ fn a_stale_store_does_not_lose_what_both_branches_have() {
     trimmed.logs[0].description.start = Position(35);
     let report = trimmed.report(Some("b")).unwrap();
     assert_eq!(report.source, adapter("b"));
-    assert_eq!(report.verdict, Verdict::Lost { to: Position(45) });
+    assert_eq!(report.verdict, LossVerdict::Lost { to: Position(45) });
 }
 
 /// `c` has applied the second branch from a checkpoint, and was killed before it read an entry.
@@ -712,9 +726,9 @@ fn a_fork_below_later_elections_is_found_or_not_denied() {
         let first = served("b", 60, &[(1, 59, 5)]);
         formed().with(first).with(served("a", 400, terms))
     };
-    assert_eq!(beside(&second).report(None), Err(Cause::Forked));
+    assert_eq!(beside(&second).report(None), Err(BlockedCause::Forked));
     let log = beside(&second[2..]).with_log(3, 1, 400).with_terms(&second);
-    assert_eq!(log.report(None), Err(Cause::Forked));
+    assert_eq!(log.report(None), Err(BlockedCause::Forked));
 
     let report = beside(&second[2..]).report(None).unwrap();
     assert_eq!(report.uncompared, [adapter("b")]);
@@ -746,7 +760,7 @@ fn a_small_third_node_that_is_left_alone_gets_steps_that_work() {
     let alone = survey_of([small]).with_log(2, 1, 50);
     assert_eq!(
         alone.by_hand(None),
-        Ok(Some((Step::HandOver, log_place(2))))
+        Ok(Some((RecoveryStep::HandOver, log_place(2))))
     );
     let steps = super::members::steps(&alone, &alone.clone().report(None).unwrap());
     assert!(steps.contains("recover DIR --continue DIR"), "{steps}");
@@ -772,24 +786,27 @@ fn a_journal_that_outlives_its_catalogue_is_closed_first() {
         has_leader: true,
         ..summary("a", 50)
     });
-    assert_eq!(survey.by_hand(None), Ok(Some((Step::Close, adapter("a")))));
+    assert_eq!(
+        survey.by_hand(None),
+        Ok(Some((RecoveryStep::Close, adapter("a"))))
+    );
 }
 
 #[test]
 fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
-    let closed = || Err(Unheard::Closed("connection refused".into()));
+    let closed = || Err(SummaryError::Closed("connection refused".into()));
     let witness = StoreSummary {
         departed: ["left".into()].into(),
         ..StoreSummary::default()
     };
-    let left = || Survey {
+    let left = || RecoverySurvey {
         expected: [("left".into(), "a:1".into())].into(),
         adapters: [
             ("a:1".into(), closed()),
             ("b:1".into(), Ok(witness.clone())),
         ]
         .into(),
-        ..Survey::default()
+        ..RecoverySurvey::default()
     };
     assert_eq!(left().missing(), []);
     assert_eq!(left().silent().len(), 1, "the report names it");
@@ -797,7 +814,7 @@ fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
     let mut runs_in_a_copy = left();
     runs_in_a_copy.running.insert("left".into());
     let mut unreachable = left();
-    let silence = Err(Unheard::Silent("no answer".into()));
+    let silence = Err(SummaryError::Silent("no answer".into()));
     unreachable.adapters.insert("a:1".into(), silence);
     let mut shares_its_address = left();
     let other = ("other".to_owned(), "a:1".to_owned());
@@ -820,32 +837,32 @@ fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
 /// The source is a log that ends at 70, and is verified up to 60.
 #[test]
 fn nothing_is_lost_only_if_every_known_adapter_says_so() {
-    let verdict = |known: &[&str], survey: Survey| {
+    let verdict = |known: &[&str], survey: RecoverySurvey| {
         let known = known
             .iter()
             .map(|name| (name.to_string(), String::new()))
             .collect();
-        let source = Source {
-            place: log_place(2),
+        let source = RecoverySource {
+            location: log_place(2),
             end: Position(70),
             term: 2,
         };
-        let chosen = Chosen {
+        let chosen = ChosenSource {
             source,
             verified: Position(60),
             time_ms: 0,
             known,
             departed: Default::default(),
         };
-        let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
+        let report = RecoveryReport::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
         assert_eq!(
             report.record().is_lossy,
-            report.verdict != Verdict::NothingLost
+            report.verdict != LossVerdict::NothingLost
         );
         (report.verdict, report.unheard.join(","))
     };
     let one = || formed().with(summary("a", 60));
-    let may = |names: &str| (Verdict::MayBeLost, names.to_owned());
+    let may = |names: &str| (LossVerdict::MayBeLost, names.to_owned());
     let killed = |served| {
         one().with(StoreSummary {
             served,
@@ -854,7 +871,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     };
     assert_eq!(
         verdict(&["a", "b"], killed(Some(55))),
-        (Verdict::NothingLost, String::new())
+        (LossVerdict::NothingLost, String::new())
     );
     assert_eq!(verdict(&["a", "b"], one()), may("b"));
     assert_eq!(verdict(&["a", "b"], killed(None)), may("b"));
@@ -862,7 +879,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     assert_eq!(
         verdict(
             &["a"],
-            Survey {
+            RecoverySurvey {
                 named: vec!["c:1".into()],
                 ..one()
             }
@@ -871,12 +888,12 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     );
     assert_eq!(verdict(&[], formed()), may(""));
     // The old majority may have returned to an adapter that has fallen silent.
-    let source = Source {
-        place: adapter("a"),
+    let source = RecoverySource {
+        location: adapter("a"),
         end: Position(60),
         term: 0,
     };
-    let chosen = Chosen {
+    let chosen = ChosenSource {
         source,
         verified: Position(60),
         time_ms: 0,
@@ -884,12 +901,12 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
         departed: Default::default(),
     };
     assert_eq!(
-        Report::new(old(), &chosen, [&one(), &formed()], &BTreeMap::new()).verdict,
-        Verdict::MayBeLost
+        RecoveryReport::new(old(), &chosen, [&one(), &formed()], &BTreeMap::new()).verdict,
+        LossVerdict::MayBeLost
     );
     assert_eq!(
         verdict(&["a"], killed(Some(80))),
-        (Verdict::Lost { to: Position(80) }, "b".to_owned())
+        (LossVerdict::Lost { to: Position(80) }, "b".to_owned())
     );
 }
 
@@ -945,12 +962,12 @@ async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn ReadJo
 /// resent.
 #[tokio::test]
 async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
-    let replay = async |log: Arc<dyn ReadJournal>, witnesses: &[(Place, Position, u128)]| {
+    let replay = async |log: Arc<dyn ReadJournal>, witnesses: &[(CopyLocation, Position, u128)]| {
         let replayed = replay_through(
             log,
             witnesses,
             Position::NONE,
-            &Work::in_memory().env,
+            &WorkSpace::in_memory().env,
             PATIENCE,
         )
         .await;
@@ -959,11 +976,11 @@ async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
     let adapter = replay(log_with("acknowledged", &["resent"]).await, &[])
         .await
         .unwrap();
-    let place = Place::Adapter {
+    let location = CopyLocation::Adapter {
         name: "a1".into(),
         address: "a1:1".into(),
     };
-    let witnesses = [(place, adapter.state().applied(), adapter.state().hash())];
+    let witnesses = [(location, adapter.state().applied(), adapter.state().hash())];
     let further = replay(
         log_with("acknowledged", &["resent", "last"]).await,
         &witnesses,
@@ -985,7 +1002,7 @@ async fn writes_that_may_be_a_deposed_leaders_are_kept_under_revisions_that_no_c
         .tail;
     let log = log_with("verified", &["again", "new", "again"]).await;
     let (mut content, revision) =
-        replay_through(log, &[], verified, &Work::in_memory().env, PATIENCE)
+        replay_through(log, &[], verified, &WorkSpace::in_memory().env, PATIENCE)
             .await
             .unwrap();
     content
@@ -1038,7 +1055,7 @@ fn only_a_present_member_must_answer_or_be_given_up() {
         let silence = Err(journal_client::Error::Unavailable("no answer".into()));
         survey.nodes.nodes.insert(address.into(), silence);
     }
-    let old = Known::on(&survivor(), NAME).unwrap();
+    let old = SurveyedJournal::on(&survivor(), NAME).unwrap();
     survey.nodes.gone = vec!["h:1".into()];
     assert!(members::check_evidence(&survey, &old).is_err());
     survey.nodes.gone.push("h:2".into());

@@ -16,9 +16,9 @@ use proto::etcd::StatusRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::tool::TOOL;
 
-use super::Print;
-use crate::transfer::remote::{Dialer, call, log_in, request};
-use crate::transfer::{Content, Line};
+use super::LinePrinter;
+use crate::transfer::remote::{AdapterDialer, call, log_in, request};
+use crate::transfer::{ClusterContent, ProgressLinePrinter};
 
 /// Longest wait for the summary of an adapter that has just sent its snapshot.
 const SUMMARY_MAX: Duration = Duration::from_secs(60);
@@ -26,11 +26,11 @@ const SUMMARY_MAX: Duration = Duration::from_secs(60);
 /// Reads the snapshot of the adapter at `address`, and prints what it may lack. The snapshot passes
 /// through `file`, which must be empty, into the store of `env`.
 pub async fn read_adapter(
-    (address, dialer): (&str, Dialer),
+    (address, dialer): (&str, AdapterDialer),
     mut file: impl Read + Write + Seek,
     env: &AdapterEnv,
-    print: Print<'_>,
-) -> anyhow::Result<Content> {
+    print: LinePrinter<'_>,
+) -> anyhow::Result<ClusterContent> {
     let ask = async {
         let channel = dialer.channel(address)?;
         let token = log_in(channel.clone(), dialer.user.as_deref()).await?;
@@ -42,7 +42,7 @@ pub async fn read_adapter(
     let revision = status.header.context("its status has no header")?.revision;
     let mut line = None;
     let mut show = |bytes, total| {
-        line.get_or_insert_with(|| Line::new("received", total))
+        line.get_or_insert_with(|| ProgressLinePrinter::new("received", total))
             .show(0, bytes)
     };
     dialer
@@ -51,14 +51,14 @@ pub async fn read_adapter(
         .with_context(|| format!("cannot get a snapshot from {address}"))?;
     drop(line);
     print("May be lost: what other adapters hold beyond this one.".to_owned());
-    let mut line = Line::new("read", file.stream_position()?);
+    let mut line = ProgressLinePrinter::new("read", file.stream_position()?);
     let store = env
         .data_directory
         .as_ref()
         .context("there is no place for a store")?
         .open()?;
     let mut show = |rows, bytes| line.show(rows, bytes);
-    let mut content = Content::read(
+    let mut content = ClusterContent::read(
         &mut DatabaseReader::new(file)?,
         None::<UnappliedWalTail<Empty>>,
         store,
@@ -88,15 +88,15 @@ pub async fn read_adapter(
 pub fn read_store(
     (journal, store, state): (JournalIdentity, Store, MvccState),
     served: Option<(u64, Position)>,
-    print: Print<'_>,
-) -> anyhow::Result<Content> {
+    print: LinePrinter<'_>,
+) -> anyhow::Result<ClusterContent> {
     if let Some(dispute) = store.origin()?.and_then(|origin| origin.dispute) {
         print(format!(
             "Prefer another adapter's store, because in this one {dispute}."
         ));
     }
     print("May be lost: what other adapters hold beyond this store.".to_owned());
-    let content = Content::of_store(journal, store, state);
+    let content = ClusterContent::of_store(journal, store, state);
     if let Some((_, served)) = served.filter(|(key, _)| *key == journal.key) {
         print_lacking(&content, served, print);
     }
@@ -104,7 +104,7 @@ pub fn read_store(
 }
 
 /// Warns if the content ends below `known`, a position that its journal is known to have reached.
-fn print_lacking(content: &Content, known: Position, print: Print<'_>) {
+fn print_lacking(content: &ClusterContent, known: Position, print: LinePrinter<'_>) {
     if let Some(source) = content.source.filter(|source| source.position < known) {
         print(format!(
             "Not in this source: the positions {} to {known}, which may hold acknowledged writes. Another copy may \

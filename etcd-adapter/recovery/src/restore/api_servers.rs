@@ -10,8 +10,8 @@ use anyhow::bail;
 use etcd_replica::summary::StoreSummary;
 use futures::future::join_all;
 
-use super::Print;
-use crate::transfer::remote::{Dialer, Unheard};
+use super::LinePrinter;
+use crate::transfer::remote::{AdapterDialer, SummaryError};
 
 /// Longest wait for an adapter's summary. A restore may be the remedy for adapters that do not
 /// answer, so it goes on without that answer.
@@ -21,9 +21,9 @@ pub const SUMMARY_MAX: Duration = Duration::from_secs(5);
 /// all others that they know, and prints those that cannot tell.
 pub async fn check_api_servers_stopped(
     addresses: &BTreeSet<String>,
-    dialer: &Dialer,
+    dialer: &AdapterDialer,
     is_affected: impl Fn(&StoreSummary) -> bool,
-    print: Print<'_>,
+    print: LinePrinter<'_>,
 ) -> anyhow::Result<()> {
     let given = ask_all(addresses, dialer, &is_affected, print).await;
     let others: BTreeSet<String> = given
@@ -48,9 +48,9 @@ pub async fn check_api_servers_stopped(
 
 async fn ask_all(
     addresses: &BTreeSet<String>,
-    dialer: &Dialer,
+    dialer: &AdapterDialer,
     is_affected: &impl Fn(&StoreSummary) -> bool,
-    print: Print<'_>,
+    print: LinePrinter<'_>,
 ) -> Vec<StoreSummary> {
     let asked = addresses.iter().map(|it| dialer.summary(it, SUMMARY_MAX));
     let mut summaries = Vec::new();
@@ -63,7 +63,9 @@ async fn ask_all(
         match answer {
             Ok(summary) if is_affected(&summary) => summaries.push(summary),
             Ok(_) => warn("it serves another cluster"),
-            Err(Unheard::Silent(why) | Unheard::Closed(why) | Unheard::Refuses(why)) => warn(&why),
+            Err(
+                SummaryError::Silent(why) | SummaryError::Closed(why) | SummaryError::Refuses(why),
+            ) => warn(&why),
         }
     }
     summaries

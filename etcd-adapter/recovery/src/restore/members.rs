@@ -12,8 +12,8 @@ use etcd_state::mvcc::Member;
 use futures::future::select_ok;
 use journal_client::{Cluster, JournalDescription};
 
-use super::Print;
-use crate::transfer::remote::Dialer;
+use super::LinePrinter;
+use crate::transfer::remote::AdapterDialer;
 
 /// Asks the adapter at `address` for the members of the journal that is to be `replaced`, and
 /// prints what becomes of them. Returns none for separate nodes, whose adapters list themselves
@@ -21,8 +21,8 @@ use crate::transfer::remote::Dialer;
 pub async fn members_to_keep(
     cluster: &Cluster,
     replaced: &JournalDescription,
-    (address, dialer): (&str, Dialer),
-    print: Print<'_>,
+    (address, dialer): (&str, AdapterDialer),
+    print: LinePrinter<'_>,
 ) -> anyhow::Result<Vec<Member>> {
     if !has_members(cluster, replaced).await {
         return Ok(Vec::new());

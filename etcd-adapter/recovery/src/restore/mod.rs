@@ -1,7 +1,7 @@
 //! The work of `etcd-adapter restore`: reads one source, and publishes its state as a new journal
 //! ([`run`]).
 //!
-//! To read a moment of the [`Past`], a restore replays a journal, as an adapter does when it
+//! To read a moment of the [`PastJournal`], a restore replays a journal, as an adapter does when it
 //! starts, and compares the result with the hashes that the journal's adapters reported at the
 //! time. Signals, the time of day and stdout come from the caller, because the simulation runs this
 //! module too.
@@ -24,25 +24,28 @@ use proto::tool::TOOL;
 pub use self::adapters::{read_adapter, read_store};
 pub use self::api_servers::{SUMMARY_MAX, check_api_servers_stopped};
 pub use self::members::members_to_keep;
-pub use self::past::Past;
+pub use self::past::PastJournal;
 pub use crate::archive::branches::choose;
 use crate::archive::moment::{Moment, time};
-use crate::archive::store::{Archive, Contents, Timeline};
-use crate::transfer::{Content, Destination};
+use crate::archive::store::{Archive, Timeline, TimelineContents};
+use crate::transfer::{ClusterContent, DestinationJournal};
 
 /// Shows a line to the operator.
-pub type Print<'a> = &'a dyn Fn(String);
+pub type LinePrinter<'a> = &'a dyn Fn(String);
 
 /// Checks the destination, reads the source, publishes its state, and prints what is lost.
 ///
 /// `read` also returns the guard of its temporary files. `publish` must call
-/// [`Destination::publish`].
+/// [`DestinationJournal::publish`].
 pub async fn run<Guard>(
-    destination: &Destination,
-    read: impl Future<Output = anyhow::Result<(Guard, Content)>>,
-    publish: impl AsyncFnOnce(&Destination, &mut Content) -> anyhow::Result<PublishedJournal>,
-    mut print: Print<'_>,
-) -> anyhow::Result<(Content, PublishedJournal)> {
+    destination: &DestinationJournal,
+    read: impl Future<Output = anyhow::Result<(Guard, ClusterContent)>>,
+    publish: impl AsyncFnOnce(
+        &DestinationJournal,
+        &mut ClusterContent,
+    ) -> anyhow::Result<PublishedJournal>,
+    mut print: LinePrinter<'_>,
+) -> anyhow::Result<(ClusterContent, PublishedJournal)> {
     destination.check().await?;
     let (guard, mut content) = read.await?;
     destination.check_name(&content).await?;
@@ -75,7 +78,7 @@ pub async fn named_or_chosen(
     timeline: Option<&str>,
     name: Option<&str>,
     moment: Moment,
-) -> anyhow::Result<(Timeline, Contents)> {
+) -> anyhow::Result<(Timeline, TimelineContents)> {
     let Some(text) = timeline else {
         return choose(archive, name, moment).await;
     };
@@ -97,8 +100,8 @@ pub async fn restore(
     journal: Arc<dyn ReadJournal>,
     history: &JournalDescription,
     env: &AdapterEnv,
-) -> anyhow::Result<Content> {
-    Content::replay(&ReplicaConfig::for_replay(), env, journal, history).await
+) -> anyhow::Result<ClusterContent> {
+    ClusterContent::replay(&ReplicaConfig::for_replay(), env, journal, history).await
 }
 
 /// The environment of an adapter that keeps its store in a directory below `work`.

@@ -9,17 +9,17 @@ use proto::tool::TOOL;
 use proto::{JournalName, Position};
 
 use super::{named_or_chosen, restore};
-use crate::archive::as_of::AsOf;
+use crate::archive::as_of::JournalAsOf;
 use crate::archive::journal::ArchivedJournal;
-use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
-use crate::archive::store::{Archive, Contents};
+use crate::archive::moment::{Moment, RestoreEnd, end_in_archive, end_in_journal, time};
+use crate::archive::store::{Archive, TimelineContents};
 use crate::foreign;
-use crate::transfer::Content;
+use crate::transfer::ClusterContent;
 
 /// A journal that ends at a moment.
-pub struct Past {
+pub struct PastJournal {
     pub journal: Arc<dyn ReadJournal>,
-    pub end: End,
+    pub end: RestoreEnd,
     /// The journal's description, with its checkpoints. Whenever a replay reaches the position of
     /// one of these checkpoints, the replayed state is compared with that checkpoint.
     pub history: JournalDescription,
@@ -27,12 +27,12 @@ pub struct Past {
     generation_max: u64,
 }
 
-impl Past {
+impl PastJournal {
     pub async fn of_journal(
         cluster: &Cluster,
         name: &JournalName,
         moment: Moment,
-    ) -> anyhow::Result<Past> {
+    ) -> anyhow::Result<PastJournal> {
         let opened = async {
             let running = cluster.journal(name).await?;
             foreign::check(&running, &running.describe().await?).await?;
@@ -49,9 +49,9 @@ impl Past {
             ),
             _ => error,
         })?;
-        let journal = AsOf::new(running, end.until).await?;
+        let journal = JournalAsOf::new(running, end.until).await?;
         let history = journal.describe().await?;
-        Ok(Past {
+        Ok(PastJournal {
             journal: Arc::new(journal),
             end,
             generation_max: history.generation,
@@ -66,7 +66,7 @@ impl Past {
         timeline: Option<&str>,
         name: Option<&str>,
         moment: Moment,
-    ) -> anyhow::Result<Past> {
+    ) -> anyhow::Result<PastJournal> {
         let timelines: Vec<_> = archive
             .timelines()
             .await?
@@ -97,7 +97,7 @@ impl Past {
             .map(|timeline| timeline.generation)
             .max()
             .unwrap_or_default();
-        Ok(Past {
+        Ok(PastJournal {
             journal: Arc::new(journal),
             end,
             history,
@@ -106,7 +106,7 @@ impl Past {
     }
 
     /// The state at that moment.
-    pub async fn replay(self, env: &AdapterEnv) -> anyhow::Result<Content> {
+    pub async fn replay(self, env: &AdapterEnv) -> anyhow::Result<ClusterContent> {
         let mut content = restore(self.journal, &self.history, env).await?;
         content.generation_above = self.generation_max;
         Ok(content)
@@ -115,7 +115,7 @@ impl Past {
 
 /// Fails if the archive ends before a time, because the journal may have had more writes until
 /// then. The search for a time would silently end at the last entry.
-fn check_reaches(contents: &Contents, moment: Moment) -> anyhow::Result<()> {
+fn check_reaches(contents: &TimelineContents, moment: Moment) -> anyhow::Result<()> {
     if let Moment::Time(time_ms) = moment {
         let times = contents.timed_parts().map(|part| part.time_ms);
         let last_ms = times.max().unwrap_or(0);
@@ -138,7 +138,7 @@ mod tests {
     async fn a_time_beyond_the_end_of_an_archive_is_refused() {
         let (_, archive, _) = written((1..=20).map(|minute| 60_000 * minute)).await;
         let is_beyond = async |time_ms: u64| {
-            let opened = Past::of_archive(&archive, None, None, Moment::Time(time_ms)).await;
+            let opened = PastJournal::of_archive(&archive, None, None, Moment::Time(time_ms)).await;
             opened.is_err_and(|error| format!("{error:#}").contains("the timeline ends at"))
         };
         assert!(!is_beyond(60_000 * 20).await);

@@ -2,8 +2,8 @@
 //!
 //! | The main state | The kind's journal is open | It is closed | There is none |
 //! |---|---|---|---|
-//! | has the marker | split off | a restore or a merge must follow | [`Journals::lost`] |
-//! | has none | [`Journals::unaccounted`] | merged back | never split off |
+//! | has the marker | split off | a restore or a merge must follow | [`ShardedJournals::lost`] |
+//! | has none | [`ShardedJournals::unaccounted`] | merged back | never split off |
 
 use std::collections::BTreeSet;
 
@@ -17,20 +17,20 @@ use proto::journal::DiskStatus;
 use proto::tool::TOOL;
 use proto::{JournalName, ListedName};
 
-use super::NewWork;
+use super::NewWorkSpace;
 use crate::archive::journal::bounds;
 use crate::archive::moment::Moment;
-use crate::restore::{Past, Print};
-use crate::transfer::{Content, loss};
-use crate::work::Work;
+use crate::restore::{LinePrinter, PastJournal};
+use crate::transfer::{ClusterContent, loss};
+use crate::work::WorkSpace;
 
 /// A main journal, and the nodes that it shares with the journals of its kinds.
-pub struct Journals {
+pub struct ShardedJournals {
     pub main: JournalName,
     pub cluster: Cluster,
 }
 
-impl Journals {
+impl ShardedJournals {
     pub(super) fn name_of(&self, kind: ObjectKind) -> String {
         format!("{}-{kind}", self.main)
     }
@@ -77,8 +77,8 @@ impl Journals {
     }
 
     /// The newest state of the main journal. If `work` holds an earlier one, only the rest is read.
-    pub async fn replay_main(&self, work: &Work) -> anyhow::Result<Content> {
-        let past = Past::of_journal(&self.cluster, &self.main, Moment::Newest).await?;
+    pub async fn replay_main(&self, work: &WorkSpace) -> anyhow::Result<ClusterContent> {
+        let past = PastJournal::of_journal(&self.cluster, &self.main, Moment::Newest).await?;
         past.replay(&work.env).await
     }
 
@@ -115,7 +115,7 @@ impl Journals {
 
     /// Fails if a node that answers lacks room for a copy of this state. Call it before closing a
     /// journal, because the cluster then takes no writes until that copy is published.
-    pub(super) async fn check_room(&self, content: &Content) -> anyhow::Result<()> {
+    pub(super) async fn check_room(&self, content: &ClusterContent) -> anyhow::Result<()> {
         for (address, status) in self.cluster.admin().status_of_all().await {
             if let Some(disk) = status.ok().and_then(|it| it.disk) {
                 check_disk(&address, &disk, content.state().logical_bytes())?;
@@ -147,7 +147,11 @@ impl Journals {
 
     /// Fails unless a restore of this main state, or of this kind, fits the other journals. Only one
     /// store may take each kind.
-    pub async fn check_fits(&self, content: &Content, work: NewWork<'_>) -> anyhow::Result<()> {
+    pub async fn check_fits(
+        &self,
+        content: &ClusterContent,
+        work: NewWorkSpace<'_>,
+    ) -> anyhow::Result<()> {
         let Some(kind) = content.state().label() else {
             let open = self.open_kinds().await?;
             if let Some(kind) = open.difference(content.state().moved()).next() {
@@ -179,7 +183,7 @@ impl Journals {
     ///
     /// The main journal closes first. Otherwise a killed run could leave an open main journal with
     /// old objects beside a closed journal with the newer ones, which looks like a finished merge.
-    pub async fn close_kinds(&self, print: Print<'_>) -> anyhow::Result<()> {
+    pub async fn close_kinds(&self, print: LinePrinter<'_>) -> anyhow::Result<()> {
         if !self.open_kinds().await?.is_empty()
             && let Some(main) = self.of_main().await?
         {
@@ -204,7 +208,11 @@ impl Journals {
 
     /// Reports which writes to the kinds' journals a new main state lacks, although it takes these
     /// kinds itself.
-    pub async fn report_loss(&self, main: &Content, mut print: Print<'_>) -> anyhow::Result<()> {
+    pub async fn report_loss(
+        &self,
+        main: &ClusterContent,
+        mut print: LinePrinter<'_>,
+    ) -> anyhow::Result<()> {
         for kind in ObjectKind::ALL {
             if main.state().label().is_some() || main.state().moved().contains(&kind) {
                 continue;

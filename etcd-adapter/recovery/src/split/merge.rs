@@ -12,18 +12,18 @@ use etcd_state::kind::ObjectKind;
 use journal_client::Cluster;
 use proto::JournalName;
 
-use super::{Held, Journals, NewWork, is_split_of};
+use super::{NewWorkSpace, ShardedJournals, TemporaryState, is_split_of};
 use crate::archive::archive_of;
 use crate::archive::branches::{self, branches};
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
-use crate::restore::{Past, Print};
-use crate::transfer::Content;
+use crate::restore::{LinePrinter, PastJournal};
+use crate::transfer::ClusterContent;
 
 /// Where the kinds are that the operator has named no source for.
 #[derive(Clone, Copy)]
-pub enum Beside<'a> {
-    Journals(&'a Journals, Moment),
+pub enum KindsLocation<'a> {
+    Journals(&'a ShardedJournals, Moment),
     /// The place of the main journal's archive, and that journal's name.
     Archive(&'a str, &'a JournalName, Moment),
     /// The main state comes from a file or an adapter.
@@ -31,24 +31,27 @@ pub enum Beside<'a> {
 }
 
 #[derive(Clone, Copy)]
-pub struct Merge<'a> {
+pub struct MergeJob<'a> {
     /// The kinds whose journals and archives are not read. They begin empty, unless the main state
     /// holds them.
     pub without: &'a [ObjectKind],
-    pub work: NewWork<'a>,
+    pub work: NewWorkSpace<'a>,
     /// The time, in milliseconds since 1970.
     pub now_ms: u64,
-    pub print: Print<'a>,
+    pub print: LinePrinter<'a>,
 }
 
-impl Merge<'_> {
+impl MergeJob<'_> {
     /// Closes a running main journal and those of its kinds, and merges all that they hold. No
     /// acknowledged write is lost, even if clients still write.
-    pub async fn close_and_read(&self, journals: &Journals) -> anyhow::Result<Held> {
-        let beside = Beside::Journals(journals, Moment::Newest);
+    pub async fn close_and_read(
+        &self,
+        journals: &ShardedJournals,
+    ) -> anyhow::Result<TemporaryState> {
+        let beside = KindsLocation::Journals(journals, Moment::Newest);
         let cluster = &journals.cluster;
         // Closing cannot be undone, so the whole merge is tried first.
-        let trial = Merge {
+        let trial = MergeJob {
             print: &drop,
             ..*self
         };
@@ -80,15 +83,15 @@ impl Merge<'_> {
     /// sources that the operator has named.
     pub async fn read(
         &self,
-        main: &Content,
-        given: &[Held],
-        beside: Beside<'_>,
-    ) -> anyhow::Result<Held> {
+        main: &ClusterContent,
+        given: &[TemporaryState],
+        beside: KindsLocation<'_>,
+    ) -> anyhow::Result<TemporaryState> {
         if let Some(kind) = main.state().label() {
             bail!("the source holds only {kind}: name the main journal or its copy with --from");
         }
         let mut kinds = BTreeMap::new();
-        for Held { content, .. } in given {
+        for TemporaryState { content, .. } in given {
             let label = content.state().label();
             let kind = label.context("a source of --merge-from is not the store of a kind")?;
             ensure!(
@@ -136,7 +139,7 @@ impl Merge<'_> {
         let directory = work.env.data_directory.as_ref();
         let store = directory.context("there is no place for a store")?.open()?;
         let content = main.merge(&kinds, self.now_ms, store).await?;
-        Ok(Held {
+        Ok(TemporaryState {
             content,
             guard: work.guard,
         })
@@ -146,13 +149,13 @@ impl Merge<'_> {
     async fn find(
         &self,
         kind: ObjectKind,
-        main: &Content,
-        beside: Beside<'_>,
-    ) -> anyhow::Result<Option<Held>> {
+        main: &ClusterContent,
+        beside: KindsLocation<'_>,
+    ) -> anyhow::Result<Option<TemporaryState>> {
         let is_moved = main.state().moved().contains(&kind);
         let main_journal = main.source.map(|it| it.journal);
         match beside {
-            Beside::Journals(journals, moment) => {
+            KindsLocation::Journals(journals, moment) => {
                 let Some(journal) = journals.of_kind(kind).await? else {
                     ensure!(!is_moved, journals.lost(kind));
                     return Ok(None);
@@ -166,7 +169,7 @@ impl Merge<'_> {
                 let name = journal.name.parse()?;
                 Ok(Some(self.replay(&journals.cluster, &name, moment).await?))
             }
-            Beside::Archive(place, main_name, moment) => {
+            KindsLocation::Archive(place, main_name, moment) => {
                 if !is_moved {
                     check_archive_is_older(place, main_name.as_str(), moment, kind, main).await?;
                     return Ok(None);
@@ -178,7 +181,8 @@ impl Merge<'_> {
                 let timeline = branches::beside(of_main, &archive, &name, moment).await?;
                 let timeline = timeline.map(|it| it.to_string());
                 let past =
-                    Past::of_archive(&archive, timeline.as_deref(), Some(&name), moment).await?;
+                    PastJournal::of_archive(&archive, timeline.as_deref(), Some(&name), moment)
+                        .await?;
                 let held = self.hold(past).await?;
                 ensure!(
                     held.content.split_at(kind) >= main.split_at(kind),
@@ -186,8 +190,8 @@ impl Merge<'_> {
                 );
                 Ok(Some(held))
             }
-            Beside::Nowhere if is_moved => bail!("they are not in this source"),
-            Beside::Nowhere => Ok(None),
+            KindsLocation::Nowhere if is_moved => bail!("they are not in this source"),
+            KindsLocation::Nowhere => Ok(None),
         }
     }
 
@@ -196,18 +200,18 @@ impl Merge<'_> {
         cluster: &Cluster,
         name: &JournalName,
         moment: Moment,
-    ) -> anyhow::Result<Held> {
-        self.hold(Past::of_journal(cluster, name, moment).await?)
+    ) -> anyhow::Result<TemporaryState> {
+        self.hold(PastJournal::of_journal(cluster, name, moment).await?)
             .await
     }
 
-    async fn hold(&self, past: Past) -> anyhow::Result<Held> {
+    async fn hold(&self, past: PastJournal) -> anyhow::Result<TemporaryState> {
         (self.print)(format!(
             "Source: the journal `{}` as it was at {}.",
             past.history.name, past.end
         ));
         let work = (self.work)()?;
-        Ok(Held {
+        Ok(TemporaryState {
             content: past.replay(&work.env).await?,
             guard: work.guard,
         })
@@ -221,7 +225,7 @@ pub async fn check_archive_is_older(
     main_name: &str,
     moment: Moment,
     kind: ObjectKind,
-    main: &Content,
+    main: &ClusterContent,
 ) -> anyhow::Result<()> {
     let archive = Archive::open(&archive_of(place, kind))?;
     let written_ms = last_written_ms(&archive, &format!("{main_name}-{kind}"), moment).await?;

@@ -36,28 +36,28 @@ use journal_client::{
 use proto::Position;
 use proto::tool::TOOL;
 
-pub use self::journals::Journals;
-use crate::restore::Print;
-use crate::transfer::{Content, Destination, FIRST, Line};
-use crate::work::Work;
+pub use self::journals::ShardedJournals;
+use crate::restore::LinePrinter;
+use crate::transfer::{ClusterContent, DestinationJournal, FIRST, ProgressLinePrinter};
+use crate::work::WorkSpace;
 
 /// Gives a new place for a temporary copy of a state.
-pub type NewWork<'a> = &'a dyn Fn() -> anyhow::Result<Work>;
+pub type NewWorkSpace<'a> = &'a dyn Fn() -> anyhow::Result<WorkSpace>;
 
 /// A state with the guard of its temporary files.
-pub struct Held {
-    pub content: Content,
+pub struct TemporaryState {
+    pub content: ClusterContent,
     pub guard: Box<dyn Any>,
 }
 
-pub struct Split<'a> {
-    pub journals: &'a Journals,
-    /// The main journal, as [`Journals::of_main`] has found it.
+pub struct SplitJob<'a> {
+    pub journals: &'a ShardedJournals,
+    /// The main journal, as [`ShardedJournals::of_main`] has found it.
     pub main: JournalDescription,
-    pub work: Work,
+    pub work: WorkSpace,
     /// Gives the time, in milliseconds since 1970.
     pub now_ms: &'a dyn Fn() -> u64,
-    pub print: Print<'a>,
+    pub print: LinePrinter<'a>,
 }
 
 pub struct Plan {
@@ -69,7 +69,7 @@ pub struct Plan {
     to_copy: BTreeSet<ObjectKind>,
 }
 
-impl Split<'_> {
+impl SplitJob<'_> {
     /// Finds out what each kind needs, and prints it. Changes nothing.
     pub async fn plan(&self, wanted: &BTreeSet<ObjectKind>) -> anyhow::Result<Plan> {
         let content = self.replay().await?;
@@ -129,7 +129,7 @@ impl Split<'_> {
     }
 
     /// The newest state of the main journal. Fails if it cannot be split.
-    async fn replay(&self) -> anyhow::Result<Content> {
+    async fn replay(&self) -> anyhow::Result<ClusterContent> {
         let content = self.journals.replay_main(&self.work).await;
         let content = content.context("cannot copy the main journal to --work-dir")?;
         self.journals.check_is_main(self.main.identity()).await?;
@@ -195,22 +195,23 @@ impl Split<'_> {
         plan: &Plan,
         fillings: Vec<(ObjectKind, FillingJournal)>,
     ) -> anyhow::Result<()> {
-        let Journals { main, cluster } = self.journals;
+        let ShardedJournals { main, cluster } = self.journals;
         cluster.journal_with_id(self.main.id).close().await?;
         (self.print)(format!("The journal `{main}` is closed."));
         let (mut rest, mut parts) = self.replay().await?.split(&plan.leaving)?;
         for (kind, filling) in fillings {
             let mut part = parts.remove(&kind).context("a kind is not in the plan")?;
             (self.print)(format!("{kind}: copying {} keys.", part.keys_of(kind)));
-            let mut line = Line::new("written", part.state().logical_bytes());
+            let mut line = ProgressLinePrinter::new("written", part.state().logical_bytes());
             let mut show = |rows, bytes| line.show(rows, bytes);
             part.write(filling.journal(), &mut show).await?;
             drop(line);
             self.publish(filling).await?;
         }
         (self.print)("Copying all other keys.".to_owned());
-        let destination = Destination::new(cluster.clone(), main.clone(), FillingKind::Replacement);
-        let mut line = Line::new("written", rest.state().logical_bytes());
+        let destination =
+            DestinationJournal::new(cluster.clone(), main.clone(), FillingKind::Replacement);
+        let mut line = ProgressLinePrinter::new("written", rest.state().logical_bytes());
         let mut show = |rows, bytes| line.show(rows, bytes);
         let filling = destination
             .write(&mut rest, (self.now_ms)(), &mut show)

@@ -13,19 +13,19 @@ use journal_client::{
 use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{JournalName, Position};
 
-use super::{Content, FIRST, Progress, loss};
+use super::{ClusterContent, FIRST, RowProgressCallback, loss};
 use crate::foreign;
 
 /// The journal that a transfer will create.
-pub struct Destination {
+pub struct DestinationJournal {
     cluster: Cluster,
     name: JournalName,
     kind: FillingKind,
 }
 
-impl Destination {
-    pub fn new(cluster: Cluster, name: JournalName, kind: FillingKind) -> Destination {
-        Destination {
+impl DestinationJournal {
+    pub fn new(cluster: Cluster, name: JournalName, kind: FillingKind) -> DestinationJournal {
+        DestinationJournal {
             cluster,
             name,
             kind,
@@ -86,7 +86,7 @@ impl Destination {
     /// Fails if a replacement would get the content of a journal with another name. The adapters of
     /// this name would then serve the other journal's data, and those of the other would not
     /// follow. Also fails for the store of a kind under a name that is not that kind's.
-    pub async fn check_name(&self, content: &Content) -> anyhow::Result<()> {
+    pub async fn check_name(&self, content: &ClusterContent) -> anyhow::Result<()> {
         self.check_kind(content)?;
         let Some(source) = content
             .source
@@ -113,7 +113,7 @@ impl Destination {
     }
 
     /// A snapshot names no journal, but the store of a kind has its label in every copy.
-    fn check_kind(&self, content: &Content) -> anyhow::Result<()> {
+    fn check_kind(&self, content: &ClusterContent) -> anyhow::Result<()> {
         let name = &self.name;
         let label = content.state().label();
         match (label, ObjectKind::of_journal(name.as_str())) {
@@ -128,8 +128,8 @@ impl Destination {
         }
     }
 
-    /// Warns of the loss in general. Call this before [`Destination::publish`], because a command
-    /// that is killed after it has published never gets to [`Destination::report_loss`].
+    /// Warns of the loss in general. Call this before [`DestinationJournal::publish`], because a command
+    /// that is killed after it has published never gets to [`DestinationJournal::report_loss`].
     pub fn announce_loss(&self, report: &mut dyn FnMut(String)) {
         if !matches!(self.kind, FillingKind::Import) {
             report(format!(
@@ -146,9 +146,9 @@ impl Destination {
     /// that they list their keys again.
     pub async fn publish(
         &self,
-        content: &mut Content,
+        content: &mut ClusterContent,
         now_ms: u64,
-        progress: Progress<'_>,
+        progress: RowProgressCallback<'_>,
     ) -> anyhow::Result<PublishedJournal> {
         let name = &self.name;
         self.write(content, now_ms, progress).await?.publish().await.with_context(|| {
@@ -161,9 +161,9 @@ impl Destination {
     /// Writes the content into a filling, which the caller may then publish.
     pub async fn write(
         &self,
-        content: &mut Content,
+        content: &mut ClusterContent,
         now_ms: u64,
-        progress: Progress<'_>,
+        progress: RowProgressCallback<'_>,
     ) -> anyhow::Result<FillingJournal> {
         self.check_kind(content)?;
         let name = &self.name;
@@ -201,7 +201,7 @@ impl Destination {
     /// closes.
     pub async fn report_loss(
         &self,
-        content: &Content,
+        content: &ClusterContent,
         replaced: Option<&JournalDescription>,
         report: &mut dyn FnMut(String),
     ) {

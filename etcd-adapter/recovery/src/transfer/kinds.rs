@@ -15,9 +15,9 @@ use etcd_state::mvcc::{
 };
 use tokio::task::yield_now;
 
-use super::{Content, PART_BYTES, bytes_of};
+use super::{ClusterContent, PART_BYTES, bytes_of};
 
-impl Content {
+impl ClusterContent {
     /// The revision of the split that has made this state's marker or label of a kind. Both sides
     /// of one split have the same, and a later split has a higher one.
     pub fn split_at(&self, kind: ObjectKind) -> Option<Revision> {
@@ -39,7 +39,7 @@ impl Content {
     pub fn split(
         self,
         kinds: &BTreeSet<ObjectKind>,
-    ) -> anyhow::Result<(Content, BTreeMap<ObjectKind, Content>)> {
+    ) -> anyhow::Result<(ClusterContent, BTreeMap<ObjectKind, ClusterContent>)> {
         let revision = self.state.revision() + 1;
         let markers = kinds.iter().map(|kind| kind.marker_key());
         let labels = kinds.iter().map(|kind| kind.label_key());
@@ -81,7 +81,7 @@ impl Content {
         imported: ImportedState,
         wants: impl Fn(&[u8]) -> bool,
         new: &[Row],
-    ) -> anyhow::Result<Content> {
+    ) -> anyhow::Result<ClusterContent> {
         let all = KeyRange::new(Bytes::new(), Bytes::from_static(b"\0"));
         let now = VersionPlace::end_of(self.state.revision());
         let index = self.state.index();
@@ -98,7 +98,7 @@ impl Content {
         for row in new {
             restore.row(row)?;
         }
-        Ok(self.with_state_of(Content::new(self.store.clone(), restore.finish()?)))
+        Ok(self.with_state_of(ClusterContent::new(self.store.clone(), restore.finish()?)))
     }
 
     /// This state's leases, alarms and users, for a state that begins at `revision`.
@@ -121,10 +121,10 @@ impl Content {
     /// later restore still begins above them.
     pub async fn merge(
         &self,
-        kinds: &BTreeMap<ObjectKind, &Content>,
+        kinds: &BTreeMap<ObjectKind, &ClusterContent>,
         now_ms: u64,
         store: Store,
-    ) -> anyhow::Result<Content> {
+    ) -> anyhow::Result<ClusterContent> {
         let count: u64 = kinds.iter().map(|(kind, it)| it.keys_of(*kind)).sum();
         let count = Revision::try_from(count)?;
         let revisions = kinds.values().map(|it| it.state.revision());
@@ -172,15 +172,15 @@ impl Content {
         let sources = kinds
             .iter()
             .filter_map(|(kind, it)| Some((*kind, it.source?)));
-        Ok(Content {
+        Ok(ClusterContent {
             merged: sources.collect(),
             ..self.with_state_of(assembly.finish()?)
         })
     }
 
     /// A state that was built from this one comes from the same source.
-    fn with_state_of(&self, built: Content) -> Content {
-        Content {
+    fn with_state_of(&self, built: ClusterContent) -> ClusterContent {
+        ClusterContent {
             source: self.source,
             journal_name: self.journal_name.clone(),
             generation_above: self.generation_above.max(self.state.generation()),
@@ -221,7 +221,7 @@ impl Assembly {
     /// Adds the present version of each key that `wants` accepts, as `change` returns it.
     async fn add_live(
         &mut self,
-        source: &Content,
+        source: &ClusterContent,
         wants: impl Fn(&[u8]) -> bool,
         mut change: impl FnMut(Row) -> Row,
     ) -> anyhow::Result<()> {
@@ -250,9 +250,9 @@ impl Assembly {
         Ok(())
     }
 
-    fn finish(self) -> anyhow::Result<Content> {
+    fn finish(self) -> anyhow::Result<ClusterContent> {
         self.store.append(self.part)?;
-        Ok(Content::new(self.store, self.restore.finish()?))
+        Ok(ClusterContent::new(self.store, self.restore.finish()?))
     }
 }
 
@@ -269,7 +269,7 @@ mod tests {
     }
 
     /// A state with one write for each key and lease, from `first` on. The value is the revision.
-    fn written(first: Revision, keys: &[(&str, i64)]) -> Content {
+    fn written(first: Revision, keys: &[(&str, i64)]) -> ClusterContent {
         let imported = ImportedState {
             revision: first + keys.len() as Revision,
             compact_revision: -1,
@@ -293,7 +293,7 @@ mod tests {
     }
 
     /// Each live key with its revision and lease, in the order of the revisions.
-    fn live(content: &Content) -> Vec<String> {
+    fn live(content: &ClusterContent) -> Vec<String> {
         let rows = content.live_rows(|_| true).unwrap();
         let text = |row: &Row| format!("{} {} {}", row.key.escape_ascii(), row.at.main, row.lease);
         rows.iter().map(text).collect()

@@ -9,7 +9,7 @@ use etcd_replica::process::progress_bar::{ProgressBar, ProgressLine, UPDATE_EVER
 const PRINT_EVERY: Duration = Duration::from_secs(2);
 
 /// Prints the progress of one step to stderr: as a bar if stderr is a terminal, else line by line.
-pub struct Line<W: Write = Stderr> {
+pub struct ProgressLinePrinter<W: Write = Stderr> {
     step: &'static str,
     /// An estimate of the bytes of all rows. When the step reads etcd's files, the estimate is
     /// inexact, because the database file contains more than rows, and etcd's write-ahead log adds
@@ -25,15 +25,15 @@ enum Output<W: Write> {
     Lines(W),
 }
 
-impl Line {
-    pub fn new(step: &'static str, total_bytes: u64) -> Line {
+impl ProgressLinePrinter {
+    pub fn new(step: &'static str, total_bytes: u64) -> ProgressLinePrinter {
         let output = if stderr().is_terminal() {
             Output::Bar(ProgressBar(stderr()))
         } else {
             Output::Lines(stderr())
         };
         let began = Instant::now();
-        Line {
+        ProgressLinePrinter {
             step,
             total_bytes,
             began,
@@ -43,7 +43,7 @@ impl Line {
     }
 }
 
-impl<W: Write> Line<W> {
+impl<W: Write> ProgressLinePrinter<W> {
     /// `rows` is 0 for a step that counts only bytes.
     pub fn show(&mut self, rows: u64, bytes: u64) {
         self.show_at(Instant::now(), rows, bytes);
@@ -95,7 +95,7 @@ mod tests {
     /// Reports progress three times for a step that reads 100 of 400 MB a second.
     fn read(output: Output<&mut Vec<u8>>) {
         let began = Instant::now();
-        let mut line = Line {
+        let mut line = ProgressLinePrinter {
             step: "read",
             total_bytes: 400_000_000,
             began,

@@ -8,7 +8,7 @@ use journal_client::{Cluster, JournalDescription, ReadJournal};
 use proto::{JournalName, Position};
 use tokio::time::timeout;
 
-use super::Source;
+use super::SourcePosition;
 
 /// Longest wait for the next entries of the replaced journal. After it, the report says that the
 /// count is unknown.
@@ -17,7 +17,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn report(
     cluster: &Cluster,
     name: &JournalName,
-    source: Option<Source>,
+    source: Option<SourcePosition>,
     replaced: Option<&JournalDescription>,
     report: &mut dyn FnMut(String),
 ) {
@@ -38,7 +38,7 @@ pub async fn report(
     };
     let kept = &replaced.name;
     match source {
-        Some(Source { journal, position })
+        Some(SourcePosition { journal, position })
             if journal.key == replaced.identity().key
                 && replaced.closed
                 && position > replaced.tail =>
@@ -47,7 +47,7 @@ pub async fn report(
                 "Not restored: all writes to `{kept}` since it lost entries that the source holds."
             ));
         }
-        Some(Source { journal, position }) if journal.key == replaced.identity().key => {
+        Some(SourcePosition { journal, position }) if journal.key == replaced.identity().key => {
             let beyond = format!("positions {position} to {} of `{kept}`", replaced.tail);
             report(match count_writes(cluster, replaced, position).await {
                 Some(0) => format!("Not lost: `{kept}` holds no write beyond the source."),
@@ -57,7 +57,7 @@ pub async fn report(
                 None => format!("Not restored: all writes beyond the source, at the {beyond}."),
             });
         }
-        Some(Source { journal, .. }) => {
+        Some(SourcePosition { journal, .. }) => {
             report(format!(
                 "Not restored: all writes to `{kept}`, because the source comes from another journal."
             ));

@@ -1,13 +1,13 @@
 //! Moves the whole state of a cluster: out of etcd's files, a journal or a store, and into a new
 //! journal or an etcd file. Clients find their keys with the same revisions, versions and leases.
 //!
-//! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd
+//! 1. [`ClusterContent::read`] reads an etcd database, and applies the newer commands from the etcd
 //!    member's write-ahead log. These commands get the same revisions as in etcd. If the source is
-//!    a journal, [`Content::replay`] replays it instead, and checks the result against the hashes
+//!    a journal, [`ClusterContent::replay`] replays it instead, and checks the result against the hashes
 //!    that the journal's adapters reported. The target is not touched until the whole source has
 //!    been read.
-//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, which a
-//!    [`Destination`] then publishes. [`Content::write_file`] writes an etcd database instead of a
+//! 2. [`ClusterContent::write`] writes the result as a checkpoint of the new journal, which a
+//!    [`DestinationJournal`] then publishes. [`ClusterContent::write_file`] writes an etcd database instead of a
 //!    checkpoint.
 //!
 //! Memory use is bounded by the size of the index, because the values are kept in a store during
@@ -50,8 +50,8 @@ use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
 
-pub use self::destination::Destination;
-pub use self::line::Line;
+pub use self::destination::DestinationJournal;
+pub use self::line::ProgressLinePrinter;
 
 /// The first position of the new journal. It must be above 1, because an adapter assumes that a
 /// journal that begins at 1 holds the complete history. It is far above 1 to leave room for a later
@@ -67,11 +67,11 @@ const PIECE_ROWS: usize = 4096;
 const PIECE_BYTES: usize = 4 << 20;
 
 /// Called with the number of rows that are done, and the bytes of their keys and values.
-pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+pub type RowProgressCallback<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// The place in a journal that a state comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct SourcePosition {
     pub journal: JournalIdentity,
     /// The state holds all entries below this position.
     pub position: Position,
@@ -79,13 +79,13 @@ pub struct Source {
 
 /// The state of a cluster.
 #[derive(Clone)]
-pub struct Content {
+pub struct ClusterContent {
     state: MvccState,
     store: Store,
     /// Where etcd's write-ahead log ended, if the source had one.
     pub log_end: Option<LogEnd>,
     /// `None` for the files of an etcd.
-    pub source: Option<Source>,
+    pub source: Option<SourcePosition>,
     /// The name of the source's journal, if the source has recorded it.
     pub journal_name: Option<String>,
     /// The highest generation that the reader of the source has seen. A restore gets a higher one.
@@ -95,10 +95,10 @@ pub struct Content {
     /// Other lineages whose adapters are to follow the new journal.
     pub replaces: Vec<Lineage>,
     /// The sources of the kinds that a merge has put into this state.
-    pub merged: BTreeMap<ObjectKind, Source>,
+    pub merged: BTreeMap<ObjectKind, SourcePosition>,
 }
 
-impl Content {
+impl ClusterContent {
     /// The revision, and the numbers of keys, leases and users, for messages.
     pub fn summary(&self) -> String {
         let state = self.state();
@@ -112,20 +112,20 @@ impl Content {
     }
 
     /// The state of a store, which was filled from this journal.
-    pub fn of_store(journal: JournalIdentity, store: Store, state: MvccState) -> Content {
-        let source = Some(Source {
+    pub fn of_store(journal: JournalIdentity, store: Store, state: MvccState) -> ClusterContent {
+        let source = Some(SourcePosition {
             journal,
             position: state.applied(),
         });
-        Content {
+        ClusterContent {
             source,
             generation_above: journal.generation,
-            ..Content::new(store, state)
+            ..ClusterContent::new(store, state)
         }
     }
 
-    fn new(store: Store, state: MvccState) -> Content {
-        Content {
+    fn new(store: Store, state: MvccState) -> ClusterContent {
+        ClusterContent {
             state,
             store,
             log_end: None,
@@ -144,8 +144,8 @@ impl Content {
         reader: &mut DatabaseReader<F>,
         log: Option<UnappliedWalTail<R>>,
         store: Store,
-        progress: Progress<'_>,
-    ) -> anyhow::Result<Content> {
+        progress: RowProgressCallback<'_>,
+    ) -> anyhow::Result<ClusterContent> {
         let imported = reader.imported.clone();
         let mut done = Done::default();
         let mut count = |rows: u64, bytes: u64| {
@@ -153,7 +153,7 @@ impl Content {
             progress(rows, bytes);
         };
         let next_rows = || anyhow::Ok(reader.rows()?);
-        let mut content = Content::of_rows(imported, next_rows, store, &mut count).await?;
+        let mut content = ClusterContent::of_rows(imported, next_rows, store, &mut count).await?;
         if let Some(mut log) = log {
             content
                 .follow(log.by_ref().map(|command| Ok(command?)), done, progress)
@@ -175,7 +175,7 @@ impl Content {
                 lineage: Lineage(lineage),
                 generation,
             };
-            content.source = Some(Source {
+            content.source = Some(SourcePosition {
                 journal,
                 position: Position(position),
             });
@@ -191,8 +191,8 @@ impl Content {
         imported: ImportedState,
         mut next_rows: impl FnMut() -> anyhow::Result<Vec<Row>>,
         store: Store,
-        progress: Progress<'_>,
-    ) -> anyhow::Result<Content> {
+        progress: RowProgressCallback<'_>,
+    ) -> anyhow::Result<ClusterContent> {
         let mut restore = StateRestorer::import(imported);
         let mut part = Vec::new();
         let mut part_bytes = 0;
@@ -211,7 +211,7 @@ impl Content {
                 store.append(std::mem::take(&mut part))?;
             }
             if is_last {
-                return Ok(Content::new(store, restore.finish()?));
+                return Ok(ClusterContent::new(store, restore.finish()?));
             }
             yield_now().await;
         }
@@ -250,7 +250,7 @@ impl Content {
         if puts.is_empty() {
             return Ok(());
         }
-        let Content { state, store, .. } = self;
+        let ClusterContent { state, store, .. } = self;
         // A fixed list of members would refuse the temporary producer.
         state.move_to(state.cluster(), state.applied());
         let raise = generation::first_entry(state.generation() + 1, state.revision(), now_ms);
@@ -275,9 +275,9 @@ impl Content {
         &mut self,
         log: impl Iterator<Item = anyhow::Result<Command>>,
         mut done: Done,
-        progress: Progress<'_>,
+        progress: RowProgressCallback<'_>,
     ) -> anyhow::Result<()> {
-        let Content { state, store, .. } = self;
+        let ClusterContent { state, store, .. } = self;
         let hello = Hello {
             name: "import".to_owned(),
             peer_urls: Vec::new(),
@@ -360,11 +360,11 @@ impl Content {
         env: &AdapterEnv,
         journal: Arc<dyn ReadJournal>,
         history: &JournalDescription,
-    ) -> anyhow::Result<Content> {
+    ) -> anyhow::Result<ClusterContent> {
         let (store, state, _) = replay_once(config, env, journal, history).await?;
-        Ok(Content {
+        Ok(ClusterContent {
             journal_name: Some(history.name.clone()),
-            ..Content::of_store(history.identity(), store, state)
+            ..ClusterContent::of_store(history.identity(), store, state)
         })
     }
 
@@ -454,17 +454,21 @@ impl Content {
 
     /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because
     /// the first pages of the file depend on the lengths of all rows.
-    pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
+    pub fn write_file(
+        &self,
+        file: &mut impl Write,
+        progress: RowProgressCallback<'_>,
+    ) -> anyhow::Result<()> {
         self.write_file_if(|_| Ok(()), file, progress)
     }
 
-    /// Like [`Content::write_file`], but writes nothing unless `fits` accepts the file's size in
+    /// Like [`ClusterContent::write_file`], but writes nothing unless `fits` accepts the file's size in
     /// bytes.
     pub fn write_file_if(
         &self,
         fits: impl FnOnce(u64) -> anyhow::Result<()>,
         file: &mut impl Write,
-        progress: Progress<'_>,
+        progress: RowProgressCallback<'_>,
     ) -> anyhow::Result<()> {
         let mut from = VersionPlace::default();
         let mut lengths = Vec::new();
@@ -481,7 +485,7 @@ impl Content {
         let term = self.state.term().max(1);
         let stamp = self
             .source
-            .map(|Source { journal, position }| SnapshotStamp {
+            .map(|SourcePosition { journal, position }| SnapshotStamp {
                 key: journal.key,
                 lineage: journal.lineage.0,
                 generation: journal.generation,
@@ -517,7 +521,7 @@ impl Content {
     pub async fn write(
         &mut self,
         journal: &dyn Journal,
-        progress: Progress<'_>,
+        progress: RowProgressCallback<'_>,
     ) -> anyhow::Result<()> {
         let description = journal.describe().await?;
         let position = Position(FIRST.0 - 1);
@@ -644,7 +648,7 @@ struct Done {
 }
 
 impl Done {
-    fn add(&mut self, rows: &[Row], progress: Progress<'_>) {
+    fn add(&mut self, rows: &[Row], progress: RowProgressCallback<'_>) {
         self.rows += rows.len() as u64;
         self.bytes += rows.iter().map(bytes_of).sum::<usize>() as u64;
         progress(self.rows, self.bytes);

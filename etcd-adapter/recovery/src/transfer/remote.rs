@@ -30,7 +30,7 @@ const LOGIN_TRIES: u32 = 3;
 
 /// Why an adapter gave no summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unheard {
+pub enum SummaryError {
     Silent(String),
     /// Its machine answers that no program listens there.
     Closed(String),
@@ -40,13 +40,13 @@ pub enum Unheard {
 
 /// How to reach adapters.
 #[derive(Clone)]
-pub struct Dialer {
+pub struct AdapterDialer {
     pub connector: Arc<dyn Connector>,
     /// `NAME:PASSWORD` of a user with the role `root`.
     pub user: Option<String>,
 }
 
-impl Dialer {
+impl AdapterDialer {
     pub fn channel(&self, address: &str) -> anyhow::Result<Channel> {
         // Ping rarely, because an adapter closes a connection that pings too often, as etcd does.
         let options = ChannelOptions {
@@ -68,7 +68,7 @@ impl Dialer {
         &self,
         address: &str,
         max_wait: Duration,
-    ) -> Result<StoreSummary, Unheard> {
+    ) -> Result<StoreSummary, SummaryError> {
         let asking = async {
             // Connect once by hand, because a failed call does not tell a wrong certificate from a
             // dead machine.
@@ -77,21 +77,21 @@ impl Dialer {
                 .await
                 .map_err(|error| match error.kind() {
                     ErrorKind::InvalidData | ErrorKind::InvalidInput => {
-                        Unheard::Refuses(error.to_string())
+                        SummaryError::Refuses(error.to_string())
                     }
                     ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
-                        Unheard::Refuses(error.to_string())
+                        SummaryError::Refuses(error.to_string())
                     }
-                    ErrorKind::ConnectionRefused => Unheard::Closed(error.to_string()),
-                    _ => Unheard::Silent(error.to_string()),
+                    ErrorKind::ConnectionRefused => SummaryError::Closed(error.to_string()),
+                    _ => SummaryError::Silent(error.to_string()),
                 })?;
             self.ask_summary(address)
                 .await
-                .map_err(|error| Unheard::Refuses(format!("{error:#}")))
+                .map_err(|error| SummaryError::Refuses(format!("{error:#}")))
         };
         timeout(max_wait, asking)
             .await
-            .unwrap_or_else(|_| Err(Unheard::Silent("no answer".into())))
+            .unwrap_or_else(|_| Err(SummaryError::Silent("no answer".into())))
     }
 
     async fn ask_summary(&self, address: &str) -> anyhow::Result<StoreSummary> {

@@ -7,25 +7,25 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::keys::{Item, Items, Selection};
-use super::plan::Owners;
+use super::keys::{KeySelection, KeyVersion, KeyVersions};
+use super::plan::OwnerLookup;
 
-pub(super) enum Deleted {
+pub(super) enum DeletedKeys {
     Keys(BTreeSet<Bytes>),
     /// The source has only one state, so any key that is missing now may be meant.
     Unknown,
 }
 
-impl Deleted {
+impl DeletedKeys {
     /// These `keys`, and the old keys that Kubernetes deletes because of them: the contents of
     /// namespaces and CRDs, and the objects that have lost all their owners.
     pub fn with_consequences(
-        selection: &Selection,
-        old: &Items,
+        selection: &KeySelection,
+        old: &KeyVersions,
         mut keys: BTreeSet<Bytes>,
-    ) -> Deleted {
-        let owners = Owners::among(selection, old);
-        let follows = |key: &Bytes, item: &Item, keys: &BTreeSet<Bytes>| {
+    ) -> DeletedKeys {
+        let owners = OwnerLookup::among(selection, old);
+        let follows = |key: &Bytes, item: &KeyVersion, keys: &BTreeSet<Bytes>| {
             let found = owners.of(key, item);
             let lost = found.into_iter().filter(|it| keys.contains(*it)).count();
             let is_orphan = lost > 0 && lost >= item.owners().len();
@@ -47,16 +47,16 @@ impl Deleted {
         let begun_earlier: Vec<Bytes> = keys
             .iter()
             .flat_map(|key| selection.containers_of(key))
-            .filter(|key| old.get(key).is_some_and(Item::is_deleting))
+            .filter(|key| old.get(key).is_some_and(KeyVersion::is_deleting))
             .collect();
         keys.extend(begun_earlier);
-        Deleted::Keys(keys)
+        DeletedKeys::Keys(keys)
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
-            Deleted::Keys(keys) => keys.contains(key),
-            Deleted::Unknown => true,
+            DeletedKeys::Keys(keys) => keys.contains(key),
+            DeletedKeys::Unknown => true,
         }
     }
 }

@@ -21,13 +21,13 @@ use bytes::Bytes;
 use etcd_replica::env::KeyChange;
 use etcd_state::mvcc::Key;
 
-use super::history::{Kind, LONGEST_MS, QUIET_MS};
-use super::keys::{Item, Selection};
-use crate::archive::moment::End;
+use super::history::{ChangeKind, LONGEST_MS, QUIET_MS};
+use super::keys::{KeySelection, KeyVersion};
+use crate::archive::moment::RestoreEnd;
 
 /// Has entries only for selected keys that exist.
 #[derive(Default)]
-pub(super) struct Hidden {
+pub(super) struct DeletionStartInference {
     suspects: BTreeMap<Bytes, Suspect>,
     /// When each encrypted key was last changed.
     changed_ms: BTreeMap<Key, u64>,
@@ -36,18 +36,18 @@ pub(super) struct Hidden {
 /// An encrypted object that has changed.
 struct Suspect {
     /// The first change of its last series.
-    series: End,
+    series: RestoreEnd,
     /// The time of its last change.
     changed_ms: u64,
     /// Whether a further change may belong to that series.
     is_series_open: bool,
     /// The last series that was followed by deletions of its contents.
-    followed: Option<End>,
+    followed: Option<RestoreEnd>,
     /// Whether these deletions prove that it is being deleted.
     is_certain: bool,
 }
 
-impl Hidden {
+impl DeletionStartInference {
     /// Takes each change of an encrypted key, also those before the moment. Returns whether it is a
     /// deletion that closely follows a change.
     pub fn follows_change(&mut self, change: &KeyChange<'_>) -> bool {
@@ -63,16 +63,16 @@ impl Hidden {
     /// Takes each change of the selection. If it ends a hidden deletion, returns where that began.
     pub fn on_change(
         &mut self,
-        selection: &Selection,
+        selection: &KeySelection,
         change: &KeyChange<'_>,
-        kind: Kind,
-        item: &Item,
-    ) -> Option<End> {
+        kind: ChangeKind,
+        item: &KeyVersion,
+    ) -> Option<RestoreEnd> {
         let key = &change.row.key[..];
         for container in selection.containers_of(key) {
             match (self.suspects.get_mut(&container), kind) {
-                (Some(suspect), Kind::Created) => suspect.on_content_created(),
-                (Some(suspect), Kind::Deleted) => {
+                (Some(suspect), ChangeKind::Created) => suspect.on_content_created(),
+                (Some(suspect), ChangeKind::Deleted) => {
                     suspect
                         .on_content_deleted(change.time_ms, selection.is_in_every_namespace(key));
                 }
@@ -80,21 +80,21 @@ impl Hidden {
             }
         }
         match kind {
-            Kind::Changed if selection.may_hide_deletion(key, item) => {
+            ChangeKind::Changed if selection.may_hide_deletion(key, item) => {
                 self.on_own_change(change, selection.is_container(key));
                 None
             }
-            Kind::Deleted => {
+            ChangeKind::Deleted => {
                 let suspect = self.suspects.remove(key)?;
                 suspect.followed.or(suspect.recent_series(change.time_ms))
             }
-            Kind::Created | Kind::Changed | Kind::Deleting => None,
+            ChangeKind::Created | ChangeKind::Changed | ChangeKind::Deleting => None,
         }
     }
 
     fn on_own_change(&mut self, change: &KeyChange<'_>, is_container: bool) {
         let time_ms = change.time_ms;
-        let here = End {
+        let here = RestoreEnd {
             until: change.position,
             time_ms: Some(time_ms),
         };
@@ -119,7 +119,7 @@ impl Hidden {
 
 impl Suspect {
     /// The last series of changes, unless it is too old to have caused a deletion at this time.
-    fn recent_series(&self, time_ms: u64) -> Option<End> {
+    fn recent_series(&self, time_ms: u64) -> Option<RestoreEnd> {
         let is_recent = self.changed_ms.abs_diff(time_ms) <= LONGEST_MS;
         is_recent.then_some(self.series)
     }

@@ -27,11 +27,11 @@ use etcd_state::mvcc::Key;
 use parking_lot::Mutex;
 use proto::Position;
 
-use super::hidden::Hidden;
-use super::keys::{Item, Items, Selection};
-use super::source::{Source, Window};
-use crate::archive::moment::End;
-use crate::transfer::Content;
+use super::hidden::DeletionStartInference;
+use super::keys::{KeySelection, KeyVersion, KeyVersions};
+use super::source::{HistorySource, ReplayWindow};
+use crate::archive::moment::RestoreEnd;
+use crate::transfer::ClusterContent;
 
 /// The longest pause between deletions that belong together, in milliseconds. A tool that prunes
 /// pauses for seconds, and routine deletions, such as those of a CronJob's Jobs, are at least a
@@ -51,7 +51,7 @@ const LISTED: usize = 10;
 pub(super) const REMEMBERED: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ChangeKind {
     Created,
     Changed,
     /// The object got a deletion time.
@@ -60,9 +60,9 @@ pub enum Kind {
 }
 
 /// One change of a selected key.
-pub struct Event<'a> {
+pub struct KeyEvent<'a> {
     pub change: &'a KeyChange<'a>,
-    pub kind: Kind,
+    pub kind: ChangeKind,
     /// The new value, or the last value of a deleted key.
     pub value: &'a Bytes,
     /// The field manager that made the change. A deletion shows none, because Kubernetes records
@@ -73,7 +73,7 @@ pub struct Event<'a> {
 /// Deletions that belong together.
 pub struct Group {
     /// The moment just before they began, with the time of the first one.
-    pub began: End,
+    pub began: RestoreEnd,
     /// The position after the last one that is no consequence.
     pub until: Position,
     pub first_key: Key,
@@ -97,7 +97,7 @@ pub struct Group {
 
 /// What a replay has found. An undelete of it undoes the deletions that began between the *moment*
 /// and `until`. The moment is the given one, or else the beginning of the first group.
-pub struct Deletions {
+pub struct FoundDeletions {
     /// Oldest first.
     pub groups: Vec<Group>,
     /// The given position, or else the end of the first group.
@@ -111,7 +111,7 @@ pub struct Deletions {
 #[derive(Clone)]
 struct Trace {
     /// Its version at that moment.
-    then: Option<Item>,
+    then: Option<KeyVersion>,
     /// Where the deletion of that version began.
     deleted: Option<Position>,
 }
@@ -121,16 +121,16 @@ type Traces = BTreeMap<Key, Trace>;
 
 /// Where the changes of interest begin.
 #[derive(Clone, Copy)]
-pub(super) enum Start {
+pub(super) enum HistoryStart {
     /// A group that ends after this position counts as a whole.
     Window(Position),
     /// The operator has chosen this moment, so nothing before it counts.
     Moment(Position),
 }
 
-pub(super) struct History<F> {
-    selection: Selection,
-    start: Start,
+pub(super) struct KeyHistory<F> {
+    selection: KeySelection,
+    start: HistoryStart,
     on_event: F,
     seen: Mutex<Seen>,
 }
@@ -147,24 +147,24 @@ struct Seen {
     /// The namespaces and CRDs that are still being deleted.
     open: BTreeMap<Bytes, usize>,
     /// The UIDs of the deleted objects.
-    uids: Recent<String>,
+    uids: RecentDeletions<String>,
     /// The latest deletion of each key.
-    keys: Recent<Key>,
-    hidden: Hidden,
+    keys: RecentDeletions<Key>,
+    hidden: DeletionStartInference,
     /// The earliest beginning of a hidden deletion that has ended in each group.
-    inferred: BTreeMap<usize, End>,
+    inferred: BTreeMap<usize, RestoreEnd>,
 }
 
 /// The groups of the latest deletions. Forgetting an older one changes only the list of groups: a
 /// late consequence appears as a deletion of its own, or a group lacks its `earlier`. A plan finds
 /// the consequences without these maps.
 #[derive(Default)]
-pub(super) struct Recent<K> {
+pub(super) struct RecentDeletions<K> {
     newer: BTreeMap<K, usize>,
     older: BTreeMap<K, usize>,
 }
 
-impl<K: Ord> Recent<K> {
+impl<K: Ord> RecentDeletions<K> {
     pub fn get(&self, key: &K) -> Option<usize> {
         self.newer.get(key).or_else(|| self.older.get(key)).copied()
     }
@@ -192,14 +192,14 @@ impl<K: Ord> Recent<K> {
 /// the source's end, and the deletions in the window. If the first group is
 /// [inferred](Group::is_inferred), only [`replay_after`] can give its old keys.
 pub async fn replay(
-    source: &Source,
-    window: Window,
-    selection: &Selection,
+    source: &HistorySource,
+    window: ReplayWindow,
+    selection: &KeySelection,
     env: &AdapterEnv,
-    on_event: impl Fn(Event<'_>) + Send + Sync + 'static,
-) -> anyhow::Result<(Content, Deletions)> {
-    let start = Start::Window(window.start.until);
-    let history = Arc::new(History::new(selection.clone(), start, on_event));
+    on_event: impl Fn(KeyEvent<'_>) + Send + Sync + 'static,
+) -> anyhow::Result<(ClusterContent, FoundDeletions)> {
+    let start = HistoryStart::Window(window.start.until);
+    let history = Arc::new(KeyHistory::new(selection.clone(), start, on_event));
     let env = observed(env, history.clone());
     let content = source.replay_window(window, &env).await?;
     let mut deletions = history.deletions();
@@ -214,20 +214,24 @@ pub async fn replay(
 /// Finds the deletions between `at` and `until`. Without `until`, finds the first group that
 /// follows soon after `at`. Also returns the state at the end of the replay.
 pub async fn replay_after(
-    source: &Source,
+    source: &HistorySource,
     at: Position,
     until: Option<Position>,
-    selection: &Selection,
+    selection: &KeySelection,
     env: &AdapterEnv,
-) -> anyhow::Result<(Content, Deletions)> {
+) -> anyhow::Result<(ClusterContent, FoundDeletions)> {
     let end = match until {
-        Some(until) => End {
+        Some(until) => RestoreEnd {
             until,
             time_ms: None,
         },
         None => source.end_after(at, AHEAD_MS).await?,
     };
-    let history = Arc::new(History::new(selection.clone(), Start::Moment(at), |_| ()));
+    let history = Arc::new(KeyHistory::new(
+        selection.clone(),
+        HistoryStart::Moment(at),
+        |_| (),
+    ));
     let env = observed(env, history.clone());
     let content = source.replay_across(at, end.until, &env).await?;
     let mut deletions = history.deletions();
@@ -245,7 +249,7 @@ pub async fn replay_after(
 
 /// Lets each group begin with the hidden deletions that end in it. It then includes the groups that
 /// lie in between, because the plan for it undoes these too.
-fn with_inferred(groups: Vec<Group>, inferred: &BTreeMap<usize, End>) -> Vec<Group> {
+fn with_inferred(groups: Vec<Group>, inferred: &BTreeMap<usize, RestoreEnd>) -> Vec<Group> {
     let mut all: Vec<Group> = Vec::new();
     for (number, mut group) in groups.into_iter().enumerate() {
         if let Some(&began) = inferred.get(&number) {
@@ -275,7 +279,7 @@ fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
     }
 }
 
-impl Deletions {
+impl FoundDeletions {
     /// The only group, if nothing suggests that the operator may mean another one.
     pub fn only_group(&self) -> Option<&Group> {
         match &self.groups[..] {
@@ -308,7 +312,7 @@ impl Deletions {
 
     /// Takes `items` from the end of the replay back to the moment. Returns the keys whose
     /// deletions began before `until`.
-    pub(super) fn rewind(self, items: &mut Items) -> BTreeSet<Bytes> {
+    pub(super) fn rewind(self, items: &mut KeyVersions) -> BTreeSet<Bytes> {
         let mut deleted = BTreeSet::new();
         for (key, trace) in self.traces {
             let key = Bytes::copy_from_slice(&key);
@@ -330,32 +334,32 @@ impl Trace {
     }
 }
 
-impl Start {
+impl HistoryStart {
     fn position(self) -> Position {
         match self {
-            Start::Window(position) | Start::Moment(position) => position,
+            HistoryStart::Window(position) | HistoryStart::Moment(position) => position,
         }
     }
 }
 
-impl Kind {
+impl ChangeKind {
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Created => "created",
-            Kind::Changed => "changed",
-            Kind::Deleting => "deleting",
-            Kind::Deleted => "deleted",
+            ChangeKind::Created => "created",
+            ChangeKind::Changed => "changed",
+            ChangeKind::Deleting => "deleting",
+            ChangeKind::Deleted => "deleted",
         }
     }
 
     pub fn is_deletion(self) -> bool {
-        matches!(self, Kind::Deleting | Kind::Deleted)
+        matches!(self, ChangeKind::Deleting | ChangeKind::Deleted)
     }
 }
 
-impl<F: Fn(Event<'_>)> History<F> {
-    pub fn new(selection: Selection, start: Start, on_event: F) -> History<F> {
-        History {
+impl<F: Fn(KeyEvent<'_>)> KeyHistory<F> {
+    pub fn new(selection: KeySelection, start: HistoryStart, on_event: F) -> KeyHistory<F> {
+        KeyHistory {
             selection,
             start,
             on_event,
@@ -364,12 +368,12 @@ impl<F: Fn(Event<'_>)> History<F> {
     }
 
     /// Takes what the replay has shown so far.
-    pub fn deletions(&self) -> Deletions {
+    pub fn deletions(&self) -> FoundDeletions {
         let seen = std::mem::take(&mut *self.seen.lock());
         let since = self.start.position();
         let mut groups = with_inferred(seen.groups, &seen.inferred);
         groups.retain(|group| group.until > since);
-        Deletions {
+        FoundDeletions {
             until: groups.first().map_or(since, |first| first.until),
             groups,
             traces: seen.traces,
@@ -378,14 +382,21 @@ impl<F: Fn(Event<'_>)> History<F> {
     }
 
     /// `item` is the new version, or the last one of a deleted key.
-    fn note(&self, change: &KeyChange<'_>, kind: Kind, previous: Option<&Item>, item: &Item) {
+    fn note(
+        &self,
+        change: &KeyChange<'_>,
+        kind: ChangeKind,
+        previous: Option<&KeyVersion>,
+        item: &KeyVersion,
+    ) {
         let key = &change.row.key[..];
         let mut seen = self.seen.lock();
         let counts = self.selection.transient_kind(key, item).is_none() && !item.is_of_pod();
         // The end of a deletion counts only if nothing precedes it. Its beginning then lies before
         // the start, and the plan says that the moment is too late.
         let is_first = counts && seen.groups.is_empty();
-        let begins = kind.is_deletion() && (is_first || !previous.is_some_and(Item::is_deleting));
+        let begins =
+            kind.is_deletion() && (is_first || !previous.is_some_and(KeyVersion::is_deleting));
         seen.trace(change, previous, begins);
         let hidden = seen.hidden.on_change(&self.selection, change, kind, item);
         if begins && counts {
@@ -408,11 +419,11 @@ impl<F: Fn(Event<'_>)> History<F> {
                 seen.open.insert(Bytes::copy_from_slice(key), group);
             }
         }
-        if kind == Kind::Deleted {
+        if kind == ChangeKind::Deleted {
             seen.open.remove(key);
         }
         // An undelete has brought this object back.
-        if kind == Kind::Created
+        if kind == ChangeKind::Created
             && let Some(uid) = item.uid()
         {
             seen.uids.remove(uid);
@@ -421,7 +432,7 @@ impl<F: Fn(Event<'_>)> History<F> {
 }
 
 impl Seen {
-    fn trace(&mut self, change: &KeyChange<'_>, previous: Option<&Item>, begins: bool) {
+    fn trace(&mut self, change: &KeyChange<'_>, previous: Option<&KeyVersion>, begins: bool) {
         let key = &change.row.key;
         if self.entry.0 != change.position {
             self.entry = (change.position, Traces::new());
@@ -441,7 +452,7 @@ impl Seen {
     }
 
     /// The group of which this deletion is a consequence.
-    fn cause(&self, selection: &Selection, key: &[u8], item: &Item) -> Option<usize> {
+    fn cause(&self, selection: &KeySelection, key: &[u8], item: &KeyVersion) -> Option<usize> {
         let container = selection
             .containers_of(key)
             .find_map(|container| self.open.get(&container).copied());
@@ -454,7 +465,7 @@ impl Seen {
     }
 
     /// The group of a deletion that is no consequence.
-    fn join_or_begin(&mut self, change: &KeyChange<'_>, start: Start) -> usize {
+    fn join_or_begin(&mut self, change: &KeyChange<'_>, start: HistoryStart) -> usize {
         let time_ms = change.time_ms;
         let count = self.groups.len();
         if let Some(newest) = self.groups.last_mut()
@@ -468,14 +479,14 @@ impl Seen {
             newest.goes_on = true;
         }
         // Unless an earlier group reaches into the window, the moment is the beginning of this one.
-        if let Start::Window(since) = start
+        if let HistoryStart::Window(since) = start
             && self.groups.last().is_none_or(|it| it.until <= since)
         {
             self.traces = self.entry.1.clone();
             self.younger.clear();
         }
         self.groups.push(Group {
-            began: End {
+            began: RestoreEnd {
                 until: change.position,
                 time_ms: Some(time_ms),
             },
@@ -492,9 +503,14 @@ impl Seen {
         count
     }
 
-    fn note_younger(&mut self, change: &KeyChange<'_>, previous: Option<&Item>, start: Start) {
+    fn note_younger(
+        &mut self,
+        change: &KeyChange<'_>,
+        previous: Option<&KeyVersion>,
+        start: HistoryStart,
+    ) {
         // A window has a plan only for its first group.
-        if let Start::Window(since) = start
+        if let HistoryStart::Window(since) = start
             && let [.., earlier, _] = &self.groups[..]
             && earlier.until > since
         {
@@ -507,7 +523,7 @@ impl Seen {
         }
     }
 
-    fn note_inferred(&mut self, group: usize, began: End) {
+    fn note_inferred(&mut self, group: usize, began: RestoreEnd) {
         let earliest = self.inferred.entry(group).or_insert(began);
         if began.until < earliest.until {
             *earliest = began;
@@ -515,7 +531,7 @@ impl Seen {
     }
 
     /// Adds a deleted key to a group.
-    fn count(&mut self, group: usize, key: &Key, item: &Item) {
+    fn count(&mut self, group: usize, key: &Key, item: &KeyVersion) {
         if let Some(uid) = item.uid() {
             self.uids.insert(uid.to_owned(), group);
         }
@@ -530,27 +546,27 @@ impl Seen {
     }
 }
 
-impl<F: Fn(Event<'_>) + Send + Sync> ChangeObserver for History<F> {
+impl<F: Fn(KeyEvent<'_>) + Send + Sync> ChangeObserver for KeyHistory<F> {
     fn wants(&self, key: &[u8]) -> bool {
         self.selection.contains(key)
     }
 
     fn on_change(&self, change: KeyChange<'_>) {
-        let mut previous = change.previous.as_ref().map(Item::of_row);
+        let mut previous = change.previous.as_ref().map(KeyVersion::of_row);
         if let Some(item) = previous.as_mut().filter(|it| it.is_encrypted()) {
             item.is_suspect = self.seen.lock().hidden.follows_change(&change);
         }
-        if matches!(self.start, Start::Moment(at) if change.position < at) {
+        if matches!(self.start, HistoryStart::Moment(at) if change.position < at) {
             return;
         }
-        let new = (!change.row.is_tombstone()).then(|| Item::of_row(change.row));
+        let new = (!change.row.is_tombstone()).then(|| KeyVersion::of_row(change.row));
         let (kind, item) = match (&previous, &new) {
             (Some(old), Some(new)) if new.is_deleting() && !old.is_deleting() => {
-                (Kind::Deleting, new)
+                (ChangeKind::Deleting, new)
             }
-            (Some(_), Some(new)) => (Kind::Changed, new),
-            (None, Some(new)) => (Kind::Created, new),
-            (Some(old), None) => (Kind::Deleted, old),
+            (Some(_), Some(new)) => (ChangeKind::Changed, new),
+            (None, Some(new)) => (ChangeKind::Created, new),
+            (Some(old), None) => (ChangeKind::Deleted, old),
             (None, None) => return,
         };
         if !self.selection.has(&change.row.key, item) {
@@ -559,7 +575,7 @@ impl<F: Fn(Event<'_>) + Send + Sync> ChangeObserver for History<F> {
         self.note(&change, kind, previous.as_ref(), item);
         if change.position >= self.start.position() {
             let manager = item.value.newest_manager().filter(|_| !kind.is_deletion());
-            (self.on_event)(Event {
+            (self.on_event)(KeyEvent {
                 change: &change,
                 kind,
                 value: &item.bytes,

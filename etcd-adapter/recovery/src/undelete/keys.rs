@@ -25,7 +25,7 @@ const OWN_PREFIX: &str = "/etcd-adapter/";
 
 /// A set of keys.
 #[derive(Clone, Debug)]
-pub struct Selection {
+pub struct KeySelection {
     /// The API servers' `--etcd-prefix`, with a slash at its end.
     root: String,
     namespaces: Vec<String>,
@@ -49,7 +49,7 @@ pub(super) struct Place<'a> {
 
 /// One version of a key, with what its value shows.
 #[derive(Clone, Debug)]
-pub(super) struct Item {
+pub(super) struct KeyVersion {
     pub bytes: Bytes,
     pub value: ValueContent,
     pub created: Revision,
@@ -60,9 +60,9 @@ pub(super) struct Item {
     pub is_suspect: bool,
 }
 
-pub(super) type Items = BTreeMap<Bytes, Item>;
+pub(super) type KeyVersions = BTreeMap<Bytes, KeyVersion>;
 
-impl Selection {
+impl KeySelection {
     /// Each of the `names` is a prefix if it ends with a slash or if `are_prefixes` is set, and
     /// otherwise one key.
     pub fn new(
@@ -71,7 +71,7 @@ impl Selection {
         crds: &[String],
         names: &[String],
         are_prefixes: bool,
-    ) -> anyhow::Result<Selection> {
+    ) -> anyhow::Result<KeySelection> {
         let all = || namespaces.iter().chain(crds).chain(names);
         ensure!(
             all().next().is_some() && all().all(|name| !name.is_empty()),
@@ -82,7 +82,7 @@ impl Selection {
             .iter()
             .cloned()
             .partition(|name| are_prefixes || name.ends_with('/'));
-        let mut selection = Selection {
+        let mut selection = KeySelection {
             root,
             namespaces: namespaces.to_vec(),
             keys,
@@ -147,7 +147,7 @@ impl Selection {
     }
 
     /// A namespace, key or prefix that the operator has named, and that has none of these keys.
-    pub(super) fn part_without(&self, items: &Items) -> Option<&str> {
+    pub(super) fn part_without(&self, items: &KeyVersions) -> Option<&str> {
         let in_namespace = |name: &str, place: Place<'_>| {
             name == if place.kind == NAMESPACES {
                 place.name
@@ -168,7 +168,7 @@ impl Selection {
         namespace.or(key).or(prefix).map(String::as_str)
     }
 
-    /// Whether the selection may have this key. [`Selection::has`] also looks at the value.
+    /// Whether the selection may have this key. [`KeySelection::has`] also looks at the value.
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         let is_selected =
             self.names(key) || !self.namespaces.is_empty() && self.is_in_namespace(self.place(key));
@@ -177,7 +177,7 @@ impl Selection {
 
     /// The key of a cluster-wide object can look like a key in a namespace, so a readable value
     /// must agree with it.
-    pub(super) fn has(&self, key: &[u8], item: &Item) -> bool {
+    pub(super) fn has(&self, key: &[u8], item: &KeyVersion) -> bool {
         let place = self.place(key);
         self.names(key)
             || self.is_in_namespace(place)
@@ -257,7 +257,7 @@ impl Selection {
             .flatten()
     }
 
-    pub(super) fn volume_of(&self, item: &Item) -> Option<Bytes> {
+    pub(super) fn volume_of(&self, item: &KeyVersion) -> Option<Bytes> {
         item.object()
             .filter(|claim| !claim.volume.is_empty())
             .map(|claim| self.key(VOLUMES, &claim.volume))
@@ -276,12 +276,12 @@ impl Selection {
 
     /// Whether this version is encrypted, and of a kind that always gets a deletion time before it
     /// is removed.
-    pub(super) fn may_hide_deletion(&self, key: &[u8], item: &Item) -> bool {
+    pub(super) fn may_hide_deletion(&self, key: &[u8], item: &KeyVersion) -> bool {
         item.is_encrypted() && [NAMESPACES, CRDS, CLAIMS, VOLUMES].contains(&self.place(key).kind)
     }
 
     /// If an undelete never brings this key back, the name under which it counts such keys.
-    pub(super) fn transient_kind(&self, key: &[u8], item: &Item) -> Option<&'static str> {
+    pub(super) fn transient_kind(&self, key: &[u8], item: &KeyVersion) -> Option<&'static str> {
         // No controller makes the endpoints of a Service without a selector.
         let is_by_hand = item.object().is_some_and(|it| {
             it.owners.is_empty()
@@ -297,9 +297,9 @@ impl Selection {
     }
 }
 
-impl Item {
-    pub fn new(bytes: Bytes, created: Revision, modified: Revision, lease: i64) -> Item {
-        Item {
+impl KeyVersion {
+    pub fn new(bytes: Bytes, created: Revision, modified: Revision, lease: i64) -> KeyVersion {
+        KeyVersion {
             value: ValueContent::read(&bytes),
             bytes,
             created,
@@ -309,9 +309,9 @@ impl Item {
         }
     }
 
-    pub fn of_row(row: &Row) -> Item {
+    pub fn of_row(row: &Row) -> KeyVersion {
         // A copy, because the row's value may be a slice that keeps a whole entry in memory.
-        Item::new(
+        KeyVersion::new(
             Bytes::copy_from_slice(&row.value),
             row.create,
             row.at.main,
@@ -346,7 +346,7 @@ impl Item {
     }
 
     /// Whether both are versions of one object, as far as the values show it.
-    pub fn is_same_object(&self, other: &Item) -> bool {
+    pub fn is_same_object(&self, other: &KeyVersion) -> bool {
         let has_same_uid = self
             .object()
             .zip(other.object())

@@ -1,9 +1,9 @@
 //! The work of `etcd-adapter history` and `etcd-adapter undelete`: brings old keys back while the
 //! cluster runs.
 //!
-//! One replay of the [`Source`] gives the selected keys as they were, and the deletions to undo. A
-//! snapshot file gives only the keys. A [`Plan`] compares them with the live keys, and the
-//! [`Target`] gets the plan's Txns. These invariants hold:
+//! One replay of the [`HistorySource`] gives the selected keys as they were, and the deletions to undo. A
+//! snapshot file gives only the keys. A [`UndeletePlan`] compares them with the live keys, and the
+//! [`TargetAdapter`] gets the plan's Txns. These invariants hold:
 //!
 //! 1. All writes are ordinary Txns through an adapter, so permissions, quotas and watches work as
 //!    always.
@@ -38,15 +38,15 @@ use etcd_state::mvcc::Revision;
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
-use self::deleted::Deleted;
-use self::history::Deletions;
-use self::keys::{Item, Items, NAMESPACES, SERVICES};
-pub use self::keys::{Selection, printable};
-pub use self::plan::{Plan, Skip, Step, Write};
-pub use self::source::{Source, Window};
-pub use self::target::Target;
-use crate::archive::moment::End;
-use crate::transfer::Content;
+use self::deleted::DeletedKeys;
+use self::history::FoundDeletions;
+pub use self::keys::{KeySelection, printable};
+use self::keys::{KeyVersion, KeyVersions, NAMESPACES, SERVICES};
+pub use self::plan::{PlannedTxn, PlannedWrite, SkipReason, UndeletePlan};
+pub use self::source::{HistorySource, ReplayWindow};
+pub use self::target::TargetAdapter;
+use crate::archive::moment::RestoreEnd;
+use crate::transfer::ClusterContent;
 
 /// The pause after the CRDs, in which the API servers begin to serve them. Until then they
 /// answer "not found" for a custom resource, and the garbage collector would delete its dependents.
@@ -61,7 +61,7 @@ const SERVER_IDENTITIES: &str = "/leases/kube-system/apiserver-";
 const SERVER_RENEWAL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum UndeleteMode {
     /// Creates the keys that are missing. `is_unverified` admits kinds that have no live value to
     /// compare with.
     Missing { is_unverified: bool },
@@ -70,11 +70,11 @@ pub enum Mode {
 }
 
 /// The selected keys at a moment.
-pub struct Undelete {
-    selection: Selection,
-    mode: Mode,
-    old: Items,
-    deleted: Deleted,
+pub struct UndeleteJob {
+    selection: KeySelection,
+    mode: UndeleteMode,
+    old: KeyVersions,
+    deleted: DeletedKeys,
     /// The keys that have the names of owners. A reference names a kind, from which the key does
     /// not follow.
     owners: BTreeSet<Bytes>,
@@ -82,7 +82,7 @@ pub struct Undelete {
 
 /// What a run has done.
 #[derive(Default)]
-pub struct Done {
+pub struct UndeleteOutcome {
     /// The revision of each write.
     pub written: BTreeMap<Bytes, Revision>,
     /// The keys that an earlier run has brought back, with the revisions of their creation.
@@ -93,26 +93,26 @@ pub struct Done {
     pub lost: BTreeMap<Bytes, &'static str>,
 }
 
-impl Undelete {
+impl UndeleteJob {
     pub async fn at(
-        source: &Source,
-        end: End,
-        selection: Selection,
-        mode: Mode,
+        source: &HistorySource,
+        end: RestoreEnd,
+        selection: KeySelection,
+        mode: UndeleteMode,
         env: &AdapterEnv,
-    ) -> anyhow::Result<Undelete> {
-        Undelete::before(&source.state_at(end, env).await?, None, selection, mode)
+    ) -> anyhow::Result<UndeleteJob> {
+        UndeleteJob::before(&source.state_at(end, env).await?, None, selection, mode)
     }
 
     /// The selection as it is in `content`, or as it was before these deletions.
     pub fn before(
-        content: &Content,
-        deletions: Option<Deletions>,
-        mut selection: Selection,
-        mode: Mode,
-    ) -> anyhow::Result<Undelete> {
+        content: &ClusterContent,
+        deletions: Option<FoundDeletions>,
+        mut selection: KeySelection,
+        mode: UndeleteMode,
+    ) -> anyhow::Result<UndeleteJob> {
         for &kind in content.state().moved() {
-            if selection.leave_out(kind)? && matches!(mode, Mode::Exact) {
+            if selection.leave_out(kind)? && matches!(mode, UndeleteMode::Exact) {
                 bail!(
                     "--exact would delete all {kind}, because they had a journal of their own at that moment: name a \
                      longer prefix, or use `{TOOL} restore --merge`"
@@ -120,9 +120,9 @@ impl Undelete {
             }
         }
         let rows = content.live_rows(|key| selection.contains(key))?;
-        let mut old: Items = rows
+        let mut old: KeyVersions = rows
             .into_iter()
-            .map(|row| (row.key.to_vec().into(), Item::of_row(&row)))
+            .map(|row| (row.key.to_vec().into(), KeyVersion::of_row(&row)))
             .collect();
         let keys = deletions.map(|deletions| deletions.rewind(&mut old));
         old.retain(|key, item| selection.has(key, item));
@@ -135,8 +135,8 @@ impl Undelete {
             );
         }
         let deleted = match keys {
-            Some(keys) => Deleted::with_consequences(&selection, &old, keys),
-            None => Deleted::Unknown,
+            Some(keys) => DeletedKeys::with_consequences(&selection, &old, keys),
+            None => DeletedKeys::Unknown,
         };
         let mut names = BTreeSet::new();
         for (key, item) in &old {
@@ -159,7 +159,7 @@ impl Undelete {
             content.live_rows(is_named)?
         };
         let owners = rows.iter().map(|row| row.key.to_vec().into()).collect();
-        Ok(Undelete {
+        Ok(UndeleteJob {
             selection,
             mode,
             old,
@@ -169,16 +169,16 @@ impl Undelete {
     }
 
     /// Reads the live keys that matter, and plans the writes.
-    pub async fn plan(&self, target: &Target) -> anyhow::Result<Plan> {
+    pub async fn plan(&self, target: &TargetAdapter) -> anyhow::Result<UndeletePlan> {
         match self.mode {
-            Mode::Missing { is_unverified } => Ok(plan::missing(
+            UndeleteMode::Missing { is_unverified } => Ok(plan::missing(
                 &self.selection,
                 &self.old,
                 &self.deleted,
                 &self.read_live(target).await?,
                 is_unverified,
             )),
-            Mode::Exact => {
+            UndeleteMode::Exact => {
                 let mut plan = self.plan_exact(target).await?;
                 if plan.refusals.is_empty() {
                     let renewed = renewed_identity(&plan, target).await?;
@@ -191,12 +191,12 @@ impl Undelete {
         }
     }
 
-    async fn plan_exact(&self, target: &Target) -> anyhow::Result<Plan> {
+    async fn plan_exact(&self, target: &TargetAdapter) -> anyhow::Result<UndeletePlan> {
         let prefix = self
             .selection
             .only_prefix()
             .context("an exact undelete takes one prefix")?;
-        let mut live = Items::new();
+        let mut live = KeyVersions::new();
         target
             .scan(prefix.as_bytes(), |key, item| {
                 live.insert(key, item).is_none()
@@ -224,8 +224,8 @@ impl Undelete {
         Ok(plan)
     }
 
-    async fn read_live(&self, target: &Target) -> anyhow::Result<Items> {
-        let Undelete { selection, old, .. } = self;
+    async fn read_live(&self, target: &TargetAdapter) -> anyhow::Result<KeyVersions> {
+        let UndeleteJob { selection, old, .. } = self;
         let mut live = target.get(old.keys()).await?;
         let mut related = self.owners.clone();
         let mut kinds = BTreeMap::<_, BTreeSet<_>>::new();
@@ -255,7 +255,7 @@ impl Undelete {
         );
         for (kind, mut unseen) in kinds {
             let mut has_sample = false;
-            let visit = |key: Bytes, item: Item| {
+            let visit = |key: Bytes, item: KeyVersion| {
                 let is_needed =
                     plan::encoding(selection, &key, &item).is_some_and(|it| unseen.remove(&it));
                 if !old.contains_key(&key) && (is_needed || !has_sample || kind == SERVICES) {
@@ -272,9 +272,9 @@ impl Undelete {
     /// Carries out a plan, and records in `done` how far it has come.
     pub async fn write(
         &self,
-        target: &Target,
-        mut plan: Plan,
-        done: &mut Done,
+        target: &TargetAdapter,
+        mut plan: UndeletePlan,
+        done: &mut UndeleteOutcome,
     ) -> anyhow::Result<()> {
         let promised: Vec<Bytes> = plan.writes().map(|write| write.key.clone()).collect();
         done.restored = std::mem::take(&mut plan.restored);
@@ -298,7 +298,7 @@ impl Undelete {
                 return Ok(());
             }
             ensure!(
-                self.mode != Mode::Exact,
+                self.mode != UndeleteMode::Exact,
                 "another client has changed a key of this prefix: stop that client"
             );
             // The dependents of the other client's object must not be written, so plan everything
@@ -309,8 +309,12 @@ impl Undelete {
     }
 
     /// The final check. Adds the keys that have not stayed as they were written to `done.lost`.
-    pub async fn check(&self, target: &Target, done: &mut Done) -> anyhow::Result<()> {
-        if self.mode == Mode::Exact {
+    pub async fn check(
+        &self,
+        target: &TargetAdapter,
+        done: &mut UndeleteOutcome,
+    ) -> anyhow::Result<()> {
+        if self.mode == UndeleteMode::Exact {
             for write in self.plan_exact(target).await?.writes() {
                 done.lost
                     .entry(write.key.clone())
@@ -343,24 +347,28 @@ impl Undelete {
 /// Whether `content` and the target hold the same Kubernetes cluster, by the UID of the namespace
 /// `kube-system`, which cannot be deleted. `None` unless both show that UID.
 pub async fn is_same_cluster(
-    content: &Content,
-    selection: &Selection,
-    target: &Target,
+    content: &ClusterContent,
+    selection: &KeySelection,
+    target: &TargetAdapter,
 ) -> anyhow::Result<Option<bool>> {
     let key = selection.key(NAMESPACES, "kube-system");
     let rows = content.live_rows(|it| it == &key[..])?;
-    let then = rows.first().map(Item::of_row);
+    let then = rows.first().map(KeyVersion::of_row);
     let live = target.get(std::iter::once(&key)).await?;
-    let then = then.as_ref().and_then(Item::uid);
-    let now = live.get(&key).and_then(Item::uid);
+    let then = then.as_ref().and_then(KeyVersion::uid);
+    let now = live.get(&key).and_then(KeyVersion::uid);
     Ok(then.zip(now).map(|(then, now)| then == now))
 }
 
 /// If the plan replaces the identities of API servers, waits for their next renewal. Returns a key
 /// that was renewed.
-async fn renewed_identity(plan: &Plan, target: &Target) -> anyhow::Result<Option<String>> {
-    let is_identity =
-        |write: &&Write| write.revision != 0 && printable(&write.key).contains(SERVER_IDENTITIES);
+async fn renewed_identity(
+    plan: &UndeletePlan,
+    target: &TargetAdapter,
+) -> anyhow::Result<Option<String>> {
+    let is_identity = |write: &&PlannedWrite| {
+        write.revision != 0 && printable(&write.key).contains(SERVER_IDENTITIES)
+    };
     let identities: BTreeMap<_, _> = plan
         .writes()
         .filter(is_identity)
@@ -378,9 +386,13 @@ async fn renewed_identity(plan: &Plan, target: &Target) -> anyhow::Result<Option
 }
 
 /// Returns false as soon as a Txn finds that a key has changed since the plan was made.
-async fn take_steps(target: &Target, steps: Vec<Step>, done: &mut Done) -> anyhow::Result<bool> {
+async fn take_steps(
+    target: &TargetAdapter,
+    steps: Vec<PlannedTxn>,
+    done: &mut UndeleteOutcome,
+) -> anyhow::Result<bool> {
     let mut steps = VecDeque::from(steps);
-    while let Some(Step { mut writes, waits }) = steps.pop_front() {
+    while let Some(PlannedTxn { mut writes, waits }) = steps.pop_front() {
         if waits {
             sleep(CRDS_PAUSE).await;
         }
@@ -392,11 +404,11 @@ async fn take_steps(target: &Target, steps: Vec<Step>, done: &mut Done) -> anyho
             Err(error) if !is_too_large(&error) => return Err(error),
             // The adapter's limits may be below the defaults.
             Err(_) if writes.len() > 1 => {
-                steps.push_front(Step {
+                steps.push_front(PlannedTxn {
                     writes: writes.split_off(writes.len() / 2),
                     waits: false,
                 });
-                steps.push_front(Step {
+                steps.push_front(PlannedTxn {
                     writes,
                     waits: false,
                 });

@@ -5,7 +5,7 @@
 //! first. With a pause between them, the owner's controller would create the dependents anew, with
 //! other UIDs. With a dependent before its owner, the garbage collector would delete the dependent.
 //! No order protects a dependent from the collector's cache of absent owners
-//! ([`Plan::has_dependents`], and ADR 39).
+//! ([`UndeletePlan::has_dependents`], and ADR 39).
 //!
 //! Two families never share a Txn, because an API server of Kubernetes 1.38 silently drops the rest
 //! of a revision for a watcher whose buffer is full. That buffer can be as small as ten events.
@@ -17,8 +17,10 @@ use etcd_state::mvcc::Revision;
 use etcd_state::object::{KubernetesObject, ValueContent};
 use proto::tool::TOOL;
 
-use super::deleted::Deleted;
-use super::keys::{CLAIMS, CRDS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
+use super::deleted::DeletedKeys;
+use super::keys::{
+    CLAIMS, CRDS, KeySelection, KeyVersion, KeyVersions, NAMESPACES, SERVICES, printable,
+};
 
 /// The most writes in one Txn, which is the default of `--max-txn-ops`.
 const TXN_WRITES_MAX: usize = 128;
@@ -33,7 +35,7 @@ const RELEASE: &str = "delete the webhook configurations and APIServices whose S
     listed as `held`";
 
 #[derive(Clone, Debug)]
-pub struct Write {
+pub struct PlannedWrite {
     pub key: Bytes,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
@@ -44,8 +46,8 @@ pub struct Write {
 
 /// One Txn.
 #[derive(Debug, Default)]
-pub struct Step {
-    pub writes: Vec<Write>,
+pub struct PlannedTxn {
+    pub writes: Vec<PlannedWrite>,
     /// The API servers need time to serve the CRDs of earlier steps.
     pub waits: bool,
 }
@@ -56,13 +58,13 @@ enum Start {
     /// No running API server watches these keys.
     AnyTxn,
     NewTxn,
-    /// In a new Txn that [waits](Step::waits).
+    /// In a new Txn that [waits](PlannedTxn::waits).
     AfterPause,
 }
 
 /// Why a key is not written, although it differs from the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Skip {
+pub enum SkipReason {
     BarePod,
     UnfinishedJob,
     MaybeRevoked,
@@ -77,8 +79,8 @@ pub enum Skip {
 }
 
 #[derive(Debug, Default)]
-pub struct Plan {
-    pub steps: Vec<Step>,
+pub struct UndeletePlan {
+    pub steps: Vec<PlannedTxn>,
     /// Nothing may be written unless this is empty.
     pub refusals: BTreeSet<String>,
     /// The number of keys that exist, and are left as they are.
@@ -93,7 +95,7 @@ pub struct Plan {
     /// The namespaces and CRDs that an exact plan writes although they were being deleted at
     /// the moment.
     pub doomed: Vec<Bytes>,
-    pub skipped: BTreeMap<Bytes, Skip>,
+    pub skipped: BTreeMap<Bytes, SkipReason>,
     /// The objects whose deletion has not ended, with the finalizers that they wait for.
     pub held: BTreeMap<Bytes, Vec<String>>,
     /// The node ports of the Services to be created. The API servers keep the ports in use under a
@@ -114,35 +116,37 @@ pub struct Plan {
     pub has_dependents: bool,
 }
 
-impl Skip {
+impl SkipReason {
     pub fn reason(self) -> &'static str {
         match self {
-            Skip::BarePod => "it is a Pod without a controller, and would run a second time",
-            Skip::UnfinishedJob => {
+            SkipReason::BarePod => "it is a Pod without a controller, and would run a second time",
+            SkipReason::UnfinishedJob => {
                 "it is a Job that had not finished, and would run a second time: if it should, add its key"
             }
-            Skip::MaybeRevoked => {
+            SkipReason::MaybeRevoked => {
                 "it grants permissions, and a snapshot does not show whether they were revoked: if not, add its key"
             }
-            Skip::WasDeleting => {
+            SkipReason::WasDeleting => {
                 "it was being deleted at that moment already: take an earlier moment"
             }
-            Skip::OfPod => "it belongs to a Pod",
-            Skip::Replaced => {
+            SkipReason::OfPod => "it belongs to a Pod",
+            SkipReason::Replaced => {
                 "the key was created anew, and holds another value now: to get the old one, delete it"
             }
-            Skip::ReplacedClaim => {
+            SkipReason::ReplacedClaim => {
                 "the claim was created anew, and deleting it can destroy its volume: to get the old claim, first set \
                  the reclaim policy Retain on that volume, and then delete the new claim"
             }
-            Skip::StillDeleting => "it is still being deleted, and can come back once it is gone",
-            Skip::NoOwner => {
+            SkipReason::StillDeleting => {
+                "it is still being deleted, and can come back once it is gone"
+            }
+            SkipReason::NoOwner => {
                 "its owner neither exists nor comes back: add the owner's key, or undelete the owner first"
             }
-            Skip::NoNamespace => {
+            SkipReason::NoNamespace => {
                 "its namespace neither exists nor comes back: add --namespace, or undelete the namespace first"
             }
-            Skip::AddressInUse => {
+            SkipReason::AddressInUse => {
                 "another Service has its address or node port now: delete that one, or create this one anew"
             }
         }
@@ -150,24 +154,28 @@ impl Skip {
 
     /// Whether the key should have come back, so that the result is partial.
     pub fn is_loss(self) -> bool {
-        !matches!(self, Skip::BarePod | Skip::UnfinishedJob | Skip::OfPod)
+        !matches!(
+            self,
+            SkipReason::BarePod | SkipReason::UnfinishedJob | SkipReason::OfPod
+        )
     }
 }
 
-impl Plan {
-    pub fn writes(&self) -> impl Iterator<Item = &Write> {
+impl UndeletePlan {
+    pub fn writes(&self) -> impl Iterator<Item = &PlannedWrite> {
         self.steps.iter().flat_map(|step| &step.writes)
     }
 
     /// Adds writes that should be in one Txn.
-    fn add(&mut self, family: Vec<Write>, start: Start) {
-        let size = |write: &Write| 2 * write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
-        let fits = |step: &Step, more: &[Write]| {
+    fn add(&mut self, family: Vec<PlannedWrite>, start: Start) {
+        let size =
+            |write: &PlannedWrite| 2 * write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
+        let fits = |step: &PlannedTxn, more: &[PlannedWrite]| {
             step.writes.len() + more.len() <= TXN_WRITES_MAX
                 && step.writes.iter().chain(more).map(size).sum::<usize>() <= TXN_BYTES_MAX
         };
         if start != Start::AnyTxn || !self.steps.last().is_some_and(|step| fits(step, &family)) {
-            self.steps.push(Step {
+            self.steps.push(PlannedTxn {
                 writes: Vec::new(),
                 waits: start == Start::AfterPause,
             });
@@ -179,7 +187,7 @@ impl Plan {
                 {
                     step.writes.push(write);
                 }
-                _ => self.steps.push(Step {
+                _ => self.steps.push(PlannedTxn {
                     writes: vec![write],
                     waits: false,
                 }),
@@ -189,8 +197,8 @@ impl Plan {
 }
 
 /// Makes the live keys of a prefix equal to the old ones. `live` must be all keys of that prefix.
-pub(super) fn exact(old: &Items, live: &Items) -> Plan {
-    let mut plan = Plan::default();
+pub(super) fn exact(old: &KeyVersions, live: &KeyVersions) -> UndeletePlan {
+    let mut plan = UndeletePlan::default();
     for key in old.keys().chain(live.keys()).collect::<BTreeSet<_>>() {
         let then = old.get(key);
         let now = live.get(key);
@@ -206,14 +214,14 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
                 it.is_deleting && ["Namespace", "CustomResourceDefinition"].contains(&&*it.kind)
             };
             plan.doomed.extend(
-                then.and_then(Item::object)
+                then.and_then(KeyVersion::object)
                     .is_some_and(is_doomed)
                     .then(|| key.clone()),
             );
             let value = then.map(|it| it.bytes.clone());
             let revision = now.map_or(0, |it| it.modified);
             plan.add(
-                vec![Write {
+                vec![PlannedWrite {
                     key: key.clone(),
                     value,
                     revision,
@@ -227,7 +235,7 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
 
 /// What the API server needs in order to decode this value. A custom resource's version is checked
 /// against its CRD instead.
-pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option<String> {
+pub(super) fn encoding(selection: &KeySelection, key: &[u8], item: &KeyVersion) -> Option<String> {
     match &item.value {
         ValueContent::Encrypted(name) => Some(format!("the encryption key {name}")),
         ValueContent::Object(it) if selection.crd_of(key).is_none() => {
@@ -241,19 +249,19 @@ pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option
 /// namespaces, CRDs, owners and volumes of the missing ones, all Services, and samples of
 /// their kinds.
 pub(super) fn missing(
-    selection: &Selection,
-    old: &Items,
-    deleted: &Deleted,
-    live: &Items,
+    selection: &KeySelection,
+    old: &KeyVersions,
+    deleted: &DeletedKeys,
+    live: &KeyVersions,
     is_unverified: bool,
-) -> Plan {
+) -> UndeletePlan {
     let mut planner = Planner {
         selection,
         old,
         deleted,
         live,
         wanted: BTreeMap::new(),
-        plan: Plan::default(),
+        plan: UndeletePlan::default(),
     };
     planner.choose();
     let parents = planner.drop_orphans();
@@ -264,13 +272,13 @@ pub(super) fn missing(
 }
 
 struct Planner<'a> {
-    selection: &'a Selection,
-    old: &'a Items,
-    deleted: &'a Deleted,
-    live: &'a Items,
+    selection: &'a KeySelection,
+    old: &'a KeyVersions,
+    deleted: &'a DeletedKeys,
+    live: &'a KeyVersions,
     /// The keys to create.
-    wanted: BTreeMap<&'a Bytes, &'a Item>,
-    plan: Plan,
+    wanted: BTreeMap<&'a Bytes, &'a KeyVersion>,
+    plan: UndeletePlan,
 }
 
 /// For each old key, the old keys of its owners.
@@ -313,13 +321,13 @@ impl<'a> Planner<'a> {
                 ));
             }
             let skip = match (live.get(key), selection.transient_kind(key, item)) {
-                (None, Some("pods")) if is_bare => Skip::BarePod,
+                (None, Some("pods")) if is_bare => SkipReason::BarePod,
                 (None, Some(kind)) => {
                     *self.plan.transient.entry(kind).or_default() += 1;
                     continue;
                 }
-                (None, None) if item.is_deleting() => Skip::WasDeleting,
-                (None, None) if is_taken => Skip::AddressInUse,
+                (None, None) if item.is_deleting() => SkipReason::WasDeleting,
+                (None, None) if is_taken => SkipReason::AddressInUse,
                 (None, None) => match self.risk(key, item) {
                     Some(skip) => skip,
                     None => {
@@ -328,15 +336,15 @@ impl<'a> Planner<'a> {
                     }
                 },
                 (Some(now), None) if now.is_deleting() && !item.is_deleting() => {
-                    Skip::StillDeleting
+                    SkipReason::StillDeleting
                 }
                 (Some(now), None)
                     if now.created != item.created && !now.is_same_object(item) && !is_routine =>
                 {
                     if place.kind == CLAIMS {
-                        Skip::ReplacedClaim
+                        SkipReason::ReplacedClaim
                     } else {
-                        Skip::Replaced
+                        SkipReason::Replaced
                     }
                 }
                 (Some(now), transient) => {
@@ -358,7 +366,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Counts a key that the chosen deletions have not touched.
-    fn leave(&mut self, key: &Bytes, item: &Item) {
+    fn leave(&mut self, key: &Bytes, item: &KeyVersion) {
         let is_lasting = self.selection.transient_kind(key, item).is_none();
         let Some(now) = self.live.get(key) else {
             self.plan.deleted_later += usize::from(is_lasting);
@@ -371,15 +379,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Why this object comes back only if the operator names its key.
-    fn risk(&self, key: &[u8], item: &Item) -> Option<Skip> {
+    fn risk(&self, key: &[u8], item: &KeyVersion) -> Option<SkipReason> {
         let kind = self.selection.place(key).kind;
         if self.selection.names_alone(key) {
             None
         } else if kind == "jobs" && !item.object().is_some_and(|job| job.is_finished) {
             // Its Pods do not come back, and they may have done their work since the moment.
-            Some(Skip::UnfinishedJob)
-        } else if BINDINGS.contains(&kind) && matches!(self.deleted, Deleted::Unknown) {
-            Some(Skip::MaybeRevoked)
+            Some(SkipReason::UnfinishedJob)
+        } else if BINDINGS.contains(&kind) && matches!(self.deleted, DeletedKeys::Unknown) {
+            Some(SkipReason::MaybeRevoked)
         } else {
             None
         }
@@ -395,14 +403,14 @@ impl<'a> Planner<'a> {
             live,
             ..
         } = *self;
-        let then = Owners::among(selection, old);
-        let now = Owners::among(selection, live);
+        let then = OwnerLookup::among(selection, old);
+        let now = OwnerLookup::among(selection, live);
         let parents: Parents<'a> = old
             .iter()
             .map(|(key, item)| (key, then.of(key, item)))
             .collect();
         loop {
-            let why = |key: &Bytes, item: &Item| {
+            let why = |key: &Bytes, item: &KeyVersion| {
                 let has_owner = parents[key]
                     .iter()
                     .any(|owner| self.wanted.contains_key(owner))
@@ -414,13 +422,13 @@ impl<'a> Planner<'a> {
                     .namespace_of(key)
                     .is_some_and(|namespace| self.future(&namespace).is_none())
                 {
-                    Some(Skip::NoNamespace)
+                    Some(SkipReason::NoNamespace)
                 } else if has_owner || item.owners().is_empty() {
                     None
                 } else if item.is_of_pod() {
-                    Some(Skip::OfPod)
+                    Some(SkipReason::OfPod)
                 } else {
-                    Some(Skip::NoOwner)
+                    Some(SkipReason::NoOwner)
                 }
             };
             let dropped: Vec<_> = self
@@ -445,7 +453,7 @@ impl<'a> Planner<'a> {
     }
 
     /// What a key holds after the writes.
-    fn future(&self, key: &Bytes) -> Option<&'a Item> {
+    fn future(&self, key: &Bytes) -> Option<&'a KeyVersion> {
         self.live.get(key).or_else(|| self.wanted.get(key).copied())
     }
 
@@ -462,7 +470,7 @@ impl<'a> Planner<'a> {
             .map(|(key, item)| (selection.place(key).kind, encoding(selection, key, item)))
             .collect();
         // What an interrupted run has written does not count, so that the same command works again.
-        let is_restored = |key: &Bytes, now: &Item| {
+        let is_restored = |key: &Bytes, now: &KeyVersion| {
             old.get(key)
                 .is_some_and(|then| then.created != now.created && then.bytes == now.bytes)
         };
@@ -491,7 +499,7 @@ impl<'a> Planner<'a> {
             }
             if selection
                 .volume_of(item)
-                .is_some_and(|volume| live.get(&volume).is_none_or(Item::is_deleting))
+                .is_some_and(|volume| live.get(&volume).is_none_or(KeyVersion::is_deleting))
             {
                 self.plan.without_volume.push((*key).clone());
             }
@@ -503,7 +511,7 @@ impl<'a> Planner<'a> {
                     .and_then(|it| Some(it.api_version.split_once('/')?.1.to_owned()));
                 let name = printable(&crd);
                 let found = self.future(&crd);
-                match (found.map(Item::object), version) {
+                match (found.map(KeyVersion::object), version) {
                     (None, _) => refusals.push(format!("the CRD of {kind} is missing: add the key {name}")),
                     (Some(Some(it)), Some(version)) if !it.versions.contains(&version) => refusals.push(format!(
                         "objects are stored in the version {version}, which {name} no longer has: add that version to \
@@ -553,7 +561,7 @@ impl<'a> Planner<'a> {
         for key in old.keys().filter(|key| deleted.contains(key)) {
             if selection.is_container(key) {
                 containers.insert(key.clone());
-            } else if let Some(now) = live.get(key).and_then(Item::object)
+            } else if let Some(now) = live.get(key).and_then(KeyVersion::object)
                 && now.is_deleting
                 && !now.finalizers.is_empty()
             {
@@ -567,7 +575,7 @@ impl<'a> Planner<'a> {
             let was_removed = old
                 .get(key)
                 .is_some_and(|then| now.is_none_or(|now| now.created != then.created));
-            if now.is_some_and(Item::is_deleting) {
+            if now.is_some_and(KeyVersion::is_deleting) {
                 self.plan.refusals.insert(format!(
                     "{name} is still terminating: wait until it is gone. If it stays, {RELEASE}. Do not force it \
                      away, because these objects would remain"
@@ -628,7 +636,7 @@ impl<'a> Planner<'a> {
                 Start::AnyTxn
             };
             previous = rank(&family);
-            let write = |key: &Bytes| Write {
+            let write = |key: &Bytes| PlannedWrite {
                 key: key.clone(),
                 value: Some(self.old[key].bytes.clone()),
                 revision: 0,
@@ -691,14 +699,14 @@ fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
 }
 
 /// Finds the keys that owner references lead to.
-pub(super) struct Owners<'a> {
-    selection: &'a Selection,
+pub(super) struct OwnerLookup<'a> {
+    selection: &'a KeySelection,
     /// By `NAMESPACE/NAME`.
-    by_name: BTreeMap<String, Vec<(&'a Bytes, &'a Item)>>,
+    by_name: BTreeMap<String, Vec<(&'a Bytes, &'a KeyVersion)>>,
 }
 
-impl<'a> Owners<'a> {
-    pub fn among(selection: &'a Selection, items: &'a Items) -> Owners<'a> {
+impl<'a> OwnerLookup<'a> {
+    pub fn among(selection: &'a KeySelection, items: &'a KeyVersions) -> OwnerLookup<'a> {
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, item) in items {
             let place = selection.place(key);
@@ -707,17 +715,17 @@ impl<'a> Owners<'a> {
                 .or_default()
                 .push((key, item));
         }
-        Owners { selection, by_name }
+        OwnerLookup { selection, by_name }
     }
 
-    pub fn of(&self, key: &[u8], item: &Item) -> Vec<&'a Bytes> {
+    pub fn of(&self, key: &[u8], item: &KeyVersion) -> Vec<&'a Bytes> {
         let mut found = Vec::new();
         let namespaces = BTreeSet::from(["", self.selection.place(key).namespace]);
         for owner in item.owners() {
             // An opaque value hides its UID, so compare the kind with the resource, which is its
             // plural.
             let stem = owner.kind.to_lowercase();
-            let is_owner = |(key, item): &&(&Bytes, &Item)| match item.object() {
+            let is_owner = |(key, item): &&(&Bytes, &KeyVersion)| match item.object() {
                 Some(object) => object.uid == owner.uid,
                 None => {
                     let resource = self

@@ -8,23 +8,23 @@ use futures::StreamExt;
 use journal_client::{JournalDescription, ReadJournal, TailError};
 use proto::Position;
 
-use crate::archive::as_of::AsOf;
+use crate::archive::as_of::JournalAsOf;
 use crate::archive::journal::{ArchivedJournal, bounds};
-use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
-use crate::archive::store::{Archive, Contents, Timeline};
+use crate::archive::moment::{Moment, RestoreEnd, end_in_archive, end_in_journal, time};
+use crate::archive::store::{Archive, Timeline, TimelineContents};
 use crate::restore::{named_or_chosen, restore};
-use crate::transfer::Content;
+use crate::transfer::ClusterContent;
 
 /// How often a journal is opened. Each failed try gives up at least one checkpoint of its history.
 const OPEN_TRIES: u32 = 30;
 
 /// One journal's past, as it was when the source was opened.
-pub struct Source {
+pub struct HistorySource {
     kept: Kept,
     pub description: JournalDescription,
     /// The positions after which a replay can begin and reach `end`, oldest first.
     bases: Vec<Position>,
-    pub end: End,
+    pub end: RestoreEnd,
     /// The periods whose moments can be read, in milliseconds since 1970. An archive with gaps has
     /// several.
     periods: Vec<(u64, u64)>,
@@ -32,23 +32,23 @@ pub struct Source {
 
 enum Kept {
     Journal(Arc<dyn ReadJournal>),
-    Archive(Archive, Timeline, Contents),
+    Archive(Archive, Timeline, TimelineContents),
 }
 
 /// The part of a source that a replay shows.
 #[derive(Clone, Copy)]
-pub struct Window {
+pub struct ReplayWindow {
     base: Position,
     /// The time at which the replay begins, unless it begins with the journal's first entry.
     pub(super) base_ms: Option<u64>,
     /// Where the changes of interest begin. The replay may begin earlier.
-    pub start: End,
+    pub start: RestoreEnd,
 }
 
-impl Source {
+impl HistorySource {
     /// The oldest entries may be damaged, or be deleted just now. The journal then begins later, and
     /// that must not keep the operator from its other moments.
-    pub async fn of_journal(journal: Arc<dyn ReadJournal>) -> anyhow::Result<Source> {
+    pub async fn of_journal(journal: Arc<dyn ReadJournal>) -> anyhow::Result<HistorySource> {
         let is_gap = |error: &anyhow::Error| {
             matches!(
                 error.downcast_ref::<TailError>(),
@@ -57,14 +57,14 @@ impl Source {
         };
         let mut tries = 1;
         loop {
-            match Source::from_present_start(journal.clone()).await {
+            match HistorySource::from_present_start(journal.clone()).await {
                 Err(error) if is_gap(&error) && tries < OPEN_TRIES => tries += 1,
                 opened => return opened,
             }
         }
     }
 
-    async fn from_present_start(journal: Arc<dyn ReadJournal>) -> anyhow::Result<Source> {
+    async fn from_present_start(journal: Arc<dyn ReadJournal>) -> anyhow::Result<HistorySource> {
         let end = end_in_journal(&*journal, Moment::Newest).await?;
         let description = journal.describe().await?;
         let start = bounds(&*journal).await?.start;
@@ -83,7 +83,7 @@ impl Source {
             .zip(end.time_ms)
             .into_iter()
             .collect();
-        Ok(Source {
+        Ok(HistorySource {
             kept: Kept::Journal(journal),
             description,
             bases,
@@ -99,7 +99,7 @@ impl Source {
         timeline: Option<&str>,
         name: Option<&str>,
         moment: Moment,
-    ) -> anyhow::Result<Source> {
+    ) -> anyhow::Result<HistorySource> {
         let (timeline, contents) = named_or_chosen(&archive, timeline, name, moment).await?;
         let end = end_in_archive(&archive, &contents, Moment::Newest).await?;
         let (_, description) =
@@ -110,7 +110,7 @@ impl Source {
             .iter()
             .map(|stretch| (stretch.from_ms, stretch.to_ms))
             .collect();
-        Ok(Source {
+        Ok(HistorySource {
             kept: Kept::Archive(archive, timeline, contents),
             description,
             bases,
@@ -164,7 +164,7 @@ impl Source {
     }
 
     /// Finds a moment, and fails unless the state at exactly that moment can be read.
-    pub async fn find(&self, moment: Moment) -> anyhow::Result<End> {
+    pub async fn find(&self, moment: Moment) -> anyhow::Result<RestoreEnd> {
         let lacks = || {
             format!(
                 "{moment} is too old, in a gap, or not recorded yet. {}",
@@ -203,7 +203,7 @@ impl Source {
         }
     }
 
-    async fn search(&self, moment: Moment) -> anyhow::Result<End> {
+    async fn search(&self, moment: Moment) -> anyhow::Result<RestoreEnd> {
         match &self.kept {
             Kept::Journal(journal) => end_in_journal(&**journal, moment).await,
             Kept::Archive(archive, _, contents) => end_in_archive(archive, contents, moment).await,
@@ -213,7 +213,7 @@ impl Source {
     /// The changes from `since` to the end, or as many of them as follow each other without a gap.
     /// The default is all of a journal, and an archive since its second-newest checkpoint, because
     /// an archive may hold weeks.
-    pub async fn window(&self, since: Option<Moment>) -> anyhow::Result<Window> {
+    pub async fn window(&self, since: Option<Moment>) -> anyhow::Result<ReplayWindow> {
         let lacks = || {
             format!(
                 "the newest entries have no checkpoint before them yet. {}",
@@ -244,24 +244,28 @@ impl Source {
         let base_ms = time_at(&*entries, base.next(), self.end.until)
             .await?
             .filter(|_| base != Position::NONE);
-        Ok(Window {
+        Ok(ReplayWindow {
             base,
             base_ms,
-            start: End { until, time_ms },
+            start: RestoreEnd { until, time_ms },
         })
     }
 
     /// Replays up to a moment from its newest checkpoint.
-    pub(super) async fn state_at(&self, end: End, env: &AdapterEnv) -> anyhow::Result<Content> {
+    pub(super) async fn state_at(
+        &self,
+        end: RestoreEnd,
+        env: &AdapterEnv,
+    ) -> anyhow::Result<ClusterContent> {
         self.replay(None, end.until, env).await
     }
 
     /// Replays a window, and returns the state at the source's end.
     pub(super) async fn replay_window(
         &self,
-        window: Window,
+        window: ReplayWindow,
         env: &AdapterEnv,
-    ) -> anyhow::Result<Content> {
+    ) -> anyhow::Result<ClusterContent> {
         self.replay(Some(window.base), self.end.until, env).await
     }
 
@@ -272,7 +276,7 @@ impl Source {
         at: Position,
         until: Position,
         env: &AdapterEnv,
-    ) -> anyhow::Result<Content> {
+    ) -> anyhow::Result<ClusterContent> {
         let (base, end) = self.stretch_around(at)?;
         ensure!(
             until <= end,
@@ -283,7 +287,7 @@ impl Source {
 
     /// The first entry that is more than `span_ms` younger than the entry at `at`. If the source
     /// ends sooner, or has a gap, returns that position without a time.
-    pub(super) async fn end_after(&self, at: Position, span_ms: u64) -> anyhow::Result<End> {
+    pub(super) async fn end_after(&self, at: Position, span_ms: u64) -> anyhow::Result<RestoreEnd> {
         let (base, until) = self.stretch_around(at)?;
         let entries = self.cut(Some(base), until).await?;
         let mut runs = entries.tail(at).await?;
@@ -300,7 +304,7 @@ impl Source {
                     .saturating_sub(*first_ms.get_or_insert(entry.time_ms))
                     > span_ms
                 {
-                    return Ok(End {
+                    return Ok(RestoreEnd {
                         until: entry.position,
                         time_ms: Some(entry.time_ms),
                     });
@@ -308,7 +312,7 @@ impl Source {
             }
             next = run.to;
         }
-        Ok(End {
+        Ok(RestoreEnd {
             until,
             time_ms: None,
         })
@@ -334,7 +338,7 @@ impl Source {
         base: Option<Position>,
         until: Position,
         env: &AdapterEnv,
-    ) -> anyhow::Result<Content> {
+    ) -> anyhow::Result<ClusterContent> {
         let replayed = restore(self.cut(base, until).await?, &self.description, env).await;
         if let (Err(_), Kept::Journal(journal)) = (&replayed, &self.kept)
             && bounds(&**journal)
@@ -357,7 +361,7 @@ impl Source {
     ) -> anyhow::Result<Arc<dyn ReadJournal>> {
         Ok(match (&self.kept, base) {
             (Kept::Journal(journal), _) => Arc::new(
-                AsOf::new(journal.clone(), until)
+                JournalAsOf::new(journal.clone(), until)
                     .await?
                     .with_base(base.unwrap_or(until)),
             ),

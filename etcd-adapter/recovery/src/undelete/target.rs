@@ -14,20 +14,20 @@ use proto::etcd::{
 use proto::mvccpb::KeyValue;
 use tonic::metadata::AsciiMetadataValue;
 
-use super::keys::{Item, Items};
-use super::plan::Write;
+use super::keys::{KeyVersion, KeyVersions};
+use super::plan::PlannedWrite;
 use crate::transfer::remote::{ask_summary, call, request};
 
 /// The most keys in one read. With the largest values, an answer then has about 100 MB.
 const READ_KEYS_MAX: usize = 64;
 
 /// A connection to an adapter, with its login.
-pub struct Target {
+pub struct TargetAdapter {
     pub channel: Channel,
     pub token: Option<AsciiMetadataValue>,
 }
 
-impl Target {
+impl TargetAdapter {
     /// Identifies the adapter's journal. With authentication, this fails unless the caller has the
     /// role `root`.
     pub async fn summary(&self) -> anyhow::Result<StoreSummary> {
@@ -39,7 +39,10 @@ impl Target {
     }
 
     /// Reads those of these keys that exist.
-    pub(super) async fn get(&self, keys: impl Iterator<Item = &Bytes>) -> anyhow::Result<Items> {
+    pub(super) async fn get(
+        &self,
+        keys: impl Iterator<Item = &Bytes>,
+    ) -> anyhow::Result<KeyVersions> {
         let get = |key: &Bytes| {
             RequestRange(RangeRequest {
                 key: key.clone(),
@@ -51,7 +54,7 @@ impl Target {
                 request: Some(get(key)),
             })
             .collect();
-        let mut items = Items::new();
+        let mut items = KeyVersions::new();
         for success in gets.chunks(READ_KEYS_MAX) {
             let txn = TxnRequest {
                 success: success.to_vec(),
@@ -73,7 +76,7 @@ impl Target {
     pub(super) async fn scan(
         &self,
         prefix: &[u8],
-        mut visit: impl FnMut(Bytes, Item) -> bool,
+        mut visit: impl FnMut(Bytes, KeyVersion) -> bool,
     ) -> anyhow::Result<()> {
         let range_end = Bytes::from(
             [
@@ -110,9 +113,9 @@ impl Target {
 
     /// Makes all of these writes, and returns their revision, or makes none because a key has
     /// changed.
-    pub async fn commit(&self, writes: &[Write]) -> anyhow::Result<Option<Revision>> {
+    pub async fn commit(&self, writes: &[PlannedWrite]) -> anyhow::Result<Option<Revision>> {
         let mut txn = TxnRequest::default();
-        for Write {
+        for PlannedWrite {
             key,
             value,
             revision,
@@ -147,9 +150,9 @@ impl Target {
     }
 }
 
-fn item(kv: KeyValue) -> (Bytes, Item) {
+fn item(kv: KeyValue) -> (Bytes, KeyVersion) {
     // Copies, because slices would keep the whole answer in memory.
-    let item = Item::new(
+    let item = KeyVersion::new(
         Bytes::copy_from_slice(&kv.value),
         kv.create_revision,
         kv.mod_revision,

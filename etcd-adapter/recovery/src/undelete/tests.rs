@@ -13,7 +13,7 @@ use journal_client::{
 use proto::{JournalId, Position};
 use serde_json::{Value, json};
 
-use super::history::{History, REMEMBERED, Recent, Start};
+use super::history::{HistoryStart, KeyHistory, REMEMBERED, RecentDeletions};
 use super::*;
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
@@ -22,10 +22,10 @@ const SHOP: &str = "namespaces/shop";
 const CRD: &str = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
 const WIDGET: &str = "example.com/widgets/shop/w";
 
-type Pair = (Bytes, Item);
+type Pair = (Bytes, KeyVersion);
 
-fn shop() -> Selection {
-    Selection::new(
+fn shop() -> KeySelection {
+    KeySelection::new(
         "/registry",
         &["shop".into()],
         &["widgets.example.com".into()],
@@ -47,7 +47,8 @@ fn a_selection_leaves_out_the_kinds_that_have_moved() {
     assert!(!selection.contains(lease.as_bytes()));
     assert!(selection.contains(b"/registry/secrets/shop/key"));
 
-    let named = |name: &str| Selection::new("/registry", &[], &[], &[name.into()], false).unwrap();
+    let named =
+        |name: &str| KeySelection::new("/registry", &[], &[], &[name.into()], false).unwrap();
     assert!(!named("/registry/secrets/").leave_out(Leases).unwrap());
     assert!(named("/registry/").leave_out(Leases).unwrap());
     assert!(named(lease).leave_out(Leases).is_err());
@@ -56,7 +57,7 @@ fn a_selection_leaves_out_the_kinds_that_have_moved() {
 fn raw(path: &str, bytes: impl Into<Bytes>) -> Pair {
     (
         format!("/registry/{path}").into(),
-        Item::new(bytes.into(), 5, 5, 0),
+        KeyVersion::new(bytes.into(), 5, 5, 0),
     )
 }
 
@@ -99,11 +100,11 @@ fn widget() -> Pair {
     with(WIDGET, |it| it["apiVersion"] = "example.com/v1".into())
 }
 
-fn plan_of(old: &[Pair], live: &[Pair], is_unverified: bool) -> Plan {
+fn plan_of(old: &[Pair], live: &[Pair], is_unverified: bool) -> UndeletePlan {
     plan::missing(
         &shop(),
         &old.iter().cloned().collect(),
-        &Deleted::Keys(old.iter().map(|(key, _)| key.clone()).collect()),
+        &DeletedKeys::Keys(old.iter().map(|(key, _)| key.clone()).collect()),
         &live.iter().cloned().collect(),
         is_unverified,
     )
@@ -117,12 +118,12 @@ fn name(key: &Bytes) -> &str {
         .unwrap()
 }
 
-fn written(plan: &Plan) -> Vec<&str> {
+fn written(plan: &UndeletePlan) -> Vec<&str> {
     plan.writes().map(|write| name(&write.key)).collect()
 }
 
 #[track_caller]
-fn assert_refused(plan: Plan, text: &str) {
+fn assert_refused(plan: UndeletePlan, text: &str) {
     assert!(
         plan.refusals.len() == 1 && plan.refusals.iter().all(|it| it.contains(text)),
         "{:?}",
@@ -160,10 +161,10 @@ fn a_namespace_selects_its_keys_and_no_others() {
 
 #[test]
 fn a_part_of_a_selection_without_keys_is_named() {
-    let items = Items::from([plain(SHOP), plain("a/b/c"), crd("v1")]);
+    let items = KeyVersions::from([plain(SHOP), plain("a/b/c"), crd("v1")]);
     let without = |namespace: &str, name: &str| {
         let crds = ["widgets.example.com".into()];
-        let selection = Selection::new(
+        let selection = KeySelection::new(
             "/registry",
             &[namespace.into()],
             &crds,
@@ -191,9 +192,9 @@ fn a_part_of_a_selection_without_keys_is_named() {
 #[test]
 fn the_stores_own_keys_cannot_be_selected() {
     let select =
-        |name: &str, is_prefix| Selection::new("/registry", &[], &[], &[name.into()], is_prefix);
+        |name: &str, is_prefix| KeySelection::new("/registry", &[], &[], &[name.into()], is_prefix);
     assert!(
-        Selection::new("/registry", &[], &[], &[], false).is_err() && select("", true).is_err()
+        KeySelection::new("/registry", &[], &[], &[], false).is_err() && select("", true).is_err()
     );
     for name in [
         "/",
@@ -268,7 +269,7 @@ fn owners_come_first_and_each_family_has_its_own_txn() {
             .map(|it| {
                 (
                     it.key.clone(),
-                    Item::new(it.value.clone().unwrap(), 9, 9, 0),
+                    KeyVersion::new(it.value.clone().unwrap(), 9, 9, 0),
                 )
             })
             .collect();
@@ -357,16 +358,16 @@ fn each_skipped_key_has_its_reason() {
         ["of-live", "of-secret", "claim", "by-hand", "headless"]
     );
     let expected = [
-        ("homeless", Skip::NoNamespace),
-        ("of-orphan", Skip::NoOwner),
-        ("of-pod", Skip::OfPod),
-        ("orphan", Skip::NoOwner),
-        ("replaced", Skip::Replaced),
-        ("still-deleting", Skip::StillDeleting),
-        ("was-deleting", Skip::WasDeleting),
-        ("bare", Skip::BarePod),
-        ("address", Skip::AddressInUse),
-        ("port", Skip::AddressInUse),
+        ("homeless", SkipReason::NoNamespace),
+        ("of-orphan", SkipReason::NoOwner),
+        ("of-pod", SkipReason::OfPod),
+        ("orphan", SkipReason::NoOwner),
+        ("replaced", SkipReason::Replaced),
+        ("still-deleting", SkipReason::StillDeleting),
+        ("was-deleting", SkipReason::WasDeleting),
+        ("bare", SkipReason::BarePod),
+        ("address", SkipReason::AddressInUse),
+        ("port", SkipReason::AddressInUse),
     ];
     assert_eq!(
         plan.skipped
@@ -463,13 +464,16 @@ fn running_jobs_and_a_snapshots_bindings_need_their_keys() {
     assert_eq!(written(&of_group), ["finished", "admin"]);
 
     let of_snapshot = |keys: &[String]| {
-        let selection = Selection::new("/registry", &["shop".into()], &[], keys, false).unwrap();
-        let old = Items::from(old.clone());
-        let live = Items::from([plain(SHOP)]);
-        plan::missing(&selection, &old, &Deleted::Unknown, &live, true)
+        let selection = KeySelection::new("/registry", &["shop".into()], &[], keys, false).unwrap();
+        let old = KeyVersions::from(old.clone());
+        let live = KeyVersions::from([plain(SHOP)]);
+        plan::missing(&selection, &old, &DeletedKeys::Unknown, &live, true)
     };
     let skipped: Vec<_> = of_snapshot(&[]).skipped.into_values().collect();
-    assert_eq!(skipped, [Skip::UnfinishedJob, Skip::MaybeRevoked]);
+    assert_eq!(
+        skipped,
+        [SkipReason::UnfinishedJob, SkipReason::MaybeRevoked]
+    );
     let keys = [RUNNING, BINDING].map(|path| format!("/registry/{path}"));
     assert_eq!(
         written(&of_snapshot(&keys)),
@@ -534,7 +538,7 @@ fn a_value_that_no_live_value_resembles_is_refused() {
 
 #[test]
 fn an_exact_plan_compares_revisions_and_spares_leases() {
-    let leased = |path| (raw(path, "").0, Item::new("x".into(), 5, 5, 1));
+    let leased = |path| (raw(path, "").0, KeyVersion::new("x".into(), 5, 5, 1));
     let old = [
         raw("changed", "1"),
         raw("deleted", "1"),
@@ -563,7 +567,12 @@ fn an_exact_plan_compares_revisions_and_spares_leases() {
     let doomed = with(SHOP, |it| {
         (it["kind"], it["metadata"]["deletionTimestamp"]) = ("Namespace".into(), "now".into())
     });
-    assert_eq!(plan::exact(&[doomed].into(), &Items::new()).doomed.len(), 1);
+    assert_eq!(
+        plan::exact(&[doomed].into(), &KeyVersions::new())
+            .doomed
+            .len(),
+        1
+    );
 }
 
 #[derive(Clone)]
@@ -572,23 +581,27 @@ enum Did {
     Delete(&'static str),
 }
 
-const WHOLE: Start = Start::Window(Position::NONE);
+const WHOLE: HistoryStart = HistoryStart::Window(Position::NONE);
 
-fn everything() -> Selection {
-    Selection::new("/registry", &[], &[], &["/registry/".into()], false).unwrap()
+fn everything() -> KeySelection {
+    KeySelection::new("/registry", &[], &[], &["/registry/".into()], false).unwrap()
 }
 
 /// The deletions among these changes of the `initial` keys, and the keys after them. A change's
 /// position is its time in seconds.
-fn replayed(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> (Deletions, Items) {
-    let history = History::new(everything(), start, |_| ());
-    let mut items = Items::from_iter(initial.to_vec());
+fn replayed(
+    initial: &[Pair],
+    start: HistoryStart,
+    changes: &[(u64, Did)],
+) -> (FoundDeletions, KeyVersions) {
+    let history = KeyHistory::new(everything(), start, |_| ());
+    let mut items = KeyVersions::from_iter(initial.to_vec());
     for (second, did) in changes.iter().cloned() {
         let (key, new) = match did {
             Did::Put((key, item)) => (key, Some(item)),
             Did::Delete(path) => (raw(path, "").0, None),
         };
-        let row = |item: Option<Item>| {
+        let row = |item: Option<KeyVersion>| {
             let version = item.is_some().into();
             let value = item.map(|it| it.bytes).unwrap_or_default();
             Row {
@@ -625,11 +638,11 @@ fn groups(initial: &[Pair], changes: &[(u64, Did)]) -> Vec<(u64, u64, usize)> {
 }
 
 /// The plan for the first group after `start`, once all these changes have happened.
-fn undone(initial: &[Pair], start: Start, changes: &[(u64, Did)]) -> Plan {
+fn undone(initial: &[Pair], start: HistoryStart, changes: &[(u64, Did)]) -> UndeletePlan {
     let (deletions, live) = replayed(initial, start, changes);
     let mut old = live.clone();
     let keys = deletions.rewind(&mut old);
-    let deleted = Deleted::with_consequences(&everything(), &old, keys);
+    let deleted = DeletedKeys::with_consequences(&everything(), &old, keys);
     plan::missing(&everything(), &old, &deleted, &live, true)
 }
 
@@ -655,8 +668,8 @@ fn the_deletion_of_an_encrypted_namespace_begins_with_its_change() {
         (3001, Delete(SHOP)),
     ];
     assert_eq!(groups(&initial, &changes), [(1000, 3002, 4)]);
-    let plan = undone(&initial, Start::Moment(Position(1000)), &changes);
-    let (deletions, _) = replayed(&initial, Start::Moment(Position(1000)), &changes);
+    let plan = undone(&initial, HistoryStart::Moment(Position(1000)), &changes);
+    let (deletions, _) = replayed(&initial, HistoryStart::Moment(Position(1000)), &changes);
     assert_eq!(deletions.younger(), 0, "a later moment would be too late");
     let namespace = plan.writes().next().unwrap();
     assert_eq!(namespace.value, Some(encrypted(SHOP, "labelled").1.bytes));
@@ -684,7 +697,7 @@ fn an_encrypted_object_that_changed_just_before_its_deletion_is_unsure() {
         (20, Did::Delete(held)),
         (21, Did::Delete(quiet)),
     ];
-    let plan = undone(&initial, Start::Moment(Position(20)), &changes);
+    let plan = undone(&initial, HistoryStart::Moment(Position(20)), &changes);
     assert_eq!(Vec::from_iter(plan.unsure.iter().map(name)), ["held"]);
 }
 
@@ -748,7 +761,7 @@ fn a_long_list_has_the_newest_and_the_largest_groups() {
 
 #[test]
 fn a_long_replay_remembers_only_the_latest_deletions() {
-    let mut recent: Recent<usize> = Recent::default();
+    let mut recent: RecentDeletions<usize> = RecentDeletions::default();
     for key in 0..=2 * REMEMBERED {
         assert_eq!(recent.insert(key, 1), None);
     }
@@ -769,11 +782,14 @@ fn what_was_deleted_later_stays_deleted() {
         (50, Delete(job)),
         (51, Delete(binding)),
     ];
-    let plan = undone(&initial, Start::Moment(Position(10)), &changes);
+    let plan = undone(&initial, HistoryStart::Moment(Position(10)), &changes);
     assert_eq!(written(&plan), ["settings"]);
     assert!(plan.skipped.is_empty() && plan.deleted_later == 2);
     // An earlier group stays deleted, too.
-    for start in [Start::Moment(Position(50)), Start::Window(Position(20))] {
+    for start in [
+        HistoryStart::Moment(Position(50)),
+        HistoryStart::Window(Position(20)),
+    ] {
         assert_eq!(
             written(&undone(&initial, start, &changes)),
             ["former-admin"]
@@ -800,15 +816,15 @@ fn consequences_belong_to_their_cause_however_late() {
 
     let collected = [&[(1, Delete(parent))][..], &later[..]].concat();
     assert_eq!(groups(&initial, &collected), [(1, 2, 3), (510, 511, 1)]);
-    let plan = undone(&initial, Start::Moment(Position(1)), &collected);
+    let plan = undone(&initial, HistoryStart::Moment(Position(1)), &collected);
     assert_eq!(written(&plan), ["parent", "child", "grandchild"]);
 
     let begins = [(1, Put(deleting(SHOP))), (100, Delete(parent))];
     let emptied = [&begins[..], &later[..], &[(9000, Delete(SHOP))][..]].concat();
     assert_eq!(groups(&initial, &emptied), [(1, 2, 4), (510, 511, 1)]);
-    let plan = undone(&initial, Start::Moment(Position(1)), &emptied);
+    let plan = undone(&initial, HistoryStart::Moment(Position(1)), &emptied);
     assert_eq!(written(&plan), ["shop", "parent", "child", "grandchild"]);
-    let too_late = undone(&initial, Start::Moment(Position(100)), &emptied);
+    let too_late = undone(&initial, HistoryStart::Moment(Position(100)), &emptied);
     assert_refused(too_late, "at that moment already");
 }
 
@@ -824,12 +840,12 @@ fn a_clean_up_of_recreated_objects_is_never_proposed() {
     ];
     let (mistake, _) = replayed(&initial, WHOLE, &changes[..2]);
     assert!(mistake.only_group().is_some());
-    for start in [WHOLE, Start::Window(Position(50))] {
+    for start in [WHOLE, HistoryStart::Window(Position(50))] {
         let (deletions, _) = replayed(&initial, start, &changes);
         assert!(deletions.only_group().is_none());
         assert_eq!(deletions.groups.last().unwrap().earlier, Some(Position(10)));
     }
-    let plan = undone(&initial, Start::Moment(Position(10)), &changes);
+    let plan = undone(&initial, HistoryStart::Moment(Position(10)), &changes);
     let values: Vec<_> = plan.writes().map(|it| it.value.clone()).collect();
     assert_eq!(values, [Some(Bytes::from("original"))]);
 }
@@ -893,7 +909,7 @@ async fn damage_in_the_oldest_history_spares_later_moments() {
     };
     journal.finish_checkpoint(id, checkpoint).await.unwrap();
     let damaged = Arc::new(Damaged(journal));
-    let source = Source::of_journal(damaged).await.unwrap();
+    let source = HistorySource::of_journal(damaged).await.unwrap();
     assert!(source.has_lost(Moment::Position(Position(2))));
     source.find(Moment::Position(Position(3))).await.unwrap();
 }
@@ -932,7 +948,7 @@ async fn a_moment_in_a_gap_or_after_the_end_is_refused() {
             .await
             .unwrap();
     }
-    let source = Source::of_archive(archive, None, None, Moment::Newest)
+    let source = HistorySource::of_archive(archive, None, None, Moment::Newest)
         .await
         .unwrap();
     assert_eq!(

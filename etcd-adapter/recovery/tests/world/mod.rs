@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use etcd_recovery::archive::copy::{Copier, Found, Open};
+use etcd_recovery::archive::copy::{ArchiveCopier, JournalOpener, JournalToArchive};
 use etcd_recovery::archive::journal::ArchivedJournal;
 use etcd_recovery::archive::moment::{Moment, end_in_archive};
-use etcd_recovery::archive::store::{Archive, Contents, Timeline};
-use etcd_recovery::metrics::Metrics;
+use etcd_recovery::archive::store::{Archive, Timeline, TimelineContents};
+use etcd_recovery::metrics::ArchiverMetrics;
 use etcd_recovery::rehearsal::verify;
 use etcd_recovery::restore::{env, restore};
 use etcd_server::adapter::Adapter;
@@ -45,7 +45,7 @@ pub struct World {
     pub clock: Arc<AtomicU64>,
     pub adapter: Adapter,
     /// The metrics that all archivers share.
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<ArchiverMetrics>,
     pub _dir: TempDir,
 }
 
@@ -136,11 +136,11 @@ impl World {
         keep: Option<Duration>,
     ) -> JoinHandle<()> {
         let journal = self.journal.clone();
-        let open: Open = Arc::new(move |_| Found::of(journal.clone()).boxed());
+        let open: JournalOpener = Arc::new(move |_| JournalToArchive::of(journal.clone()).boxed());
         let name = "archived".parse().unwrap();
         let every = Duration::from_millis(20);
         let metrics = self.metrics.clone();
-        let copier = Copier {
+        let copier = ArchiveCopier {
             open,
             name,
             archive: archive.clone(),
@@ -191,8 +191,8 @@ pub async fn get(adapter: &Adapter) -> usize {
 pub async fn until(
     archive: &Archive,
     timeline: Timeline,
-    has: impl Fn(&Contents) -> bool,
-) -> Contents {
+    has: impl Fn(&TimelineContents) -> bool,
+) -> TimelineContents {
     let found = async || archive.contents(timeline).await.ok().filter(&has);
     eventually("the archive has the expected contents", found)
         .await
@@ -231,7 +231,7 @@ pub async fn any_moment_is_restored(archive: &Archive) {
     // last checkpoint. That checkpoint may hold all 300 puts, so write more than 600 new ones.
     puts.extend(world.put_without_gap(archive, 300..1000).await);
     let tail = world.journal.check_tail().await.unwrap().tail;
-    let has_their_entries = |it: &Contents| {
+    let has_their_entries = |it: &TimelineContents| {
         it.checkpoints
             .iter()
             .all(|one| Some(one.position) < it.end())

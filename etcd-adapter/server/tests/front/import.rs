@@ -5,7 +5,7 @@ use std::io::{Cursor, Read};
 use std::sync::Arc;
 
 use etcd_file::{DatabaseReader, UnappliedWalTail};
-use etcd_recovery::transfer::{Content, FIRST};
+use etcd_recovery::transfer::{ClusterContent, FIRST};
 use etcd_replica::store::{MemoryEngine, Store};
 use etcd_server::adapter::Adapter;
 use journal_client::{Journal, MemoryJournal};
@@ -42,7 +42,7 @@ async fn import<R: Read>(
     let mut reader = DatabaseReader::new(Cursor::new(recorded(file))).unwrap();
     let log = log(&reader);
     let store = Store::memory(Arc::new(MemoryEngine::new()));
-    let mut content = Content::read(&mut reader, log, store, &mut |_, _| ())
+    let mut content = ClusterContent::read(&mut reader, log, store, &mut |_, _| ())
         .await
         .unwrap();
     let journal = empty_journal().await;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_recovery::transfer::Content;
+use etcd_recovery::transfer::ClusterContent;
 use etcd_replica::env::AdapterEnv;
 use etcd_replica::partitions::{COMPACTOR_KEY, TABLE_KEY};
 use etcd_replica::store::Store;
@@ -86,7 +86,7 @@ async fn split() -> [MemoryJournal; 2] {
         auth: AuthState::default(),
     };
     let store = Store::memory(Arc::default());
-    let empty = Content::of_rows(imported, || Ok(Vec::new()), store, &mut |_, _| ()).await;
+    let empty = ClusterContent::of_rows(imported, || Ok(Vec::new()), store, &mut |_, _| ()).await;
     let (main, mut kinds) = empty.unwrap().split(&[ObjectKind::Pods].into()).unwrap();
     let pods = kinds.remove(&ObjectKind::Pods).unwrap();
     let journals = [empty_journal().await, empty_journal().await];

@@ -3,7 +3,7 @@
 use anyhow::Context;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::{Archive, Timeline};
-use etcd_recovery::recover::Work;
+use etcd_recovery::recover::WorkSpace;
 use etcd_recovery::rehearsal::verify;
 use etcd_state::command::{self, Command, Put};
 use journal_client::{EntryRun, TailEntry};
@@ -40,8 +40,11 @@ impl Recovery {
             if self.world.bug == Some(PlantedBug::ArchiveSpliced) {
                 splice(&archive, timeline).await?;
             }
-            let verified =
-                timeout(RECOVERY, verify(&archive, timeline, &Work::in_memory().env)).await?;
+            let verified = timeout(
+                RECOVERY,
+                verify(&archive, timeline, &WorkSpace::in_memory().env),
+            )
+            .await?;
             verified.with_context(|| format!("the timeline {timeline} does not verify"))?;
             let source = Source::Archive(Some(timeline), Moment::Newest);
             let (cluster, dialer) = connect(&self.world, OPERATOR, self.addresses());

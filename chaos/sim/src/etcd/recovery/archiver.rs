@@ -11,11 +11,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::copy::ArchiveCopier;
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::blocked::Cause;
-use etcd_recovery::metrics::Metrics;
-use etcd_recovery::recover::{self, Event, Fenced, Place, Recoverer, Site, Survey, Work};
+use etcd_recovery::blocked::BlockedCause;
+use etcd_recovery::metrics::ArchiverMetrics;
+use etcd_recovery::recover::{
+    self, CopyLocation, FenceTarget, Recoverer, RecoveryEvent, RecoveryHost, RecoverySurvey,
+    WorkSpace,
+};
 use etcd_replica::env::DataDirectory;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -85,7 +88,7 @@ pub struct Archiver {
     restart: Notify,
     /// The waits of the recovery after which the process is killed.
     steps_left: Cell<Option<u32>>,
-    metrics: parking_lot::Mutex<Arc<Metrics>>,
+    metrics: parking_lot::Mutex<Arc<ArchiverMetrics>>,
 }
 
 impl Archiver {
@@ -117,7 +120,7 @@ impl Archiver {
         self.steps_left.set(Some(steps));
     }
 
-    pub fn metrics(&self) -> Arc<Metrics> {
+    pub fn metrics(&self) -> Arc<ArchiverMetrics> {
         self.metrics.lock().clone()
     }
 
@@ -126,7 +129,7 @@ impl Archiver {
     }
 
     /// Why the archiver pages, if it does.
-    pub fn page(&self) -> Option<Cause> {
+    pub fn page(&self) -> Option<BlockedCause> {
         let blocked = *self.metrics.lock().recovery_blocked.lock();
         blocked.filter(|cause| cause.pages())
     }
@@ -142,7 +145,7 @@ impl Archiver {
             ..
         } = &**surroundings;
         let (cluster, dialer) = connect(world, host, endpoints.borrow().clone());
-        let metrics = Arc::<Metrics>::default();
+        let metrics = Arc::<ArchiverMetrics>::default();
         *self.metrics.lock() = metrics.clone();
         let recoverer = Recoverer {
             adapters: adapters
@@ -166,11 +169,11 @@ impl Archiver {
         // One archiver fills the archive. The other only recovers.
         let copying = async {
             if host == HOSTS[0] {
-                let mut copier = Copier {
+                let mut copier = ArchiveCopier {
                     every: *copy_every,
                     checkpoint_every: *copy_every,
                     metrics: metrics.clone(),
-                    ..Copier::new(cluster.clone(), name(), archive.clone())
+                    ..ArchiveCopier::new(cluster.clone(), name(), archive.clone())
                 };
                 if surroundings.story == Story::Drills {
                     copier.check_every = drills::CHECK_EVERY;
@@ -193,8 +196,8 @@ impl Archiver {
 }
 
 #[async_trait(?Send)]
-impl Site for Surroundings {
-    async fn fence(&self, _: Fenced, name: &str, address: &str) -> Result<(), String> {
+impl RecoveryHost for Surroundings {
+    async fn fence(&self, _: FenceTarget, name: &str, address: &str) -> Result<(), String> {
         let is_twin = self.twins.lock().iter().any(|(twin, _)| twin == name);
         let is_adapter = self
             .adapters
@@ -208,11 +211,11 @@ impl Site for Surroundings {
         Ok(())
     }
 
-    fn work(&self) -> anyhow::Result<Work> {
+    fn work(&self) -> anyhow::Result<WorkSpace> {
         self.fills.begun.update(|begun| begun + 1);
-        Ok(Work {
+        Ok(WorkSpace {
             guard: Box::new(self.fills.guard.clone()),
-            ..Work::in_memory()
+            ..WorkSpace::in_memory()
         })
     }
 
@@ -220,36 +223,36 @@ impl Site for Surroundings {
         self.world.trace.wall_clock_ms()
     }
 
-    fn on_event(&self, event: Event<'_>) {
+    fn on_event(&self, event: RecoveryEvent<'_>) {
         let trace = &self.world.trace;
         match event {
-            Event::Step(step) if step.starts_with("retired the node") => {
+            RecoveryEvent::Step(step) if step.starts_with("retired the node") => {
                 trace.counted("stray", step)
             }
-            Event::Step(step) => {
+            RecoveryEvent::Step(step) => {
                 self.fills
                     .published
                     .update(|published| published + u32::from(step.ends_with("is recovered")));
                 trace.event(format_args!("archiver: {step}"));
             }
-            Event::Blocked(blocked) if blocked.cause == Cause::Fence => {
+            RecoveryEvent::Blocked(blocked) if blocked.cause == BlockedCause::Fence => {
                 trace.counted("fence-refusal", &blocked.why)
             }
-            Event::Blocked(blocked) => trace.event(format_args!(
+            RecoveryEvent::Blocked(blocked) => trace.event(format_args!(
                 "archiver: {:?}: {}",
                 blocked.cause, blocked.why
             )),
-            Event::Copies(_) | Event::Plan(_) => {}
-            Event::Report(report) => {
+            RecoveryEvent::Copies(_) | RecoveryEvent::Plan(_) => {}
+            RecoveryEvent::Report(report) => {
                 let source = match report.source {
-                    Place::Log { .. } | Place::Given(_) => "source-log",
-                    Place::Adapter { .. } => "source-adapter",
-                    Place::Archive(_) => "source-archive",
+                    CopyLocation::Log { .. } | CopyLocation::Given(_) => "source-log",
+                    CopyLocation::Adapter { .. } => "source-adapter",
+                    CopyLocation::Archive(_) => "source-archive",
                 };
                 let verdict = match report.verdict {
-                    recover::Verdict::NothingLost => "verdict-nothing-lost",
-                    recover::Verdict::MayBeLost => "verdict-may-be-lost",
-                    recover::Verdict::Lost { .. } => "verdict-lost",
+                    recover::LossVerdict::NothingLost => "verdict-nothing-lost",
+                    recover::LossVerdict::MayBeLost => "verdict-may-be-lost",
+                    recover::LossVerdict::Lost { .. } => "verdict-lost",
                 };
                 trace.counted(
                     source,
@@ -264,7 +267,7 @@ impl Site for Surroundings {
         }
     }
 
-    fn on_survey(&self, survey: &mut Survey) {
+    fn on_survey(&self, survey: &mut RecoverySurvey) {
         if self.world.bug == Some(PlantedBug::SurvivorWins) && !survey.logs.is_empty() {
             for summary in survey.adapters.values_mut().flatten() {
                 (summary.applied, summary.hash, summary.served) = (0, 0, Some(0));

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::copy::ArchiveCopier;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
-use etcd_recovery::metrics::Metrics;
-use etcd_recovery::recover::Work;
-use etcd_recovery::restore::{Past, choose};
-use etcd_recovery::transfer::Destination;
+use etcd_recovery::metrics::ArchiverMetrics;
+use etcd_recovery::recover::WorkSpace;
+use etcd_recovery::restore::{PastJournal, choose};
+use etcd_recovery::transfer::DestinationJournal;
 use etcd_replica::env::WallClock;
 use journal_client::FillingKind;
 use proto::etcd::PutRequest;
@@ -58,7 +58,7 @@ const DRILL_ARCHIVER: Host = Host(122);
 struct Drill {
     adapter: Arc<Machine>,
     archiver: JoinHandle<()>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<ArchiverMetrics>,
 }
 
 impl Recovery {
@@ -182,11 +182,12 @@ impl Recovery {
         let world = self.world.clone();
         let archive = self.surroundings.bucket.archive_for(Side::Drill);
         let (cluster, _) = connect(&world, DRILL_ARCHIVER, endpoints.clone());
-        let destination = Destination::new(cluster.clone(), name(), FillingKind::Replacement);
+        let destination =
+            DestinationJournal::new(cluster.clone(), name(), FillingKind::Replacement);
         let restore = async || {
             destination.check().await?;
-            let past = Past::of_archive(&archive, None, None, Moment::Newest).await?;
-            let mut content = past.replay(&Work::in_memory().env).await?;
+            let past = PastJournal::of_archive(&archive, None, None, Moment::Newest).await?;
+            let mut content = past.replay(&WorkSpace::in_memory().env).await?;
             let now_ms = world.trace.wall_clock_ms();
             destination
                 .publish(&mut content, now_ms, &mut |_, _| ())
@@ -199,12 +200,12 @@ impl Recovery {
 
         // With a shorter period, a drill would take an archive without new entries for ended.
         let is_shorter = !has_same_period && self.rng.random();
-        let copier = Copier {
+        let copier = ArchiveCopier {
             every: self.surroundings.copy_every,
             checkpoint_every: self.surroundings.copy_every,
             check_every: CHECK_EVERY,
             keep: Some(if is_shorter { CHECK_EVERY * 2 } else { KEEP }),
-            ..Copier::new(cluster, name(), archive)
+            ..ArchiveCopier::new(cluster, name(), archive)
         };
         let metrics = copier.metrics.clone();
         let archiver = spawn_local(async move { drop(copier.run(pending::<()>()).await) });

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_recovery::archive::store::Timeline;
-use etcd_recovery::blocked::Cause;
+use etcd_recovery::blocked::BlockedCause;
 use etcd_replica::env::DataDirectory;
 use journal_client::{JournalDescription, ReadJournal};
 use journal_log::disk::fault::FaultDisk;
@@ -297,7 +297,9 @@ impl Recovery {
         self.ledger.suspend();
         let asked = self.recover(&Flags::default(), Kill::Never).await;
         ensure!(
-            asked.as_ref().is_err_and(|it| it.cause == Cause::Forked),
+            asked
+                .as_ref()
+                .is_err_and(|it| it.cause == BlockedCause::Forked),
             "`recover` has not asked for a choice"
         );
         let mut copies: Vec<_> = self

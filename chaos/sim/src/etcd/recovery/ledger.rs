@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_recovery::recover::{self, Place, Report};
-use etcd_recovery::transfer::Source;
+use etcd_recovery::recover::{self, CopyLocation, RecoveryReport};
+use etcd_recovery::transfer::SourcePosition;
 use journal_client::{JournalDescription, JournalIdentity};
 use local_cluster::check::Verdict;
 use local_cluster::check::history::Counts;
@@ -116,7 +116,7 @@ struct Inner {
     /// The linearizable reads of all keys.
     reads: Vec<(Call, BTreeSet<Bytes>)>,
     /// Stores, snapshots and archives, each with its claim and its keys.
-    copies: Vec<(String, Source, BTreeSet<Bytes>)>,
+    copies: Vec<(String, SourcePosition, BTreeSet<Bytes>)>,
     /// The keys that an adapter has dropped, with the keys of the journals that it had open
     /// meanwhile.
     dropped: Vec<(String, BTreeSet<Bytes>, Vec<u64>)>,
@@ -124,7 +124,7 @@ struct Inner {
     /// next one's time.
     restores: BTreeMap<u64, Restore>,
     /// The reports of all recoveries, including those that never published their journal.
-    reports: Vec<Report>,
+    reports: Vec<RecoveryReport>,
     /// The keys of the journals in the operator's reports.
     by_hand: BTreeSet<u64>,
     /// The times at which adapters were ended.
@@ -253,7 +253,7 @@ impl Ledger {
     }
 
     /// Records a copy, which claims to hold all of a journal below a position.
-    pub fn copy(&self, what: String, claim: Source, state: State) {
+    pub fn copy(&self, what: String, claim: SourcePosition, state: State) {
         if self.inner.lock().is_suspended {
             return;
         }
@@ -305,7 +305,7 @@ impl Ledger {
         self.inner.lock().restore_of(generation).is_some()
     }
 
-    pub fn record_report(&self, report: &Report, is_by_hand: bool) {
+    pub fn record_report(&self, report: &RecoveryReport, is_by_hand: bool) {
         let mut inner = self.inner.lock();
         inner.reports.push(report.clone());
         inner.by_hand.extend(is_by_hand.then_some(report.new.key));
@@ -407,8 +407,10 @@ impl Inner {
                 let is_unverified = |it: &Write| {
                     it.call.journal == report.old && it.positions.end > report.verified
                 };
-                matches!(report.source, Place::Log { .. } | Place::Given(_))
-                    && report.verified < report.end
+                matches!(
+                    report.source,
+                    CopyLocation::Log { .. } | CopyLocation::Given(_)
+                ) && report.verified < report.end
                     && write.is_none_or(is_unverified)
             });
             ensure!(
@@ -480,7 +482,7 @@ impl Inner {
     }
 
     fn check_copies(&self) -> anyhow::Result<()> {
-        for (what, Source { journal, position }, keys) in &self.copies {
+        for (what, SourcePosition { journal, position }, keys) in &self.copies {
             for Write {
                 call,
                 key,
@@ -569,7 +571,7 @@ impl Inner {
         Write {
             call, positions, ..
         }: &Write,
-        report: &Report,
+        report: &RecoveryReport,
     ) -> anyhow::Result<()> {
         // A verdict knows nothing of a journal of which no copy is left, and which worked beside
         // the recovered one.
@@ -584,9 +586,9 @@ impl Inner {
         let is_beyond = report.old != call.journal || positions.end > report.verified;
         let is_unheard = report.unheard.contains(&call.adapter);
         let is_in_verdict = match report.verdict {
-            recover::Verdict::NothingLost => false,
-            recover::Verdict::MayBeLost => is_unheard || report.unheard.is_empty(),
-            recover::Verdict::Lost { to } => is_unheard || positions.start < to,
+            recover::LossVerdict::NothingLost => false,
+            recover::LossVerdict::MayBeLost => is_unheard || report.unheard.is_empty(),
+            recover::LossVerdict::Lost { to } => is_unheard || positions.start < to,
         };
         ensure!(
             is_beyond && (is_in_verdict || report.is_forked),

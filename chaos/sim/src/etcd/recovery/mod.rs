@@ -53,7 +53,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
-use etcd_recovery::blocked::Cause;
+use etcd_recovery::blocked::BlockedCause;
 use etcd_recovery::restore::choose;
 use journal_client::{JournalDescription, MembershipChange, ReadJournal, TrimPolicy};
 use journal_log::disk::fault::FaultDisk;
@@ -370,7 +370,7 @@ impl Recovery {
     /// read.
     async fn heals(&self) -> anyhow::Result<()> {
         let is_healed = async || {
-            let pages: Vec<Cause> = self
+            let pages: Vec<BlockedCause> = self
                 .archivers
                 .iter()
                 .filter_map(|archiver| archiver.page())
@@ -412,17 +412,17 @@ impl Recovery {
 
     /// Returns when an archiver keeps paging for a cause that may remain after all machines have
     /// returned.
-    async fn pages(&self) -> Cause {
+    async fn pages(&self) -> BlockedCause {
         // A recovered journal may be lost before any adapter has loaded it. The adapters have
         // restarted for it, so they cannot say any more what they have acknowledged.
         let is_unloaded = || !self.ledger.has_answers_of(self.members.generation());
-        let may_remain = |cause: &Cause| match cause {
+        let may_remain = |cause: &BlockedCause| match cause {
             // Otherwise, a recovery loses nothing unless an adapter has failed.
-            Cause::MaxLoss => is_unloaded() || self.ledger.has_adapter_failed(),
-            Cause::NoSource => is_unloaded(),
+            BlockedCause::MaxLoss => is_unloaded() || self.ledger.has_adapter_failed(),
+            BlockedCause::NoSource => is_unloaded(),
             // An old majority may have gone on beside a recovered journal, or only the archive may
             // be left of that journal. A person must choose then.
-            Cause::Forked => {
+            BlockedCause::Forked => {
                 let is_doubtful = self.ledger.fence_lies()
                     || self.count("returned-volume") > 0
                     || self.ledger.has_adapter_failed()

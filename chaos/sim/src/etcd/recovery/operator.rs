@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use etcd_recovery::blocked::{Blocked, Cause};
-use etcd_recovery::recover::{Event, Fenced, Given, Mode, Outcome, Recoverer, Site, Work};
+use etcd_recovery::blocked::{BlockedCause, RecoveryBlocked};
+use etcd_recovery::recover::{
+    FenceTarget, GivenCopy, Recoverer, RecoveryEvent, RecoveryHost, RecoveryMode, RecoveryOutcome,
+    WorkSpace,
+};
 use etcd_replica::env::DataDirectory;
 use journal_server::api::stopped_journal;
 use proto::JournalName;
@@ -39,7 +42,11 @@ pub struct Flags {
 impl Recovery {
     /// Runs the command with the archive and the addresses of all adapters. A killed command counts
     /// as failed.
-    pub(super) async fn recover(&mut self, flags: &Flags, kill: Kill) -> Result<Outcome, Blocked> {
+    pub(super) async fn recover(
+        &mut self,
+        flags: &Flags,
+        kill: Kill,
+    ) -> Result<RecoveryOutcome, RecoveryBlocked> {
         sleep(Duration::from_millis(1)).await;
         self.log(format_args!("recovers with {flags:?}, killed: {kill:?}"));
         let given = self.places(flags.places).await;
@@ -69,12 +76,13 @@ impl Recovery {
         let running = run_until(
             self.killer(kill, || true),
             in_flight,
-            recoverer.run(Mode::Act),
+            recoverer.run(RecoveryMode::Act),
         );
         let ended = timeout(HEALS.within, running).await.ok().flatten();
         self.world.wire.end(OPERATOR, EndOf::Process);
         self.look_at_journal().await;
-        let ended = ended.unwrap_or_else(|| Err(Cause::Failed.because("the command is killed")));
+        let ended =
+            ended.unwrap_or_else(|| Err(BlockedCause::Failed.because("the command is killed")));
         if let Err(blocked) = &ended {
             self.log(format_args!("gets: {:?}: {blocked}", blocked.cause));
         }
@@ -82,12 +90,12 @@ impl Recovery {
     }
 
     /// Opens some of the copies that lie around. Leaves out those that the command would refuse.
-    async fn places(&mut self, share: f64) -> Vec<Given> {
+    async fn places(&mut self, share: f64) -> Vec<GivenCopy> {
         let mut given = Vec::new();
         for (number, disk) in self.stopped_disks().into_iter().enumerate() {
             if self.rng.random_bool(share) {
                 let log = stopped_journal(disk.mount(), Path::new(DATA_DIR), &name(), false);
-                given.extend(log.map(|log| Given::log(&format!("disk-{number}"), log)));
+                given.extend(log.map(|log| GivenCopy::log(&format!("disk-{number}"), log)));
             }
         }
         for number in 0..self.snapshots.len() {
@@ -97,7 +105,7 @@ impl Recovery {
                     .read(&Source::Snapshot(number), &cluster, &dialer, &drop)
                     .await;
                 given.extend(
-                    content.and_then(|it| Given::snapshot(&format!("snapshot-{number}"), it)),
+                    content.and_then(|it| GivenCopy::snapshot(&format!("snapshot-{number}"), it)),
                 );
             }
         }
@@ -112,7 +120,7 @@ impl Recovery {
                 let record = directory.record()?.context("it has no record")?;
                 let store = directory.open()?;
                 let (_, state) = store.load()?.context("the store is empty")?;
-                Given::store(
+                GivenCopy::store(
                     &format!("store-{}", machine.name),
                     record,
                     (store, state),
@@ -169,32 +177,34 @@ impl Recovery {
 struct Shell(Rc<Surroundings>);
 
 #[async_trait(?Send)]
-impl Site for Shell {
-    async fn fence(&self, kind: Fenced, _: &str, _: &str) -> Result<(), String> {
-        if kind == Fenced::Node {
+impl RecoveryHost for Shell {
+    async fn fence(&self, kind: FenceTarget, _: &str, _: &str) -> Result<(), String> {
+        if kind == FenceTarget::Node {
             Ok(())
         } else {
             Err("there is no --fence".into())
         }
     }
 
-    fn work(&self) -> anyhow::Result<Work> {
-        Ok(Work::in_memory())
+    fn work(&self) -> anyhow::Result<WorkSpace> {
+        Ok(WorkSpace::in_memory())
     }
 
     fn now_ms(&self) -> u64 {
         self.0.now_ms()
     }
 
-    fn on_event(&self, event: Event<'_>) {
+    fn on_event(&self, event: RecoveryEvent<'_>) {
         let trace = &self.0.world.trace;
         match event {
-            Event::Step(text) | Event::Plan(text) => {
+            RecoveryEvent::Step(text) | RecoveryEvent::Plan(text) => {
                 trace.event(format_args!("the command prints: {text}"))
             }
-            Event::Copies(lines) => trace.event(format_args!("the command prints: {lines:?}")),
-            Event::Blocked(_) => {}
-            Event::Report(report) => {
+            RecoveryEvent::Copies(lines) => {
+                trace.event(format_args!("the command prints: {lines:?}"))
+            }
+            RecoveryEvent::Blocked(_) => {}
+            RecoveryEvent::Report(report) => {
                 trace.counted("recovery-by-hand", report.to_string().replace('\n', " "));
                 self.0.ledger.record_report(report, true);
             }

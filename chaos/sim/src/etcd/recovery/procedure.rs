@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
-use etcd_recovery::blocked::Cause;
-use etcd_recovery::recover::Outcome;
+use etcd_recovery::blocked::BlockedCause;
+use etcd_recovery::recover::RecoveryOutcome;
 use etcd_replica::boot::find;
 use journal_client::{FillingKind, JournalDescription};
 use tokio::time::timeout;
@@ -88,7 +88,7 @@ impl Recovery {
             let empty = self.adapters.iter().filter(|it| it.keys().is_empty());
             flags.gone = empty.map(|it| it.machine.host.address()).collect();
             let blocked = match self.recover(&flags, Kill::Never).await {
-                Ok(Outcome::Recovered(report)) => {
+                Ok(RecoveryOutcome::Recovered(report)) => {
                     // After a fork, an adapter of the same journal may hold the other branch.
                     let is_whole = !report.is_forked || self.original.is_some();
                     let continued = stores
@@ -100,18 +100,18 @@ impl Recovery {
                 Err(blocked) => blocked,
             };
             match blocked.cause {
-                Cause::Forked => {
+                BlockedCause::Forked => {
                     flags.continues = match self.copies_of_original() {
                         Some(names) => names.into_iter().cycle().nth(attempt as usize),
                         None => self.draw_copy(attempt < ATTEMPTS / 2),
                     }
                 }
                 // The first failure may come from nodes that are still starting.
-                Cause::MayReturn | Cause::HasLeader if attempt == 0 => {}
-                Cause::MayReturn | Cause::HasLeader if !self.has_majority().await => {
+                BlockedCause::MayReturn | BlockedCause::HasLeader if attempt == 0 => {}
+                BlockedCause::MayReturn | BlockedCause::HasLeader if !self.has_majority().await => {
                     self.start_new(true).await?
                 }
-                Cause::MayReturn | Cause::NoSource => {
+                BlockedCause::MayReturn | BlockedCause::NoSource => {
                     if !self.go_back().await? {
                         return Ok(BTreeSet::new());
                     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::transfer::remote::AdapterDialer;
 use journal_client::{ClientSettings, Cluster};
 use journal_log::disk::fault::FaultDisk;
 use journal_server::config::Config;
@@ -81,13 +81,13 @@ pub fn draw_zones(voters: usize, rng: &mut StdRng) -> Vec<usize> {
 }
 
 /// Starts a program on this host. Returns how it reaches the nodes and the adapters.
-pub fn connect(world: &World, host: Host, endpoints: Vec<String>) -> (Cluster, Dialer) {
+pub fn connect(world: &World, host: Host, endpoints: Vec<String>) -> (Cluster, AdapterDialer) {
     let net = Arc::new(world.wire.boot(host));
     let cluster = Cluster::new(endpoints, net.clone(), ClientSettings::default())
         .expect("simulated addresses are valid");
     (
         cluster,
-        Dialer {
+        AdapterDialer {
             connector: net,
             user: None,
         },

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
-use etcd_recovery::recover::Work;
-use etcd_recovery::restore::{self, Past, Print, read_adapter, read_store};
-use etcd_recovery::transfer::remote::Dialer;
-use etcd_recovery::transfer::{Content, Destination};
+use etcd_recovery::recover::WorkSpace;
+use etcd_recovery::restore::{self, LinePrinter, PastJournal, read_adapter, read_store};
+use etcd_recovery::transfer::remote::AdapterDialer;
+use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::env::{DataDirectory, InMemoryDirectory};
 use etcd_replica::store::Store;
 use journal_client::{Cluster, FillingKind, JournalDescription, JournalStage, ReadJournal};
@@ -191,14 +191,14 @@ impl Recovery {
             has_read.set(true);
             Ok(((), content))
         };
-        let publish = async |destination: &Destination, content: &mut Content| {
+        let publish = async |destination: &DestinationJournal, content: &mut ClusterContent| {
             destination
                 .publish(content, trace.wall_clock_ms(), &mut |_, _| ())
                 .await
         };
         let command = async {
             restore::run(
-                &Destination::new(cluster.clone(), name(), kind),
+                &DestinationJournal::new(cluster.clone(), name(), kind),
                 read,
                 publish,
                 &print,
@@ -242,10 +242,10 @@ impl Recovery {
         &self,
         source: &Source,
         cluster: &Cluster,
-        dialer: &Dialer,
-        print: Print<'_>,
-    ) -> anyhow::Result<Content> {
-        let Work { env, file, .. } = Work::in_memory();
+        dialer: &AdapterDialer,
+        print: LinePrinter<'_>,
+    ) -> anyhow::Result<ClusterContent> {
+        let WorkSpace { env, file, .. } = WorkSpace::in_memory();
         let content = match source {
             Source::Adapter(number) => {
                 let address = self.adapters[*number].machine.host.address();
@@ -254,7 +254,7 @@ impl Recovery {
             Source::Snapshot(number) => {
                 let mut reader = DatabaseReader::new(Cursor::new(&self.snapshots[*number]))?;
                 let store = Store::memory(Arc::default());
-                Content::read(
+                ClusterContent::read(
                     &mut reader,
                     None::<UnappliedWalTail<Empty>>,
                     store,
@@ -271,13 +271,18 @@ impl Recovery {
             Source::Archive(timeline, moment) => {
                 let archive = &self.surroundings.archive;
                 let timeline = timeline.map(|it| it.to_string());
-                Past::of_archive(archive, timeline.as_deref(), Some(name().as_str()), *moment)
-                    .await?
-                    .replay(&env)
-                    .await?
+                PastJournal::of_archive(
+                    archive,
+                    timeline.as_deref(),
+                    Some(name().as_str()),
+                    *moment,
+                )
+                .await?
+                .replay(&env)
+                .await?
             }
             Source::Journal(name, moment) => {
-                Past::of_journal(cluster, &name.parse()?, *moment)
+                PastJournal::of_journal(cluster, &name.parse()?, *moment)
                     .await?
                     .replay(&env)
                     .await?
@@ -300,7 +305,7 @@ impl Recovery {
 }
 
 /// The keys of a content, each with the revision of its write, as `restore --file` writes them.
-pub fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
+pub fn keys_of(content: &ClusterContent) -> anyhow::Result<BTreeMap<Bytes, i64>> {
     let mut file = Vec::new();
     content.write_file(&mut file, &mut |_, _| ())?;
     let mut reader = DatabaseReader::new(Cursor::new(file))?;

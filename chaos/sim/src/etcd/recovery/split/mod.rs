@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_recovery::recover::Work;
-use etcd_recovery::restore::{self, Print};
-use etcd_recovery::split::merge::Merge;
-use etcd_recovery::split::{Journals, ObjectKind, Split};
-use etcd_recovery::transfer::{Content, Destination};
+use etcd_recovery::recover::WorkSpace;
+use etcd_recovery::restore::{self, LinePrinter};
+use etcd_recovery::split::merge::MergeJob;
+use etcd_recovery::split::{ObjectKind, ShardedJournals, SplitJob};
+use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::env::WallClock;
 use futures::future::select_all;
 use journal_client::{FillingKind, JournalStage, TrimPolicy};
@@ -117,8 +117,8 @@ fn pods_journal() -> JournalName {
     "kubernetes-pods".parse().expect("a valid name")
 }
 
-fn work() -> anyhow::Result<Work> {
-    Ok(Work::in_memory())
+fn work() -> anyhow::Result<WorkSpace> {
+    Ok(WorkSpace::in_memory())
 }
 
 impl Scene {
@@ -254,7 +254,7 @@ impl Scene {
         let trace = &self.world.trace;
         trace.event(format_args!("{host} runs {command:?}, killed: {kill:?}"));
         let (cluster, _) = connect(&self.world, host, self.world.endpoints());
-        let journals = Journals {
+        let journals = ShardedJournals {
             main: name(),
             cluster,
         };
@@ -290,8 +290,12 @@ impl Scene {
         ended.inspect_err(|error| trace.event(format_args!("{host} gets: {error:#}")))
     }
 
-    async fn split(&self, journals: &Journals, print: Print<'_>) -> anyhow::Result<()> {
-        let split = Split {
+    async fn split(
+        &self,
+        journals: &ShardedJournals,
+        print: LinePrinter<'_>,
+    ) -> anyhow::Result<()> {
+        let split = SplitJob {
             journals,
             main: journals.of_main().await?.context("no main journal")?,
             work: work()?,
@@ -302,8 +306,8 @@ impl Scene {
         split.carry_out(&plan).await
     }
 
-    fn merger<'a>(&self, without: &'a [ObjectKind], print: Print<'a>) -> Merge<'a> {
-        Merge {
+    fn merger<'a>(&self, without: &'a [ObjectKind], print: LinePrinter<'a>) -> MergeJob<'a> {
+        MergeJob {
             without,
             work: &work,
             now_ms: self.world.trace.wall_clock_ms(),
@@ -313,9 +317,9 @@ impl Scene {
 
     async fn merge(
         &self,
-        journals: &Journals,
+        journals: &ShardedJournals,
         without: &[ObjectKind],
-        print: Print<'_>,
+        print: LinePrinter<'_>,
     ) -> anyhow::Result<()> {
         let merged = self.merger(without, print).close_and_read(journals).await?;
         self.replace(journals, merged.content, print).await
@@ -324,21 +328,21 @@ impl Scene {
     /// The last steps of `restore --replace --yes`, for a main state or for the pods.
     async fn replace(
         &self,
-        journals: &Journals,
-        content: Content,
-        print: Print<'_>,
+        journals: &ShardedJournals,
+        content: ClusterContent,
+        print: LinePrinter<'_>,
     ) -> anyhow::Result<()> {
         journals.report_loss(&content, print).await?;
         let name = content
             .state()
             .label()
             .map_or_else(name, |_| pods_journal());
-        let publish = async |destination: &Destination, content: &mut Content| {
+        let publish = async |destination: &DestinationJournal, content: &mut ClusterContent| {
             let now_ms = self.world.trace.wall_clock_ms();
             destination.publish(content, now_ms, &mut |_, _| ()).await
         };
         let cluster = journals.cluster.clone();
-        let destination = Destination::new(cluster, name, FillingKind::Replacement);
+        let destination = DestinationJournal::new(cluster, name, FillingKind::Replacement);
         let read = async { Ok(((), content)) };
         restore::run(&destination, read, publish, print)
             .await

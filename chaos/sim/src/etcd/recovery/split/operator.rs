@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
-use etcd_recovery::restore::{Past, Print};
-use etcd_recovery::split::merge::Beside;
-use etcd_recovery::split::{Held, Journals, ObjectKind};
-use etcd_recovery::transfer::Content;
+use etcd_recovery::restore::{LinePrinter, PastJournal};
+use etcd_recovery::split::merge::KindsLocation;
+use etcd_recovery::split::{ObjectKind, ShardedJournals, TemporaryState};
+use etcd_recovery::transfer::ClusterContent;
 use journal_client::{JournalDescription, JournalStage};
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -66,10 +66,10 @@ const CHOICES: [Step; 13] = [
 
 struct Operator<'a> {
     scene: &'a Scene,
-    journals: Journals,
+    journals: ShardedJournals,
     /// The states that the journals have now, and all that they had after earlier steps.
-    now: BTreeMap<Part, Content>,
-    copies: BTreeMap<Part, Vec<Content>>,
+    now: BTreeMap<Part, ClusterContent>,
+    copies: BTreeMap<Part, Vec<ClusterContent>>,
     /// The acknowledged pods whose loss no command has named, each with its journal.
     owed: BTreeMap<Bytes, Part>,
 }
@@ -79,7 +79,7 @@ pub(super) async fn run(scene: &Scene, rng: &mut StdRng) -> anyhow::Result<()> {
     let (cluster, _) = connect(&scene.world, OPERATOR, scene.world.endpoints());
     let mut operator = Operator {
         scene,
-        journals: Journals {
+        journals: ShardedJournals {
             main: name(),
             cluster,
         },
@@ -138,7 +138,12 @@ impl Operator<'_> {
         Ok(ended.is_ok())
     }
 
-    async fn command(&self, step: Step, rng: &mut StdRng, print: Print<'_>) -> anyhow::Result<()> {
+    async fn command(
+        &self,
+        step: Step,
+        rng: &mut StdRng,
+        print: LinePrinter<'_>,
+    ) -> anyhow::Result<()> {
         let Operator {
             scene, journals, ..
         } = self;
@@ -153,13 +158,13 @@ impl Operator<'_> {
             Step::MergeWithoutPods => scene.merge(journals, &[ObjectKind::Pods], print).await,
             Step::MergeCopies { with_pods } => {
                 let main = copy(Part::Main)?;
-                let pods = Held {
+                let pods = TemporaryState {
                     content: copy(Part::Pods)?,
                     guard: Box::new(()),
                 };
                 let given = Vec::from_iter(with_pods.then_some(pods));
                 let merger = scene.merger(&[], print);
-                let merged = merger.read(&main, &given, Beside::Nowhere).await?;
+                let merged = merger.read(&main, &given, KindsLocation::Nowhere).await?;
                 journals.close_kinds(print).await?;
                 scene.replace(journals, merged.content, print).await
             }
@@ -251,7 +256,7 @@ impl Operator<'_> {
         let Some(main) = self.now.get(&Part::Main) else {
             return Ok(());
         };
-        let beside = Beside::Journals(&self.journals, Moment::Newest);
+        let beside = KindsLocation::Journals(&self.journals, Moment::Newest);
         match self.scene.merger(&[], &drop).read(main, &[], beside).await {
             Ok(backup) => drop(self.check(&backup.content).context("a backup")?),
             Err(error) if format!("{error:#}").contains("the open journal") => {
@@ -266,7 +271,7 @@ impl Operator<'_> {
     }
 
     /// Returns the pods of a state, which must include all that are owed.
-    fn check(&self, content: &Content) -> anyhow::Result<BTreeSet<Bytes>> {
+    fn check(&self, content: &ClusterContent) -> anyhow::Result<BTreeSet<Bytes>> {
         let rows = content.live_rows(|key| ObjectKind::of_key(key).is_some())?;
         let pods: BTreeSet<Bytes> = rows.iter().map(|row| row.key.to_vec().into()).collect();
         let missing = self.owed.iter().find(|(key, _)| !pods.contains(*key));
@@ -294,10 +299,11 @@ impl Operator<'_> {
         }
     }
 
-    async fn replay(&self, journal: &JournalDescription) -> anyhow::Result<Content> {
+    async fn replay(&self, journal: &JournalDescription) -> anyhow::Result<ClusterContent> {
         let name = journal.name.parse()?;
         let replay = async || {
-            let past = Past::of_journal(&self.journals.cluster, &name, Moment::Newest).await?;
+            let past =
+                PastJournal::of_journal(&self.journals.cluster, &name, Moment::Newest).await?;
             past.replay(&work()?.env).await
         };
         HEALS.until("a journal is read", replay).await
