@@ -31,12 +31,12 @@ use tokio::signal::unix::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::children::{Handle, Role, commands, wait_or_stop};
-use super::directory::Directory;
+use super::children::{ChildHandle, ChildRole, commands, wait_or_stop};
+use super::directory::MemberDirectory;
 use super::metrics;
-use super::peers::{Nodes, PLAIN, Peers, own_cluster};
-use super::ports::Ports;
-use super::settings::Settings;
+use super::peers::{NodeConnector, PLAIN, PeerConnector, own_cluster};
+use super::ports::MemberPorts;
+use super::settings::MemberSettings;
 use super::switch::space;
 
 /// Longest pause between two starts. It is long, because a start may run a trial restore beside the
@@ -48,18 +48,18 @@ const STOP_MAX: Duration = LAST_WRITE_MAX.saturating_add(Duration::from_secs(2))
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 /// The supervisor's handle of the archiver.
-pub struct Archiver {
-    settings: Arc<Settings>,
-    ports: Arc<Ports>,
-    handle: Handle,
+pub struct ArchiverHandle {
+    settings: Arc<MemberSettings>,
+    ports: Arc<MemberPorts>,
+    handle: ChildHandle,
 }
 
-impl Archiver {
-    pub fn new(settings: Arc<Settings>, ports: Arc<Ports>) -> Archiver {
-        Archiver {
+impl ArchiverHandle {
+    pub fn new(settings: Arc<MemberSettings>, ports: Arc<MemberPorts>) -> ArchiverHandle {
+        ArchiverHandle {
             settings,
             ports,
-            handle: Handle::default(),
+            handle: ChildHandle::default(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Archiver {
     /// runs, or if the member has no archive.
     pub fn start(&self, endpoints: Vec<String>) -> io::Result<()> {
         if self.settings.archive.is_some() {
-            let command = commands(&self.settings, Role::Archiver(endpoints))?;
+            let command = commands(&self.settings, ChildRole::Archiver(endpoints))?;
             let processes = |stops| ArchiverProcesses {
                 command: Box::new(command),
                 ports: self.ports.clone(),
@@ -93,7 +93,7 @@ impl Archiver {
 /// The processes of the archiver, for the restart loop.
 struct ArchiverProcesses {
     command: Box<dyn Fn() -> Command + Send + Sync>,
-    ports: Arc<Ports>,
+    ports: Arc<MemberPorts>,
     stops: mpsc::Receiver<()>,
 }
 
@@ -118,7 +118,7 @@ impl SupervisedChild for ArchiverProcesses {
 /// Returns `None` if the process was asked to stop.
 async fn run_archiver(
     mut command: Command,
-    ports: &Ports,
+    ports: &MemberPorts,
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
     let (ours, theirs) = UnixStream::pair()?;
@@ -131,7 +131,7 @@ async fn run_archiver(
     wait_or_stop("archiver", process, stops, STOP_MAX).await
 }
 
-pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {
+pub fn open_archive(settings: &MemberSettings) -> anyhow::Result<Archive> {
     let place = settings
         .archive
         .as_deref()
@@ -147,7 +147,7 @@ pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {
 
 /// The work of the archiver's process, until `stop`.
 pub async fn work(
-    settings: Settings,
+    settings: MemberSettings,
     endpoints: Vec<String>,
     mut stop: Signal,
 ) -> anyhow::Result<()> {
@@ -156,9 +156,9 @@ pub async fn work(
     let EntrySource::Cluster(journal) = &settings.config.source else {
         anyhow::bail!("a member has no ephemeral journal")
     };
-    let directory = Directory::of(&settings);
-    let nodes = Nodes {
-        peers: Peers::new(&settings)?,
+    let directory = MemberDirectory::of(&settings);
+    let nodes = NodeConnector {
+        peers: PeerConnector::new(&settings)?,
         own,
         address: settings.address.clone(),
         directory,

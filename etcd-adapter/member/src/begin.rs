@@ -18,9 +18,9 @@ use journal_server::config::InitialCluster;
 use journal_server::identity::forming::list_hash;
 use tokio::time::{sleep, timeout};
 
-use super::context::Member;
-use super::directory::{NodePlan, Origin, Record};
-use super::settings::{Engine, Settings, address_of};
+use super::context::MemberContext;
+use super::directory::{MemberOrigin, MemberOriginRecord, NodePlan};
+use super::settings::{Engine, MemberSettings, address_of};
 use super::stock;
 
 /// Pause between two rounds of questions to the other members.
@@ -54,8 +54,8 @@ enum Seen {
 
 /// Decides how an empty directory begins. For the journal, writes the record. For stock etcd,
 /// changes nothing.
-pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
-    let Member {
+pub async fn decide(member: &MemberContext) -> anyhow::Result<Engine> {
+    let MemberContext {
         settings,
         directory,
         ..
@@ -96,9 +96,9 @@ pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
     let record = if has_node {
         initial.record(settings, peers)?
     } else {
-        Record::new(Origin::Joined, None, peers)
+        MemberOriginRecord::new(MemberOrigin::Joined, None, peers)
     };
-    directory.keep_record(&Record {
+    directory.keep_record(&MemberOriginRecord {
         was_forced: settings.force_new_cluster,
         ..record
     })?;
@@ -108,8 +108,8 @@ pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
 /// Continues a directory whose record says `Forming`, until the journal exists. If the other
 /// members turn out to run stock etcd, or to have a cluster without this member, leaves the
 /// directory empty.
-pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
-    let Member {
+pub async fn form(member: &MemberContext, mut record: MemberOriginRecord) -> anyhow::Result<()> {
+    let MemberContext {
         settings,
         directory,
         node,
@@ -123,7 +123,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
         match Initial::of(settings) {
             Ok(initial) if initial.is_new && settings.engine != Some(Engine::Etcd) => {
                 let peers = initial.others.iter().map(|url| url.text.clone()).collect();
-                record = Record {
+                record = MemberOriginRecord {
                     was_forced: settings.force_new_cluster,
                     ..initial.record(settings, peers)?
                 };
@@ -160,7 +160,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
         biased;
         error = node.failed() => Err(error),
         created = create_journal(member) => {
-            record.origin = Origin::Formed;
+            record.origin = MemberOrigin::Formed;
             created.and_then(|()| directory.keep_record(&record))
         }
         () = is_in_vain => {
@@ -172,7 +172,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
 
 /// Every forming member creates the journal, because any other may die first. A journal that exists
 /// stays as it is.
-async fn create_journal(member: &Member) -> anyhow::Result<()> {
+async fn create_journal(member: &MemberContext) -> anyhow::Result<()> {
     let cluster = wait_for_cluster(member).await?;
     let name = member.journal_name()?;
     let mut logged = String::new();
@@ -191,7 +191,7 @@ async fn create_journal(member: &Member) -> anyhow::Result<()> {
 
 /// Waits until the member's node belongs to a cluster that has a leader. The client knows no other
 /// node at first, so it cannot reach another cluster.
-pub async fn wait_for_cluster(member: &Member) -> anyhow::Result<Cluster> {
+pub async fn wait_for_cluster(member: &MemberContext) -> anyhow::Result<Cluster> {
     while member
         .directory
         .node_file()?
@@ -207,7 +207,7 @@ pub async fn wait_for_cluster(member: &Member) -> anyhow::Result<Cluster> {
 }
 
 /// Empties the directory of a member that has formed nothing. The node must not run.
-fn undo(member: &Member) -> anyhow::Result<()> {
+fn undo(member: &MemberContext) -> anyhow::Result<()> {
     let directory = &member.directory;
     if let Some(file) = directory.node_file()? {
         // A node without a cluster has neither votes nor entries.
@@ -224,7 +224,7 @@ fn undo(member: &Member) -> anyhow::Result<()> {
 
 /// Like [`look`], but waits while the others run a cluster with another token. So a cluster can be
 /// built anew one member after the other, as with etcd.
-async fn look_past_other_token(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
+async fn look_past_other_token(member: &MemberContext, initial: &Initial) -> anyhow::Result<Seen> {
     let mut has_logged = false;
     loop {
         match look(member, initial).await? {
@@ -239,7 +239,7 @@ async fn look_past_other_token(member: &Member, initial: &Initial) -> anyhow::Re
 }
 
 /// Asks the other members. Fails if their cluster has no place for this directory.
-async fn look(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
+async fn look(member: &MemberContext, initial: &Initial) -> anyhow::Result<Seen> {
     let pages = join_all(initial.others.iter().map(|url| members_page(member, url)));
     let (pages, nodes) = tokio::join!(
         pages,
@@ -304,12 +304,12 @@ fn was_formed_with(node: &NodeStatus, token: &str) -> bool {
 
 /// How a peer port answers the question that stock etcd asks first. A member whose adapter serves
 /// answers with 404.
-pub async fn members_page(member: &Member, url: &Url) -> Option<StatusCode> {
+pub async fn members_page(member: &MemberContext, url: &Url) -> Option<StatusCode> {
     let asked = async { stock::get(member.peers.open(url, None).await?, "/members").await };
     Some(timeout(ANSWER_MAX, asked).await.ok()?.ok()?.status())
 }
 
-async fn node_at(member: &Member, url: &Url) -> Option<NodeStatus> {
+async fn node_at(member: &MemberContext, url: &Url) -> Option<NodeStatus> {
     let address = address_of(url).ok()?;
     member
         .cluster(vec![address.clone()])
@@ -321,7 +321,7 @@ async fn node_at(member: &Member, url: &Url) -> Option<NodeStatus> {
 }
 
 /// The refusal of a member whose node has forgotten its votes and entries.
-pub fn lost_data(settings: &Settings) -> anyhow::Error {
+pub fn lost_data(settings: &MemberSettings) -> anyhow::Error {
     let name = &settings.config.name;
     let url = &settings.peer_url.text;
     anyhow!(
@@ -329,7 +329,7 @@ pub fn lost_data(settings: &Settings) -> anyhow::Error {
     )
 }
 
-fn is_existing(settings: &Settings) -> anyhow::Result<bool> {
+fn is_existing(settings: &MemberSettings) -> anyhow::Result<bool> {
     match settings.given.text("initial-cluster-state") {
         None | Some("new") => Ok(false),
         Some("existing") => Ok(true),
@@ -338,7 +338,7 @@ fn is_existing(settings: &Settings) -> anyhow::Result<bool> {
 }
 
 impl Initial {
-    fn of(settings: &Settings) -> anyhow::Result<Initial> {
+    fn of(settings: &MemberSettings) -> anyhow::Result<Initial> {
         let given = &settings.given;
         let name = settings.config.name.as_str();
         if let Some(flag) = ["discovery", "discovery-srv", "discovery-endpoints"]
@@ -396,7 +396,11 @@ impl Initial {
         })
     }
 
-    fn record(&self, settings: &Settings, peers: Vec<String>) -> anyhow::Result<Record> {
+    fn record(
+        &self,
+        settings: &MemberSettings,
+        peers: Vec<String>,
+    ) -> anyhow::Result<MemberOriginRecord> {
         let mut forms_with = BTreeSet::from([self.address.clone()]);
         for url in &self.others {
             let address =
@@ -413,11 +417,11 @@ impl Initial {
             .unwrap_or("etcd-cluster")
             .to_owned();
         let (origin, forms_with) = if self.is_new {
-            (Origin::Forming, forms_with.into_iter().collect())
+            (MemberOrigin::Forming, forms_with.into_iter().collect())
         } else {
-            (Origin::Joined, Vec::new())
+            (MemberOrigin::Joined, Vec::new())
         };
-        Ok(Record::new(
+        Ok(MemberOriginRecord::new(
             origin,
             Some(NodePlan {
                 address: self.address.clone(),

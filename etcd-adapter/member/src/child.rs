@@ -33,10 +33,10 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::children::{AdapterPlan, Assignment, Role, STOP};
-use super::directory::{Directory, NodePlan, create_dir, space_low};
-use super::peers::{METRICS, Nodes, Peers, TLS, own_cluster};
-use super::settings::Settings;
+use super::children::{AdapterPlan, ChildAssignment, ChildRole, STOP};
+use super::directory::{MemberDirectory, NodePlan, create_dir, space_low};
+use super::peers::{METRICS, NodeConnector, PeerConnector, TLS, own_cluster};
+use super::settings::MemberSettings;
 use super::{archiver, metrics, switch};
 
 /// Admitted connections that may wait for the node.
@@ -60,12 +60,12 @@ const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
 pub fn main(assignment: &str) -> ExitCode {
     let read = || {
-        let Assignment {
+        let ChildAssignment {
             given,
             role,
             supervisor,
         } = serde_json::from_str(assignment)?;
-        anyhow::Ok((Settings::of(given)?, role, supervisor))
+        anyhow::Ok((MemberSettings::of(given)?, role, supervisor))
     };
     let (settings, role, supervisor) = match read() {
         Ok(read) => read,
@@ -75,38 +75,38 @@ pub fn main(assignment: &str) -> ExitCode {
         }
     };
     let name = match role {
-        Role::Node(_) => "etcd-node",
-        Role::Adapter(_) => ADAPTER,
-        Role::Archiver(_) => "etcd-archiver",
-        Role::Job(_) => "etcd-switch",
+        ChildRole::Node(_) => "etcd-node",
+        ChildRole::Adapter(_) => ADAPTER,
+        ChildRole::Archiver(_) => "etcd-archiver",
+        ChildRole::Job(_) => "etcd-switch",
     };
     set_name(name);
     let mut log = settings.config.log.clone();
     // openraft logs dozens of warnings a second while another node is down.
     log.level = format!("openraft=off,{}", log.level);
     match role {
-        Role::Node(plan) => program::run(
+        ChildRole::Node(plan) => program::run(
             name,
             log,
             true,
             run_node(settings, plan, supervisor),
             code_of_node,
         ),
-        Role::Adapter(plan) => program::run(
+        ChildRole::Adapter(plan) => program::run(
             name,
             log,
             true,
             run_adapter(settings, plan, None),
             code_of_adapter,
         ),
-        Role::Archiver(nodes) => program::run(
+        ChildRole::Archiver(nodes) => program::run(
             name,
             log,
             true,
             run_archiver(settings, nodes, supervisor),
             code_of_archiver,
         ),
-        Role::Job(order) => program::run(
+        ChildRole::Job(order) => program::run(
             name,
             log,
             true,
@@ -117,14 +117,14 @@ pub fn main(assignment: &str) -> ExitCode {
 }
 
 async fn run_adapter(
-    settings: Settings,
+    settings: MemberSettings,
     plan: AdapterPlan,
     open_store: Option<OpenStore>,
 ) -> Result<(), AdapterEndReason> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
-    let peers = Peers::new(&settings)?;
-    let directory = Directory::of(&settings);
+    let peers = PeerConnector::new(&settings)?;
+    let directory = MemberDirectory::of(&settings);
     // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs
     // it to stay empty.
     if !directory.member.exists() {
@@ -135,7 +135,7 @@ async fn run_adapter(
     if settings.archive.is_some() {
         other_metrics.insert(metrics::ARCHIVER_PATH, metrics::reader(archiver));
     }
-    let nodes = Arc::new(Nodes {
+    let nodes = Arc::new(NodeConnector {
         peers,
         own,
         address: settings.address.clone(),
@@ -182,7 +182,7 @@ fn end_first_without_memory() {
 }
 
 async fn run_archiver(
-    settings: Settings,
+    settings: MemberSettings,
     nodes: Vec<String>,
     supervisor: u32,
 ) -> anyhow::Result<()> {
@@ -205,7 +205,7 @@ async fn run_archiver(
 /// Runs the jobs of a switch. If the switch commits, the process with the copy goes on as the
 /// adapter process.
 async fn run_job(
-    settings: Settings,
+    settings: MemberSettings,
     order: serde_json::Value,
     supervisor: u32,
 ) -> Result<(), AdapterEndReason> {
@@ -226,7 +226,7 @@ async fn run_job(
     run_adapter(settings, plan, Some(open_store)).await
 }
 
-async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {
+async fn run_node(settings: MemberSettings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {
     end_with(supervisor)?;
     // Handlers that are never read make this process ignore the signals.
     let _signals = [
@@ -236,7 +236,7 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
     ];
     let mut stop = signal(SignalKind::from_raw(STOP.as_raw()))?;
     fatal::exit_on_panic();
-    let peers = Peers::new(&settings)?;
+    let peers = PeerConnector::new(&settings)?;
     let env = NodeEnv {
         net: Arc::new(PeerPort(peers.clone())),
         ..NodeEnv::production(Arc::new(RealFs))
@@ -292,7 +292,7 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
 
 /// Translates etcd's settings into a node's. The lists are set directly, because `journal-server`
 /// refuses the even sizes that etcd allows.
-fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
+fn node_config(settings: &MemberSettings, plan: &NodePlan) -> anyhow::Result<Config> {
     let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
     let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
     let mut config = Config::load(["node", "--name=node", "--data-dir=."], variables)?;
@@ -300,7 +300,7 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     // A node is named after its address, because some tools renumber the names of members.
     config.name.clone_from(&plan.address);
     config.advertise.clone_from(&settings.address);
-    config.data_dir = Directory::of(settings).node;
+    config.data_dir = MemberDirectory::of(settings).node;
     // The member list alone decides which nodes vote, as in etcd.
     config.replace_after = std::time::Duration::ZERO;
     config.start = if plan.forms_with.is_empty() {
@@ -337,7 +337,7 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
 }
 
 /// The node's network: the queue of connections that this process has as its standard input.
-struct PeerPort(Arc<Peers>);
+struct PeerPort(Arc<PeerConnector>);
 
 impl std::fmt::Debug for PeerPort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -366,7 +366,7 @@ impl Net for PeerPort {
 
 async fn admit(
     queue: passed::SocketReceiver,
-    peers: Arc<Peers>,
+    peers: Arc<PeerConnector>,
     admitted: mpsc::Sender<AcceptedConnection>,
 ) {
     loop {

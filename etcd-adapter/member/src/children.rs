@@ -30,11 +30,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::directory::{Directory, NodePlan};
-use super::ports::Ports;
-use super::settings::{Given, Settings};
+use super::directory::{MemberDirectory, NodePlan};
+use super::ports::MemberPorts;
+use super::settings::{GivenFlags, MemberSettings};
 
-/// The variable in which a child gets its [`Assignment`], as JSON.
+/// The variable in which a child gets its [`ChildAssignment`], as JSON.
 pub const ASSIGNMENT: &str = "MEMBER_CHILD";
 /// The signal that stops the node or the archiver.
 pub const STOP: Signal = Signal::USR1;
@@ -52,15 +52,15 @@ const NODE_ALLOCATOR: &str = "background_thread:true,dirty_decay_ms:1000,muzzy_d
 
 /// Everything that a child needs to know.
 #[derive(Serialize, Deserialize)]
-pub struct Assignment {
-    pub given: Given,
-    pub role: Role,
+pub struct ChildAssignment {
+    pub given: GivenFlags,
+    pub role: ChildRole,
     /// The supervisor's process id.
     pub supervisor: u32,
 }
 
 #[derive(Serialize, Deserialize)]
-pub enum Role {
+pub enum ChildRole {
     Node(NodePlan),
     Adapter(AdapterPlan),
     /// With the addresses of nodes.
@@ -84,7 +84,7 @@ pub struct AdapterPlan {
 
 impl AdapterPlan {
     /// The adapter's configuration.
-    pub fn config(&self, settings: &Settings) -> Config {
+    pub fn config(&self, settings: &MemberSettings) -> Config {
         let mut config = settings.config.clone();
         config.joins_existing = self.joins_existing;
         config.node = self.node_id.map(|id| OwnNodeConfig {
@@ -106,10 +106,10 @@ impl AdapterPlan {
 /// Makes the commands that start a child. They run the supervisor's own file, even if it was
 /// replaced on disk, because the next program may be stock etcd.
 pub fn commands(
-    settings: &Settings,
-    role: Role,
+    settings: &MemberSettings,
+    role: ChildRole,
 ) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
-    let assignment = Assignment {
+    let assignment = ChildAssignment {
         given: settings.given.clone(),
         role,
         supervisor: std::process::id(),
@@ -147,13 +147,13 @@ struct Running {
 
 /// What the handles of all children have in common.
 #[derive(Default)]
-pub struct Handle {
+pub struct ChildHandle {
     running: Mutex<Option<Running>>,
     /// Why the task has given up.
     failure: watch::Sender<Option<String>>,
 }
 
-impl Handle {
+impl ChildHandle {
     /// Starts the task, unless it runs. `task` gets the queue on which the request to stop arrives.
     pub fn start<F>(&self, task: impl FnOnce(mpsc::Receiver<()>) -> F)
     where
@@ -209,24 +209,24 @@ impl Handle {
 }
 
 /// The member's node.
-pub struct Node {
-    settings: Arc<Settings>,
-    ports: Arc<Ports>,
-    handle: Handle,
+pub struct NodeHandle {
+    settings: Arc<MemberSettings>,
+    ports: Arc<MemberPorts>,
+    handle: ChildHandle,
 }
 
-impl Node {
-    pub fn new(settings: Arc<Settings>, ports: Arc<Ports>) -> Node {
-        Node {
+impl NodeHandle {
+    pub fn new(settings: Arc<MemberSettings>, ports: Arc<MemberPorts>) -> NodeHandle {
+        NodeHandle {
             settings,
             ports,
-            handle: Handle::default(),
+            handle: ChildHandle::default(),
         }
     }
 
     /// Starts the node, and restarts it whenever it exits. Does nothing if it runs.
     pub fn start(&self, plan: &NodePlan) -> io::Result<()> {
-        let command = commands(&self.settings, Role::Node(plan.clone()))?;
+        let command = commands(&self.settings, ChildRole::Node(plan.clone()))?;
         // Connections wait for the node from now on.
         self.ports.node_runs.send_replace(true);
         let processes = |stops| NodeProcesses {
@@ -254,7 +254,7 @@ impl Node {
 /// The processes of the node, for the restart loop.
 struct NodeProcesses {
     command: Box<dyn Fn() -> Command + Send + Sync>,
-    ports: Arc<Ports>,
+    ports: Arc<MemberPorts>,
     stops: mpsc::Receiver<()>,
     /// Processes in a row that have refused their settings or their directory.
     refusals: u32,
@@ -295,7 +295,7 @@ impl SupervisedChild for NodeProcesses {
 /// Runs one node process. Returns `None` if it was asked to stop.
 async fn run_node(
     mut command: Command,
-    ports: &Ports,
+    ports: &MemberPorts,
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
     command
@@ -335,9 +335,9 @@ pub async fn wait_or_stop(
 }
 
 /// The member's adapter, with the supervisor's failover.
-pub struct Adapter {
-    settings: Arc<Settings>,
-    ports: Arc<Ports>,
+pub struct AdapterHandle {
+    settings: Arc<MemberSettings>,
+    ports: Arc<MemberPorts>,
     notes: watch::Receiver<String>,
     /// Whether authentication is enabled, as the adapter last reported.
     pub has_users: watch::Sender<bool>,
@@ -345,24 +345,24 @@ pub struct Adapter {
     pub data_size: watch::Sender<Option<DataSize>>,
     /// Stops the whole member.
     stop_member: CancellationToken,
-    handle: Handle,
+    handle: ChildHandle,
 }
 
-impl Adapter {
+impl AdapterHandle {
     pub fn new(
-        settings: Arc<Settings>,
-        ports: Arc<Ports>,
+        settings: Arc<MemberSettings>,
+        ports: Arc<MemberPorts>,
         notes: watch::Receiver<String>,
         stop_member: CancellationToken,
-    ) -> Adapter {
-        Adapter {
+    ) -> AdapterHandle {
+        AdapterHandle {
             settings,
             ports,
             notes,
             has_users: watch::Sender::new(false),
             data_size: watch::Sender::new(None),
             stop_member,
-            handle: Handle::default(),
+            handle: ChildHandle::default(),
         }
     }
 
@@ -375,7 +375,7 @@ impl Adapter {
         running: Option<(Child, UnixStream)>,
     ) -> io::Result<()> {
         let ports = self.ports.clone();
-        let command = Box::new(commands(&self.settings, Role::Adapter(plan.clone()))?);
+        let command = Box::new(commands(&self.settings, ChildRole::Adapter(plan.clone()))?);
         let queues = vec![ports.to_node.try_clone()?, ports.to_archiver.try_clone()?];
         let launch = LaunchCommand::of_member(MemberLaunch {
             command,
@@ -385,7 +385,7 @@ impl Adapter {
         let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
         let config = plan.config(&self.settings);
         let stop_member = self.stop_member.clone();
-        let dir = Directory::of(&self.settings).member;
+        let dir = MemberDirectory::of(&self.settings).member;
         let hooks = MemberHooks {
             notes: self.notes.clone(),
             is_ready: ports.adapter_serves.clone(),

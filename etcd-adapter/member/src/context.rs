@@ -18,17 +18,17 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::archiver::Archiver;
-use super::children::{Adapter, AdapterPlan, Node};
-use super::directory::Directory;
+use super::archiver::ArchiverHandle;
+use super::children::{AdapterHandle, AdapterPlan, NodeHandle};
+use super::directory::MemberDirectory;
 use super::own_url;
-use super::peers::{Nodes, Peers};
-use super::ports::Ports;
-use super::settings::{Engine, Settings};
+use super::peers::{NodeConnector, PeerConnector};
+use super::ports::MemberPorts;
+use super::settings::{Engine, MemberSettings};
 
 /// The process that has filled the store in a switch.
 #[async_trait]
-pub trait Successor: Send {
+pub trait PreloadedProcess: Send {
     /// Turns it into an adapter process. After an error it is killed, and a new adapter process
     /// must read the store.
     async fn into_adapter(
@@ -37,16 +37,16 @@ pub trait Successor: Send {
     ) -> anyhow::Result<(Child, UnixStream)>;
 }
 
-pub struct Member {
-    pub settings: Arc<Settings>,
+pub struct MemberContext {
+    pub settings: Arc<MemberSettings>,
     /// The path under which this program was started. Symbolic links are not resolved.
     pub program: PathBuf,
-    pub directory: Directory,
-    pub peers: Arc<Peers>,
-    pub ports: Arc<Ports>,
-    pub node: Node,
-    pub adapter: Adapter,
-    pub archiver: Archiver,
+    pub directory: MemberDirectory,
+    pub peers: Arc<PeerConnector>,
+    pub ports: Arc<MemberPorts>,
+    pub node: NodeHandle,
+    pub adapter: AdapterHandle,
+    pub archiver: ArchiverHandle,
     /// Cancelled when the member must stop. An engine then returns soon, and leaves node and
     /// adapter to its caller.
     pub stop: CancellationToken,
@@ -55,7 +55,7 @@ pub struct Member {
     /// The lines that `/readyz?verbose` shows.
     pub notes: watch::Sender<String>,
     /// The process that has filled the store in a switch, until it has become the adapter process.
-    pub successor: Mutex<Option<Box<dyn Successor>>>,
+    pub successor: Mutex<Option<Box<dyn PreloadedProcess>>>,
     status: Mutex<Status>,
     _lock: File,
 }
@@ -74,15 +74,18 @@ struct Status {
     failure: String,
 }
 
-impl Member {
+impl MemberContext {
     /// Locks the directory, and binds the listeners.
-    pub async fn open(settings: Settings, program: PathBuf) -> anyhow::Result<Arc<Member>> {
-        let directory = Directory::of(&settings);
+    pub async fn open(
+        settings: MemberSettings,
+        program: PathBuf,
+    ) -> anyhow::Result<Arc<MemberContext>> {
+        let directory = MemberDirectory::of(&settings);
         let _lock = directory.lock()?;
         let settings = Arc::new(own_url::complete(settings, &directory)?);
         self_signed::ensure(&settings.config)?;
-        let peers = Peers::new(&settings)?;
-        let ports = Ports::open(&settings, peers.clone()).await?;
+        let peers = PeerConnector::new(&settings)?;
+        let ports = MemberPorts::open(&settings, peers.clone()).await?;
         let is_open = |url: &&Url| !settings.config.peers.authenticates(url);
         for url in settings
             .listen_peer
@@ -97,15 +100,15 @@ impl Member {
         }
         let notes = watch::Sender::new(String::new());
         let stop = CancellationToken::new();
-        Ok(Arc::new(Member {
-            node: Node::new(settings.clone(), ports.clone()),
-            adapter: Adapter::new(
+        Ok(Arc::new(MemberContext {
+            node: NodeHandle::new(settings.clone(), ports.clone()),
+            adapter: AdapterHandle::new(
                 settings.clone(),
                 ports.clone(),
                 notes.subscribe(),
                 stop.clone(),
             ),
-            archiver: Archiver::new(settings.clone(), ports.clone()),
+            archiver: ArchiverHandle::new(settings.clone(), ports.clone()),
             stop,
             was_ready: CancellationToken::new(),
             successor: Mutex::default(),
@@ -123,7 +126,7 @@ impl Member {
     /// A client of the nodes at these addresses. The member's own node has the address
     /// `settings.address`.
     pub fn cluster(&self, endpoints: Vec<String>) -> anyhow::Result<Cluster> {
-        let nodes = Nodes {
+        let nodes = NodeConnector {
             peers: self.peers.clone(),
             own: self.ports.to_node.try_clone()?,
             address: self.settings.address.clone(),
@@ -157,7 +160,7 @@ impl Member {
         self.show_switch_step(text);
     }
 
-    /// Like [`Member::set_switch_status`], for progress that changes too often for the log.
+    /// Like [`MemberContext::set_switch_status`], for progress that changes too often for the log.
     pub fn show_switch_step(&self, text: &str) {
         self.change_status(|status| status.switch = text.to_owned());
     }

@@ -27,10 +27,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::begin::wait_for_cluster;
-use super::context::Member;
+use super::context::MemberContext;
 use super::force::recoverer;
 use super::peers::nodes_in;
-use super::stock::Pages;
+use super::stock::StockPageServer;
 
 /// Longest wait for the node, after which the adapter starts all the same, because it can hand out
 /// its store. If it then records a fork, the next start waits for the node's cluster without a
@@ -42,13 +42,13 @@ const POSITIONS_READ: u64 = 100;
 
 /// Recovers if this is a single member whose log is an earlier copy of what its adapter has served.
 /// The node must run. After a failure, the adapter reports the fork.
-pub async fn continue_from_copy(member: &Member) {
+pub async fn continue_from_copy(member: &MemberContext) {
     if let Err(error) = recover_if_behind(member).await {
         tracing::warn!("cannot continue from a copy of the data directory: {error:#}");
     }
 }
 
-async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
+async fn recover_if_behind(member: &MemberContext) -> anyhow::Result<()> {
     let config = &member.settings.config;
     let env = AdapterEnv::default();
     let directory = boot::data_directory(&config.replica(), &env);
@@ -63,7 +63,7 @@ async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
     if !is_single(member)? {
         return Ok(());
     }
-    let _pages = Pages::open(member)?;
+    let _pages = StockPageServer::open(member)?;
     let finding = find_fork(member, &record, last);
     let found = if record.fork.is_some() {
         finding.await?
@@ -98,7 +98,7 @@ async fn recover_if_behind(member: &Member) -> anyhow::Result<()> {
 }
 
 /// Whether this member's node is the only node of its journal.
-fn is_single(member: &Member) -> anyhow::Result<bool> {
+fn is_single(member: &MemberContext) -> anyhow::Result<bool> {
     let Some(file) = member.directory.node_file()? else {
         return Ok(false);
     };
@@ -109,7 +109,7 @@ fn is_single(member: &Member) -> anyhow::Result<bool> {
 
 /// Compares the adapter's `last` mark with the journal, unless that journal was replaced.
 async fn find_fork(
-    member: &Member,
+    member: &MemberContext,
     record: &AdapterRecord,
     last: BranchMark,
 ) -> anyhow::Result<Option<(Cluster, JournalForked)>> {

@@ -34,7 +34,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{Settings, address_of};
+use super::settings::{MemberSettings, address_of};
 
 const GUARD_FILE: &str = "snap";
 /// etcd's `snap` directory while the guard file is set.
@@ -60,7 +60,7 @@ const SPACE_LOW_MAX: u64 = 256 << 20;
 
 /// What a directory holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum State {
+pub enum DirectoryState {
     Empty,
     /// The files of a stock etcd member.
     Etcd,
@@ -68,13 +68,13 @@ pub enum State {
     /// decided either way.
     Guarded,
     /// The member belongs to a journal, or is about to form one. The guard file may be missing.
-    Journal(Record),
+    Journal(MemberOriginRecord),
 }
 
 /// How a member came to its journal. Writing the record commits the directory to the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
-    pub origin: Origin,
+pub struct MemberOriginRecord {
+    pub origin: MemberOrigin,
     /// `None` for a member without a node.
     pub node: Option<NodePlan>,
     /// The node's id, once the member relies on that node. Another id, or none, then means that
@@ -87,7 +87,7 @@ pub struct Record {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Origin {
+pub enum MemberOrigin {
     /// The member forms a new cluster. Only in this state may it create the journal.
     Forming,
     Formed,
@@ -110,9 +110,13 @@ pub struct NodePlan {
     pub token: String,
 }
 
-impl Record {
-    pub fn new(origin: Origin, node: Option<NodePlan>, peers: Vec<String>) -> Record {
-        Record {
+impl MemberOriginRecord {
+    pub fn new(
+        origin: MemberOrigin,
+        node: Option<NodePlan>,
+        peers: Vec<String>,
+    ) -> MemberOriginRecord {
+        MemberOriginRecord {
             origin,
             node,
             node_id: None,
@@ -124,7 +128,7 @@ impl Record {
 
 /// The paths of a data directory.
 #[derive(Debug, Clone)]
-pub struct Directory {
+pub struct MemberDirectory {
     /// `--data-dir`.
     pub root: PathBuf,
     pub member: PathBuf,
@@ -134,10 +138,10 @@ pub struct Directory {
     pub node: PathBuf,
 }
 
-impl Directory {
-    pub fn of(settings: &Settings) -> Directory {
+impl MemberDirectory {
+    pub fn of(settings: &MemberSettings) -> MemberDirectory {
         let member = settings.data_dir.join("member");
-        Directory {
+        MemberDirectory {
             root: settings.data_dir.clone(),
             wal: settings
                 .wal_dir
@@ -169,11 +173,11 @@ impl Directory {
     }
 
     /// Finds out what the directory holds. Fails if it holds two branches.
-    pub fn state(&self) -> anyhow::Result<State> {
+    pub fn state(&self) -> anyhow::Result<DirectoryState> {
         let is_guarded = self.is_guarded();
         let has_etcd =
             !is_guarded && (self.member.join("snap/db").exists() || !self.wal_files()?.is_empty());
-        Ok(match self.read::<Record>(RECORD)? {
+        Ok(match self.read::<MemberOriginRecord>(RECORD)? {
             Some(_) if has_etcd => bail!(
                 "{} holds both etcd's data and a journal that replaced it: move one away (etcd's are member/snap and \
                  the *.wal files in {}). The journal is the newer one, unless you are \
@@ -181,14 +185,14 @@ impl Directory {
                 self.root.display(),
                 self.wal.display()
             ),
-            Some(record) => State::Journal(record),
-            None if is_guarded => State::Guarded,
-            None if has_etcd => State::Etcd,
-            None => State::Empty,
+            Some(record) => DirectoryState::Journal(record),
+            None if is_guarded => DirectoryState::Guarded,
+            None if has_etcd => DirectoryState::Etcd,
+            None => DirectoryState::Empty,
         })
     }
 
-    pub fn keep_record(&self, record: &Record) -> anyhow::Result<()> {
+    pub fn keep_record(&self, record: &MemberOriginRecord) -> anyhow::Result<()> {
         self.write(RECORD, record)
     }
 
@@ -220,7 +224,7 @@ impl Directory {
     }
 
     /// The record, if the member is on the journal.
-    pub fn record(&self) -> Option<Record> {
+    pub fn record(&self) -> Option<MemberOriginRecord> {
         self.read(RECORD).ok().flatten()
     }
 
@@ -454,7 +458,7 @@ mod tests {
     use super::*;
     use crate::settings::tests::load;
 
-    fn add_etcd_files(directory: &Directory, content: &str) {
+    fn add_etcd_files(directory: &MemberDirectory, content: &str) {
         for file in [
             directory.member.join("snap/db"),
             directory.wal.join("0.wal"),
@@ -464,10 +468,10 @@ mod tests {
         }
     }
 
-    fn empty(dir: &Path, more: &str) -> Directory {
+    fn empty(dir: &Path, more: &str) -> MemberDirectory {
         let flags = format!("--data-dir=DIR/data {more}").replace("DIR", dir.to_str().unwrap());
-        let directory = Directory::of(&load(&flags, &[]).unwrap());
-        assert_eq!(directory.state().unwrap(), State::Empty);
+        let directory = MemberDirectory::of(&load(&flags, &[]).unwrap());
+        assert_eq!(directory.state().unwrap(), DirectoryState::Empty);
         directory
     }
 
@@ -478,11 +482,11 @@ mod tests {
         add_etcd_files(&directory, "data");
         for _ in 0..2 {
             directory.set_guard_file("note").unwrap();
-            assert_eq!(directory.state().unwrap(), State::Guarded);
+            assert_eq!(directory.state().unwrap(), DirectoryState::Guarded);
         }
         for _ in 0..2 {
             directory.remove_guard_file().unwrap();
-            assert_eq!(directory.state().unwrap(), State::Etcd);
+            assert_eq!(directory.state().unwrap(), DirectoryState::Etcd);
         }
         assert_eq!(
             fs::read_to_string(directory.member.join("snap/db")).unwrap(),
@@ -518,9 +522,9 @@ mod tests {
     fn etcds_data_beside_a_journal_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let directory = empty(dir.path(), "");
-        let record = Record::new(Origin::Formed, None, Vec::new());
+        let record = MemberOriginRecord::new(MemberOrigin::Formed, None, Vec::new());
         directory.keep_record(&record).unwrap();
-        assert_eq!(directory.state().unwrap(), State::Journal(record));
+        assert_eq!(directory.state().unwrap(), DirectoryState::Journal(record));
         add_etcd_files(&directory, "data");
         assert!(
             directory

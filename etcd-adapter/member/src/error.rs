@@ -6,7 +6,7 @@ use super::stock;
 
 /// Why a member exits although no signal has stopped it.
 pub enum MemberError {
-    EtcdEnded(stock::Ended),
+    EtcdEnded(stock::StockExited),
     Failed(anyhow::Error),
 }
 

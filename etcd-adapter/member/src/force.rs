@@ -36,8 +36,10 @@ use tokio::time::timeout;
 
 use super::archiver::open_archive;
 use super::begin::{lost_data, wait_for_cluster};
-use super::context::Member;
-use super::directory::{NodePlan, Origin, Record, State, free_name, rename};
+use super::context::MemberContext;
+use super::directory::{
+    DirectoryState, MemberOrigin, MemberOriginRecord, NodePlan, free_name, rename,
+};
 use super::peers::nodes_in;
 
 const KEPT: &str = "journal-before-force";
@@ -47,16 +49,18 @@ const ARCHIVE_MAX: Duration = Duration::from_secs(30);
 
 /// Acts on the flag at the start of the process: records that a new cluster must be formed, or
 /// refuses.
-pub async fn decide(member: &Member) -> anyhow::Result<()> {
-    let Member {
+pub async fn decide(member: &MemberContext) -> anyhow::Result<()> {
+    let MemberContext {
         settings,
         directory,
         ..
     } = member;
-    let State::Journal(record) = directory.state()? else {
+    let DirectoryState::Journal(record) = directory.state()? else {
         return Ok(());
     };
-    if !settings.force_new_cluster || !matches!(record.origin, Origin::Formed | Origin::Joined) {
+    if !settings.force_new_cluster
+        || !matches!(record.origin, MemberOrigin::Formed | MemberOrigin::Joined)
+    {
         return Ok(());
     }
     if record.was_forced {
@@ -91,7 +95,7 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
     if have_majority(member, &file, others).await? {
         // A service manager starts the member again and again, until some day the others happen to
         // be down.
-        directory.keep_record(&Record {
+        directory.keep_record(&MemberOriginRecord {
             was_forced: true,
             ..record
         })?;
@@ -107,9 +111,9 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
         address,
         token: String::new(),
     };
-    directory.keep_record(&Record {
+    directory.keep_record(&MemberOriginRecord {
         was_forced: true,
-        ..Record::new(Origin::Forcing(kept), Some(node), Vec::new())
+        ..MemberOriginRecord::new(MemberOrigin::Forcing(kept), Some(node), Vec::new())
     })
 }
 
@@ -117,7 +121,7 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
 /// confirm the journal's tail. A majority that answers counts too, even without a leader, because
 /// it may only be slow to elect one.
 async fn have_majority(
-    member: &Member,
+    member: &MemberContext,
     file: &NodeFile,
     others: Vec<String>,
 ) -> anyhow::Result<bool> {
@@ -145,8 +149,12 @@ async fn have_majority(
 
 /// Forms the new cluster, and fills its journal from the old node's directory, which gets the name
 /// `kept`.
-pub async fn finish(member: &Member, record: Record, kept: &str) -> anyhow::Result<()> {
-    let Member {
+pub async fn finish(
+    member: &MemberContext,
+    record: MemberOriginRecord,
+    kept: &str,
+) -> anyhow::Result<()> {
+    let MemberContext {
         directory, node, ..
     } = member;
     let old = directory.node.with_file_name(kept);
@@ -166,14 +174,14 @@ pub async fn finish(member: &Member, record: Record, kept: &str) -> anyhow::Resu
         error = node.failed() => return Err(error),
         filled = fill(member, &old) => filled.context("--force-new-cluster is not finished: start again")?,
     }
-    directory.keep_record(&Record {
-        origin: Origin::Joined,
+    directory.keep_record(&MemberOriginRecord {
+        origin: MemberOrigin::Joined,
         ..record
     })
 }
 
 /// Publishes the furthest copy in the new cluster. `old` is the old node's directory.
-async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
+async fn fill(member: &MemberContext, old: &Path) -> anyhow::Result<()> {
     let cluster = wait_for_cluster(member).await?;
     let name = member.journal_name()?;
     // An earlier start has published the journal, and was killed before it could write the record.
@@ -237,7 +245,11 @@ async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
 }
 
 /// A recovery for [`RecoveryMode::Force`] in the cluster of this member's node. `log` gets its lines.
-pub fn recoverer(member: &Member, cluster: Cluster, log: fn(&str)) -> anyhow::Result<Recoverer> {
+pub fn recoverer(
+    member: &MemberContext,
+    cluster: Cluster,
+    log: fn(&str),
+) -> anyhow::Result<Recoverer> {
     // No adapter is asked in this mode.
     let dialer = AdapterDialer {
         connector: member.peers.clone(),
@@ -256,7 +268,10 @@ pub fn recoverer(member: &Member, cluster: Cluster, log: fn(&str)) -> anyhow::Re
 /// The member's archive, if it has one. Fails unless one of its branches is the member's own
 /// journal, because a later one may come from a member that was once forced by mistake, and then
 /// lacks all writes since.
-async fn own_archive(member: &Member, given: &[GivenCopy]) -> anyhow::Result<Option<Archive>> {
+async fn own_archive(
+    member: &MemberContext,
+    given: &[GivenCopy],
+) -> anyhow::Result<Option<Archive>> {
     if member.settings.archive.is_none() {
         return Ok(None);
     }

@@ -10,9 +10,9 @@ use tokio::time::sleep;
 
 use super::begin::lost_data;
 use super::children::AdapterPlan;
-use super::context::Member;
+use super::context::MemberContext;
 use super::copy::continue_from_copy;
-use super::directory::{Origin, Record};
+use super::directory::{MemberOrigin, MemberOriginRecord};
 use super::peers::nodes_in;
 use super::settings::{Engine, address_of};
 use super::shell;
@@ -24,8 +24,8 @@ const NODE_FILE_EVERY: Duration = Duration::from_millis(10);
 
 /// Starts the children, unless they run. Returns only when the node or the adapter has failed for
 /// good. Dropping the future leaves them running.
-pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
-    let Member {
+pub async fn serve(member: &MemberContext, mut record: MemberOriginRecord) -> anyhow::Result<()> {
+    let MemberContext {
         directory,
         node,
         adapter,
@@ -82,7 +82,7 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
 
 /// After a switch, the process that has filled the store serves it, because a new process would
 /// first read the whole store.
-async fn take_successor(member: &Member, plan: &AdapterPlan) -> Option<(Child, UnixStream)> {
+async fn take_successor(member: &MemberContext, plan: &AdapterPlan) -> Option<(Child, UnixStream)> {
     let successor = member.successor.lock().take()?;
     match successor.into_adapter(plan).await {
         Ok(running) => Some(running),
@@ -93,7 +93,10 @@ async fn take_successor(member: &Member, plan: &AdapterPlan) -> Option<(Child, U
     }
 }
 
-fn adapter_plan(member: &Member, record: &Record) -> anyhow::Result<AdapterPlan> {
+fn adapter_plan(
+    member: &MemberContext,
+    record: &MemberOriginRecord,
+) -> anyhow::Result<AdapterPlan> {
     let settings = &member.settings;
     let file = member.directory.node_file()?;
     let others = file.iter().flat_map(|file| {
@@ -128,12 +131,12 @@ fn adapter_plan(member: &Member, record: &Record) -> anyhow::Result<AdapterPlan>
         endpoints,
         node_id: record.node.as_ref().and(record.node_id),
         peers: record.peers.clone(),
-        joins_existing: record.origin != Origin::Formed,
+        joins_existing: record.origin != MemberOrigin::Formed,
     })
 }
 
 /// Sets the guard file again if it is deleted, because the next start may be stock etcd's.
-async fn keep_guard_file(member: &Member) {
+async fn keep_guard_file(member: &MemberContext) {
     let directory = &member.directory;
     loop {
         sleep(GUARD_EVERY).await;
@@ -154,7 +157,7 @@ async fn keep_guard_file(member: &Member) {
 }
 
 /// Once there are users, warns if any certificate of the peers' authority can bypass them.
-async fn warn_of_users(member: &Member) {
+async fn warn_of_users(member: &MemberContext) {
     let has_users = member
         .adapter
         .has_users

@@ -39,15 +39,15 @@ use journal_service::service_manager::ServiceManager;
 use journal_service::settings::environment;
 use tokio::signal::unix::{SignalKind, signal};
 
-use context::Member;
-use directory::{Origin, Record, State};
+use context::MemberContext;
+use directory::{DirectoryState, MemberOrigin, MemberOriginRecord};
 use error::{MemberError, code_of};
 use etcd_server::program;
 use etcd_server::program::USAGE;
 pub use metrics::ARCHIVER_PATH;
-use settings::{Engine, Given, Settings};
+use settings::{Engine, GivenFlags, MemberSettings};
 pub use shell::is_named;
-use stock::{Pages, Stock};
+use stock::{StockPageServer, StockProcess};
 
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let environment = environment();
@@ -80,7 +80,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         program::print_version();
         return ExitCode::SUCCESS;
     }
-    let settings = match Given::collect(&matches, &environment).and_then(Settings::of) {
+    let settings = match GivenFlags::collect(&matches, &environment).and_then(MemberSettings::of) {
         Ok(settings) => settings,
         Err(error) => {
             eprintln!("etcd: {error}");
@@ -101,7 +101,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 /// Runs the member until a signal stops it. A second signal ends it at once.
 async fn supervise(
-    settings: Settings,
+    settings: MemberSettings,
     name: &Path,
     manager: ServiceManager,
 ) -> Result<(), MemberError> {
@@ -109,7 +109,7 @@ async fn supervise(
     let mut interrupt = signal(SignalKind::interrupt())?;
     // A member has no planned restart, and certificates are reloaded without a signal.
     let _ignored = signal(SignalKind::hangup())?;
-    let member = Member::open(settings, config::program(name)?).await?;
+    let member = MemberContext::open(settings, config::program(name)?).await?;
     let signals = async {
         for is_first in [true, false] {
             tokio::select! {
@@ -160,7 +160,7 @@ async fn supervise(
 
 /// Runs what the directory calls for, again and again. Each step returns when it has changed the
 /// directory's state, or when the member must stop.
-async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
+async fn run_engines(member: &Arc<MemberContext>) -> Result<(), MemberError> {
     let stop = &member.stop;
     let mut is_start = true;
     while !stop.is_cancelled()
@@ -180,8 +180,8 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
             break;
         }
         match member.directory.state()? {
-            State::Empty => {
-                let pages = Pages::open(member)?;
+            DirectoryState::Empty => {
+                let pages = StockPageServer::open(member)?;
                 if stop
                     .run_until_cancelled(begin::decide(member))
                     .await
@@ -192,7 +192,7 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
                     run_etcd(member).await?;
                 }
             }
-            State::Etcd
+            DirectoryState::Etcd
                 if member.settings.engine == Some(Engine::Journal)
                     && stock::beside(stock::PROGRAM).is_none() =>
             {
@@ -200,41 +200,41 @@ async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
                     .await
                     .transpose()?;
             }
-            State::Etcd => run_etcd(member).await?,
-            State::Guarded => {
+            DirectoryState::Etcd => run_etcd(member).await?,
+            DirectoryState::Guarded => {
                 return Err(MemberError::Failed(anyhow!(
                     "{} has the guard file, but no member.json: part of it is lost. Bring it back whole, or remove this \
                  member and add it again",
                     member.directory.member.display()
                 )));
             }
-            State::Journal(record) if record.origin == Origin::Forming => {
-                let _pages = Pages::open(member)?;
+            DirectoryState::Journal(record) if record.origin == MemberOrigin::Forming => {
+                let _pages = StockPageServer::open(member)?;
                 stop.run_until_cancelled(begin::form(member, record))
                     .await
                     .transpose()?;
             }
-            State::Journal(
-                ref record @ Record {
-                    origin: Origin::Forcing(ref kept),
+            DirectoryState::Journal(
+                ref record @ MemberOriginRecord {
+                    origin: MemberOrigin::Forcing(ref kept),
                     ..
                 },
             ) => {
-                let _pages = Pages::open(member)?;
+                let _pages = StockPageServer::open(member)?;
                 stop.run_until_cancelled(force::finish(member, record.clone(), kept))
                     .await
                     .transpose()?;
             }
-            State::Journal(record) => switch::serve_journal(member, record).await?,
+            DirectoryState::Journal(record) => switch::serve_journal(member, record).await?,
         }
     }
     Ok(())
 }
 
-async fn run_etcd(member: &Arc<Member>) -> Result<(), MemberError> {
+async fn run_etcd(member: &Arc<MemberContext>) -> Result<(), MemberError> {
     // After the rollback, clients must not wait for the archiver's last write.
     tokio::join!(
-        switch::serve_etcd(member, Stock::start(member)?),
+        switch::serve_etcd(member, StockProcess::start(member)?),
         member.archiver.stop()
     )
     .0

@@ -9,34 +9,39 @@ use std::fs::File;
 
 use etcd_file::{DatabaseReader, UnappliedWalTail};
 
-use super::directory::{Directory, Origin, State};
+use super::directory::{DirectoryState, MemberDirectory, MemberOrigin};
 use super::peers::nodes_in;
-use super::settings::{Settings, address_of};
+use super::settings::{MemberSettings, address_of};
 
 const FLAG: &str = "initial-advertise-peer-urls";
 
 /// Adds the flag to settings that lack it. The directory must be locked.
-pub fn complete(mut settings: Settings, directory: &Directory) -> anyhow::Result<Settings> {
+pub fn complete(
+    mut settings: MemberSettings,
+    directory: &MemberDirectory,
+) -> anyhow::Result<MemberSettings> {
     if settings.given.text(FLAG).is_some() {
         return Ok(settings);
     }
     let url = match directory.state() {
-        Ok(State::Etcd) => of_etcd(directory),
-        Ok(State::Guarded) => of_node(&settings, directory, None),
-        Ok(State::Journal(record)) => {
+        Ok(DirectoryState::Etcd) => of_etcd(directory),
+        Ok(DirectoryState::Guarded) => of_node(&settings, directory, None),
+        Ok(DirectoryState::Journal(record)) => {
             // Until its node has a cluster, a forming member follows its flags.
-            let plan = record.node.filter(|_| record.origin != Origin::Forming);
+            let plan = record
+                .node
+                .filter(|_| record.origin != MemberOrigin::Forming);
             of_node(&settings, directory, plan.map(|plan| plan.address))
         }
-        Ok(State::Empty) | Err(_) => None,
+        Ok(DirectoryState::Empty) | Err(_) => None,
     };
     let Some(url) = url else { return Ok(settings) };
     settings.given.0.insert(FLAG.to_owned(), url);
-    Ok(Settings::of(settings.given)?)
+    Ok(MemberSettings::of(settings.given)?)
 }
 
 /// etcd's database lists the members, and the head of its log says which of them this one is.
-fn of_etcd(directory: &Directory) -> Option<String> {
+fn of_etcd(directory: &MemberDirectory) -> Option<String> {
     let mut database =
         DatabaseReader::new(File::open(directory.member.join("snap/db")).ok()?).ok()?;
     let mut log = UnappliedWalTail::open(&directory.wal, &database).ok()?;
@@ -52,7 +57,11 @@ fn of_etcd(directory: &Directory) -> Option<String> {
 /// The node's address follows `etcdctl member update`. `first` is its address before a cluster
 /// lists it. A node knows no scheme, so that comes from the peer listener with the same port, or
 /// from the first one.
-fn of_node(settings: &Settings, directory: &Directory, first: Option<String>) -> Option<String> {
+fn of_node(
+    settings: &MemberSettings,
+    directory: &MemberDirectory,
+    first: Option<String>,
+) -> Option<String> {
     let file = directory.node_file().ok()?;
     let listed = file.as_ref().and_then(|file| {
         nodes_in(file)

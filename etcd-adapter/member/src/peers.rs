@@ -38,8 +38,8 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::directory::{Directory, Origin};
-use super::settings::Settings;
+use super::directory::{MemberDirectory, MemberOrigin};
+use super::settings::MemberSettings;
 
 /// The tags of connections in the node's queue.
 pub const PLAIN: u8 = 0;
@@ -58,7 +58,7 @@ static NAMES: CachingResolver<String> = CachingResolver::new(|address| {
 
 /// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes
 /// of other members.
-pub struct Peers {
+pub struct PeerConnector {
     own_url: Url,
     server: Option<Arc<ReloadingServerTls>>,
     client: Option<Arc<Reloading<ClientConfig, ServerTlsFiles>>>,
@@ -67,22 +67,25 @@ pub struct Peers {
     are_listed: bool,
     /// `ETCD_JOURNAL_ENDPOINTS`.
     separate_nodes: Vec<String>,
-    directory: Directory,
+    directory: MemberDirectory,
     to_nodes: TcpConnector,
     to_etcd: TcpConnector,
 }
 
-impl Peers {
-    pub fn new(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
-        Peers::with(settings, TcpConnector::new(None, true)?)
+impl PeerConnector {
+    pub fn new(settings: &MemberSettings) -> anyhow::Result<Arc<PeerConnector>> {
+        PeerConnector::with(settings, TcpConnector::new(None, true)?)
     }
 
     /// For the switch, whose attempt is lost with a connection.
-    pub fn patient(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
-        Peers::with(settings, TcpConnector::new(None, true)?.patient())
+    pub fn patient(settings: &MemberSettings) -> anyhow::Result<Arc<PeerConnector>> {
+        PeerConnector::with(settings, TcpConnector::new(None, true)?.patient())
     }
 
-    fn with(settings: &Settings, to_nodes: TcpConnector) -> anyhow::Result<Arc<Peers>> {
+    fn with(
+        settings: &MemberSettings,
+        to_nodes: TcpConnector,
+    ) -> anyhow::Result<Arc<PeerConnector>> {
         let local_address = settings.config.peers.local_address;
         let mut server = settings.config.peers.tls.clone();
         let mut client = settings.config.peers.tls.clone();
@@ -104,7 +107,7 @@ impl Peers {
                 .for_each(|clients| clients.servers_only = false);
         }
         let rules = server.as_ref().and_then(|tls| tls.clients.as_ref());
-        Ok(Arc::new(Peers {
+        Ok(Arc::new(PeerConnector {
             are_listed: rules
                 .is_some_and(|rules| !rules.names.is_empty() || !rules.common_names.is_empty()),
             separate_nodes: settings.journal_endpoints.clone(),
@@ -115,7 +118,7 @@ impl Peers {
                 .transpose()?
                 .map(Arc::new),
             checks_address: settings.checks_peer_address,
-            directory: Directory::of(settings),
+            directory: MemberDirectory::of(settings),
             to_nodes: to_nodes.with_local_address(local_address),
             to_etcd: TcpConnector::new(None, true)?
                 .patient()
@@ -171,7 +174,7 @@ impl Peers {
         let has_joined = || {
             self.directory
                 .record()
-                .is_some_and(|record| record.origin == Origin::Joined)
+                .is_some_and(|record| record.origin == MemberOrigin::Joined)
         };
         if !self.are_listed
             && self.directory.has_users().unwrap_or_else(has_joined)
@@ -269,7 +272,7 @@ impl Peers {
 }
 
 #[async_trait]
-impl Connector for Peers {
+impl Connector for PeerConnector {
     /// A node knows only addresses, and the members' schemes differ while an operator turns on TLS.
     /// So a member that has a certificate tries TLS first. It never falls back to plain text for a
     /// peer that is listed with TLS, because an attacker could then take that peer's place by
@@ -299,17 +302,17 @@ impl Connector for Peers {
 
 /// Connects to all nodes. The member's own node is reached by a socket pair, without TLS, so that a
 /// single member survives a changed address or an expired peer certificate, as etcd does.
-pub struct Nodes {
-    pub peers: Arc<Peers>,
+pub struct NodeConnector {
+    pub peers: Arc<PeerConnector>,
     /// The queue of connections to the own node.
     pub own: OwnedFd,
     /// The configured address of the own node.
     pub address: String,
-    pub directory: Directory,
+    pub directory: MemberDirectory,
 }
 
 #[async_trait]
-impl Connector for Nodes {
+impl Connector for NodeConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let is_own = address == self.address || {
             // The cluster may know the node under an earlier address.
@@ -337,8 +340,8 @@ impl Connector for Nodes {
 /// forced into a cluster of its own offers a replacement of the journal at an address that the
 /// others know. They must not follow it, because they may still be a majority, with writes that it
 /// lacks.
-pub fn own_cluster(settings: &Settings) -> Option<OwnClusterIdSource> {
-    let directory = Directory::of(settings);
+pub fn own_cluster(settings: &MemberSettings) -> Option<OwnClusterIdSource> {
+    let directory = MemberDirectory::of(settings);
     let id: OwnClusterIdSource =
         Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
     settings.journal_endpoints.is_empty().then_some(id)
@@ -416,7 +419,7 @@ mod tests {
         // The flags choose no loopback address, and a test can rely on no other.
         let mut settings = crate::settings::tests::load("", &[]).unwrap();
         settings.config.peers.local_address = "127.0.0.2".parse().ok();
-        let _connection = Peers::new(&settings)
+        let _connection = PeerConnector::new(&settings)
             .unwrap()
             .open(&url, None)
             .await
@@ -440,7 +443,7 @@ mod tests {
         );
         let settings = crate::settings::tests::load(&flags, &[]).unwrap();
         etcd_server::front::self_signed::ensure(&settings.config).unwrap();
-        let peers = Peers::new(&settings).unwrap();
+        let peers = PeerConnector::new(&settings).unwrap();
         assert!(peers.client.is_some() && !peers.own_url.tls);
         peers.directory.write_text("member.json", "").unwrap();
         for (scheme, is_connected) in [("http", true), ("https", false)] {
@@ -487,11 +490,11 @@ mod tests {
                  --initial-advertise-peer-urls=https://10.0.0.1:2380 {flags}",
                 dir.path().display()
             );
-            Peers::new(&crate::settings::tests::load(flags.trim(), &[]).unwrap()).unwrap()
+            PeerConnector::new(&crate::settings::tests::load(flags.trim(), &[]).unwrap()).unwrap()
         };
         // A tenant without names, a tenant that names its own address, a first peer, and a later
         // member.
-        let admitted = |peers: &Peers| {
+        let admitted = |peers: &PeerConnector| {
             [&[][..], &["10.0.0.9"], &["10.0.0.2"], &["10.0.0.3"]].map(|hosts| {
                 let certificate = certificate(hosts);
                 peers.check_not_tenant(certificate.cert.der()).is_ok()
@@ -499,8 +502,8 @@ mod tests {
         };
         let member = peers(&["10.0.0.1"], "");
         assert_eq!(admitted(&member), [true; 4], "stock etcd serves");
-        let record = crate::directory::Record::new(
-            Origin::Joined,
+        let record = crate::directory::MemberOriginRecord::new(
+            MemberOrigin::Joined,
             None,
             vec!["https://10.0.0.2:2380".into()],
         );

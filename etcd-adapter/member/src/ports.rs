@@ -29,15 +29,15 @@ use tokio::io::Interest;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use super::peers::{NODE_PROTOCOL, PLAIN, Peers, TLS};
-use super::settings::Settings;
+use super::peers::{NODE_PROTOCOL, PLAIN, PeerConnector, TLS};
+use super::settings::MemberSettings;
 
 /// The most bytes that are peeked at: one TLS record, which holds the ClientHello.
 const PEEK_BYTES: usize = 5 + (16 << 10);
 /// Connections that may wait for stock etcd.
 const WAITING_MAX: usize = 64;
 
-pub struct Ports {
+pub struct MemberPorts {
     pub clients: Vec<Arc<ClientListener>>,
     pub metrics: Vec<Arc<ClientListener>>,
     /// The adapter's ends of the queues of tunnels, one for each peer URL at which failover is
@@ -56,7 +56,7 @@ pub struct Ports {
     to_tunnels: Vec<(Url, OwnedFd)>,
     to_etcd: Mutex<Option<mpsc::Sender<Box<dyn Io>>>>,
     urls: Vec<Url>,
-    peers: Arc<Peers>,
+    peers: Arc<PeerConnector>,
     /// Limits the connections that have not been routed yet.
     unrouted: PendingHandshakes,
 }
@@ -68,9 +68,12 @@ enum Protocol {
     Etcd,
 }
 
-impl Ports {
+impl MemberPorts {
     /// Binds all listeners, and starts to route the peer port.
-    pub async fn open(settings: &Settings, peers: Arc<Peers>) -> anyhow::Result<Arc<Ports>> {
+    pub async fn open(
+        settings: &MemberSettings,
+        peers: Arc<PeerConnector>,
+    ) -> anyhow::Result<Arc<MemberPorts>> {
         let config = &settings.config;
         let of_peers = open(&settings.listen_peer, ListenerRole::Peers).await?;
         let mut tunnels = Vec::new();
@@ -87,7 +90,7 @@ impl Ports {
         let (to_node, of_node) = passed::queue()?;
         let (to_archiver, of_archiver) = passed::queue()?;
         let unserved = passed::SocketReceiver::new(of_node.try_clone()?)?;
-        let ports = Arc::new(Ports {
+        let ports = Arc::new(MemberPorts {
             clients: open(&config.listen_client, ListenerRole::Clients).await?,
             metrics: open(&config.listen_metrics, ListenerRole::Metrics).await?,
             tunnels,

@@ -143,11 +143,11 @@ impl std::fmt::Display for Engine {
 /// The values that the operator gave, by the flag's name, whether they came from a flag, a variable
 /// or the file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Given(pub BTreeMap<String, String>);
+pub struct GivenFlags(pub BTreeMap<String, String>);
 
 #[derive(Debug, Clone)]
-pub struct Settings {
-    pub given: Given,
+pub struct MemberSettings {
+    pub given: GivenFlags,
     /// The adapter's settings. Its `data_dir` is the store's directory, not `--data-dir`.
     pub config: Config,
     pub data_dir: PathBuf,
@@ -212,13 +212,13 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, cla
     command().try_get_matches_from(args.into_iter().map(config::with_two_dashes))
 }
 
-impl Given {
+impl GivenFlags {
     /// Collects the values by etcd's rules: a file replaces all flags and variables, and a flag
     /// must not be set together with its variable.
     pub fn collect(
         matches: &ArgMatches,
         environment: &BTreeMap<String, String>,
-    ) -> Result<Given, ConfigLoadError> {
+    ) -> Result<GivenFlags, ConfigLoadError> {
         let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
         let by_variable = |name: &str| {
             environment
@@ -264,7 +264,7 @@ impl Given {
         );
         values.retain(|_, value| !value.trim().is_empty());
         if problems.is_empty() {
-            Ok(Given(values))
+            Ok(GivenFlags(values))
         } else {
             Err(ConfigLoadError::Invalid(problems))
         }
@@ -323,8 +323,8 @@ impl Given {
     }
 }
 
-impl Settings {
-    pub fn of(given: Given) -> Result<Settings, ConfigLoadError> {
+impl MemberSettings {
+    pub fn of(given: GivenFlags) -> Result<MemberSettings, ConfigLoadError> {
         let invalid = |name: &str, why: String| {
             let shown = if OWN.contains(&name) {
                 variable("ETCD_", name)
@@ -402,7 +402,7 @@ impl Settings {
         // record does.
         let is_record_volatile = has_store_dir && !journal_endpoints.is_empty();
         config.record_dir = is_record_volatile.then(|| data_dir.join("member/adapter"));
-        Ok(Settings {
+        Ok(MemberSettings {
             wal_dir: given.text("wal-dir").map(PathBuf::from),
             force_new_cluster: is_on("force-new-cluster")?,
             checks_peer_address: !is_on("peer-skip-client-san-verification")?
@@ -448,7 +448,10 @@ pub fn address_of(url: &Url) -> Result<String, String> {
 pub mod tests {
     use super::*;
 
-    pub fn load(flags: &str, variables: &[(&str, &str)]) -> Result<Settings, ConfigLoadError> {
+    pub fn load(
+        flags: &str,
+        variables: &[(&str, &str)],
+    ) -> Result<MemberSettings, ConfigLoadError> {
         let args = ["etcd"]
             .into_iter()
             .chain(flags.split_whitespace())
@@ -457,7 +460,7 @@ pub mod tests {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        Settings::of(Given::collect(
+        MemberSettings::of(GivenFlags::collect(
             &parse(args).map_err(ConfigLoadError::Usage)?,
             &environment,
         )?)

@@ -17,9 +17,9 @@ use etcd_replica::summary::address_of;
 use journal_service::settings::environment;
 use serde::{Deserialize, Serialize};
 
-use super::directory::{ACCESS, Directory};
+use super::directory::{ACCESS, MemberDirectory};
 use super::place;
-use super::settings::{Given, Settings};
+use super::settings::{GivenFlags, MemberSettings};
 
 const NODES: &str = "JOURNAL_ENDPOINTS";
 const ADAPTERS: &str = "ETCDCTL_ENDPOINTS";
@@ -56,7 +56,7 @@ enum Security {
 impl Security {
     /// The settings of a port, from etcd's flags with this prefix. As etcd does, prefers a
     /// certificate for calls to the server's own.
-    fn of(given: &Given, prefix: &str, has_tls: bool) -> Option<Security> {
+    fn of(given: &GivenFlags, prefix: &str, has_tls: bool) -> Option<Security> {
         if !has_tls {
             return Some(Security::Plain);
         }
@@ -82,7 +82,7 @@ impl Security {
 }
 
 impl Access {
-    fn of(settings: &Settings) -> Access {
+    fn of(settings: &MemberSettings) -> Access {
         let given = &settings.given;
         let mut urls = settings.config.client_urls.iter();
         let client_port = urls.find(|url| url.starts_with("http")).and_then(|url| {
@@ -90,7 +90,7 @@ impl Access {
             Some((url.trim_end_matches('/').to_owned(), security))
         });
         Access {
-            node_dir: absolute(Directory::of(settings).node),
+            node_dir: absolute(MemberDirectory::of(settings).node),
             separate_nodes: settings.journal_endpoints.clone(),
             peer_port: Security::of(given, "peer-", settings.peer_url.tls),
             client_port,
@@ -164,7 +164,7 @@ impl Access {
 }
 
 /// Records a member's settings for the commands, unless they are unchanged.
-pub(crate) fn record(settings: &Settings, directory: &Directory) -> anyhow::Result<()> {
+pub(crate) fn record(settings: &MemberSettings, directory: &MemberDirectory) -> anyhow::Result<()> {
     let access = Access::of(settings);
     let recorded = directory.read::<Access>(ACCESS).ok().flatten();
     if recorded.as_ref() == Some(&access) {

@@ -17,14 +17,14 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 
 /// etcd's member list, in the order of the ids.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Members {
+pub struct StockMemberList {
     pub cluster_id: u64,
-    pub members: Vec<Member>,
+    pub members: Vec<StockMember>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Member {
+pub struct StockMember {
     pub id: u64,
     /// Empty if the member has never started.
     pub name: String,
@@ -36,16 +36,16 @@ pub struct Member {
     pub is_learner: bool,
 }
 
-impl Members {
+impl StockMemberList {
     /// Reads the page `/members`.
-    pub fn of(page: Response<Bytes>) -> anyhow::Result<Members> {
+    pub fn of(page: Response<Bytes>) -> anyhow::Result<StockMemberList> {
         let id = page
             .headers()
             .get("x-etcd-cluster-id")
             .and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
         let members =
             serde_json::from_slice(&body_of(page)?).context("etcd's member list is malformed")?;
-        Ok(Members {
+        Ok(StockMemberList {
             cluster_id: id.context("etcd names no cluster id")?,
             members,
         })
@@ -54,17 +54,17 @@ impl Members {
 
 /// A minor release of etcd, such as 3.5.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Release(pub u32, pub u32);
+pub struct EtcdMinorRelease(pub u32, pub u32);
 
-impl Release {
+impl EtcdMinorRelease {
     /// Reads a text that begins with a version, such as `3.5.16`.
-    pub fn of(version: &str) -> Option<Release> {
+    pub fn of(version: &str) -> Option<EtcdMinorRelease> {
         let mut numbers = version.split('.').map(|number| number.parse().ok());
-        Some(Release(numbers.next()??, numbers.next()??))
+        Some(EtcdMinorRelease(numbers.next()??, numbers.next()??))
     }
 }
 
-impl std::fmt::Display for Release {
+impl std::fmt::Display for EtcdMinorRelease {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.{}", self.0, self.1)
     }
@@ -72,7 +72,7 @@ impl std::fmt::Display for Release {
 
 /// What one member says about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Status {
+pub struct StockMemberStatus {
     pub id: u64,
     pub is_leader: bool,
     /// The size of the database without its free pages.
@@ -80,12 +80,12 @@ pub struct Status {
     /// About the number of versions: one for each key, and one for each revision since the last
     /// compaction.
     pub versions: u64,
-    pub release: Release,
+    pub release: EtcdMinorRelease,
 }
 
-impl Status {
+impl StockMemberStatus {
     /// Reads the page `/metrics`.
-    pub fn of(page: Response<Bytes>) -> anyhow::Result<Status> {
+    pub fn of(page: Response<Bytes>) -> anyhow::Result<StockMemberStatus> {
         let body = body_of(page)?;
         let text = String::from_utf8_lossy(&body);
         let after = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
@@ -97,11 +97,11 @@ impl Status {
         };
         let id = after("etcd_server_id{server_id=\"")
             .and_then(|id| u64::from_str_radix(id.split_once('"')?.0, 16).ok());
-        let release = after("etcd_server_version{server_version=\"").and_then(Release::of);
+        let release = after("etcd_server_version{server_version=\"").and_then(EtcdMinorRelease::of);
         // etcd does not promise to keep these metrics.
         let of_store = |name: &str| value(&format!("etcd_debugging_mvcc_{name}")).unwrap_or(0);
         let revisions = of_store("current_revision").saturating_sub(of_store("compact_revision"));
-        Ok(Status {
+        Ok(StockMemberStatus {
             id: id.context("etcd's metrics lack etcd_server_id")?,
             is_leader: value("etcd_server_is_leader")? == 1,
             bytes_in_use: value("etcd_mvcc_db_total_size_in_use_in_bytes")?,

@@ -11,7 +11,7 @@ use etcd_server::config::{Config, Url, load_yaml};
 use journal_service::settings::variable;
 use yaml_rust2::{Yaml, YamlEmitter};
 
-use crate::settings::{Settings, etcd_flags};
+use crate::settings::{MemberSettings, etcd_flags};
 
 /// The names of the sockets. etcd 3.5 requires the form `host:port`.
 pub const PEERS: &str = "peers:0";
@@ -35,15 +35,15 @@ pub fn client_socket(config: &Config, url: &Url) -> String {
 }
 
 /// Rewrites the operator's settings.
-pub struct Rewrite<'a> {
-    pub settings: &'a Settings,
+pub struct SettingsRewriter<'a> {
+    pub settings: &'a MemberSettings,
     /// The directory that relative paths begin at.
     pub current_dir: &'a Path,
     /// The operator's settings that etcd does not get.
     pub omitted: &'a [&'a str],
 }
 
-impl Rewrite<'_> {
+impl SettingsRewriter<'_> {
     /// All settings as variables. Unlike a flag, a variable that this version of etcd lacks does
     /// not make it exit.
     pub fn variables(&self) -> BTreeMap<String, String> {
@@ -77,7 +77,7 @@ impl Rewrite<'_> {
 
     /// The settings that replace the operator's.
     fn replaced(&self) -> Vec<(&'static str, String)> {
-        let Settings {
+        let MemberSettings {
             config,
             given,
             data_dir,
@@ -171,7 +171,7 @@ mod tests {
             &[listen, ("ETCD_WAL_DIR", "w"), ("ETCD_ENGINE", "etcd")],
         )
         .unwrap();
-        let variables = Rewrite {
+        let variables = SettingsRewriter {
             settings: &settings,
             current_dir: "/here".as_ref(),
             omitted: &[],
@@ -205,7 +205,7 @@ mod tests {
         let text = "name: '7'\nsnapshot-count: 5\nclient-transport-security:\n  cert-file: c\n  key-file: /k\n";
         std::fs::write(&file, text).unwrap();
         let settings = load(&format!("--config-file {}", file.path().display()), &[]).unwrap();
-        let text = Rewrite {
+        let text = SettingsRewriter {
             settings: &settings,
             current_dir: "/here".as_ref(),
             omitted: &[],

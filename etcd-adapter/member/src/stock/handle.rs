@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::ask::{self, Members, Status};
+use super::ask::{self, StockMemberList, StockMemberStatus};
 use super::command::{NOTIFY, PAGES, PEERS};
 
 /// Bytes that a connection buffers in each direction. A TLS record has at most 16 KiB.
@@ -35,7 +35,7 @@ const READY: &[u8] = b"READY=1";
 
 /// The occasion on which etcd is started.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum StockStartReason {
     Ordinary,
     /// At the end of a switch or of its abort, when all members start etcd at once.
     AfterPause,
@@ -43,10 +43,10 @@ pub(super) enum Start {
 
 /// Access to one process of stock etcd. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle(Arc<Inner>);
+pub struct StockHandle(Arc<Inner>);
 
 struct Inner {
-    start: Start,
+    start: StockStartReason,
     /// The directory of the sockets.
     dir: File,
     /// The sockets that were found there, by name. A socket that is held like this can still be
@@ -62,12 +62,12 @@ struct Inner {
     peers: Arc<Semaphore>,
 }
 
-impl Handle {
-    pub(super) fn new(dir: &Path, start: Start) -> io::Result<Handle> {
+impl StockHandle {
+    pub(super) fn new(dir: &Path, start: StockStartReason) -> io::Result<StockHandle> {
         let clients = Arc::new(Semaphore::new(connections_max() / 3));
         let peers = Arc::new(Semaphore::new(connections_max() / 12));
         let dir = File::open(dir)?;
-        Ok(Handle(Arc::new(Inner {
+        Ok(StockHandle(Arc::new(Inner {
             notify: UnixDatagram::bind(short_path(&dir, NOTIFY))?,
             dir,
             sockets: Mutex::default(),
@@ -105,7 +105,7 @@ impl Handle {
 
     /// Whether etcd has finished its start. Until then, SIGTERM kills it instead of stopping it.
     ///
-    /// [`Handle::health`] does not show this. etcd installs its signal handler only after it has
+    /// [`StockHandle::health`] does not show this. etcd installs its signal handler only after it has
     /// published its name through Raft, and it repeats a lost proposal only after its request
     /// timeout. It is healthy meanwhile.
     pub fn has_started(&self) -> bool {
@@ -117,7 +117,7 @@ impl Handle {
     /// Whether a pause still lasts, because etcd answers neither peers nor health checks yet. It
     /// opens its pages right after it has begun to answer peers.
     pub(super) fn is_ending_pause(&self) -> bool {
-        self.0.start == Start::AfterPause && !self.has_opened(PAGES)
+        self.0.start == StockStartReason::AfterPause && !self.has_opened(PAGES)
     }
 
     pub(super) fn close(&self) {
@@ -203,12 +203,12 @@ impl Handle {
         ask::body_of(self.page("/health").await?).map(drop)
     }
 
-    pub async fn status(&self) -> anyhow::Result<Status> {
-        Status::of(self.page("/metrics").await?)
+    pub async fn status(&self) -> anyhow::Result<StockMemberStatus> {
+        StockMemberStatus::of(self.page("/metrics").await?)
     }
 
-    pub async fn members(&self) -> anyhow::Result<Members> {
-        Members::of(self.get(PEERS, "/members").await?)
+    pub async fn members(&self) -> anyhow::Result<StockMemberList> {
+        StockMemberList::of(self.get(PEERS, "/members").await?)
     }
 }
 

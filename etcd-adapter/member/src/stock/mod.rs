@@ -29,14 +29,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use ask::{Member as Listed, Release, Status, get};
-pub use handle::Handle;
-pub use pages::Pages;
+pub use ask::{EtcdMinorRelease, StockMember as Listed, StockMemberStatus, get};
+pub use handle::StockHandle;
+pub use pages::StockPageServer;
 
 use super::children::ASSIGNMENT;
-use super::context::Member;
-use super::settings::{Engine, Settings};
-use handle::Start;
+use super::context::MemberContext;
+use super::settings::{Engine, MemberSettings};
+use handle::StockStartReason;
 
 /// The file name of stock etcd, beside this program.
 pub const PROGRAM: &str = "etcd.stock";
@@ -86,15 +86,15 @@ pub fn exec(args: &[OsString]) -> anyhow::Error {
 
 /// Stock etcd has exited by itself.
 #[derive(Debug)]
-pub struct Ended(pub ExitStatus);
+pub struct StockExited(pub ExitStatus);
 
-impl std::fmt::Display for Ended {
+impl std::fmt::Display for StockExited {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "stock etcd ended ({}): see its log above", self.0)
     }
 }
 
-impl Ended {
+impl StockExited {
     /// Ends this process by etcd's signal, or returns etcd's exit code, because a service manager
     /// decides by them whether to restart the member. For example, `Restart=on-abnormal` restarts
     /// only after a signal.
@@ -122,13 +122,17 @@ impl Ended {
 
 /// Fails unless stock etcd serves from `data_dir` with the member's settings. That directory must
 /// be a scratch copy that lists no other member. Call this only in a job, see [`die_if_killed`].
-pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> anyhow::Result<()> {
+pub async fn try_out(
+    program: &Path,
+    settings: &MemberSettings,
+    data_dir: &Path,
+) -> anyhow::Result<()> {
     let sockets = WorkDir::below(data_dir)?;
-    let settings = Settings {
+    let settings = MemberSettings {
         data_dir: data_dir.to_owned(),
         ..settings.clone()
     };
-    let handle = Handle::new(sockets.path(), Start::Ordinary)?;
+    let handle = StockHandle::new(sockets.path(), StockStartReason::Ordinary)?;
     let log = sockets.path().join("log");
     let mut command = command(program, &settings, sockets.path(), &NOT_IN_TRIAL)?;
     let process = command
@@ -151,23 +155,23 @@ pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> an
 }
 
 /// A process of stock etcd. It is killed on drop.
-pub struct Stock {
+pub struct StockProcess {
     process: Child,
-    handle: Handle,
+    handle: StockHandle,
     /// The tasks that accept clients, and the one that reports readiness.
     tasks: JoinSet<()>,
     peers: JoinSet<()>,
-    _pages: Pages,
+    _pages: StockPageServer,
     _sockets: WorkDir,
 }
 
-impl Stock {
+impl StockProcess {
     /// Starts etcd, and passes it the member's clients and peers.
     ///
     /// Must be called by a thread that lives as long as this process, because the kernel kills etcd
     /// when that thread ends. So a killed supervisor never leaves an etcd behind that still votes.
-    pub fn start(member: &Member) -> anyhow::Result<Stock> {
-        let Member {
+    pub fn start(member: &MemberContext) -> anyhow::Result<StockProcess> {
+        let MemberContext {
             settings, ports, ..
         } = member;
         let program = beside(PROGRAM).with_context(|| {
@@ -184,11 +188,11 @@ impl Stock {
             .context("cannot create a directory for the sockets of stock etcd: set TMPDIR")?;
         // A process that has served starts etcd only at the end of a pause.
         let start = if member.was_ready.is_cancelled() {
-            Start::AfterPause
+            StockStartReason::AfterPause
         } else {
-            Start::Ordinary
+            StockStartReason::Ordinary
         };
-        let handle = Handle::new(sockets.path(), start)?;
+        let handle = StockHandle::new(sockets.path(), start)?;
         member.set_engine(Engine::Etcd);
         let process = command(&program, settings, sockets.path(), &[])?.spawn();
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
@@ -206,26 +210,28 @@ impl Stock {
         }
         tasks.spawn(report_ready(handle.clone(), member.was_ready.clone()));
         peers.spawn(handle.clone().accept_peers(ports.etcd_peers()));
-        Ok(Stock {
+        Ok(StockProcess {
             process,
             tasks,
             peers,
-            _pages: Pages::of(member, Some(handle.clone()))?,
+            _pages: StockPageServer::of(member, Some(handle.clone()))?,
             handle,
             _sockets: sockets,
         })
     }
 
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> StockHandle {
         self.handle.clone()
     }
 
     /// Returns when etcd has exited by itself. The member must then exit too, as etcd would have:
     /// its service manager knows whether to restart it, and a removed member must stay down.
     /// Cancel-safe.
-    pub async fn ended(&mut self) -> anyhow::Result<Ended> {
+    pub async fn ended(&mut self) -> anyhow::Result<StockExited> {
         let status = self.process.wait().await;
-        status.map(Ended).context("cannot wait for stock etcd")
+        status
+            .map(StockExited)
+            .context("cannot wait for stock etcd")
     }
 
     /// Ends all connections of clients and peers, and accepts no more. New clients wait in the
@@ -288,7 +294,7 @@ impl Stock {
     }
 }
 
-impl Drop for Stock {
+impl Drop for StockProcess {
     fn drop(&mut self) {
         self.handle.close();
     }
@@ -296,7 +302,7 @@ impl Drop for Stock {
 
 fn command(
     program: &Path,
-    settings: &Settings,
+    settings: &MemberSettings,
     sockets: &Path,
     omitted: &[&str],
 ) -> anyhow::Result<Command> {
@@ -309,7 +315,7 @@ fn command(
             command.env_remove(name);
         }
     }
-    let rewrite = command::Rewrite {
+    let rewrite = command::SettingsRewriter {
         settings,
         current_dir: &std::env::current_dir()?,
         omitted,
@@ -380,13 +386,13 @@ async fn link_peer_sockets(outside: PathBuf, private: PathBuf) {
 
 /// Waits until etcd serves. etcd cannot tell the service manager itself, because it is not the
 /// unit's main process.
-async fn report_ready(handle: Handle, was_ready: CancellationToken) {
+async fn report_ready(handle: StockHandle, was_ready: CancellationToken) {
     until_ready(&handle).await;
     was_ready.cancel();
 }
 
 /// Waits until etcd has a leader, and answers a linearizable read.
-pub async fn until_ready(handle: &Handle) {
+pub async fn until_ready(handle: &StockHandle) {
     while handle
         .page("/health?exclude=NOSPACE&exclude=CORRUPT")
         .await

@@ -16,8 +16,8 @@ use journal_client::tls::PendingHandshakes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::handle::Handle;
-use crate::context::Member;
+use super::handle::StockHandle;
+use crate::context::MemberContext;
 
 /// Limit on the connections of one listener. The oldest of the address that has most is evicted, so
 /// that idle sockets keep no health check out.
@@ -28,23 +28,26 @@ const STREAMS_MAX: u32 = 2;
 
 /// Serves the pages until it is dropped. Drop it before an adapter starts, which accepts on the
 /// same listeners.
-pub struct Pages {
+pub struct StockPageServer {
     _listeners: JoinSet<()>,
 }
 
 #[derive(Clone)]
 struct Shown {
-    stock: Option<Handle>,
+    stock: Option<StockHandle>,
     notes: watch::Receiver<String>,
 }
 
-impl Pages {
+impl StockPageServer {
     /// The pages of a member that is alive, but not ready, because no engine serves.
-    pub fn open(member: &Member) -> anyhow::Result<Pages> {
-        Pages::of(member, None)
+    pub fn open(member: &MemberContext) -> anyhow::Result<StockPageServer> {
+        StockPageServer::of(member, None)
     }
 
-    pub(super) fn of(member: &Member, stock: Option<Handle>) -> anyhow::Result<Pages> {
+    pub(super) fn of(
+        member: &MemberContext,
+        stock: Option<StockHandle>,
+    ) -> anyhow::Result<StockPageServer> {
         let tls = certificates(member.settings.config.tls.as_ref())?;
         let shown = Shown {
             stock,
@@ -58,7 +61,7 @@ impl Pages {
                 shown.clone(),
             ));
         }
-        Ok(Pages {
+        Ok(StockPageServer {
             _listeners: listeners,
         })
     }
@@ -95,7 +98,7 @@ async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<ReloadingServerTl
 impl Shown {
     async fn page(&self, uri: &Uri) -> Response<Bytes> {
         // No startup probe covers etcd's start after a pause, which takes minutes with a large file.
-        let serves = |stock: &&Handle| !stock.is_closed() && !stock.is_ending_pause();
+        let serves = |stock: &&StockHandle| !stock.is_closed() && !stock.is_ending_pause();
         let mut page = match self.stock.as_ref().filter(serves) {
             Some(stock) => {
                 let page = stock

@@ -14,7 +14,7 @@ use etcd_state::mvcc::{AuthState, ContentHasher, ImportedState, MvccState, Row, 
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
-use super::rule::Base;
+use super::rule::ImportBase;
 
 /// The error after a compaction has deleted rows that were still to be read.
 pub const OVERTAKEN: &str = "a compaction of etcd has overtaken the copy: if this recurs, \
@@ -23,11 +23,11 @@ pub const OVERTAKEN: &str = "a compaction of etcd has overtaken the copy: if thi
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Waits until no compaction runs, and returns the file's present end.
-pub async fn choose(file: &LiveDatabase) -> anyhow::Result<Base> {
+pub async fn choose(file: &LiveDatabase) -> anyhow::Result<ImportBase> {
     loop {
         let head = file.head()?;
         if !head.compaction.is_running {
-            return Ok(Base {
+            return Ok(ImportBase {
                 revision: head.revision,
                 compact_revision: head.compaction.revision,
             });
@@ -37,7 +37,7 @@ pub async fn choose(file: &LiveDatabase) -> anyhow::Result<Base> {
 }
 
 /// Waits until the file has caught up with the one in which the base was chosen.
-pub async fn wait_for(file: &LiveDatabase, base: Base) -> anyhow::Result<()> {
+pub async fn wait_for(file: &LiveDatabase, base: ImportBase) -> anyhow::Result<()> {
     loop {
         let head = file.head()?;
         let compaction = head.compaction;
@@ -55,7 +55,7 @@ pub async fn wait_for(file: &LiveDatabase, base: Base) -> anyhow::Result<()> {
 /// Reads a base into an empty store. Also returns the sum of its rows.
 pub async fn import(
     file: &LiveDatabase,
-    base: Base,
+    base: ImportBase,
     auth: AuthState,
     store: Store,
     progress: RowProgressCallback<'_>,
@@ -103,7 +103,7 @@ pub fn place_after(row: &Row) -> VersionPlace {
 /// Reads the rows of a base from a file that has reached it.
 pub struct BaseRows<'a> {
     file: &'a LiveDatabase,
-    base: Base,
+    base: ImportBase,
     /// `None` after the last row.
     next: Option<VersionPlace>,
     /// The sum of the rows so far.
@@ -111,7 +111,7 @@ pub struct BaseRows<'a> {
 }
 
 impl<'a> BaseRows<'a> {
-    pub fn new(file: &'a LiveDatabase, base: Base) -> BaseRows<'a> {
+    pub fn new(file: &'a LiveDatabase, base: ImportBase) -> BaseRows<'a> {
         BaseRows {
             file,
             base,
@@ -125,7 +125,7 @@ impl<'a> BaseRows<'a> {
         let Some(from) = self.next else {
             return Ok(Vec::new());
         };
-        let Base {
+        let ImportBase {
             revision,
             compact_revision,
         } = self.base;

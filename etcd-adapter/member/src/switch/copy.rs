@@ -22,9 +22,9 @@ use journal_client::{Backoff, EntryRun, Journal, ReadJournal, TailError};
 use proto::Position;
 use tokio::time::sleep;
 
-use super::feed::Feeder;
-use super::pace::{Pace, Paced, Report};
-use super::rule::Fed;
+use super::feed::RowFeeder;
+use super::pace::{RateLimitedJournal, ReportProgress, WorkPace};
+use super::rule::FeedProgress;
 
 pub struct LocalCopy {
     journal: Arc<dyn Journal>,
@@ -38,7 +38,7 @@ impl LocalCopy {
         env: &AdapterEnv,
         journal: Arc<dyn Journal>,
         seconds: f64,
-        report: Report,
+        report: ReportProgress,
     ) -> anyhow::Result<LocalCopy> {
         // This call, unlike the next one, waits until the journal has a leader.
         journal.check_tail().await?;
@@ -53,9 +53,9 @@ impl LocalCopy {
             }
         };
         // The checkpoint is compressed, so its pace follows from the time.
-        let pace = Pace::new(bytes as f64 / seconds).reporting(bytes, report);
+        let pace = WorkPace::new(bytes as f64 / seconds).reporting(bytes, report);
         let unpaced: Arc<dyn ReadJournal> = journal.clone();
-        let paced: Arc<dyn ReadJournal> = Arc::new(Paced::new(unpaced, pace));
+        let paced: Arc<dyn ReadJournal> = Arc::new(RateLimitedJournal::new(unpaced, pace));
         let booted = boot::boot(
             &config.replica(),
             env,
@@ -76,7 +76,7 @@ impl LocalCopy {
 
     /// Applies the journal up to its tail. Also frees the compacted versions of the index, because
     /// they count against the quota, and an adapter that starts above the quota sweeps first.
-    pub async fn follow(&mut self, pace: &mut Pace) -> anyhow::Result<()> {
+    pub async fn follow(&mut self, pace: &mut WorkPace) -> anyhow::Result<()> {
         let tail = self.journal.check_tail().await?.tail;
         self.apply_until(tail, pace).await?;
         if self.open.state.will_shrink() {
@@ -87,8 +87,8 @@ impl LocalCopy {
     }
 
     /// Applies all that a feeder has appended. Fails unless that has written exactly etcd's rows.
-    pub async fn reach(&mut self, fed: Fed) -> anyhow::Result<()> {
-        self.apply_until(Position(fed.tail), &mut Pace::unlimited())
+    pub async fn reach(&mut self, fed: FeedProgress) -> anyhow::Result<()> {
+        self.apply_until(Position(fed.tail), &mut WorkPace::unlimited())
             .await?;
         let state = &self.open.state;
         ensure!(
@@ -100,10 +100,10 @@ impl LocalCopy {
     }
 
     /// Runs the last round, on the file of the stopped etcd that has every acknowledged write.
-    pub async fn seal(&mut self, file: &LiveDatabase) -> anyhow::Result<Fed> {
+    pub async fn seal(&mut self, file: &LiveDatabase) -> anyhow::Result<FeedProgress> {
         let leases = file.leases()?;
-        let mut feeder = Feeder::begin(self.journal.clone(), &self.open.state).await?;
-        feeder.round(file, &mut Pace::unlimited()).await?;
+        let mut feeder = RowFeeder::begin(self.journal.clone(), &self.open.state).await?;
+        feeder.round(file, &mut WorkPace::unlimited()).await?;
         feeder.replace_leases(&leases).await?;
         let sealed = feeder.end().await?;
         self.reach(sealed).await?;
@@ -124,7 +124,11 @@ impl LocalCopy {
 
     /// Applies the last round, and compares the result with the end of this member's stopped etcd.
     /// Returns the state hash.
-    pub async fn check(&mut self, sealed: Fed, file: &LiveDatabase) -> anyhow::Result<String> {
+    pub async fn check(
+        &mut self,
+        sealed: FeedProgress,
+        file: &LiveDatabase,
+    ) -> anyhow::Result<String> {
         self.reach(sealed).await?;
         let state = &self.open.state;
         let head = file.head()?;
@@ -145,7 +149,7 @@ impl LocalCopy {
         Ok(format!("{:032x}", state.hash()))
     }
 
-    async fn apply_until(&mut self, tail: Position, pace: &mut Pace) -> anyhow::Result<()> {
+    async fn apply_until(&mut self, tail: Position, pace: &mut WorkPace) -> anyhow::Result<()> {
         let mut backoff = Backoff::CALL;
         while self.open.state.applied() < tail {
             let mut runs = self.journal.tail(self.open.state.applied()).await?;

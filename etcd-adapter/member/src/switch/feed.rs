@@ -23,8 +23,8 @@ use proto::Position;
 use tokio::time::sleep;
 
 use super::base::{OVERTAKEN, add_to_sum, place_after};
-use super::pace::{Pace, bytes_of};
-use super::rule::Fed;
+use super::pace::{WorkPace, bytes_of};
+use super::rule::FeedProgress;
 
 /// A round appends its rows once their keys and values have this many bytes.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -39,7 +39,7 @@ const TOO_LARGE: &str = "one revision of etcd is too large for an entry of the j
 const REVOKED_TTL: i64 = 1;
 
 /// Continues a state with the rows of etcd's file.
-pub struct Feeder {
+pub struct RowFeeder {
     producer: Producer,
     /// All rows up to this revision are appended.
     revision: Revision,
@@ -51,11 +51,11 @@ pub struct Feeder {
     members: Vec<Member>,
 }
 
-impl Feeder {
+impl RowFeeder {
     /// `state` must be the state at the journal's end, which has no producer.
-    pub async fn begin(journal: Arc<dyn Journal>, state: &MvccState) -> anyhow::Result<Feeder> {
+    pub async fn begin(journal: Arc<dyn Journal>, state: &MvccState) -> anyhow::Result<RowFeeder> {
         let leases = state.leases().iter();
-        Ok(Feeder {
+        Ok(RowFeeder {
             producer: Producer::begin(journal, state).await?,
             revision: state.revision(),
             compact_revision: state.compact_revision(),
@@ -70,7 +70,7 @@ impl Feeder {
     pub async fn round(
         &mut self,
         file: &LiveDatabase,
-        pace: &mut Pace,
+        pace: &mut WorkPace,
     ) -> anyhow::Result<LastCompaction> {
         self.check_unchanged(&file.records()?)?;
         let mut rows: Vec<Row> = Vec::new();
@@ -163,13 +163,13 @@ impl Feeder {
     }
 
     /// Ends the producer. Its member's record is then as it was imported.
-    pub async fn end(mut self) -> anyhow::Result<Fed> {
+    pub async fn end(mut self) -> anyhow::Result<FeedProgress> {
         let gone = Command::Gone {
             producer: self.producer.id,
             last_entry: Position::NONE,
         };
         let position = self.producer.append_entry(vec![gone]).await?;
-        Ok(Fed {
+        Ok(FeedProgress {
             tail: position.next().0,
             sum: self.sum,
         })

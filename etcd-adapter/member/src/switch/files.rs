@@ -6,7 +6,7 @@
 //! |---|---|
 //! | a directory | stock etcd |
 //! | a file, the guard file | the adapter |
-//! | a guard file that names an attempt ([`Undecided`]) | neither, until the attempt's verdict has been read |
+//! | a guard file that names an attempt ([`UndecidedAttempt`]) | neither, until the attempt's verdict has been read |
 //!
 //! That rename is the last step of a commit and of an abort. The steps before it may be
 //! repeated, so a member that crashes reads the verdict again, and begins anew.
@@ -24,9 +24,12 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::rule::{Node, Terms, Verdict};
-use crate::directory::{Directory, ETCD_SNAP, NodePlan, Origin, Record, State, create_dir, rename};
-use crate::settings::{Engine, Settings};
+use super::rule::{MemberNodeId, SwitchTerms, SwitchVerdict};
+use crate::directory::{
+    DirectoryState, ETCD_SNAP, MemberDirectory, MemberOrigin, MemberOriginRecord, NodePlan,
+    create_dir, rename,
+};
+use crate::settings::{Engine, MemberSettings};
 
 /// The line of a guard file that names an attempt begins with this.
 const UNDECIDED: &str = "undecided: ";
@@ -39,7 +42,7 @@ const PROVISIONAL: &str = "switch-node.json";
 const TRIED: &str = "switch-tried";
 /// The files that stock etcd gets when the rollback commits.
 const NEXT: &str = "etcd-next";
-/// What the rollback has kept of the journal, see [`Kept`].
+/// What the rollback has kept of the journal, see [`KeptJournal`].
 const KEPT: &str = "switch-kept.json";
 /// Temporary copies of the data.
 const WORK: &str = "switch-work";
@@ -48,19 +51,19 @@ const DELETED_BYTES_PER_SECOND: f64 = 400e6;
 
 /// The attempt in which this member may have said `Checked`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Undecided {
+pub struct UndecidedAttempt {
     /// The lineage of the journal `switch`. In another journal, the same position would be another
     /// attempt.
     pub lineage: u64,
     pub attempt: u64,
-    pub node: Node,
+    pub node: MemberNodeId,
     pub plan: NodePlan,
-    pub terms: Terms,
+    pub terms: SwitchTerms,
 }
 
 /// Names the journal and the store that the rollback keeps until stock etcd has served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct KeptJournal {
     /// The lineage of the journal `switch`, which identifies the cluster of the nodes.
     pub lineage: u64,
     pub nodes: Vec<String>,
@@ -68,15 +71,15 @@ pub struct Kept {
     pub store: Option<u64>,
 }
 
-pub struct Files<'a> {
-    directory: Directory,
-    settings: &'a Settings,
+pub struct SwitchFiles<'a> {
+    directory: MemberDirectory,
+    settings: &'a MemberSettings,
 }
 
-impl<'a> Files<'a> {
-    pub fn of(settings: &'a Settings) -> Files<'a> {
-        Files {
-            directory: Directory::of(settings),
+impl<'a> SwitchFiles<'a> {
+    pub fn of(settings: &'a MemberSettings) -> SwitchFiles<'a> {
+        SwitchFiles {
+            directory: MemberDirectory::of(settings),
             settings,
         }
     }
@@ -107,14 +110,14 @@ impl<'a> Files<'a> {
 
     /// The attempt that the guard file names. Fails if the directory does not show which engine has
     /// the data.
-    pub fn undecided(&self) -> anyhow::Result<Option<Undecided>> {
+    pub fn undecided(&self) -> anyhow::Result<Option<UndecidedAttempt>> {
         let guard_file = self.path("snap");
         let root = self.directory.root.display();
         if self.directory.is_guarded() {
             return self.note(UNDECIDED);
         }
         let state = self.directory.state()?;
-        let names = if matches!(state, State::Journal(_)) {
+        let names = if matches!(state, DirectoryState::Journal(_)) {
             [NEXT, PROVISIONAL]
         } else {
             [NEXT, ETCD_SNAP]
@@ -125,7 +128,7 @@ impl<'a> Files<'a> {
             guard_file.display()
         );
         ensure!(
-            state != State::Etcd
+            state != DirectoryState::Etcd
                 || self.provisional()?.is_some()
                 || self.directory.node_file()?.is_none(),
             "{root} holds both etcd's data and a journal that replaced it: move one away (the journal is {})",
@@ -141,14 +144,15 @@ impl<'a> Files<'a> {
     /// How the member's node starts, whether it is provisional or not.
     pub fn plan(&self) -> anyhow::Result<Option<NodePlan>> {
         match self.directory.state()? {
-            State::Journal(record) => Ok(record.node),
+            DirectoryState::Journal(record) => Ok(record.node),
             _ => self.provisional(),
         }
     }
 
     /// Deletes the provisional node, which must have stopped, and records the plan of the next one.
     pub fn renew_node(&self, plan: &NodePlan) -> anyhow::Result<()> {
-        let is_provisional = self.undecided()?.is_none() && self.directory.state()? == State::Etcd;
+        let is_provisional =
+            self.undecided()?.is_none() && self.directory.state()? == DirectoryState::Etcd;
         ensure!(
             is_provisional,
             "only a node beside etcd's data may be deleted"
@@ -162,7 +166,7 @@ impl<'a> Files<'a> {
         self.directory.write(PROVISIONAL, plan)
     }
 
-    pub fn kept(&self) -> anyhow::Result<Option<Kept>> {
+    pub fn kept(&self) -> anyhow::Result<Option<KeptJournal>> {
         self.directory.read(KEPT)
     }
 
@@ -248,17 +252,21 @@ impl<'a> Files<'a> {
 
     /// From here on, neither engine starts before the attempt's verdict has been read. Call it
     /// before saying `Checked`.
-    pub fn guard(&self, undecided: &Undecided) -> anyhow::Result<()> {
+    pub fn guard(&self, undecided: &UndecidedAttempt) -> anyhow::Result<()> {
         self.directory
             .set_guard_file(&format!("{UNDECIDED}{}", serde_json::to_string(undecided)?))
     }
 
     /// Carries out the verdict of the attempt that the guard file names.
-    pub fn settle(&self, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
+    pub fn settle(
+        &self,
+        undecided: &UndecidedAttempt,
+        verdict: &SwitchVerdict,
+    ) -> anyhow::Result<()> {
         let directory = &self.directory;
         match (verdict, undecided.terms.to) {
-            (Verdict::Committed, Engine::Journal) => self.commit(&self.record(undecided)),
-            (Verdict::Committed, Engine::Etcd) => {
+            (SwitchVerdict::Committed, Engine::Journal) => self.commit(&self.record(undecided)),
+            (SwitchVerdict::Committed, Engine::Etcd) => {
                 create_dir(&directory.wal)?;
                 for file in fs::read_dir(self.next_wal())? {
                     let file = file?;
@@ -268,7 +276,7 @@ impl<'a> Files<'a> {
                 let nodes = undecided.terms.nodes.values().cloned().collect();
                 directory.write(
                     KEPT,
-                    &Kept {
+                    &KeptJournal {
                         lineage: undecided.lineage,
                         nodes,
                         store: self.store_key()?,
@@ -279,14 +287,14 @@ impl<'a> Files<'a> {
                 directory.remove_record()?;
                 self.remove_guard_file()
             }
-            (Verdict::Aborted(_), Engine::Journal) => self.remove_guard_file(),
-            (Verdict::Aborted(_), Engine::Etcd) => directory.set_guard_file(""),
+            (SwitchVerdict::Aborted(_), Engine::Journal) => self.remove_guard_file(),
+            (SwitchVerdict::Aborted(_), Engine::Etcd) => directory.set_guard_file(""),
         }
     }
 
     /// Gives a guarded directory to the journal. Can be repeated, until the last step has removed
     /// the guard file's note.
-    fn commit(&self, record: &Record) -> anyhow::Result<()> {
+    fn commit(&self, record: &MemberOriginRecord) -> anyhow::Result<()> {
         self.directory.keep_etcd_files()?;
         self.directory.keep_record(record)?;
         self.directory.remove(PROVISIONAL)?;
@@ -295,7 +303,7 @@ impl<'a> Files<'a> {
     }
 
     /// Commits the takeover of a single member, which needs no verdict.
-    pub fn take_over(&self, record: &Record) -> anyhow::Result<()> {
+    pub fn take_over(&self, record: &MemberOriginRecord) -> anyhow::Result<()> {
         self.directory
             .set_guard_file(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
         self.commit(record)
@@ -323,10 +331,10 @@ impl<'a> Files<'a> {
 
     fn record(
         &self,
-        Undecided {
+        UndecidedAttempt {
             node, plan, terms, ..
-        }: &Undecided,
-    ) -> Record {
+        }: &UndecidedAttempt,
+    ) -> MemberOriginRecord {
         let scheme = self
             .settings
             .peer_url
@@ -338,10 +346,10 @@ impl<'a> Files<'a> {
             .map(|(_, address)| format!("{scheme}://{address}"))
             .collect();
         // If --force-new-cluster is given, stock etcd has acted on it.
-        Record {
+        MemberOriginRecord {
             node_id: Some(*node),
             was_forced: self.settings.force_new_cluster,
-            ..Record::new(Origin::Joined, Some(plan.clone()), peers)
+            ..MemberOriginRecord::new(MemberOrigin::Joined, Some(plan.clone()), peers)
         }
     }
 
@@ -358,7 +366,7 @@ impl<'a> Files<'a> {
 
     /// Deletes what an attempt has left. The member must not be undecided.
     pub fn tidy(&self) -> anyhow::Result<()> {
-        if self.directory.state()? == State::Etcd
+        if self.directory.state()? == DirectoryState::Etcd
             && self.provisional()?.is_some()
             && self.kept()?.is_none()
         {
@@ -369,7 +377,7 @@ impl<'a> Files<'a> {
             .try_for_each(|dir| remove(dir))?)
     }
 
-    /// Like [`Files::tidy`], beside a running etcd.
+    /// Like [`SwitchFiles::tidy`], beside a running etcd.
     pub fn tidy_slowly(&self) -> anyhow::Result<()> {
         remove_slowly(&self.work())?;
         // A store with a record has served, so it is not the copy of an attempt.
@@ -449,13 +457,13 @@ mod tests {
     }
 
     /// Calls `test` with the directory of an etcd member, once with and once without `--wal-dir`.
-    fn with_etcd(test: impl Fn(&Files<'_>)) {
+    fn with_etcd(test: impl Fn(&SwitchFiles<'_>)) {
         for flag in ["", "--wal-dir=DIR/wal"] {
             let dir = tempfile::tempdir().unwrap();
             let flags =
                 format!("--data-dir=DIR/data {flag}").replace("DIR", dir.path().to_str().unwrap());
             let settings = load(&flags, &[]).unwrap();
-            let files = Files::of(&settings);
+            let files = SwitchFiles::of(&settings);
             put(files.database(), "old");
             put(files.directory.wal.join("0.wal"), "old");
             files.renew_node(&plan()).unwrap();
@@ -463,17 +471,17 @@ mod tests {
         }
     }
 
-    fn guard(files: &Files<'_>, to: Engine) -> Undecided {
+    fn guard(files: &SwitchFiles<'_>, to: Engine) -> UndecidedAttempt {
         if to == Engine::Etcd {
             put(files.work().join("member/snap/db"), "new");
             put(files.work().join("member/wal/0.wal"), "new");
             files.set_next(&files.work()).unwrap();
         }
-        let terms = Terms {
+        let terms = SwitchTerms {
             to,
             nodes: [(3, "a:1".into())].into(),
         };
-        let undecided = Undecided {
+        let undecided = UndecidedAttempt {
             lineage: 1,
             attempt: 2,
             node: 3,
@@ -487,7 +495,7 @@ mod tests {
 
     /// Returns the texts of etcd's database and log, or `None` if the journal serves. The verdict
     /// is carried out twice, as after a crash just before the last rename.
-    fn switch(files: &Files<'_>, to: Engine, verdict: &Verdict) -> Option<[String; 2]> {
+    fn switch(files: &SwitchFiles<'_>, to: Engine, verdict: &SwitchVerdict) -> Option<[String; 2]> {
         let undecided = guard(files, to);
         files.settle(&undecided, verdict).unwrap();
         files.guard(&undecided).unwrap();
@@ -495,7 +503,7 @@ mod tests {
         assert_eq!(files.undecided().unwrap(), None);
         files.tidy().unwrap();
         assert_eq!(files.plan().unwrap(), Some(plan()));
-        if matches!(files.directory.state().unwrap(), State::Journal(_)) {
+        if matches!(files.directory.state().unwrap(), DirectoryState::Journal(_)) {
             return None;
         }
         Some(
@@ -507,19 +515,25 @@ mod tests {
     #[test]
     fn each_verdict_leaves_one_engine_with_its_own_files() {
         with_etcd(|files| {
-            let aborted = Verdict::Aborted(String::new());
+            let aborted = SwitchVerdict::Aborted(String::new());
             assert_eq!(
                 switch(files, Engine::Journal, &aborted).unwrap(),
                 ["old", "old"]
             );
-            assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
+            assert_eq!(
+                switch(files, Engine::Journal, &SwitchVerdict::Committed),
+                None
+            );
             assert!(files.renew_node(&plan()).is_err());
             assert_eq!(switch(files, Engine::Etcd, &aborted), None);
             assert_eq!(
-                switch(files, Engine::Etcd, &Verdict::Committed).unwrap(),
+                switch(files, Engine::Etcd, &SwitchVerdict::Committed).unwrap(),
                 ["new", "new"]
             );
-            assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
+            assert_eq!(
+                switch(files, Engine::Journal, &SwitchVerdict::Committed),
+                None
+            );
         });
     }
 
@@ -548,9 +562,9 @@ mod tests {
                     };
                     files.adapter().keep_record(&record).unwrap();
                 };
-                switch(files, Engine::Journal, &Verdict::Committed);
+                switch(files, Engine::Journal, &SwitchVerdict::Committed);
                 serve(7);
-                switch(files, Engine::Etcd, &Verdict::Committed);
+                switch(files, Engine::Etcd, &SwitchVerdict::Committed);
                 assert!(store.exists());
                 serve(key_now);
                 // Twice, as after a crash.
@@ -572,7 +586,7 @@ mod tests {
         for to in [Engine::Journal, Engine::Etcd] {
             with_etcd(|files| {
                 if to == Engine::Etcd {
-                    switch(files, Engine::Journal, &Verdict::Committed);
+                    switch(files, Engine::Journal, &SwitchVerdict::Committed);
                 }
                 guard(files, to);
                 fs::remove_file(files.path("snap")).unwrap();

@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use tokio::time::{sleep, timeout};
 
-use super::files::Files;
-use super::steps::{Failure, Retry, UNDER_WAY};
+use super::files::SwitchFiles;
+use super::steps::{AttemptFailure, RetryRule, UNDER_WAY};
 use super::{blocking, memory, space};
-use crate::context::Member;
-use crate::settings::Settings;
-use crate::stock::Handle;
+use crate::context::MemberContext;
+use crate::settings::MemberSettings;
+use crate::stock::StockHandle;
 
 /// Interval between two checks of etcd, the disk and the memory.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
@@ -22,17 +22,19 @@ const SLOW_ANSWERS_MAX: u32 = 3;
 const ATTEMPT_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// Work that has begun. If the member dies now, it begins no other by itself.
-pub struct UnderWay {
+pub struct RiskyWorkGuard {
     kills_before: u64,
 }
 
-impl UnderWay {
+impl RiskyWorkGuard {
     /// Writes `switch-tried`.
-    pub async fn begin(member: &Member) -> anyhow::Result<UnderWay> {
+    pub async fn begin(member: &MemberContext) -> anyhow::Result<RiskyWorkGuard> {
         let kills_before = memory::kills();
-        let tried = blocking(member, |settings| Files::of(settings).set_tried(UNDER_WAY));
+        let tried = blocking(member, |settings| {
+            SwitchFiles::of(settings).set_tried(UNDER_WAY)
+        });
         tried.await.context("cannot write switch-tried")?;
-        Ok(UnderWay { kills_before })
+        Ok(RiskyWorkGuard { kills_before })
     }
 
     /// Whether the kernel has since killed any of the member's processes for lack of memory.
@@ -42,16 +44,16 @@ impl UnderWay {
 }
 
 /// Returns when the work must end. `stock` is the etcd that serves, or `None` on the journal.
-pub async fn watch(member: &Member, stock: Option<&Handle>) -> Failure {
+pub async fn watch(member: &MemberContext, stock: Option<&StockHandle>) -> AttemptFailure {
     let why = match stock {
         Some(stock) => watch_etcd(member, stock).await,
         None => until_short(member, space::check_rehearsing, 0).await,
     };
-    let retry = Retry::Later;
-    Failure { why, retry }
+    let retry = RetryRule::Later;
+    AttemptFailure { why, retry }
 }
 
-async fn watch_etcd(member: &Member, stock: &Handle) -> anyhow::Error {
+async fn watch_etcd(member: &MemberContext, stock: &StockHandle) -> anyhow::Error {
     let status = stock.status().await;
     let database_bytes = status.map_or(0, |status| status.bytes_in_use);
     tokio::select! {
@@ -65,8 +67,8 @@ async fn watch_etcd(member: &Member, stock: &Handle) -> anyhow::Error {
 
 /// Returns when disk space runs short, or the memory beside etcd's database of this size in bytes.
 async fn until_short(
-    member: &Member,
-    check_space: fn(&Settings) -> anyhow::Result<()>,
+    member: &MemberContext,
+    check_space: fn(&MemberSettings) -> anyhow::Result<()>,
     database_bytes: u64,
 ) -> anyhow::Error {
     loop {
@@ -81,7 +83,7 @@ async fn until_short(
     }
 }
 
-async fn until_slow(member: &Member, stock: &Handle) {
+async fn until_slow(member: &MemberContext, stock: &StockHandle) {
     let slow_from = member.settings.config.limits.election_timeout;
     let mut slow_answers = 0;
     while slow_answers < SLOW_ANSWERS_MAX {

@@ -35,17 +35,17 @@ use tokio::time::sleep;
 
 use super::base::{self, BaseRows};
 use super::copy::LocalCopy;
-use super::feed::Feeder;
-use super::files::{self, Files};
-use super::pace::{Pace, Report, bytes_of, pass_seconds, rate_for};
-use super::process::{Answer, JOB, Link, Process};
-use super::rule::{Base, Fed, Import, Node};
+use super::feed::RowFeeder;
+use super::files::{self, SwitchFiles};
+use super::pace::{ReportProgress, WorkPace, bytes_of, pass_seconds, rate_for};
+use super::process::{JOB, JobLink, JobMessage, JobProcess};
+use super::rule::{FeedProgress, ImportBase, ImportedJournal, MemberNodeId};
 use super::{blocking, space};
 use crate::children::AdapterPlan;
 use crate::context;
-use crate::directory::{Directory, create_dir};
-use crate::peers::{Nodes, Peers};
-use crate::settings::Settings;
+use crate::directory::{MemberDirectory, create_dir};
+use crate::peers::{NodeConnector, PeerConnector};
+use crate::settings::MemberSettings;
 use crate::stock::{Listed, PROGRAM, die_if_killed, die_with_parent, try_out};
 
 /// How often a filling is begun before the job fails. A change of the journal's leader ends a
@@ -64,54 +64,57 @@ const REHEARSED_PERCENT_MAX: u64 = 90;
 const EXPORTED_PERCENT_MAX: u64 = 95;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Job {
+pub enum SwitchJob {
     // The jobs of the feeder's process, in their order.
-    /// Returns a [`Base`].
+    /// Returns a [`ImportBase`].
     ChooseBase,
     /// Fills the journal from this member's etcd, which has `listed` these members. Returns an
-    /// [`Import`].
-    Import { base: Base, listed: Vec<Listed> },
+    /// [`ImportedJournal`].
+    Import {
+        base: ImportBase,
+        listed: Vec<Listed>,
+    },
     /// Appends etcd's new writes. Returns whether etcd is compacting.
     Round,
-    /// Returns a [`Fed`].
+    /// Returns a [`FeedProgress`].
     EndFeeding,
 
     // The jobs of the process that holds the copy, in their order.
     /// Returns the sum of the base's rows in this member's etcd.
-    Sum(Base),
+    Sum(ImportBase),
     /// Fills the adapter's store from the journal's checkpoint.
     Load { journal: u64 },
     /// Applies the journal up to its tail.
     Follow,
     /// Applies all that the feeder has appended, and checks the sum.
-    Reach(Fed),
-    /// Appends the last writes of this member's stopped etcd. Returns a [`Fed`].
+    Reach(FeedProgress),
+    /// Appends the last writes of this member's stopped etcd. Returns a [`FeedProgress`].
     Seal,
     /// Applies those, and compares the copy with this member's etcd. Returns the state hash.
-    Check(Fed),
+    Check(FeedProgress),
     /// Makes the process an adapter process.
     Serve(AdapterPlan),
 
     // The jobs of the rollback, each in a process of its own.
     /// Makes `etcd-next` from the stopped adapter's store and the journal. Returns the state hash.
     Export { etcdutl: PathBuf, token: String },
-    /// Returns an [`Estimate`].
+    /// Returns an [`SwitchEstimate`].
     RehearseExport { etcdutl: PathBuf, stock: PathBuf },
 }
 
 /// What all jobs of a process have in common.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
-    pub node: Node,
+pub struct JobContext {
+    pub node: MemberNodeId,
     /// The members of the attempt.
-    pub nodes: BTreeMap<Node, String>,
+    pub nodes: BTreeMap<MemberNodeId, String>,
     /// The size of etcd's database, which decides the pace. 0 in a rollback.
     pub database_bytes: u64,
 }
 
 /// What a switch will take.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Estimate {
+pub struct SwitchEstimate {
     pub pause_seconds: f64,
     /// The size of etcd's new database. 0 in a migration.
     pub file_bytes: u64,
@@ -137,35 +140,38 @@ struct Exported {
 
 /// Runs one job in a child process. Dropping the future kills it.
 pub async fn run<T: DeserializeOwned>(
-    member: &context::Member,
-    order: &Order,
-    job: &Job,
+    member: &context::MemberContext,
+    job_context: &JobContext,
+    job: &SwitchJob,
 ) -> anyhow::Result<T> {
-    let mut process = Process::start(member, order, JOB)?;
+    let mut process = JobProcess::start(member, job_context, JOB)?;
     let result = process.run::<T>(job).await;
     end(member, process).await;
     result
 }
 
 /// Kills a job's process, and deletes its temporary files.
-pub async fn end(member: &context::Member, process: Process) {
+pub async fn end(member: &context::MemberContext, process: JobProcess) {
     process.end().await;
     // An error only wastes space, until the next job or start.
     let _ = blocking(member, |settings| {
-        Ok(files::remove(&Files::of(settings).work())?)
+        Ok(files::remove(&SwitchFiles::of(settings).work())?)
     })
     .await;
 }
 
 /// The main function of a child process. It runs jobs until it is killed, or until it must become
 /// an adapter process.
-pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterPlan, OpenStore)> {
-    let (link, own) = Link::inherited()?;
-    let nodes = Arc::new(Nodes {
-        peers: Peers::patient(settings)?,
+pub async fn work(
+    job_context: JobContext,
+    settings: &MemberSettings,
+) -> anyhow::Result<(AdapterPlan, OpenStore)> {
+    let (link, own) = JobLink::inherited()?;
+    let nodes = Arc::new(NodeConnector {
+        peers: PeerConnector::patient(settings)?,
         own,
         address: settings.address.clone(),
-        directory: Directory::of(settings),
+        directory: MemberDirectory::of(settings),
     });
     let channel = ChannelOptions {
         keep_alive_timeout: PATIENCE,
@@ -178,16 +184,16 @@ pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterP
         channel,
         ..Default::default()
     };
-    let cluster = Cluster::new(order.nodes.values().cloned(), nodes, patient)?;
+    let cluster = Cluster::new(job_context.nodes.values().cloned(), nodes, patient)?;
     let EntrySource::Cluster(journal) = &settings.config.source else {
         bail!("a member has no ephemeral journal")
     };
-    let files = Files::of(settings);
+    let files = SwitchFiles::of(settings);
     let progress = link.clone();
     // If this fails, so does the job's answer.
-    let report = move |percent: u64| drop(progress.send(&Answer::Progress(percent)));
+    let report = move |percent: u64| drop(progress.send(&JobMessage::Progress(percent)));
     let mut worker = Worker {
-        order,
+        job_context,
         settings,
         name: journal.name.clone(),
         cluster,
@@ -200,10 +206,10 @@ pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<(AdapterP
     loop {
         let job = link.next_job().await?;
         link.send(&match worker.run(&job).await {
-            Ok(result) => Answer::Done(result),
-            Err(error) => Answer::Failed(format!("{error:#}")),
+            Ok(result) => JobMessage::Done(result),
+            Err(error) => JobMessage::Failed(format!("{error:#}")),
         })?;
-        if let Job::Serve(plan) = job {
+        if let SwitchJob::Serve(plan) = job {
             return Ok((plan, worker.copy.context(NO_COPY)?.open));
         }
     }
@@ -214,59 +220,61 @@ const NO_FEEDER: &str = "this process has imported nothing";
 
 /// What a job works with.
 struct Worker<'a> {
-    order: Order,
-    settings: &'a Settings,
+    job_context: JobContext,
+    settings: &'a MemberSettings,
     /// The name of the adapters' journal.
     name: JournalName,
     cluster: Cluster,
-    files: Files<'a>,
+    files: SwitchFiles<'a>,
     /// The database of this member's etcd.
     database: LiveDatabase,
-    report: Report,
-    feeder: Option<Feeder>,
+    report: ReportProgress,
+    feeder: Option<RowFeeder>,
     copy: Option<LocalCopy>,
 }
 
 impl Worker<'_> {
-    async fn run(&mut self, job: &Job) -> anyhow::Result<Value> {
-        let rate = rate_for(self.order.database_bytes);
+    async fn run(&mut self, job: &SwitchJob) -> anyhow::Result<Value> {
+        let rate = rate_for(self.job_context.database_bytes);
         Ok(match job {
-            Job::ChooseBase => json!(base::choose(&self.database).await?),
-            Job::Import { base, listed } => json!(self.import(*base, listed).await?),
-            Job::Round => {
+            SwitchJob::ChooseBase => json!(base::choose(&self.database).await?),
+            SwitchJob::Import { base, listed } => json!(self.import(*base, listed).await?),
+            SwitchJob::Round => {
                 let feeder = self.feeder.as_mut().context(NO_FEEDER)?;
-                let compaction = feeder.round(&self.database, &mut Pace::new(rate)).await?;
+                let compaction = feeder
+                    .round(&self.database, &mut WorkPace::new(rate))
+                    .await?;
                 json!(compaction.is_running)
             }
-            Job::EndFeeding => {
+            SwitchJob::EndFeeding => {
                 let feeder = self.feeder.take().context(NO_FEEDER)?;
                 json!(feeder.end().await?)
             }
-            Job::Sum(base) => json!(self.sum(*base).await?),
-            Job::Load { journal } => {
+            SwitchJob::Sum(base) => json!(self.sum(*base).await?),
+            SwitchJob::Load { journal } => {
                 self.copy = Some(self.load(JournalId(*journal)).await?);
                 Value::Null
             }
-            Job::Follow => {
+            SwitchJob::Follow => {
                 let copy = self.copy.as_mut().context(NO_COPY)?;
                 // Faster than the feeder, so that the copy always catches up.
-                copy.follow(&mut Pace::new(2.0 * rate)).await?;
+                copy.follow(&mut WorkPace::new(2.0 * rate)).await?;
                 Value::Null
             }
-            Job::Reach(fed) => {
+            SwitchJob::Reach(fed) => {
                 self.copy.as_mut().context(NO_COPY)?.reach(*fed).await?;
                 Value::Null
             }
-            Job::Seal => {
+            SwitchJob::Seal => {
                 let copy = self.copy.as_mut().context(NO_COPY)?;
                 json!(copy.seal(&self.database).await?)
             }
-            Job::Check(sealed) => {
+            SwitchJob::Check(sealed) => {
                 let copy = self.copy.as_mut().context(NO_COPY)?;
                 json!(copy.check(*sealed, &self.database).await?)
             }
-            Job::Serve(_) => Value::Null,
-            Job::Export { etcdutl, token } => {
+            SwitchJob::Serve(_) => Value::Null,
+            SwitchJob::Export { etcdutl, token } => {
                 let work = self.new_work_dir()?;
                 let store = &self.settings.config.data_dir;
                 let purpose = Purpose::Attempt { token };
@@ -276,7 +284,7 @@ impl Worker<'_> {
                     .context("cannot move etcd's new files into place")?;
                 json!(exported.hash)
             }
-            Job::RehearseExport { etcdutl, stock } => {
+            SwitchJob::RehearseExport { etcdutl, stock } => {
                 let work = self.new_work_dir()?;
                 json!(self.rehearse_export(etcdutl, stock, work.path()).await?)
             }
@@ -290,16 +298,20 @@ impl Worker<'_> {
     }
 
     /// The pace of a job that passes over the database this often.
-    fn pace(&self, passes: u64) -> Pace {
-        let bytes = self.order.database_bytes;
-        Pace::new(rate_for(bytes)).reporting(passes * bytes, self.report.clone())
+    fn pace(&self, passes: u64) -> WorkPace {
+        let bytes = self.job_context.database_bytes;
+        WorkPace::new(rate_for(bytes)).reporting(passes * bytes, self.report.clone())
     }
 
     /// Reads the base into a temporary store, and publishes it as the journal's checkpoint.
-    async fn import(&mut self, base: Base, listed: &[Listed]) -> anyhow::Result<Import> {
+    async fn import(
+        &mut self,
+        base: ImportBase,
+        listed: &[Listed],
+    ) -> anyhow::Result<ImportedJournal> {
         let records = self.database.records()?;
         let members = as_listed(records.members, listed);
-        check_members(&members, &self.order.nodes)?;
+        check_members(&members, &self.job_context.nodes)?;
         let work = self.files.work().join("base");
         files::remove(&work)?;
         create_dir(&work)?;
@@ -316,11 +328,11 @@ impl Worker<'_> {
         content.members = members;
         let id = self.publish(&mut content, &mut rest).await?;
         let journal = Arc::new(self.cluster.journal_with_id(id));
-        self.feeder = Some(Feeder::begin(journal, content.state()).await?);
+        self.feeder = Some(RowFeeder::begin(journal, content.state()).await?);
         drop(content);
         // The rounds must not wait for this. The supervisor deletes what is left.
         tokio::task::spawn_blocking(move || files::remove_slowly(&work));
-        Ok(Import { journal: id.0, sum })
+        Ok(ImportedJournal { journal: id.0, sum })
     }
 
     /// Replaces what an earlier attempt has left under the journal's name.
@@ -343,7 +355,7 @@ impl Worker<'_> {
         }
     }
 
-    async fn sum(&self, base: Base) -> anyhow::Result<u64> {
+    async fn sum(&self, base: ImportBase) -> anyhow::Result<u64> {
         base::wait_for(&self.database, base).await?;
         let mut pace = self.pace(1);
         let mut rows = BaseRows::new(&self.database, base);
@@ -363,7 +375,7 @@ impl Worker<'_> {
         let config = &self.settings.config;
         let env = env_in(&config.data_dir);
         let journal = Arc::new(self.cluster.journal_with_id(journal));
-        let seconds = pass_seconds(self.order.database_bytes);
+        let seconds = pass_seconds(self.job_context.database_bytes);
         LocalCopy::load(config, &env, journal, seconds, self.report.clone()).await
     }
 
@@ -382,7 +394,7 @@ impl Worker<'_> {
         if let Some(plain) = members.iter().find(|member| member.node.is_none()) {
             bail!("{} has no node: remove it first", label(plain));
         }
-        check_members(&members, &self.order.nodes)?;
+        check_members(&members, &self.job_context.nodes)?;
         ensure!(
             content
                 .state()
@@ -416,7 +428,11 @@ impl Worker<'_> {
         let written = content.write_file_if(fits, &mut File::create(&snapshot)?, &mut |_, _| ());
         written.context("cannot write etcd's database")?;
 
-        let address = self.order.nodes.get(&self.order.node).map(String::as_str);
+        let address = self
+            .job_context
+            .nodes
+            .get(&self.job_context.node)
+            .map(String::as_str);
         let own = state
             .members()
             .find(|member| member.address() == address)
@@ -507,7 +523,7 @@ impl Worker<'_> {
         etcdutl: &Path,
         stock: &Path,
         work: &Path,
-    ) -> anyhow::Result<Estimate> {
+    ) -> anyhow::Result<SwitchEstimate> {
         self.replay(work).await?;
         let began = Instant::now();
         let exported = self.export(work, etcdutl, Purpose::Rehearsal, work).await?;
@@ -515,7 +531,7 @@ impl Worker<'_> {
         // ours.
         let pause = began.elapsed() + exported.replayed + RESTART;
         try_out(stock, self.settings, &work.join("restored")).await?;
-        Ok(Estimate {
+        Ok(SwitchEstimate {
             pause_seconds: pause.as_secs_f64(),
             file_bytes: exported.file_bytes,
         })
@@ -623,7 +639,7 @@ pub fn check_records(records: &[Member], listed: &[Listed]) -> anyhow::Result<()
 
 /// Fails unless the members are exactly those that take part in the attempt, and all have started
 /// and vote. A member that takes no part would not be guarded.
-fn check_members(members: &[Member], nodes: &BTreeMap<Node, String>) -> anyhow::Result<()> {
+fn check_members(members: &[Member], nodes: &BTreeMap<MemberNodeId, String>) -> anyhow::Result<()> {
     for member in members {
         let name = label(member);
         let takes_part = nodes

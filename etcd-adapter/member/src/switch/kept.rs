@@ -2,7 +2,7 @@
 //! served.
 //!
 //! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the
-//! journal is closed, so that no adapter accepts a write that etcd would lack. The file [`Kept`] is
+//! journal is closed, so that no adapter accepts a write that etcd would lack. The file [`KeptJournal`] is
 //! written before stock etcd may start, and is deleted last. So a member that is killed at any
 //! point goes on from there.
 
@@ -12,11 +12,11 @@ use anyhow::Context;
 use journal_client::Cluster;
 use tokio::time::{sleep, timeout};
 
-use super::files::{Files, Kept};
-use super::reader::Reader;
+use super::files::{KeptJournal, SwitchFiles};
+use super::reader::SwitchJournalReader;
 use super::{blocking, job};
-use crate::context::Member;
-use crate::stock::{Handle, until_ready};
+use crate::context::MemberContext;
+use crate::stock::{StockHandle, until_ready};
 
 /// How long a member tries to delete the journal. Its next start tries again.
 const DELETE_MAX: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ const DELETE_MAX: Duration = Duration::from_secs(30);
 const DELETE_AGAIN: Duration = Duration::from_millis(500);
 
 /// Closes the adapters' journal. Call it only once the rollback has committed.
-pub async fn close(member: &Member, cluster: &Cluster) -> anyhow::Result<()> {
+pub async fn close(member: &MemberContext, cluster: &Cluster) -> anyhow::Result<()> {
     cluster
         .journal(&member.journal_name()?)
         .await?
@@ -35,8 +35,8 @@ pub async fn close(member: &Member, cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Waits until stock etcd answers a linearizable read, which shows that a majority of the members
 /// run on their new files. Then deletes what was kept. Returns at once if nothing is kept.
-pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
-    let files = Files::of(&member.settings);
+pub async fn release(member: &MemberContext, stock: &StockHandle) -> anyhow::Result<()> {
+    let files = SwitchFiles::of(&member.settings);
     let Some(kept) = files.kept()? else {
         return Ok(());
     };
@@ -45,7 +45,7 @@ pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
     tracing::info!("switch: releasing");
     let store = kept.store;
     blocking(member, move |settings| {
-        Ok(Files::of(settings).clear_kept_store(store)?)
+        Ok(SwitchFiles::of(settings).clear_kept_store(store)?)
     })
     .await?;
     let delete = async {
@@ -60,12 +60,12 @@ pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
     files.forget_kept()
 }
 
-async fn delete_journal(member: &Member, kept: &Kept) -> anyhow::Result<()> {
+async fn delete_journal(member: &MemberContext, kept: &KeptJournal) -> anyhow::Result<()> {
     let cluster = member.cluster(kept.nodes.clone())?;
     // If this directory comes from a backup, other nodes may be at these addresses, with a journal
     // that is in use. The nodes that have handed back to etcd never get another one
     // (`check_provisional`).
-    if Reader::open(&cluster).await?.lineage == kept.lineage {
+    if SwitchJournalReader::open(&cluster).await?.lineage == kept.lineage {
         job::delete(&cluster, member.journal_name()?.as_str()).await?;
     }
     Ok(())

@@ -9,8 +9,8 @@ pub use etcd_replica::process::memory_limits::kills;
 use etcd_server::supervisor::DataSize;
 use journal_service::mounts::file_system_of;
 
-use crate::settings::Settings;
-use crate::stock::Status;
+use crate::settings::MemberSettings;
+use crate::stock::StockMemberStatus;
 
 /// Bytes that must stay available during an attempt.
 pub const RESERVE_BYTES: u64 = 64 << 20;
@@ -23,7 +23,7 @@ const BUFFERS_BYTES: u64 = 512 << 20;
 const INDEX_BYTES: u64 = 400;
 
 /// An estimate of the bytes that an attempt needs beside this etcd.
-pub fn needed(settings: &Settings, etcd: &Status) -> u64 {
+pub fn needed(settings: &MemberSettings, etcd: &StockMemberStatus) -> u64 {
     let store = file_system_of(&settings.config.data_dir);
     let is_in_memory = store.is_some_and(|kind| kind == "tmpfs");
     let store_bytes = if is_in_memory { etcd.bytes_in_use } else { 0 };

@@ -67,22 +67,22 @@ use std::sync::Arc;
 pub use job::work;
 pub use takeover::take_over;
 
-use super::context::Member;
-use super::directory::Record;
+use super::context::MemberContext;
+use super::directory::MemberOriginRecord;
 use super::error::MemberError;
 use super::journal;
-use super::settings::Settings;
-use super::stock::{Pages, Stock};
-use files::Files;
+use super::settings::MemberSettings;
+use super::stock::{StockPageServer, StockProcess};
+use files::SwitchFiles;
 use steps::UNDER_WAY;
 
 /// Call this before any engine starts. If the guard file names an attempt, waits for its verdict,
 /// and carries it out.
-pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
-    let files = Files::of(&member.settings);
+pub async fn resume(member: &Arc<MemberContext>) -> anyhow::Result<()> {
+    let files = SwitchFiles::of(&member.settings);
     files.complete_takeover()?;
     if let Some(undecided) = files.undecided()? {
-        let _pages = Pages::open(member)?;
+        let _pages = StockPageServer::open(member)?;
         member.node.start(&undecided.plan)?;
         tokio::select! {
             biased;
@@ -105,8 +105,8 @@ fn warn_if_left(deleted: anyhow::Result<()>) {
 
 /// Runs work on files on another thread, because this one carries etcd's connections.
 async fn blocking<T: Send + 'static>(
-    member: &Member,
-    work: impl FnOnce(&Settings) -> anyhow::Result<T> + Send + 'static,
+    member: &MemberContext,
+    work: impl FnOnce(&MemberSettings) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let settings = member.settings.clone();
     tokio::task::spawn_blocking(move || work(&settings)).await?
@@ -116,8 +116,8 @@ async fn blocking<T: Send + 'static>(
 ///
 /// But systemd also stops a service as soon as the kernel has killed any of its processes for lack
 /// of memory. So the count of [`memory::kills`] must still be `kills_before`.
-fn leave_if_stopping(member: &Member, kills_before: u64) {
-    let files = Files::of(&member.settings);
+fn leave_if_stopping(member: &MemberContext, kills_before: u64) {
+    let files = SwitchFiles::of(&member.settings);
     let is_under_way = files.why_tried().is_some_and(|why| why == UNDER_WAY);
     if is_under_way && memory::kills() > kills_before {
         steps::give_up(&files, "the kernel has killed a process for lack of memory");
@@ -127,9 +127,12 @@ fn leave_if_stopping(member: &Member, kills_before: u64) {
 }
 
 /// Lets stock etcd serve until the member must stop, or an attempt to switch has stopped it.
-pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), MemberError> {
+pub async fn serve_etcd(
+    member: &Arc<MemberContext>,
+    mut stock: StockProcess,
+) -> Result<(), MemberError> {
     // Another member may be guarded, and need a majority of the nodes for its verdict.
-    if let Some(plan) = Files::of(&member.settings).provisional()? {
+    if let Some(plan) = SwitchFiles::of(&member.settings).provisional()? {
         member.node.start(&plan)?;
     }
     let handle = stock.handle();
@@ -157,7 +160,10 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), Me
 }
 
 /// Lets the adapter serve until the member must stop, or an attempt to switch has stopped it.
-pub async fn serve_journal(member: &Arc<Member>, record: Record) -> anyhow::Result<()> {
+pub async fn serve_journal(
+    member: &Arc<MemberContext>,
+    record: MemberOriginRecord,
+) -> anyhow::Result<()> {
     let kills = memory::kills();
     let (part, joined) = tokio::select! {
         biased;

@@ -1,4 +1,4 @@
-//! A model of three members that switch back and forth, under the real [`Rule`]. At any step a
+//! A model of three members that switch back and forth, under the real [`SwitchRuleState`]. At any step a
 //! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
 //! repeated. In a migration, the feeder's copy lags behind etcd, and its rounds may arrive late.
 //! After the rollback, a member keeps the journal, and deletes it once etcd has served. A member
@@ -6,7 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rule::{Action, Attempt, Base, Done, Entry, Fed, Import, Rule, Step, Terms, Verdict};
+use super::rule::{
+    CompletedStep, FeedProgress, ImportBase, ImportedJournal, SwitchAction, SwitchAttempt,
+    SwitchEntry, SwitchRuleState, SwitchStep, SwitchTerms, SwitchVerdict,
+};
 use crate::settings::Engine;
 
 const MEMBERS: usize = 3;
@@ -16,12 +19,12 @@ const FEEDER: usize = 0;
 /// Why a member ends an attempt while its engine serves.
 const IMPATIENT: &str = "impatient";
 /// The rule only passes these values on.
-const BASE: Base = Base {
+const BASE: ImportBase = ImportBase {
     revision: 1,
     compact_revision: -1,
 };
-const IMPORT: Import = Import { journal: 1, sum: 0 };
-const FED: Fed = Fed { tail: 1, sum: 0 };
+const IMPORT: ImportedJournal = ImportedJournal { journal: 1, sum: 0 };
+const FED: FeedProgress = FeedProgress { tail: 1, sum: 0 };
 
 /// A defect that the model must find.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -62,7 +65,7 @@ struct Member {
     /// `ETCD_ENGINE` names the other engine.
     is_asked: bool,
     warming: Option<(u64, Warming)>,
-    part: Option<(u64, Done)>,
+    part: Option<(u64, CompletedStep)>,
     /// The member is between setting the guard file and saying `Checked`.
     is_checking: bool,
     /// The era of the journal that the rollback has kept. It is on the member's disk.
@@ -76,8 +79,8 @@ struct World {
     random: u64,
     members: [Member; MEMBERS],
     /// The rule after each entry.
-    journal: Vec<Rule>,
-    in_flight: Vec<Entry>,
+    journal: Vec<SwitchRuleState>,
+    in_flight: Vec<SwitchEntry>,
     /// For each attempt in a migration, the number of writes that its journal has.
     copies: BTreeMap<u64, u64>,
     /// Repeated appends of the feeder's last round, each with its attempt and its number of writes.
@@ -175,9 +178,9 @@ impl World {
         let mut rule = self.journal.last().unwrap().clone();
         let stopping = rule.open().filter(|open| open.have_all_joined());
         let stopping = stopping.map(|open| open.id);
-        if let Entry::Step {
+        if let SwitchEntry::Step {
             attempt,
-            step: Step::Withdraw { .. },
+            step: SwitchStep::Withdraw { .. },
             ..
         } = &entry
             && stopping == Some(*attempt)
@@ -186,15 +189,15 @@ impl World {
         }
         rule.apply(self.journal.len() as u64, entry);
         let verdict = stopping.and_then(|id| rule.attempt(id)?.verdict.clone());
-        if matches!(verdict, Some(Verdict::Aborted(why)) if why.contains(IMPATIENT)) {
+        if matches!(verdict, Some(SwitchVerdict::Aborted(why)) if why.contains(IMPATIENT)) {
             return Err("impatience has caused an outage");
         }
         self.journal.push(rule);
         Ok(())
     }
 
-    fn say(&mut self, node: usize, attempt: u64, step: Step) {
-        self.in_flight.push(Entry::Step {
+    fn say(&mut self, node: usize, attempt: u64, step: SwitchStep) {
+        self.in_flight.push(SwitchEntry::Step {
             attempt,
             node: node as u64,
             step,
@@ -245,36 +248,36 @@ impl World {
         member.is_checking = false;
         let why = IMPATIENT.to_owned();
         let withdraw = if self.defect == Some(Defect::AbortsWhenImpatient) {
-            Step::Abort { why }
+            SwitchStep::Abort { why }
         } else {
-            Step::Withdraw { why }
+            SwitchStep::Withdraw { why }
         };
         match (member.warming.take(), member.part) {
             // A member that has joined goes on until it has read the outcome.
-            (Some((attempt, _)), _) | (None, Some((attempt, Done::Joined))) => {
+            (Some((attempt, _)), _) | (None, Some((attempt, CompletedStep::Joined))) => {
                 self.say(node, attempt, withdraw);
             }
             (None, Some((attempt, _))) => {
                 member.part = None;
-                self.say(node, attempt, Step::Abort { why: String::new() });
+                self.say(node, attempt, SwitchStep::Abort { why: String::new() });
             }
             (None, None) => {}
         }
     }
 
     /// A step while etcd serves.
-    fn warm_up(&mut self, node: usize, attempt: &Attempt, warming: Warming) {
+    fn warm_up(&mut self, node: usize, attempt: &SwitchAttempt, warming: Warming) {
         let id = attempt.id;
         let is_feeder = node == FEEDER;
         let may_load = attempt.base.is_some() && attempt.import.is_some();
         let next = match warming {
             Warming::Begun if is_feeder && attempt.have_all_begun() => {
-                self.say(node, id, Step::Base(BASE));
-                self.say(node, id, Step::Imported(IMPORT));
+                self.say(node, id, SwitchStep::Base(BASE));
+                self.say(node, id, SwitchStep::Imported(IMPORT));
                 Warming::Imported
             }
             Warming::Begun | Warming::Imported if may_load => {
-                self.say(node, id, Step::Warm);
+                self.say(node, id, SwitchStep::Warm);
                 Warming::Warm
             }
             Warming::Warm if is_feeder && attempt.are_all_warm() => {
@@ -282,7 +285,7 @@ impl World {
                 let writes = self.writes.get(era).copied().unwrap_or(0);
                 self.copies.insert(id, writes);
                 self.late_rounds.push((id, writes));
-                self.say(node, id, Step::Fed(FED));
+                self.say(node, id, SwitchStep::Fed(FED));
                 Warming::Fed
             }
             Warming::Warm | Warming::Fed if attempt.fed.is_some() => return self.join(node, id),
@@ -293,8 +296,8 @@ impl World {
 
     fn join(&mut self, node: usize, attempt: u64) {
         self.members[node].warming = None;
-        self.members[node].part = Some((attempt, Done::Joined));
-        self.say(node, attempt, Step::Joined);
+        self.members[node].part = Some((attempt, CompletedStep::Joined));
+        self.say(node, attempt, SwitchStep::Joined);
     }
 
     fn act(&mut self, node: usize) -> Result<(), &'static str> {
@@ -326,9 +329,9 @@ impl World {
             attempt: id,
             to: attempt.terms.to,
         };
-        let checked = Step::Checked { hash: "".into() };
+        let checked = SwitchStep::Checked { hash: "".into() };
         let action = if is_checking {
-            Some(Action::Check)
+            Some(SwitchAction::Check)
         } else {
             attempt.next(node as u64, done)
         };
@@ -336,22 +339,22 @@ impl World {
         let member = &mut self.members[node];
         match action {
             None => {}
-            Some(Action::Stop) if !member.is_asked => return Err("an engine stops unasked"),
-            Some(Action::Stop) => {
+            Some(SwitchAction::Stop) if !member.is_asked => return Err("an engine stops unasked"),
+            Some(SwitchAction::Stop) => {
                 member.serves = false;
-                member.part = Some((id, Done::Stopped));
-                self.say(node, id, Step::Stopped { index: written });
+                member.part = Some((id, CompletedStep::Stopped));
+                self.say(node, id, SwitchStep::Stopped { index: written });
             }
-            Some(Action::Seal) => {
-                member.part = Some((id, Done::Sealed));
+            Some(SwitchAction::Seal) => {
+                member.part = Some((id, CompletedStep::Sealed));
                 let is_wrong = self.defect == Some(Defect::SealsTheFeedersFile);
                 let file = if is_wrong { FEEDER } else { node };
                 self.copies.insert(id, attempt.stopped[&(file as u64)]);
-                self.say(node, id, Step::Sealed(FED));
+                self.say(node, id, SwitchStep::Sealed(FED));
             }
-            Some(Action::Check) => {
+            Some(SwitchAction::Check) => {
                 if is_checking {
-                    member.part = Some((id, Done::Checked));
+                    member.part = Some((id, CompletedStep::Checked));
                 }
                 member.is_checking = !is_checking;
                 if is_checking == (self.defect == Some(Defect::ChecksBeforeGuarding)) {
@@ -361,9 +364,9 @@ impl World {
                     self.say(node, id, checked);
                 }
             }
-            Some(Action::End(verdict)) => {
+            Some(SwitchAction::End(verdict)) => {
                 member.part = None;
-                if verdict == Verdict::Committed && disk != guard_file {
+                if verdict == SwitchVerdict::Committed && disk != guard_file {
                     return Err("an attempt has committed without a guard file");
                 }
             }
@@ -372,7 +375,7 @@ impl World {
     }
 
     /// A member that takes part in no attempt.
-    fn act_alone(&mut self, node: usize, rule: &Rule) -> Result<(), &'static str> {
+    fn act_alone(&mut self, node: usize, rule: &SwitchRuleState) -> Result<(), &'static str> {
         let has_majority = self.has_majority();
         let member = &mut self.members[node];
         let engine = match member.disk {
@@ -382,12 +385,12 @@ impl World {
                     .attempt(attempt)
                     .ok_or("the rule has forgotten a guarded member's attempt")?;
                 match attempt.verdict {
-                    None => self.say(node, attempt.id, Step::Abort { why: String::new() }),
-                    Some(Verdict::Aborted(_)) => {
+                    None => self.say(node, attempt.id, SwitchStep::Abort { why: String::new() }),
+                    Some(SwitchVerdict::Aborted(_)) => {
                         member.disk = Disk::Of(other(to));
                         self.seen.insert(format!("guard file for {to:?} removed"));
                     }
-                    Some(Verdict::Committed) => {
+                    Some(SwitchVerdict::Committed) => {
                         let moved = match to {
                             Engine::Journal => self.copies[&attempt.id],
                             Engine::Etcd => attempt.stopped[&attempt.sealer().unwrap()],
@@ -419,7 +422,7 @@ impl World {
             }
             return Ok(());
         }
-        let terms = Terms {
+        let terms = SwitchTerms {
             to: other(engine),
             nodes: (0..MEMBERS as u64)
                 .map(|node| (node, String::new()))
@@ -437,12 +440,12 @@ impl World {
                     self.join(node, open.id);
                 } else {
                     member.warming = Some((open.id, Warming::Begun));
-                    self.say(node, open.id, Step::Alive);
+                    self.say(node, open.id, SwitchStep::Alive);
                 }
             }
-            Some(open) => self.say(node, open.id, Step::Abort { why: String::new() }),
+            Some(open) => self.say(node, open.id, SwitchStep::Abort { why: String::new() }),
             None if rule.not_ready(&terms).contains(&(node as u64)) => {
-                self.in_flight.push(Entry::Ready {
+                self.in_flight.push(SwitchEntry::Ready {
                     node: node as u64,
                     terms,
                 });
@@ -473,7 +476,7 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
             defect,
             random: seed,
             members: [member; MEMBERS],
-            journal: vec![Rule::default()],
+            journal: vec![SwitchRuleState::default()],
             in_flight: Default::default(),
             copies: BTreeMap::new(),
             late_rounds: Vec::new(),

@@ -23,16 +23,16 @@ const CREDIT_MAX: Duration = Duration::from_millis(200);
 const REST_MAX: Duration = Duration::from_secs(5);
 
 /// Called with the percentage of the work that is done, whenever it changes.
-pub type Report = Arc<dyn Fn(u64) + Send + Sync>;
+pub type ReportProgress = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// The rate limit of one piece of work.
-pub struct Pace {
+pub struct WorkPace {
     bytes_per_second: f64,
     /// When the work so far may have ended.
     due: Instant,
     done_bytes: u64,
     /// The bytes of all the work, and where its progress goes.
-    progress: Option<(u64, Report)>,
+    progress: Option<(u64, ReportProgress)>,
 }
 
 /// The seconds of one pass over a database of this size in bytes.
@@ -50,9 +50,9 @@ pub fn bytes_of(rows: &[Row]) -> u64 {
     lengths.sum::<usize>() as u64
 }
 
-impl Pace {
-    pub fn new(bytes_per_second: f64) -> Pace {
-        Pace {
+impl WorkPace {
+    pub fn new(bytes_per_second: f64) -> WorkPace {
+        WorkPace {
             bytes_per_second: bytes_per_second.max(1.0),
             due: Instant::now(),
             done_bytes: 0,
@@ -61,12 +61,12 @@ impl Pace {
     }
 
     /// For work in the pause, when no etcd serves.
-    pub fn unlimited() -> Pace {
-        Pace::new(f64::INFINITY)
+    pub fn unlimited() -> WorkPace {
+        WorkPace::new(f64::INFINITY)
     }
 
-    pub fn reporting(self, total_bytes: u64, report: Report) -> Pace {
-        Pace {
+    pub fn reporting(self, total_bytes: u64, report: ReportProgress) -> WorkPace {
+        WorkPace {
             progress: Some((total_bytes, report)),
             ..self
         }
@@ -95,14 +95,14 @@ impl Pace {
 }
 
 /// A journal whose entries and checkpoints arrive no faster than a pace.
-pub struct Paced {
+pub struct RateLimitedJournal {
     journal: Arc<dyn ReadJournal>,
-    pace: Arc<Mutex<Pace>>,
+    pace: Arc<Mutex<WorkPace>>,
 }
 
-impl Paced {
-    pub fn new(journal: Arc<dyn ReadJournal>, pace: Pace) -> Paced {
-        Paced {
+impl RateLimitedJournal {
+    pub fn new(journal: Arc<dyn ReadJournal>, pace: WorkPace) -> RateLimitedJournal {
+        RateLimitedJournal {
             journal,
             pace: Arc::new(Mutex::new(pace)),
         }
@@ -110,7 +110,7 @@ impl Paced {
 }
 
 #[async_trait]
-impl ReadJournal for Paced {
+impl ReadJournal for RateLimitedJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let pace = self.pace.clone();
         let runs = self.journal.tail(from).await?.then(move |run| {
@@ -134,7 +134,7 @@ impl ReadJournal for Paced {
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
-        Arc::new(Paced {
+        Arc::new(RateLimitedJournal {
             journal: self.journal.read_checkpoint(id),
             pace: self.pace.clone(),
         })
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn work_keeps_its_rate_also_after_a_stall() {
-        let mut pace = Pace::new(1000.0);
+        let mut pace = WorkPace::new(1000.0);
         let began = pace.due + Duration::from_secs(60);
         let mut now = began;
         for _ in 0..80 {

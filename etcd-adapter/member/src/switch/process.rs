@@ -1,4 +1,4 @@
-//! The child processes that run the [`Job`]s of a switch, and the link to them.
+//! The child processes that run the [`SwitchJob`]s of a switch, and the link to them.
 //!
 //! The link is the child's standard input, because its output may carry the log. It first brings
 //! the way to the own node. Then the supervisor sends one job at a time, and the child answers
@@ -23,9 +23,9 @@ use tokio::process::Child;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::job::{Job, Order};
-use crate::children::{AdapterPlan, Role, commands};
-use crate::context::{Member, Successor};
+use super::job::{JobContext, SwitchJob};
+use crate::children::{AdapterPlan, ChildRole, commands};
+use crate::context::{MemberContext, PreloadedProcess};
 use crate::peers::PLAIN;
 
 /// The first argument of a process, which `ps` shows. The second kind becomes an adapter process.
@@ -37,7 +37,7 @@ const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 const END_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
-pub enum Answer {
+pub enum JobMessage {
     /// The percentage of the job that is done.
     Progress(u64),
     Done(Value),
@@ -45,20 +45,27 @@ pub enum Answer {
 }
 
 /// The supervisor's handle on a child. Dropping it kills the child.
-pub struct Process {
+pub struct JobProcess {
     child: Child,
     link: tokio::net::UnixStream,
     has_died: bool,
 }
 
-impl Process {
-    pub fn start(member: &Member, order: &Order, argument: &str) -> anyhow::Result<Process> {
+impl JobProcess {
+    pub fn start(
+        member: &MemberContext,
+        job_context: &JobContext,
+        argument: &str,
+    ) -> anyhow::Result<JobProcess> {
         let (ours, theirs) = UnixStream::pair()?;
         passed::send(&ours, &member.ports.to_node, PLAIN)?;
-        let command = commands(&member.settings, Role::Job(serde_json::to_value(order)?))?;
+        let command = commands(
+            &member.settings,
+            ChildRole::Job(serde_json::to_value(job_context)?),
+        )?;
         let child = command().arg(argument).stdin(OwnedFd::from(theirs)).spawn();
         ours.set_nonblocking(true)?;
-        Ok(Process {
+        Ok(JobProcess {
             child: child.context("cannot start a process")?,
             link: tokio::net::UnixStream::from_std(ours)?,
             has_died: false,
@@ -66,23 +73,23 @@ impl Process {
     }
 
     /// Runs a job. If the future is dropped, the process must get no further job.
-    pub async fn run<T: DeserializeOwned>(&mut self, job: &Job) -> anyhow::Result<T> {
+    pub async fn run<T: DeserializeOwned>(&mut self, job: &SwitchJob) -> anyhow::Result<T> {
         self.run_reporting(job, |_| ()).await
     }
 
-    /// Like [`Process::run`], and calls `report` with the percentage that is done.
+    /// Like [`JobProcess::run`], and calls `report` with the percentage that is done.
     pub async fn run_reporting<T: DeserializeOwned>(
         &mut self,
-        job: &Job,
+        job: &SwitchJob,
         report: impl Fn(u64),
     ) -> anyhow::Result<T> {
         // If this fails, so does the read below.
         let _ = self.link.write_all(&message(job)?).await;
         loop {
             match self.next_answer().await {
-                Ok(Answer::Progress(percent)) => report(percent),
-                Ok(Answer::Done(result)) => return Ok(serde_json::from_value(result)?),
-                Ok(Answer::Failed(why)) => bail!(why),
+                Ok(JobMessage::Progress(percent)) => report(percent),
+                Ok(JobMessage::Done(result)) => return Ok(serde_json::from_value(result)?),
+                Ok(JobMessage::Failed(why)) => bail!(why),
                 // The exit status tells more than the error.
                 Err(_) => {
                     self.has_died = true;
@@ -94,7 +101,7 @@ impl Process {
         }
     }
 
-    async fn next_answer(&mut self) -> io::Result<Answer> {
+    async fn next_answer(&mut self) -> io::Result<JobMessage> {
         let mut json = buffer(self.link.read_u32().await?)?;
         self.link.read_exact(&mut json).await?;
         Ok(serde_json::from_slice(&json)?)
@@ -112,12 +119,12 @@ impl Process {
 }
 
 #[async_trait]
-impl Successor for Process {
+impl PreloadedProcess for JobProcess {
     async fn into_adapter(
         mut self: Box<Self>,
         plan: &AdapterPlan,
     ) -> anyhow::Result<(Child, UnixStream)> {
-        let job = Job::Serve(plan.clone());
+        let job = SwitchJob::Serve(plan.clone());
         let served = timeout(END_MAX, self.run::<()>(&job)).await;
         served.context("it does not answer")??;
         Ok((self.child, self.link.into_std()?))
@@ -126,24 +133,24 @@ impl Successor for Process {
 
 /// The child's end of the link. It stays in blocking mode.
 #[derive(Clone)]
-pub struct Link(Arc<UnixStream>);
+pub struct JobLink(Arc<UnixStream>);
 
-impl Link {
+impl JobLink {
     /// Returns the link, and the queue of connections to the own node.
-    pub fn inherited() -> io::Result<(Link, OwnedFd)> {
+    pub fn inherited() -> io::Result<(JobLink, OwnedFd)> {
         let stream = supervisor::inherited()?;
         let (node, _) = passed::receive(&stream)?;
-        Ok((Link(Arc::new(stream)), node))
+        Ok((JobLink(Arc::new(stream)), node))
     }
 
     /// Waits on another thread, because this one keeps the connections to the nodes alive.
-    pub async fn next_job(&self) -> anyhow::Result<Job> {
+    pub async fn next_job(&self) -> anyhow::Result<SwitchJob> {
         let link = self.clone();
         let job = spawn_blocking(move || link.read_job()).await?;
         job.context("the supervisor is gone")
     }
 
-    fn read_job(&self) -> io::Result<Job> {
+    fn read_job(&self) -> io::Result<SwitchJob> {
         let mut stream: &UnixStream = &self.0;
         let mut length = [0; 4];
         stream.read_exact(&mut length)?;
@@ -152,7 +159,7 @@ impl Link {
         Ok(serde_json::from_slice(&json)?)
     }
 
-    pub fn send(&self, answer: &Answer) -> io::Result<()> {
+    pub fn send(&self, answer: &JobMessage) -> io::Result<()> {
         let mut stream: &UnixStream = &self.0;
         stream.write_all(&message(answer)?)
     }

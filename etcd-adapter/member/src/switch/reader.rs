@@ -1,4 +1,4 @@
-//! Reads the journal `switch` into a [`Rule`], and appends to it.
+//! Reads the journal `switch` into a [`SwitchRuleState`], and appends to it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::rule::{Entry, Node, Rule};
+use super::rule::{MemberNodeId, SwitchEntry, SwitchRuleState};
 
 /// The journal's name. It is never trimmed, because it gets entries only while all members are
 /// ready to switch.
@@ -24,23 +24,23 @@ const OPEN_MAX: Duration = Duration::from_secs(10);
 /// What has been read so far.
 #[derive(Default)]
 pub struct Seen {
-    pub rule: Rule,
+    pub rule: SwitchRuleState,
     /// When the last entry of each member was read.
-    pub heard: BTreeMap<Node, Instant>,
+    pub heard: BTreeMap<MemberNodeId, Instant>,
     next: Position,
 }
 
-pub struct Reader {
+pub struct SwitchJournalReader {
     journal: RemoteJournal,
     pub lineage: u64,
     pub seen: watch::Receiver<Seen>,
     _task: JoinSet<()>,
 }
 
-impl Reader {
+impl SwitchJournalReader {
     /// Opens the journal, which is created if necessary. Returns once every earlier entry has been
     /// read, so a process that has just started sees all that its predecessor has acted on.
-    pub async fn open(cluster: &Cluster) -> anyhow::Result<Reader> {
+    pub async fn open(cluster: &Cluster) -> anyhow::Result<SwitchJournalReader> {
         // With this policy and no checkpoint, the nodes refuse every trim.
         let journal = cluster
             .journal_or_create(&NAME.parse()?, TrimPolicy::Checkpointed, 0)
@@ -53,7 +53,7 @@ impl Reader {
         });
         let mut task = JoinSet::new();
         task.spawn(follow(cluster.journal_with_id(journal.id()), sender));
-        let reader = Reader {
+        let reader = SwitchJournalReader {
             journal,
             lineage,
             seen,
@@ -84,7 +84,7 @@ impl Reader {
     }
 
     /// Appends an entry once. After an error, the entry may have been appended anyway.
-    pub async fn say_once(&self, entry: &Entry) -> anyhow::Result<()> {
+    pub async fn say_once(&self, entry: &SwitchEntry) -> anyhow::Result<()> {
         // Urgent, because a full disk must not keep a guarded member from aborting.
         let entry = journal_client::Entry::urgent(serde_json::to_vec(entry)?);
         self.journal
@@ -95,7 +95,7 @@ impl Reader {
     }
 
     /// Repeats the append until it is acknowledged.
-    pub async fn say(&self, entry: &Entry) {
+    pub async fn say(&self, entry: &SwitchEntry) {
         while let Err(error) = self.say_once(entry).await {
             tracing::debug!("{error}");
             sleep(RETRY).await;
@@ -111,11 +111,12 @@ async fn follow(journal: RemoteJournal, seen: watch::Sender<Seen>) {
         if let Ok(mut runs) = journal.tail(from).await {
             while let Some(Ok(run)) = runs.next().await {
                 for entry in run.entries {
-                    let Ok(decoded) = serde_json::from_slice::<Entry>(&entry.payload) else {
+                    let Ok(decoded) = serde_json::from_slice::<SwitchEntry>(&entry.payload) else {
                         return;
                     };
                     seen.send_modify(|seen| {
-                        let (Entry::Ready { node, .. } | Entry::Step { node, .. }) = &decoded;
+                        let (SwitchEntry::Ready { node, .. } | SwitchEntry::Step { node, .. }) =
+                            &decoded;
                         seen.heard.insert(*node, Instant::now());
                         seen.rule.apply(entry.position.0, decoded);
                     });

@@ -16,39 +16,39 @@ use serde::{Deserialize, Serialize};
 use crate::settings::Engine;
 
 /// The id of a member's journal node. It identifies the member in a switch.
-pub type Node = u64;
+pub type MemberNodeId = u64;
 
 /// What the members must agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct SwitchTerms {
     pub to: Engine,
     /// All members, each with its peer address.
-    pub nodes: BTreeMap<Node, String>,
+    pub nodes: BTreeMap<MemberNodeId, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Entry {
+pub enum SwitchEntry {
     Ready {
-        node: Node,
-        terms: Terms,
+        node: MemberNodeId,
+        terms: SwitchTerms,
     },
     Step {
         attempt: u64,
-        node: Node,
-        step: Step,
+        node: MemberNodeId,
+        step: SwitchStep,
     },
 }
 
 /// The part of etcd's history that is imported as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Base {
+pub struct ImportBase {
     pub revision: i64,
     pub compact_revision: i64,
 }
 
 /// The journal that holds the base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Import {
+pub struct ImportedJournal {
     pub journal: u64,
     /// The sum of the hashes of the base's rows.
     pub sum: u64,
@@ -56,7 +56,7 @@ pub struct Import {
 
 /// How far etcd's writes since the base are in that journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fed {
+pub struct FeedProgress {
     /// The position after their last entry.
     pub tail: u64,
     /// The sum of the hashes of their rows in etcd's database.
@@ -65,17 +65,17 @@ pub struct Fed {
 
 /// `Base`, `Imported`, `Warm`, `Fed` and `Sealed` occur only on the way to the journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum SwitchStep {
     /// A heartbeat. It is also each member's first step.
     Alive,
     /// The feeder has chosen the base.
-    Base(Base),
+    Base(ImportBase),
     /// The feeder has published the journal.
-    Imported(Import),
+    Imported(ImportedJournal),
     /// The member's copy keeps up with that journal.
     Warm,
     /// The feeder appends no more.
-    Fed(Fed),
+    Fed(FeedProgress),
     /// The member is still ready, and stops its engine once all have joined.
     Joined,
     /// The member's engine has stopped cleanly. `index` is the last Raft entry in etcd's database;
@@ -84,7 +84,7 @@ pub enum Step {
         index: u64,
     },
     /// The journal has every write of the stopped etcd.
-    Sealed(Fed),
+    Sealed(FeedProgress),
     /// The member holds the new engine's data, and its guard file names the attempt.
     Checked {
         hash: String,
@@ -99,7 +99,7 @@ pub enum Step {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SwitchVerdict {
     Committed,
     Aborted(String),
 }
@@ -107,7 +107,7 @@ pub enum Verdict {
 /// The last step that a member's process has taken in an attempt. A process that starts has no part
 /// in any attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Done {
+pub enum CompletedStep {
     Joined,
     Stopped,
     Sealed,
@@ -116,51 +116,53 @@ pub enum Done {
 
 /// What a member does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum SwitchAction {
     Stop,
     /// Append the last writes of the stopped etcd.
     Seal,
     /// Prepare the new engine's data, set the guard file, and then say `Checked`.
     Check,
-    End(Verdict),
+    End(SwitchVerdict),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempt {
+pub struct SwitchAttempt {
     pub id: u64,
-    pub terms: Terms,
+    pub terms: SwitchTerms,
     /// The members that have taken any step.
-    pub begun: BTreeSet<Node>,
-    pub base: Option<Base>,
-    pub import: Option<Import>,
-    warm: BTreeSet<Node>,
-    pub fed: Option<Fed>,
-    joined: BTreeSet<Node>,
-    pub stopped: BTreeMap<Node, u64>,
-    pub sealed: Option<Fed>,
-    checked: BTreeMap<Node, String>,
-    pub verdict: Option<Verdict>,
+    pub begun: BTreeSet<MemberNodeId>,
+    pub base: Option<ImportBase>,
+    pub import: Option<ImportedJournal>,
+    warm: BTreeSet<MemberNodeId>,
+    pub fed: Option<FeedProgress>,
+    joined: BTreeSet<MemberNodeId>,
+    pub stopped: BTreeMap<MemberNodeId, u64>,
+    pub sealed: Option<FeedProgress>,
+    checked: BTreeMap<MemberNodeId, String>,
+    pub verdict: Option<SwitchVerdict>,
 }
 
-impl Attempt {
+impl SwitchAttempt {
     /// The next action of a member. `None` while it must wait for the others.
-    pub fn next(&self, node: Node, done: Done) -> Option<Action> {
+    pub fn next(&self, node: MemberNodeId, done: CompletedStep) -> Option<SwitchAction> {
         if let Some(verdict) = &self.verdict {
-            return Some(Action::End(verdict.clone()));
+            return Some(SwitchAction::End(verdict.clone()));
         }
         match done {
-            Done::Joined => self.have_all_joined().then_some(Action::Stop),
-            Done::Checked => None,
+            CompletedStep::Joined => self.have_all_joined().then_some(SwitchAction::Stop),
+            CompletedStep::Checked => None,
             _ if self.stopped.len() < self.terms.nodes.len() => None,
-            _ if self.terms.to == Engine::Etcd || self.sealed.is_some() => Some(Action::Check),
-            Done::Stopped if self.sealer() == Some(node) => Some(Action::Seal),
-            Done::Stopped | Done::Sealed => None,
+            _ if self.terms.to == Engine::Etcd || self.sealed.is_some() => {
+                Some(SwitchAction::Check)
+            }
+            CompletedStep::Stopped if self.sealer() == Some(node) => Some(SwitchAction::Seal),
+            CompletedStep::Stopped | CompletedStep::Sealed => None,
         }
     }
 
     /// The member with the highest index. Its database has every acknowledged write, because etcd
     /// answers only after it has applied a write, and a clean stop writes all that was applied.
-    pub fn sealer(&self) -> Option<Node> {
+    pub fn sealer(&self) -> Option<MemberNodeId> {
         self.stopped
             .iter()
             .max_by_key(|(node, index)| (**index, **node))
@@ -179,34 +181,34 @@ impl Attempt {
         self.joined.len() == self.terms.nodes.len()
     }
 
-    fn apply(&mut self, node: Node, step: Step) {
+    fn apply(&mut self, node: MemberNodeId, step: SwitchStep) {
         let address = self.terms.nodes.get(&node);
         if self.verdict.is_some() {
             return;
         }
         self.begun.extend(address.map(|_| node));
         match step {
-            Step::Withdraw { .. } if self.have_all_joined() => {}
+            SwitchStep::Withdraw { .. } if self.have_all_joined() => {}
             // Any node may abort, because the members of an old attempt may all have been replaced.
-            Step::Abort { why } | Step::Withdraw { why } => {
-                self.verdict = Some(Verdict::Aborted(format!(
+            SwitchStep::Abort { why } | SwitchStep::Withdraw { why } => {
+                self.verdict = Some(SwitchVerdict::Aborted(format!(
                     "{}: {why}",
                     address.map_or("a new member", |it| it)
                 )));
             }
             _ if address.is_none() => {}
-            Step::Alive => {}
-            Step::Base(base) => self.base = self.base.or(Some(base)),
-            Step::Imported(import) => self.import = self.import.or(Some(import)),
-            Step::Warm => drop(self.warm.insert(node)),
-            Step::Fed(fed) => self.fed = self.fed.or(Some(fed)),
-            Step::Joined => drop(self.joined.insert(node)),
-            Step::Stopped { index } => drop(self.stopped.entry(node).or_insert(index)),
-            Step::Sealed(sealed) => self.sealed = self.sealed.or(Some(sealed)),
-            Step::Checked { hash } if self.checked.values().any(|other| *other != hash) => {
-                self.verdict = Some(Verdict::Aborted("the members' hashes differ".into()));
+            SwitchStep::Alive => {}
+            SwitchStep::Base(base) => self.base = self.base.or(Some(base)),
+            SwitchStep::Imported(import) => self.import = self.import.or(Some(import)),
+            SwitchStep::Warm => drop(self.warm.insert(node)),
+            SwitchStep::Fed(fed) => self.fed = self.fed.or(Some(fed)),
+            SwitchStep::Joined => drop(self.joined.insert(node)),
+            SwitchStep::Stopped { index } => drop(self.stopped.entry(node).or_insert(index)),
+            SwitchStep::Sealed(sealed) => self.sealed = self.sealed.or(Some(sealed)),
+            SwitchStep::Checked { hash } if self.checked.values().any(|other| *other != hash) => {
+                self.verdict = Some(SwitchVerdict::Aborted("the members' hashes differ".into()));
             }
-            Step::Checked { hash } => {
+            SwitchStep::Checked { hash } => {
                 self.checked.insert(node, hash);
                 if self.checked.len() == self.terms.nodes.len() {
                     // The arms above keep other nodes and other hashes out of `checked`, whatever
@@ -221,7 +223,7 @@ impl Attempt {
                             .all(|other| *other == self.checked[&node]),
                         "the hashes differ"
                     );
-                    self.verdict = Some(Verdict::Committed);
+                    self.verdict = Some(SwitchVerdict::Committed);
                 }
             }
         }
@@ -230,25 +232,25 @@ impl Attempt {
 
 /// The result of the entries so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rule {
+pub struct SwitchRuleState {
     /// The members that have said `Ready` since the last attempt.
-    ready: BTreeMap<Node, Terms>,
+    ready: BTreeMap<MemberNodeId, SwitchTerms>,
     /// The last attempt, and the earlier ones that paused the cluster. A guarded member may ask for
     /// those at any time.
-    attempts: BTreeMap<u64, Attempt>,
+    attempts: BTreeMap<u64, SwitchAttempt>,
 }
 
-impl Rule {
-    pub fn apply(&mut self, position: u64, entry: Entry) {
+impl SwitchRuleState {
+    pub fn apply(&mut self, position: u64, entry: SwitchEntry) {
         match entry {
-            Entry::Ready { .. } if self.open().is_some() => {}
-            Entry::Ready { node, terms } => {
+            SwitchEntry::Ready { .. } if self.open().is_some() => {}
+            SwitchEntry::Ready { node, terms } => {
                 self.ready.insert(node, terms.clone());
                 if terms.nodes.contains_key(&node) && self.not_ready(&terms).is_empty() {
                     self.begin(position, terms);
                 }
             }
-            Entry::Step {
+            SwitchEntry::Step {
                 attempt,
                 node,
                 step,
@@ -266,7 +268,7 @@ impl Rule {
         }
     }
 
-    fn begin(&mut self, id: u64, terms: Terms) {
+    fn begin(&mut self, id: u64, terms: SwitchTerms) {
         // `apply` ignores every `Ready` while an attempt is open.
         assert!(
             self.open().is_none(),
@@ -276,7 +278,7 @@ impl Rule {
         self.attempts.retain(|_, attempt| attempt.have_all_joined());
         self.attempts.insert(
             id,
-            Attempt {
+            SwitchAttempt {
                 id,
                 terms,
                 begun: BTreeSet::new(),
@@ -294,7 +296,7 @@ impl Rule {
     }
 
     /// The members that have not said `Ready` on these terms.
-    pub fn not_ready(&self, terms: &Terms) -> Vec<Node> {
+    pub fn not_ready(&self, terms: &SwitchTerms) -> Vec<MemberNodeId> {
         terms
             .nodes
             .keys()
@@ -304,7 +306,7 @@ impl Rule {
     }
 
     /// The attempt that has no verdict yet. There is at most one.
-    pub fn open(&self) -> Option<&Attempt> {
+    pub fn open(&self) -> Option<&SwitchAttempt> {
         self.attempts
             .values()
             .next_back()
@@ -312,7 +314,7 @@ impl Rule {
     }
 
     /// `None` if the attempt has not begun, or was aborted before all members had joined it.
-    pub fn attempt(&self, id: u64) -> Option<&Attempt> {
+    pub fn attempt(&self, id: u64) -> Option<&SwitchAttempt> {
         self.attempts.get(&id)
     }
 
@@ -320,7 +322,7 @@ impl Rule {
     pub fn has_committed(&self) -> bool {
         self.attempts
             .values()
-            .any(|attempt| attempt.verdict == Some(Verdict::Committed))
+            .any(|attempt| attempt.verdict == Some(SwitchVerdict::Committed))
     }
 }
 
@@ -328,49 +330,49 @@ impl Rule {
 mod tests {
     use super::*;
 
-    fn terms(to: Engine) -> Terms {
-        Terms {
+    fn terms(to: Engine) -> SwitchTerms {
+        SwitchTerms {
             to,
             nodes: (1..=3).map(|node| (node, format!("m{node}"))).collect(),
         }
     }
 
-    fn step(attempt: u64, node: Node, step: Step) -> Entry {
-        Entry::Step {
+    fn step(attempt: u64, node: MemberNodeId, step: SwitchStep) -> SwitchEntry {
+        SwitchEntry::Step {
             attempt,
             node,
             step,
         }
     }
 
-    fn ready(node: Node) -> Entry {
-        Entry::Ready {
+    fn ready(node: MemberNodeId) -> SwitchEntry {
+        SwitchEntry::Ready {
             node,
             terms: terms(Engine::Journal),
         }
     }
 
-    fn checked(attempt: u64, node: Node, hash: &str) -> Entry {
-        step(attempt, node, Step::Checked { hash: hash.into() })
+    fn checked(attempt: u64, node: MemberNodeId, hash: &str) -> SwitchEntry {
+        step(attempt, node, SwitchStep::Checked { hash: hash.into() })
     }
 
-    fn abort(attempt: u64, node: Node) -> Entry {
-        step(attempt, node, Step::Abort { why: "no".into() })
+    fn abort(attempt: u64, node: MemberNodeId) -> SwitchEntry {
+        step(attempt, node, SwitchStep::Abort { why: "no".into() })
     }
 
     /// Begins an attempt, and lets all members join it.
-    fn begin(rule: &mut Rule, id: u64) {
+    fn begin(rule: &mut SwitchRuleState, id: u64) {
         (1..=3).for_each(|node| rule.apply(id - 3 + node, ready(node)));
-        (1..=3).for_each(|node| rule.apply(id + node, step(id, node, Step::Joined)));
+        (1..=3).for_each(|node| rule.apply(id + node, step(id, node, SwitchStep::Joined)));
     }
 
     /// Applies the entries in every order. `check` gets each prefix of each order, with the rule
     /// before and after it.
     fn in_all_orders(
-        rule: &Rule,
-        done: &mut Vec<Entry>,
-        left: &[Entry],
-        check: &dyn Fn(&[Entry], &Rule, &Rule),
+        rule: &SwitchRuleState,
+        done: &mut Vec<SwitchEntry>,
+        left: &[SwitchEntry],
+        check: &dyn Fn(&[SwitchEntry], &SwitchRuleState, &SwitchRuleState),
     ) {
         for next in 0..left.len() {
             let mut after = rule.clone();
@@ -384,7 +386,7 @@ mod tests {
         }
     }
 
-    fn verdict(rule: &Rule, id: u64) -> Option<Verdict> {
+    fn verdict(rule: &SwitchRuleState, id: u64) -> Option<SwitchVerdict> {
         rule.attempt(id).unwrap().verdict.clone()
     }
 
@@ -392,7 +394,7 @@ mod tests {
     /// arrive late.
     #[test]
     fn only_all_checks_before_any_abort_commit_in_all_orders() {
-        let mut rule = Rule::default();
+        let mut rule = SwitchRuleState::default();
         begin(&mut rule, 10);
         [checked(10, 1, "a"), checked(10, 2, "a"), abort(10, 1)]
             .into_iter()
@@ -416,9 +418,9 @@ mod tests {
             &|done, before, after| {
                 let in_time = done.split(|entry| *entry == abort(20, 3)).next().unwrap();
                 let expected = if all.iter().all(|entry| in_time.contains(entry)) {
-                    Some(Verdict::Committed)
+                    Some(SwitchVerdict::Committed)
                 } else {
-                    (in_time.len() < done.len()).then(|| Verdict::Aborted("m3: no".into()))
+                    (in_time.len() < done.len()).then(|| SwitchVerdict::Aborted("m3: no".into()))
                 };
                 assert_eq!(verdict(after, 20), expected, "{done:?}");
                 assert_eq!(after.attempt(10), before.attempt(10), "{done:?}");
@@ -428,7 +430,7 @@ mod tests {
 
     #[test]
     fn differing_hashes_and_strangers_commit_in_no_order() {
-        let mut rule = Rule::default();
+        let mut rule = SwitchRuleState::default();
         begin(&mut rule, 10);
         let entries = [
             checked(10, 1, "a"),
@@ -447,7 +449,7 @@ mod tests {
 
     #[test]
     fn late_ready_entries_change_no_verdict_in_any_order() {
-        let mut rule = Rule::default();
+        let mut rule = SwitchRuleState::default();
         begin(&mut rule, 10);
         (1..=2).for_each(|node| rule.apply(15, checked(10, node, "a")));
         let entries = [
@@ -465,7 +467,7 @@ mod tests {
             );
             let later = after.open().filter(|attempt| attempt.id != 10);
             assert!(
-                later.is_none_or(|attempt| attempt.next(1, Done::Joined).is_none()),
+                later.is_none_or(|attempt| attempt.next(1, CompletedStep::Joined).is_none()),
                 "{done:?}"
             );
         });
@@ -473,30 +475,32 @@ mod tests {
 
     #[test]
     fn a_withdrawal_stops_no_engine_in_vain_in_any_order() {
-        let mut rule = Rule::default();
+        let mut rule = SwitchRuleState::default();
         (1..=3).for_each(|node| rule.apply(7 + node, ready(node)));
-        let withdraw = step(10, 1, Step::Withdraw { why: "no".into() });
-        let mut entries: Vec<_> = (1..=3).map(|node| step(10, node, Step::Joined)).collect();
+        let withdraw = step(10, 1, SwitchStep::Withdraw { why: "no".into() });
+        let mut entries: Vec<_> = (1..=3)
+            .map(|node| step(10, node, SwitchStep::Joined))
+            .collect();
         entries.push(withdraw.clone());
         in_all_orders(&rule, &mut Vec::new(), &entries, &|done, _, after| {
             let expected = if done.iter().take(3).any(|entry| *entry == withdraw) {
-                Some(Action::End(Verdict::Aborted("m1: no".into())))
+                Some(SwitchAction::End(SwitchVerdict::Aborted("m1: no".into())))
             } else {
-                (done.len() >= 3).then_some(Action::Stop)
+                (done.len() >= 3).then_some(SwitchAction::Stop)
             };
-            let action = after.attempt(10).unwrap().next(2, Done::Joined);
+            let action = after.attempt(10).unwrap().next(2, CompletedStep::Joined);
             assert_eq!(action, expected, "{done:?}");
         });
     }
 
     #[test]
     fn an_attempt_needs_all_members_on_equal_terms() {
-        let mut rule = Rule::default();
+        let mut rule = SwitchRuleState::default();
         rule.apply(1, ready(1));
         rule.apply(2, ready(2));
         rule.apply(
             3,
-            Entry::Ready {
+            SwitchEntry::Ready {
                 node: 3,
                 terms: terms(Engine::Etcd),
             },
@@ -512,16 +516,20 @@ mod tests {
 
     #[test]
     fn the_furthest_member_seals_once_all_have_stopped() {
-        let mut rule = Rule::default();
+        let mut rule = SwitchRuleState::default();
         begin(&mut rule, 10);
         let stops = [(1, 670), (2, 672), (3, 670)]
-            .map(|(node, index)| step(10, node, Step::Stopped { index }));
+            .map(|(node, index)| step(10, node, SwitchStep::Stopped { index }));
         in_all_orders(&rule, &mut Vec::new(), &stops, &|done, _, after| {
-            let actions =
-                [1, 2, 3].map(|node| after.attempt(10).unwrap().next(node, Done::Stopped));
+            let actions = [1, 2, 3].map(|node| {
+                after
+                    .attempt(10)
+                    .unwrap()
+                    .next(node, CompletedStep::Stopped)
+            });
             assert_eq!(
                 actions,
-                [None, (done.len() == 3).then_some(Action::Seal), None]
+                [None, (done.len() == 3).then_some(SwitchAction::Seal), None]
             );
         });
     }

@@ -11,8 +11,8 @@ use anyhow::{Context, ensure};
 use etcd_replica::process::store_space::{FileSystemSpace, file_sizes};
 use journal_server::process::disk::{SpaceThresholds, history};
 
-use crate::directory::{Directory, space_low};
-use crate::settings::Settings;
+use crate::directory::{MemberDirectory, space_low};
+use crate::settings::MemberSettings;
 
 /// Bytes for the segments that a node preallocates for new journals, and for the writes of the
 /// first minutes.
@@ -31,13 +31,17 @@ struct Need<'a> {
 }
 
 /// Fails unless data of this size in bytes can be imported, and the journal then accepts writes.
-pub fn check_way_in(settings: &Settings, bytes: u64) -> anyhow::Result<()> {
-    check(&for_way_in(settings, &Directory::of(settings), bytes)?)
+pub fn check_way_in(settings: &MemberSettings, bytes: u64) -> anyhow::Result<()> {
+    check(&for_way_in(
+        settings,
+        &MemberDirectory::of(settings),
+        bytes,
+    )?)
 }
 
 /// The free space that [`check_way_in`] demands, for operators.
-pub fn describe_way_in(settings: &Settings, bytes: u64) -> anyhow::Result<String> {
-    let directory = Directory::of(settings);
+pub fn describe_way_in(settings: &MemberSettings, bytes: u64) -> anyhow::Result<String> {
+    let directory = MemberDirectory::of(settings);
     let needs = for_way_in(settings, &directory, bytes)?;
     let describe = |(need, bytes): (&Need<'_>, u64)| {
         format!("{} MiB of disk at {}", mebibytes(bytes), need.dir.display())
@@ -47,8 +51,8 @@ pub fn describe_way_in(settings: &Settings, bytes: u64) -> anyhow::Result<String
 }
 
 fn for_way_in<'a>(
-    settings: &'a Settings,
-    directory: &'a Directory,
+    settings: &'a MemberSettings,
+    directory: &'a MemberDirectory,
     bytes: u64,
 ) -> anyhow::Result<[Need<'a>; 3]> {
     let [mut work, mut node, mut adapter] = for_journal(settings, directory, bytes)?;
@@ -59,16 +63,16 @@ fn for_way_in<'a>(
 }
 
 /// Fails unless the journal accepts writes, now that the node and the store hold the data.
-pub fn check_imported(settings: &Settings) -> anyhow::Result<()> {
+pub fn check_imported(settings: &MemberSettings) -> anyhow::Result<()> {
     check(&for_journal(
         settings,
-        &Directory::of(settings),
+        &MemberDirectory::of(settings),
         store_bytes(settings)?,
     )?)
 }
 
 /// Fails unless a second store fits below `dir`, and the journal accepts writes meanwhile.
-pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
+pub fn check_copy(settings: &MemberSettings, dir: &Path) -> anyhow::Result<()> {
     // Twice the size, because RocksDB writes merged files before it deletes their inputs.
     let copy = Need {
         writes: 2 * store_bytes(settings)?,
@@ -81,11 +85,11 @@ pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
 /// accepts writes meanwhile. etcd's database has `file_bytes`. A rehearsal that is under way has
 /// written `copied_bytes` of that store already.
 pub fn check_rollback(
-    settings: &Settings,
+    settings: &MemberSettings,
     file_bytes: u64,
     copied_bytes: u64,
 ) -> anyhow::Result<()> {
-    let directory = Directory::of(settings);
+    let directory = MemberDirectory::of(settings);
     let mut work = for_etcd_files(settings, &directory, file_bytes)?;
     work.writes += store_bytes(settings)?.max(copied_bytes);
     // So the message names the space that the next rehearsal needs from its start.
@@ -95,14 +99,14 @@ pub fn check_rollback(
 }
 
 /// Fails if the file system on which a rehearsal writes comes near the journal's reserves.
-pub fn check_rehearsing(settings: &Settings) -> anyhow::Result<()> {
-    let directory = Directory::of(settings);
+pub fn check_rehearsing(settings: &MemberSettings) -> anyhow::Result<()> {
+    let directory = MemberDirectory::of(settings);
     check_beside_journal(settings, Need::at(settings, &directory.member)?)
 }
 
 /// Fails unless etcd's files fit. The adapter's reserve does not count, because it has stopped.
-pub fn check_export(settings: &Settings, file_bytes: u64) -> anyhow::Result<()> {
-    let directory = Directory::of(settings);
+pub fn check_export(settings: &MemberSettings, file_bytes: u64) -> anyhow::Result<()> {
+    let directory = MemberDirectory::of(settings);
     check(&[
         for_etcd_files(settings, &directory, file_bytes)?,
         for_steps(settings, &directory)?,
@@ -111,8 +115,8 @@ pub fn check_export(settings: &Settings, file_bytes: u64) -> anyhow::Result<()> 
 
 /// Fails unless `work` leaves the reserves on its file system alone. Other file systems do not
 /// count, so a member whose store has filled its own tmpfs can still go back.
-fn check_beside_journal(settings: &Settings, work: Need<'_>) -> anyhow::Result<()> {
-    let directory = Directory::of(settings);
+fn check_beside_journal(settings: &MemberSettings, work: Need<'_>) -> anyhow::Result<()> {
+    let directory = MemberDirectory::of(settings);
     let device = work.device;
     let mut needs = vec![work];
     needs.extend(for_journal(settings, &directory, store_bytes(settings)?)?);
@@ -122,8 +126,8 @@ fn check_beside_journal(settings: &Settings, work: Need<'_>) -> anyhow::Result<(
 
 /// A snapshot, the database that `etcdutl` makes of it, and etcd's log.
 fn for_etcd_files<'a>(
-    settings: &Settings,
-    directory: &'a Directory,
+    settings: &MemberSettings,
+    directory: &'a MemberDirectory,
     file_bytes: u64,
 ) -> anyhow::Result<Need<'a>> {
     Ok(Need {
@@ -133,15 +137,15 @@ fn for_etcd_files<'a>(
 }
 
 /// Fails if the node is too short of space for the entries of the journal `switch`.
-pub fn check_steps(settings: &Settings) -> anyhow::Result<()> {
-    check(&[for_steps(settings, &Directory::of(settings))?])
+pub fn check_steps(settings: &MemberSettings) -> anyhow::Result<()> {
+    check(&[for_steps(settings, &MemberDirectory::of(settings))?])
 }
 
 /// The needs of the member's directory, its node and its adapter, while they hold data of this size
 /// in bytes.
 fn for_journal<'a>(
-    settings: &'a Settings,
-    directory: &'a Directory,
+    settings: &'a MemberSettings,
+    directory: &'a MemberDirectory,
     bytes: u64,
 ) -> anyhow::Result<[Need<'a>; 3]> {
     let node = Need::at(settings, &directory.node)?;
@@ -161,7 +165,10 @@ fn for_journal<'a>(
     ])
 }
 
-fn for_steps<'a>(settings: &Settings, directory: &'a Directory) -> anyhow::Result<Need<'a>> {
+fn for_steps<'a>(
+    settings: &MemberSettings,
+    directory: &'a MemberDirectory,
+) -> anyhow::Result<Need<'a>> {
     let node = Need::at(settings, &directory.node)?;
     Ok(Need {
         stays_free: node.thresholds()?.urgent(),
@@ -169,7 +176,7 @@ fn for_steps<'a>(settings: &Settings, directory: &'a Directory) -> anyhow::Resul
     })
 }
 
-fn store_bytes(settings: &Settings) -> anyhow::Result<u64> {
+fn store_bytes(settings: &MemberSettings) -> anyhow::Result<u64> {
     Ok(file_sizes(&settings.config.data_dir)
         .context("cannot measure the store")?
         .iter()
@@ -178,8 +185,8 @@ fn store_bytes(settings: &Settings) -> anyhow::Result<u64> {
 
 /// The bytes of the node's history on this device. They count as free, because the node deletes its
 /// history while the disk fills, and has deleted all of it long before the disk is full.
-fn history_bytes(settings: &Settings, device: u64) -> u64 {
-    let dir = Directory::of(settings).node.join(history::DIR);
+fn history_bytes(settings: &MemberSettings, device: u64) -> u64 {
+    let dir = MemberDirectory::of(settings).node.join(history::DIR);
     // Ignore errors, because the node may delete a file at any time.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries.filter_map(|entry| entry.metadata().ok());
@@ -189,7 +196,7 @@ fn history_bytes(settings: &Settings, device: u64) -> u64 {
 
 impl<'a> Need<'a> {
     /// Needs nothing yet. `dir` need not exist.
-    fn at(settings: &Settings, dir: &'a Path) -> anyhow::Result<Need<'a>> {
+    fn at(settings: &MemberSettings, dir: &'a Path) -> anyhow::Result<Need<'a>> {
         let measure = |dir: &Path| {
             Some((
                 dir.metadata().ok()?.dev(),
@@ -253,7 +260,7 @@ mod tests {
     use crate::settings::tests::load;
 
     /// A member whose directories share a disk with this many MiB in all, and free.
-    fn on_disk<const TOTAL: u64, const FREE: u64>() -> Settings {
+    fn on_disk<const TOTAL: u64, const FREE: u64>() -> MemberSettings {
         let mut settings = load("--data-dir=/nonexistent/data", &[]).unwrap();
         settings.config.space = |_| {
             Ok(FileSystemSpace {
@@ -294,7 +301,7 @@ mod tests {
         let mut settings = load(&format!("--data-dir={}", dir.path().display()), &[]).unwrap();
         settings.config.space = on_disk::<5120, 300>().config.space;
         assert!(check_rollback(&settings, 0, 0).is_err());
-        let kept = Directory::of(&settings).node.join(history::DIR);
+        let kept = MemberDirectory::of(&settings).node.join(history::DIR);
         std::fs::create_dir_all(&kept).unwrap();
         let file = std::fs::File::create(kept.join("1.old")).unwrap();
         file.set_len(700 << 20).unwrap();

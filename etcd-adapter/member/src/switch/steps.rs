@@ -11,17 +11,20 @@ use anyhow::{Context, anyhow, bail, ensure};
 use journal_client::Cluster;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::files::{Files, Undecided};
-use super::harm::{self, UnderWay};
-use super::job::{self, Job, Order};
-use super::process::Process;
-use super::reader::Reader;
-use super::rule::{Action, Attempt, Done, Entry, Fed, Node, Step, Terms, Verdict};
-use super::warm::Processes;
+use super::files::{SwitchFiles, UndecidedAttempt};
+use super::harm::{self, RiskyWorkGuard};
+use super::job::{self, JobContext, SwitchJob};
+use super::process::JobProcess;
+use super::reader::SwitchJournalReader;
+use super::rule::{
+    CompletedStep, FeedProgress, MemberNodeId, SwitchAction, SwitchAttempt, SwitchEntry,
+    SwitchStep, SwitchTerms, SwitchVerdict,
+};
+use super::warm::AttemptProcesses;
 use super::{kept, space};
-use crate::context::{Member, Successor};
+use crate::context::{MemberContext, PreloadedProcess};
 use crate::settings::Engine;
-use crate::stock::{Handle, Pages, Stock, beside};
+use crate::stock::{StockHandle, StockPageServer, StockProcess, beside};
 
 /// The text of `switch-tried` until the attempt has ended.
 pub const UNDER_WAY: &str = "an attempt is under way";
@@ -39,33 +42,33 @@ const OPTIONAL_MAX: Duration = Duration::from_secs(2);
 const OPEN_AGAIN: Duration = Duration::from_millis(200);
 
 /// An attempt that this member is ready for.
-pub struct Part<'a> {
-    pub member: &'a Arc<Member>,
-    pub files: Files<'a>,
+pub struct ReadyAttempt<'a> {
+    pub member: &'a Arc<MemberContext>,
+    pub files: SwitchFiles<'a>,
     pub cluster: Cluster,
-    pub reader: Arc<Reader>,
+    pub reader: Arc<SwitchJournalReader>,
     pub attempt: u64,
-    pub node: Node,
-    pub terms: Terms,
+    pub node: MemberNodeId,
+    pub terms: SwitchTerms,
 }
 
 /// What a member takes into the pause.
-pub struct Joined {
+pub struct JoinedAttempt {
     /// Whether the member's etcd leads.
     is_leader: bool,
     /// The process that holds the member's copy. `None` in a rollback.
-    copy: Option<Process>,
+    copy: Option<JobProcess>,
 }
 
 /// Why an attempt or a rehearsal has ended before this member has stopped its engine.
-pub struct Failure {
+pub struct AttemptFailure {
     pub why: anyhow::Error,
-    pub retry: Retry,
+    pub retry: RetryRule,
 }
 
 /// When the member may begin another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retry {
+pub enum RetryRule {
     AtOnce,
     /// After `ETCD_SWITCH_AFTER`, because the attempt may have burdened the engine.
     Later,
@@ -73,10 +76,10 @@ pub enum Retry {
     Never,
 }
 
-impl From<anyhow::Error> for Failure {
-    fn from(why: anyhow::Error) -> Failure {
-        let retry = Retry::AtOnce;
-        Failure { why, retry }
+impl From<anyhow::Error> for AttemptFailure {
+    fn from(why: anyhow::Error) -> AttemptFailure {
+        let retry = RetryRule::AtOnce;
+        AttemptFailure { why, retry }
     }
 }
 
@@ -84,30 +87,30 @@ pub fn reached(step: &str, attempt: u64) {
     tracing::info!(attempt, "switch: {step}");
 }
 
-impl Part<'_> {
+impl ReadyAttempt<'_> {
     /// Returns once all members have joined. The engine serves meanwhile, so a failure costs no
     /// pause.
-    pub async fn join(&self, stock: Option<&Handle>) -> Result<Joined, Failure> {
-        let mut processes = Processes::default();
-        let under_way = match UnderWay::begin(self.member).await {
+    pub async fn join(&self, stock: Option<&StockHandle>) -> Result<JoinedAttempt, AttemptFailure> {
+        let mut processes = AttemptProcesses::default();
+        let under_way = match RiskyWorkGuard::begin(self.member).await {
             Ok(under_way) => under_way,
             Err(why) => return Err(self.leave(why.into()).await),
         };
         let joined = match self.get_ready(stock, &mut processes).await {
             Ok(is_leader) => match self.join_the_others().await {
                 Ok(()) => Ok(is_leader),
-                Err(why) => Err(Failure::from(why)),
+                Err(why) => Err(AttemptFailure::from(why)),
             },
             Err(failure) => Err(self.leave(failure).await),
         };
         match joined {
-            Ok(is_leader) => Ok(Joined {
+            Ok(is_leader) => Ok(JoinedAttempt {
                 is_leader,
                 copy: processes.copy,
             }),
             Err(mut failure) => {
                 if processes.end().await || under_way.has_exhausted_memory() {
-                    failure.retry = Retry::Never;
+                    failure.retry = RetryRule::Never;
                 }
                 Err(failure)
             }
@@ -115,7 +118,7 @@ impl Part<'_> {
     }
 
     /// Ends an attempt that this member has not joined.
-    async fn leave(&self, failure: Failure) -> Failure {
+    async fn leave(&self, failure: AttemptFailure) -> AttemptFailure {
         // If this fails, the member's next round aborts the attempt.
         let _ = timeout(OPTIONAL_MAX, self.withdraw(&failure.why)).await;
         failure
@@ -124,13 +127,13 @@ impl Part<'_> {
     /// Does all that can fail before the member joins. Returns whether its etcd leads.
     async fn get_ready(
         &self,
-        stock: Option<&Handle>,
-        processes: &mut Processes,
-    ) -> Result<bool, Failure> {
+        stock: Option<&StockHandle>,
+        processes: &mut AttemptProcesses,
+    ) -> Result<bool, AttemptFailure> {
         reached("beginning", self.attempt);
         let steps = async {
             // A successor of this process sees this step, and takes no part in the attempt.
-            self.say(Step::Alive).await;
+            self.say(SwitchStep::Alive).await;
             let Some(stock) = stock else {
                 return anyhow::Ok(false);
             };
@@ -139,16 +142,16 @@ impl Part<'_> {
         };
         tokio::select! {
             biased;
-            is_leader = self.with_heartbeats(steps) => is_leader.map_err(Failure::from),
+            is_leader = self.with_heartbeats(steps) => is_leader.map_err(AttemptFailure::from),
             failure = harm::watch(self.member, stock) => Err(failure),
         }
     }
 
-    /// Says `Joined`, and returns once all members have.
+    /// Says `JoinedAttempt`, and returns once all members have.
     async fn join_the_others(&self) -> anyhow::Result<()> {
         reached("joining", self.attempt);
         let join = async {
-            self.say(Step::Joined).await;
+            self.say(SwitchStep::Joined).await;
             self.until_all_have_joined().await
         };
         let why = match timeout(SILENCE_MAX, self.with_heartbeats(join)).await {
@@ -170,19 +173,23 @@ impl Part<'_> {
     }
 
     async fn until_all_have_joined(&self) -> anyhow::Result<()> {
-        let action = self.next(Done::Joined).await?;
-        ensure!(action == Action::Stop, "the attempt has ended");
+        let action = self.next(CompletedStep::Joined).await?;
+        ensure!(action == SwitchAction::Stop, "the attempt has ended");
         Ok(())
     }
 
     async fn withdraw(&self, why: &anyhow::Error) {
         let why = format!("{why:#}");
-        self.say(Step::Withdraw { why }).await;
+        self.say(SwitchStep::Withdraw { why }).await;
     }
 
     /// The pause. Afterwards no engine runs, and the directory says what comes next.
-    pub async fn switch(&self, stock: Option<Stock>, joined: Joined) -> anyhow::Result<()> {
-        let Joined {
+    pub async fn switch(
+        &self,
+        stock: Option<StockProcess>,
+        joined: JoinedAttempt,
+    ) -> anyhow::Result<()> {
+        let JoinedAttempt {
             is_leader,
             mut copy,
         } = joined;
@@ -195,10 +202,10 @@ impl Part<'_> {
             stopped = self.stop(stock, is_leader) => stopped,
             never = self.beat() => match never {},
         };
-        let _pages = Pages::open(member)?;
+        let _pages = StockPageServer::open(member)?;
         let steps = async {
             let (index, _lock) = stopped?;
-            self.say(Step::Stopped { index }).await;
+            self.say(SwitchStep::Stopped { index }).await;
             reached("stopped", self.attempt);
             self.prepare(&mut copy).await
         };
@@ -212,8 +219,9 @@ impl Part<'_> {
         };
         let error = match ended {
             Ok(undecided) => {
-                settle(member, &self.cluster, &undecided, &Verdict::Committed).await?;
-                *member.successor.lock() = copy.map(|copy| Box::new(copy) as Box<dyn Successor>);
+                settle(member, &self.cluster, &undecided, &SwitchVerdict::Committed).await?;
+                *member.successor.lock() =
+                    copy.map(|copy| Box::new(copy) as Box<dyn PreloadedProcess>);
                 return Ok(());
             }
             Err(error) => error,
@@ -243,7 +251,7 @@ impl Part<'_> {
     /// Returns the index of etcd's database, and a lock that keeps any etcd from opening it.
     async fn stop(
         &self,
-        stock: Option<Stock>,
+        stock: Option<StockProcess>,
         is_leader: bool,
     ) -> anyhow::Result<(u64, Option<etcd_file::DatabaseReader<File>>)> {
         reached("stopping", self.attempt);
@@ -269,27 +277,32 @@ impl Part<'_> {
     }
 
     /// Returns the content of the guard file if the attempt has committed.
-    async fn prepare(&self, copy: &mut Option<Process>) -> anyhow::Result<Undecided> {
+    async fn prepare(&self, copy: &mut Option<JobProcess>) -> anyhow::Result<UndecidedAttempt> {
         let node = self.node;
         let plan = self.files.plan()?.context("this member has no node")?;
-        let undecided = Undecided {
+        let undecided = UndecidedAttempt {
             lineage: self.reader.lineage,
             attempt: self.attempt,
             node,
             plan,
             terms: self.terms.clone(),
         };
-        let mut done = Done::Stopped;
+        let mut done = CompletedStep::Stopped;
         loop {
             let before = done;
             done = match self.next(done).await? {
-                Action::Seal => self.seal(copy).await.map(|()| Done::Sealed)?,
-                Action::Check => self.check(copy, &undecided).await.map(|()| Done::Checked)?,
-                Action::End(Verdict::Committed) if done == Done::Checked => return Ok(undecided),
-                Action::End(Verdict::Aborted(why)) => bail!(why),
+                SwitchAction::Seal => self.seal(copy).await.map(|()| CompletedStep::Sealed)?,
+                SwitchAction::Check => self
+                    .check(copy, &undecided)
+                    .await
+                    .map(|()| CompletedStep::Checked)?,
+                SwitchAction::End(SwitchVerdict::Committed) if done == CompletedStep::Checked => {
+                    return Ok(undecided);
+                }
+                SwitchAction::End(SwitchVerdict::Aborted(why)) => bail!(why),
                 action => bail!("the rule has asked for {action:?} after {done:?}"),
             };
-            // For any entries, `Attempt::next` asks only for a step after `done`.
+            // For any entries, `SwitchAttempt::next` asks only for a step after `done`.
             assert!(
                 done > before,
                 "the member has taken the step {done:?} after {before:?}"
@@ -297,33 +310,37 @@ impl Part<'_> {
         }
     }
 
-    async fn seal(&self, copy: &mut Option<Process>) -> anyhow::Result<()> {
+    async fn seal(&self, copy: &mut Option<JobProcess>) -> anyhow::Result<()> {
         reached("sealing", self.attempt);
         let copy = copy.as_mut().context("this member has no copy")?;
-        let sealed = copy.run::<Fed>(&Job::Seal).await;
+        let sealed = copy.run::<FeedProgress>(&SwitchJob::Seal).await;
         let sealed = sealed.context("cannot append etcd's last writes")?;
-        self.say(Step::Sealed(sealed)).await;
+        self.say(SwitchStep::Sealed(sealed)).await;
         reached("sealed", self.attempt);
         Ok(())
     }
 
-    async fn check(&self, copy: &mut Option<Process>, undecided: &Undecided) -> anyhow::Result<()> {
+    async fn check(
+        &self,
+        copy: &mut Option<JobProcess>,
+        undecided: &UndecidedAttempt,
+    ) -> anyhow::Result<()> {
         reached("checking", self.attempt);
-        let Undecided {
+        let UndecidedAttempt {
             lineage, attempt, ..
         } = *undecided;
         let hash = match self.terms.to {
             Engine::Etcd => {
-                let job = Job::Export {
+                let job = SwitchJob::Export {
                     etcdutl: etcdutl()?,
                     token: format!("switch-{lineage:x}-{attempt}"),
                 };
-                job::run::<String>(self.member, &self.order(), &job).await
+                job::run::<String>(self.member, &self.job_context(), &job).await
             }
             Engine::Journal => {
                 let sealed = self.until(|attempt| attempt.sealed).await?;
                 let copy = copy.as_mut().context("this member has no copy")?;
-                copy.run::<String>(&Job::Check(sealed)).await
+                copy.run::<String>(&SwitchJob::Check(sealed)).await
             }
         };
         let hash = hash.context("the check has failed")?;
@@ -337,28 +354,28 @@ impl Part<'_> {
         self.files
             .guard(undecided)
             .context("cannot set the guard file")?;
-        self.say(Step::Checked { hash }).await;
+        self.say(SwitchStep::Checked { hash }).await;
         reached("checked", attempt);
         Ok(())
     }
 
-    pub fn order(&self) -> Order {
-        Order {
+    pub fn job_context(&self) -> JobContext {
+        JobContext {
             node: self.node,
             nodes: self.terms.nodes.clone(),
             database_bytes: 0,
         }
     }
 
-    fn entry(&self, step: Step) -> Entry {
-        Entry::Step {
+    fn entry(&self, step: SwitchStep) -> SwitchEntry {
+        SwitchEntry::Step {
             attempt: self.attempt,
             node: self.node,
             step,
         }
     }
 
-    pub async fn say(&self, step: Step) {
+    pub async fn say(&self, step: SwitchStep) {
         self.reader.say(&self.entry(step)).await;
     }
 
@@ -366,19 +383,19 @@ impl Part<'_> {
     async fn try_to_abort(&self, error: &anyhow::Error) {
         let _ = timeout(
             OPTIONAL_MAX,
-            self.say(Step::Abort {
+            self.say(SwitchStep::Abort {
                 why: format!("{error:#}"),
             }),
         )
         .await;
     }
 
-    async fn next(&self, done: Done) -> anyhow::Result<Action> {
+    async fn next(&self, done: CompletedStep) -> anyhow::Result<SwitchAction> {
         self.until(|attempt| attempt.next(self.node, done)).await
     }
 
     /// Waits until `find` finds something in the attempt.
-    pub async fn until<T>(&self, find: impl Fn(&Attempt) -> Option<T>) -> anyhow::Result<T> {
+    pub async fn until<T>(&self, find: impl Fn(&SwitchAttempt) -> Option<T>) -> anyhow::Result<T> {
         self.reader
             .until(|seen| find(seen.rule.attempt(self.attempt)?))
             .await
@@ -393,7 +410,7 @@ impl Part<'_> {
             self.reader.until(
                 |seen| match seen.rule.attempt(self.attempt).map(|it| &it.verdict) {
                     None => Some("another attempt has begun".to_owned()),
-                    Some(Some(Verdict::Aborted(why))) => Some(why.clone()),
+                    Some(Some(SwitchVerdict::Aborted(why))) => Some(why.clone()),
                     Some(_) => None,
                 },
             );
@@ -409,7 +426,7 @@ impl Part<'_> {
     async fn beat(&self) -> Infallible {
         loop {
             sleep(ALIVE_EVERY).await;
-            self.say(Step::Alive).await;
+            self.say(SwitchStep::Alive).await;
         }
     }
 
@@ -419,7 +436,7 @@ impl Part<'_> {
         loop {
             let heard = self.reader.seen.borrow().heard.clone();
             let is_silent =
-                |node: &Node| heard.get(node).is_none_or(|at| at.elapsed() >= SILENCE_MAX);
+                |node: &MemberNodeId| heard.get(node).is_none_or(|at| at.elapsed() >= SILENCE_MAX);
             if let Some((_, address)) = self.terms.nodes.iter().find(|(node, _)| is_silent(node)) {
                 return address;
             }
@@ -434,7 +451,7 @@ pub fn etcdutl() -> anyhow::Result<PathBuf> {
 }
 
 /// Records why this member ends its part in an attempt.
-pub fn give_up(files: &Files<'_>, why: &str) {
+pub fn give_up(files: &SwitchFiles<'_>, why: &str) {
     tracing::warn!("the switch is given up: {why}");
     // The file exists already, so an error loses only the reason.
     let _ = files.set_tried(why);
@@ -443,7 +460,7 @@ pub fn give_up(files: &Files<'_>, why: &str) {
 /// Fails unless the nodes hold at most the import of an aborted attempt, which may be deleted. That
 /// this member's directory is etcd's does not prove it, because the directory may come from a
 /// backup.
-pub fn check_provisional(reader: &Reader) -> anyhow::Result<()> {
+pub fn check_provisional(reader: &SwitchJournalReader) -> anyhow::Result<()> {
     ensure!(
         !reader.seen.borrow().rule.has_committed(),
         "these nodes have already taken part in a switch"
@@ -453,8 +470,8 @@ pub fn check_provisional(reader: &Reader) -> anyhow::Result<()> {
 
 /// Gets the verdict of the attempt that the guard file names, and carries it out. Waits for as long
 /// as that takes.
-pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()> {
-    let Undecided {
+pub async fn decide(member: &MemberContext, undecided: &UndecidedAttempt) -> anyhow::Result<()> {
+    let UndecidedAttempt {
         lineage,
         attempt,
         node,
@@ -464,13 +481,13 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
     let waits_for = |why: &str| {
         member.set_switch_status(&format!("to {} waits for the verdict{why}", terms.to))
     };
-    let why = Files::of(&member.settings)
+    let why = SwitchFiles::of(&member.settings)
         .why_tried()
         .filter(|why| why != UNDER_WAY);
-    let step = Step::Abort {
+    let step = SwitchStep::Abort {
         why: why.unwrap_or_else(|| "the member was restarted".into()),
     };
-    let abort = Entry::Step {
+    let abort = SwitchEntry::Step {
         attempt,
         node,
         step,
@@ -479,7 +496,7 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
     loop {
         let cluster = member.cluster(terms.nodes.values().cloned().collect())?;
         let read = async {
-            let reader = Reader::open(&cluster).await;
+            let reader = SwitchJournalReader::open(&cluster).await;
             let reader = reader.context(
                 "a quorum of the members must run this program; if it is lost, see troubleshooting/quorum-loss.md",
             )?;
@@ -503,18 +520,18 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
 }
 
 async fn settle(
-    member: &Member,
+    member: &MemberContext,
     cluster: &Cluster,
-    undecided: &Undecided,
-    verdict: &Verdict,
+    undecided: &UndecidedAttempt,
+    verdict: &SwitchVerdict,
 ) -> anyhow::Result<()> {
-    let files = Files::of(&member.settings);
+    let files = SwitchFiles::of(&member.settings);
     let attempt = undecided.attempt;
     match verdict {
-        Verdict::Committed => reached("committed", attempt),
-        Verdict::Aborted(why) => give_up(&files, why),
+        SwitchVerdict::Committed => reached("committed", attempt),
+        SwitchVerdict::Aborted(why) => give_up(&files, why),
     }
-    if *verdict == Verdict::Committed && undecided.terms.to == Engine::Etcd {
+    if *verdict == SwitchVerdict::Committed && undecided.terms.to == Engine::Etcd {
         // So that no adapter that is started later serves it. Every member tries this.
         let _ = timeout(OPTIONAL_MAX, kept::close(member, cluster)).await;
     }

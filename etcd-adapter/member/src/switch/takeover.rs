@@ -17,21 +17,21 @@ use journal_client::FillingKind;
 use tokio::time::timeout;
 
 use super::base::check_whole;
-use super::files::{self, Files};
+use super::files::{self, SwitchFiles};
 use super::space;
 use super::validate::check_v2;
 use crate::begin::wait_for_cluster;
-use crate::context::Member;
-use crate::directory::{NodePlan, Origin, Record};
-use crate::stock::{PROGRAM, Pages};
+use crate::context::MemberContext;
+use crate::directory::{MemberOrigin, MemberOriginRecord, NodePlan};
+use crate::stock::{PROGRAM, StockPageServer};
 
 /// How long the new node may take to form its cluster. It waits for no other node.
 const FORMED_MAX: Duration = Duration::from_secs(60);
 
 /// Imports etcd's database and log, and commits the directory to the journal.
-pub async fn take_over(member: &Member) -> anyhow::Result<()> {
-    let files = Files::of(&member.settings);
-    let _pages = Pages::open(member)?;
+pub async fn take_over(member: &MemberContext) -> anyhow::Result<()> {
+    let files = SwitchFiles::of(&member.settings);
+    let _pages = StockPageServer::open(member)?;
     let stock = member.program.with_file_name(PROGRAM);
     let advice = format!(
         "put the etcd that ran here at {}. Nothing was changed",
@@ -131,10 +131,10 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         .clear_adapter()
         .context("cannot empty the adapter's directory")?;
     // With one member, --force-new-cluster has nothing to do, now or after members have been added.
-    files.take_over(&Record {
+    files.take_over(&MemberOriginRecord {
         node_id: Some(node),
         was_forced: member.settings.force_new_cluster,
-        ..Record::new(Origin::Joined, Some(plan), Vec::new())
+        ..MemberOriginRecord::new(MemberOrigin::Joined, Some(plan), Vec::new())
     })?;
     member.clear_switch_status();
     tracing::info!("etcd's data is taken over: {summary}");

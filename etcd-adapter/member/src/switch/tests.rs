@@ -26,9 +26,9 @@ use tempfile::TempDir;
 
 use super::base::{self, BaseRows, OVERTAKEN};
 use super::copy::LocalCopy;
-use super::feed::Feeder;
-use super::pace::Pace;
-use super::rule::Base;
+use super::feed::RowFeeder;
+use super::pace::WorkPace;
+use super::rule::ImportBase;
 use crate::settings::tests::load;
 
 struct Etcd {
@@ -188,7 +188,7 @@ impl Etcd {
         LiveDatabase::at(self.path())
     }
 
-    fn sum(&self, base: Base) -> u64 {
+    fn sum(&self, base: ImportBase) -> u64 {
         let file = self.file();
         let mut rows = BaseRows::new(&file, base);
         while !rows.read().unwrap().is_empty() {}
@@ -199,7 +199,7 @@ impl Etcd {
 /// An attempt after the import of its base.
 struct Attempt {
     journal: MemoryJournal,
-    feeder: Feeder,
+    feeder: RowFeeder,
 }
 
 impl Attempt {
@@ -207,7 +207,7 @@ impl Attempt {
         Attempt::begin_at(etcd, base::choose(&etcd.file()).await.unwrap()).await
     }
 
-    async fn begin_at(etcd: &Etcd, base: Base) -> Attempt {
+    async fn begin_at(etcd: &Etcd, base: ImportBase) -> Attempt {
         let file = etcd.file();
         let records = file.records().unwrap();
         let mut progress = |_: u64, _: u64| ();
@@ -220,7 +220,7 @@ impl Attempt {
         content.write(&journal, &mut progress).await.unwrap();
         // The feeder's `Hello` is in the journal twice.
         journal.next(PlannedOutcome::UnknownAndThere);
-        let feeder = Feeder::begin(Arc::new(journal.clone()), content.state()).await;
+        let feeder = RowFeeder::begin(Arc::new(journal.clone()), content.state()).await;
         let feeder = feeder.unwrap();
         Attempt { journal, feeder }
     }
@@ -228,7 +228,7 @@ impl Attempt {
     async fn round(&mut self, etcd: &Etcd) -> Result<(), String> {
         let round = self
             .feeder
-            .round(&etcd.file(), &mut Pace::unlimited())
+            .round(&etcd.file(), &mut WorkPace::unlimited())
             .await;
         round.map(drop).map_err(|error| error.to_string())
     }
@@ -237,7 +237,7 @@ impl Attempt {
     async fn join(self) -> anyhow::Result<LocalCopy> {
         let fed = self.feeder.end().await?;
         let mut copy = load_copy(&self.journal).await;
-        copy.follow(&mut Pace::unlimited()).await?;
+        copy.follow(&mut WorkPace::unlimited()).await?;
         copy.reach(fed).await?;
         Ok(copy)
     }
@@ -497,7 +497,7 @@ async fn late_appends_after_the_seal_change_nothing() {
     for entry in all.entries {
         journal.append(Entry::new(entry.payload)).await.unwrap();
     }
-    copy.follow(&mut Pace::unlimited()).await.unwrap();
+    copy.follow(&mut WorkPace::unlimited()).await.unwrap();
     assert!(copy.open.state.applied() > all.to);
     assert_eq!(copy.open.state.hash(), hash);
 }

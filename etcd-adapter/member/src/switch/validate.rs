@@ -17,19 +17,19 @@ use journal_service::values::boolean;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::files::Files;
-use super::harm::{self, UnderWay};
-use super::job::{self, Estimate, Job, Order};
-use super::process::{JOB, Process};
-use super::reader::{self, Reader};
-use super::rule::{Attempt, Entry, Node, Step, Terms};
-use super::steps::{self, Failure, Joined, Part, Retry};
+use super::files::SwitchFiles;
+use super::harm::{self, RiskyWorkGuard};
+use super::job::{self, JobContext, SwitchEstimate, SwitchJob};
+use super::process::{JOB, JobProcess};
+use super::reader::{self, SwitchJournalReader};
+use super::rule::{MemberNodeId, SwitchAttempt, SwitchEntry, SwitchStep, SwitchTerms};
+use super::steps::{self, AttemptFailure, JoinedAttempt, ReadyAttempt, RetryRule};
 use super::{blocking, memory, pace, space, warn_if_left};
 use crate::begin::members_page;
-use crate::context::Member;
+use crate::context::MemberContext;
 use crate::directory::NodePlan;
-use crate::settings::{Engine, Settings};
-use crate::stock::{self, Handle, Release, Status};
+use crate::settings::{Engine, MemberSettings};
+use crate::stock::{self, EtcdMinorRelease, StockHandle, StockMemberStatus};
 
 /// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
 const ROUND_MIN: Duration = Duration::from_millis(250);
@@ -49,16 +49,16 @@ const REHEARSAL_REST: u32 = 4;
 /// because each attempt writes the data several times.
 const FAILURES_MAX: u32 = 5;
 /// The oldest etcd that can be switched. Older ones have no `etcdutl`, and so no rollback.
-const RELEASE_MIN: Release = Release(3, 5);
+const RELEASE_MIN: EtcdMinorRelease = EtcdMinorRelease(3, 5);
 /// Time limit for `etcdutl version`.
 const VERSION_MAX: Duration = Duration::from_secs(30);
 
 /// Returns when all members have joined an attempt. Never returns unless the operator has asked
 /// for the other engine.
 pub async fn until_all_have_joined(
-    member: &Arc<Member>,
-    stock: Option<Handle>,
-) -> (Part<'_>, Joined) {
+    member: &Arc<MemberContext>,
+    stock: Option<StockHandle>,
+) -> (ReadyAttempt<'_>, JoinedAttempt) {
     let (from, to) = if stock.is_some() {
         (Engine::Etcd, Engine::Journal)
     } else {
@@ -66,7 +66,7 @@ pub async fn until_all_have_joined(
     };
     let mut validation = Validation {
         member,
-        files: Files::of(&member.settings),
+        files: SwitchFiles::of(&member.settings),
         from,
         to,
         stock,
@@ -96,11 +96,11 @@ pub async fn until_all_have_joined(
 }
 
 struct Validation<'a> {
-    member: &'a Arc<Member>,
-    files: Files<'a>,
+    member: &'a Arc<MemberContext>,
+    files: SwitchFiles<'a>,
     from: Engine,
     to: Engine,
-    stock: Option<Handle>,
+    stock: Option<StockHandle>,
     known: Known,
 }
 
@@ -113,9 +113,9 @@ struct Known {
     forming: Option<Cluster>,
     apart_since: Option<Instant>,
     /// The journal `switch`, with the id of its cluster.
-    opened: Option<(String, Cluster, Arc<Reader>)>,
+    opened: Option<(String, Cluster, Arc<SwitchJournalReader>)>,
     /// The last estimate, and until when it counts.
-    estimate: Option<(Result<Estimate, String>, Instant)>,
+    estimate: Option<(Result<SwitchEstimate, String>, Instant)>,
     /// The nodes hold no import of an earlier attempt.
     has_deleted_import: bool,
     /// The attempts that have ended without a pause.
@@ -168,14 +168,14 @@ impl<'a> Validation<'a> {
 
     async fn abort(&self, why: String) -> anyhow::Result<()> {
         let (node, cluster) = self.own_node()?;
-        let reader = Reader::open(&cluster).await?;
+        let reader = SwitchJournalReader::open(&cluster).await?;
         let open = reader.seen.borrow().rule.open().map(|attempt| attempt.id);
         if let Some(attempt) = open {
             reader
-                .say_once(&Entry::Step {
+                .say_once(&SwitchEntry::Step {
                     attempt,
                     node,
-                    step: Step::Abort { why },
+                    step: SwitchStep::Abort { why },
                 })
                 .await?;
             reader
@@ -196,13 +196,13 @@ impl<'a> Validation<'a> {
     async fn delete_import(&self) -> bool {
         let delete = async {
             let (_, cluster) = self.own_node()?;
-            let reader = Reader::open(&cluster).await?;
+            let reader = SwitchJournalReader::open(&cluster).await?;
             let may_commit = reader
                 .seen
                 .borrow()
                 .rule
                 .open()
-                .is_some_and(Attempt::have_all_joined);
+                .is_some_and(SwitchAttempt::have_all_joined);
             ensure!(!may_commit, "the attempt has no verdict yet");
             steps::check_provisional(&reader)?;
             job::delete(&cluster, self.member.journal_name()?.as_str()).await
@@ -212,13 +212,13 @@ impl<'a> Validation<'a> {
 
     /// Deletes what an attempt has left that has ended without a pause, and decides whether another
     /// one follows. Returns what the member waits for.
-    async fn clean_up(&mut self, Failure { why, retry }: Failure) -> anyhow::Error {
+    async fn clean_up(&mut self, AttemptFailure { why, retry }: AttemptFailure) -> anyhow::Error {
         let why = format!("{why:#}");
         self.known.failures += 1;
-        if retry == Retry::Later {
+        if retry == RetryRule::Later {
             self.known.healthy = None;
         }
-        let is_last = retry == Retry::Never || self.known.failures == FAILURES_MAX;
+        let is_last = retry == RetryRule::Never || self.known.failures == FAILURES_MAX;
         if is_last {
             self.known.failures = 0;
         } else {
@@ -228,7 +228,7 @@ impl<'a> Validation<'a> {
         self.waits("the last attempt's copy is being deleted");
         let from = self.from;
         let tidied = blocking(self.member, move |settings| {
-            let files = Files::of(settings);
+            let files = SwitchFiles::of(settings);
             if is_last {
                 steps::give_up(&files, &why);
             } else {
@@ -245,7 +245,7 @@ impl<'a> Validation<'a> {
     }
 
     /// The id of this member's node, and a client that begins with that node.
-    fn own_node(&self) -> anyhow::Result<(Node, Cluster)> {
+    fn own_node(&self) -> anyhow::Result<(MemberNodeId, Cluster)> {
         let file = self
             .member
             .directory
@@ -272,7 +272,7 @@ impl<'a> Validation<'a> {
 
     /// Returns `None` if this member is ready, and the others are not. It has then waited for
     /// `pause`.
-    async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<Part<'a>>> {
+    async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<ReadyAttempt<'a>>> {
         let member = self.member;
         // First of all, so that the operator sees this during `ETCD_SWITCH_AFTER`.
         if let Some(stock) = &self.stock
@@ -298,12 +298,12 @@ impl<'a> Validation<'a> {
         let own = statuses
             .get(&healthy.own)
             .context("this member's node is not listed")?;
-        let nodes: BTreeMap<Node, String> = statuses
+        let nodes: BTreeMap<MemberNodeId, String> = statuses
             .iter()
             .map(|(at, status)| (status.node_id, at.clone()))
             .collect();
         let node = own.node_id;
-        let terms = Terms { to: self.to, nodes };
+        let terms = SwitchTerms { to: self.to, nodes };
         if !self.known.has_deleted_import {
             self.known.has_deleted_import = self.delete_import().await;
         }
@@ -338,7 +338,7 @@ impl<'a> Validation<'a> {
             let missing = rule.not_ready(&terms);
             if missing.contains(&node) {
                 reader
-                    .say_once(&Entry::Ready {
+                    .say_once(&SwitchEntry::Ready {
                         node,
                         terms: terms.clone(),
                     })
@@ -357,11 +357,11 @@ impl<'a> Validation<'a> {
         // No attempt is resumed. An earlier process of this member may even have stopped its engine
         // for this one, and the engine has run since.
         if open.terms != terms || open.begun.contains(&node) {
-            let step = Step::Abort {
+            let step = SwitchStep::Abort {
                 why: "the member was restarted, or the cluster has changed".into(),
             };
             reader
-                .say_once(&Entry::Step {
+                .say_once(&SwitchEntry::Step {
                     attempt: open.id,
                     node,
                     step,
@@ -375,9 +375,9 @@ impl<'a> Validation<'a> {
             "all members are ready to switch to {}",
             terms.to
         );
-        Ok(Some(Part {
+        Ok(Some(ReadyAttempt {
             member,
-            files: Files::of(&member.settings),
+            files: SwitchFiles::of(&member.settings),
             cluster,
             reader,
             attempt: open.id,
@@ -549,7 +549,7 @@ impl<'a> Validation<'a> {
         &mut self,
         id: &str,
         healthy: &Healthy,
-    ) -> anyhow::Result<(Cluster, Arc<Reader>)> {
+    ) -> anyhow::Result<(Cluster, Arc<SwitchJournalReader>)> {
         if let Some((_, cluster, reader)) = self
             .known
             .opened
@@ -560,7 +560,7 @@ impl<'a> Validation<'a> {
         }
         let cluster = self.member.cluster(healthy.addresses.clone())?;
         let reader = Arc::new(
-            Reader::open(&cluster)
+            SwitchJournalReader::open(&cluster)
                 .await
                 .context("cannot open the journal `switch`")?,
         );
@@ -574,14 +574,14 @@ impl<'a> Validation<'a> {
     /// when they are ready, too. That may end their first attempt, which costs no pause.
     async fn estimate(
         &mut self,
-        node: Node,
-        terms: &Terms,
+        node: MemberNodeId,
+        terms: &SwitchTerms,
         waits_for_others: bool,
-    ) -> anyhow::Result<Estimate> {
+    ) -> anyhow::Result<SwitchEstimate> {
         let member = self.member;
         let began = Instant::now();
         let pause_max = member.settings.switch_pause_max.as_secs_f64();
-        let allows = |estimate: &Estimate| PAUSE_MARGIN * estimate.pause_seconds <= pause_max;
+        let allows = |estimate: &SwitchEstimate| PAUSE_MARGIN * estimate.pause_seconds <= pause_max;
         let estimate = match self.known.estimate.clone() {
             Some((estimate, until)) if began < until => estimate,
             Some((Ok(estimate), _)) if waits_for_others && allows(&estimate) => Ok(estimate),
@@ -615,37 +615,37 @@ impl<'a> Validation<'a> {
     /// the rehearsal has not run to its end.
     async fn rehearse(
         &mut self,
-        node: Node,
-        terms: &Terms,
-    ) -> anyhow::Result<Result<Estimate, String>> {
-        let job = Job::RehearseExport {
+        node: MemberNodeId,
+        terms: &SwitchTerms,
+    ) -> anyhow::Result<Result<SwitchEstimate, String>> {
+        let job = SwitchJob::RehearseExport {
             etcdutl: steps::etcdutl()?,
             stock: stock::beside(stock::PROGRAM).context("stock etcd is gone")?,
         };
-        let order = Order {
+        let job_context = JobContext {
             node,
             nodes: terms.nodes.clone(),
             database_bytes: 0,
         };
         self.waits("a rehearsal measures the pause");
         let member = self.member;
-        let mut process = Process::start(member, &order, JOB)?;
-        let under_way = UnderWay::begin(member).await?;
+        let mut process = JobProcess::start(member, &job_context, JOB)?;
+        let under_way = RiskyWorkGuard::begin(member).await?;
         let ended = tokio::select! {
             biased;
-            found = process.run::<Estimate>(&job) => Ok(found.context("the rehearsal has failed")),
+            found = process.run::<SwitchEstimate>(&job) => Ok(found.context("the rehearsal has failed")),
             failure = harm::watch(member, None) => Err(failure),
         };
         let has_crashed = process.has_died() || under_way.has_exhausted_memory();
         job::end(member, process).await;
         let failure = match ended {
-            Ok(Err(why)) | Err(Failure { why, .. }) if has_crashed => Failure {
+            Ok(Err(why)) | Err(AttemptFailure { why, .. }) if has_crashed => AttemptFailure {
                 why,
-                retry: Retry::Never,
+                retry: RetryRule::Never,
             },
             Err(failure) => failure,
             Ok(found) => {
-                blocking(member, |settings| Files::of(settings).forget_tried()).await?;
+                blocking(member, |settings| SwitchFiles::of(settings).forget_tried()).await?;
                 return Ok(found.map_err(|why| format!("{why:#}")));
             }
         };
@@ -654,16 +654,16 @@ impl<'a> Validation<'a> {
 }
 
 /// A migration needs no rehearsal, because its pause moves only the writes of the last seconds.
-async fn estimate_way_in(stock: &Handle) -> anyhow::Result<Estimate> {
+async fn estimate_way_in(stock: &StockHandle) -> anyhow::Result<SwitchEstimate> {
     check_rollback_exists(stock.status().await?.release, etcdutl_release()).await?;
-    Ok(Estimate {
+    Ok(SwitchEstimate {
         pause_seconds: job::RESTART.as_secs_f64(),
         file_bytes: 0,
     })
 }
 
 /// The memory, the disk space and the time that an attempt needs beside this etcd.
-fn describe_needs(settings: &Settings, etcd: &Status) -> anyhow::Result<String> {
+fn describe_needs(settings: &MemberSettings, etcd: &StockMemberStatus) -> anyhow::Result<String> {
     let memory = memory::needed(settings, etcd).div_ceil(64 << 20) * 64;
     let disk = space::describe_way_in(settings, etcd.bytes_in_use)?;
     // The data is read, written to the journal, and loaded from there.
@@ -674,13 +674,13 @@ fn describe_needs(settings: &Settings, etcd: &Status) -> anyhow::Result<String> 
 }
 
 /// Fails unless this machine has room for an attempt, and etcd's database can be imported.
-async fn check_way_in(member: &Member, stock: &Handle) -> anyhow::Result<()> {
+async fn check_way_in(member: &MemberContext, stock: &StockHandle) -> anyhow::Result<()> {
     let etcd = stock.status().await?;
     let listed = stock.members().await?.members;
     blocking(member, move |settings| {
         space::check_way_in(settings, etcd.bytes_in_use)?;
         memory::check(memory::needed(settings, &etcd), etcd.bytes_in_use)?;
-        let records = LiveDatabase::at(Files::of(settings).database()).records();
+        let records = LiveDatabase::at(SwitchFiles::of(settings).database()).records();
         let records = records.context("cannot read etcd's database")?;
         job::check_records(&records.members, &listed)
     })
@@ -689,7 +689,7 @@ async fn check_way_in(member: &Member, stock: &Handle) -> anyhow::Result<()> {
 
 /// Fails unless this machine has room for a rehearsal beside the adapter. Only the rehearsal finds
 /// out by how much etcd's database is larger than the data.
-async fn check_rollback(member: &Member) -> anyhow::Result<()> {
+async fn check_rollback(member: &MemberContext) -> anyhow::Result<()> {
     let data = *member.adapter.data_size.borrow();
     let data = data.context("this member is not ready")?;
     blocking(member, move |settings| {
@@ -701,7 +701,7 @@ async fn check_rollback(member: &Member) -> anyhow::Result<()> {
 
 /// Fails while the v2 API is enabled. Its keys are not in etcd's database, so an import would drop
 /// them.
-pub fn check_v2(settings: &Settings) -> anyhow::Result<()> {
+pub fn check_v2(settings: &MemberSettings) -> anyhow::Result<()> {
     ensure!(
         settings
             .given
@@ -714,8 +714,8 @@ pub fn check_v2(settings: &Settings) -> anyhow::Result<()> {
 
 /// Fails unless a cluster of this release of etcd can come back after a switch.
 async fn check_rollback_exists(
-    etcd: Release,
-    etcdutl: impl Future<Output = anyhow::Result<Release>>,
+    etcd: EtcdMinorRelease,
+    etcdutl: impl Future<Output = anyhow::Result<EtcdMinorRelease>>,
 ) -> anyhow::Result<()> {
     ensure!(
         etcd >= RELEASE_MIN,
@@ -730,7 +730,7 @@ async fn check_rollback_exists(
     Ok(())
 }
 
-async fn etcdutl_release() -> anyhow::Result<Release> {
+async fn etcdutl_release() -> anyhow::Result<EtcdMinorRelease> {
     let mut command = Command::new(steps::etcdutl()?);
     let output = timeout(
         VERSION_MAX,
@@ -745,11 +745,15 @@ async fn etcdutl_release() -> anyhow::Result<Release> {
         .ok()
         .and_then(Result::ok)
         .and_then(|output| String::from_utf8(output.stdout).ok());
-    let release = text.and_then(|text| Release::of(text.strip_prefix("etcdutl version: ")?));
+    let release =
+        text.and_then(|text| EtcdMinorRelease::of(text.strip_prefix("etcdutl version: ")?));
     release.context("`etcdutl version` fails: install the etcdutl of stock etcd's release")
 }
 
-async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<Healthy> {
+async fn etcd_is_healthy(
+    stock: &StockHandle,
+    settings: &MemberSettings,
+) -> anyhow::Result<Healthy> {
     stock.health().await.context("etcd is not healthy")?;
     let list = stock.members().await?;
     let id = stock.status().await?.id;
@@ -820,7 +824,7 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
 
 /// Starts the provisional node with etcd's member list. The old node is deleted if it was formed
 /// for another cluster or list, or with `anew`.
-async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<()> {
+async fn form(member: &MemberContext, healthy: &Healthy, anew: bool) -> anyhow::Result<()> {
     let Healthy {
         basis: token,
         addresses: forms_with,
@@ -832,7 +836,7 @@ async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<
         forms_with,
         token,
     };
-    let files = Files::of(&member.settings);
+    let files = SwitchFiles::of(&member.settings);
     if anew || files.provisional()?.as_ref() != Some(&plan) {
         member.node.stop().await;
         files
@@ -868,7 +872,7 @@ mod tests {
     #[tokio::test]
     async fn an_etcd_before_3_5_has_no_rollback() {
         let check = |version| {
-            let release = Release::of(version).unwrap();
+            let release = EtcdMinorRelease::of(version).unwrap();
             check_rollback_exists(release, async move { Ok(release) })
         };
         assert!(

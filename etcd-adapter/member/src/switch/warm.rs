@@ -11,12 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::job::{Job, Order};
-use super::process::{self, Process};
-use super::rule::{Base, Fed, Import, Step};
-use super::steps::{Part, check_provisional, reached};
+use super::job::{JobContext, SwitchJob};
+use super::process::{self, JobProcess};
+use super::rule::{FeedProgress, ImportBase, ImportedJournal, SwitchStep};
+use super::steps::{ReadyAttempt, check_provisional, reached};
 use super::{blocking, space};
-use crate::stock::Handle;
+use crate::stock::StockHandle;
 
 /// Pause between two rounds of the feeder, and between two looks at the journal's tail.
 const ROUND_EVERY: Duration = Duration::from_millis(200);
@@ -25,12 +25,12 @@ const CAUGHT_UP_MAX: Duration = Duration::from_secs(2);
 
 /// The processes of a member in an attempt.
 #[derive(Default)]
-pub struct Processes {
-    pub copy: Option<Process>,
-    pub feeder: Option<Process>,
+pub struct AttemptProcesses {
+    pub copy: Option<JobProcess>,
+    pub feeder: Option<JobProcess>,
 }
 
-impl Processes {
+impl AttemptProcesses {
     /// Ends both. Returns whether one of them had died before.
     pub async fn end(self) -> bool {
         let mut has_died = false;
@@ -42,18 +42,22 @@ impl Processes {
     }
 }
 
-impl Part<'_> {
+impl ReadyAttempt<'_> {
     /// Returns once this member's copy has all that the feeder has appended, and the member may
     /// join.
-    pub async fn warm_up(&self, stock: &Handle, processes: &mut Processes) -> anyhow::Result<()> {
-        let order = Order {
+    pub async fn warm_up(
+        &self,
+        stock: &StockHandle,
+        processes: &mut AttemptProcesses,
+    ) -> anyhow::Result<()> {
+        let job_context = JobContext {
             database_bytes: stock.status().await?.bytes_in_use,
-            ..self.order()
+            ..self.job_context()
         };
-        let copy = Process::start(self.member, &order, process::COPY)?;
+        let copy = JobProcess::start(self.member, &job_context, process::COPY)?;
         let copy = processes.copy.insert(copy);
         if self.is_feeder() {
-            let feeder = Process::start(self.member, &order, process::JOB)?;
+            let feeder = JobProcess::start(self.member, &job_context, process::JOB)?;
             let feeder = processes.feeder.insert(feeder);
             tokio::try_join!(self.feed(stock, feeder), self.fill(copy))?;
         } else {
@@ -68,27 +72,27 @@ impl Part<'_> {
         self.terms.nodes.keys().next() == Some(&self.node)
     }
 
-    async fn feed(&self, stock: &Handle, process: &mut Process) -> anyhow::Result<()> {
+    async fn feed(&self, stock: &StockHandle, process: &mut JobProcess) -> anyhow::Result<()> {
         // An old `Ready` may have begun the attempt, and the import would then be in vain.
         self.until(|attempt| attempt.have_all_begun().then_some(()))
             .await?;
         check_provisional(&self.reader)?;
         self.show("waits until etcd does not compact");
-        let base: Base = process.run(&Job::ChooseBase).await?;
-        self.say(Step::Base(base)).await;
+        let base: ImportBase = process.run(&SwitchJob::ChooseBase).await?;
+        self.say(SwitchStep::Base(base)).await;
         reached("importing", self.attempt);
         let listed = stock.members().await?.members;
-        let job = Job::Import { base, listed };
+        let job = SwitchJob::Import { base, listed };
         let report = |percent: u64| self.show(&format!("imports etcd's data: {percent} %"));
         report(0);
-        let imported = process.run_reporting::<Import>(&job, report).await;
+        let imported = process.run_reporting::<ImportedJournal>(&job, report).await;
         let import = imported.context("cannot import etcd's data")?;
         reached("feeding", self.attempt);
         self.show("appends etcd's writes since the import");
         // The members load only after the first round, which may be long. So they never get far
         // behind once they are warm.
         round(process).await?;
-        self.say(Step::Imported(import)).await;
+        self.say(SwitchStep::Imported(import)).await;
         reached("imported", self.attempt);
         loop {
             sleep(ROUND_EVERY).await;
@@ -97,14 +101,14 @@ impl Part<'_> {
                 break;
             }
         }
-        let fed: Fed = process.run(&Job::EndFeeding).await?;
-        self.say(Step::Fed(fed)).await;
+        let fed: FeedProgress = process.run(&SwitchJob::EndFeeding).await?;
+        self.say(SwitchStep::Fed(fed)).await;
         reached("fed", self.attempt);
         Ok(())
     }
 
     /// Fills this member's copy.
-    async fn fill(&self, process: &mut Process) -> anyhow::Result<()> {
+    async fn fill(&self, process: &mut JobProcess) -> anyhow::Result<()> {
         // Until the import is done, the feeder shows its own steps.
         let show_unless_feeder = |text: &str| {
             if !self.is_feeder() {
@@ -116,7 +120,9 @@ impl Part<'_> {
         reached("comparing", self.attempt);
         let report = |percent: u64| show_unless_feeder(&format!("reads etcd's data: {percent} %"));
         report(0);
-        let summed = process.run_reporting::<u64>(&Job::Sum(base), report).await;
+        let summed = process
+            .run_reporting::<u64>(&SwitchJob::Sum(base), report)
+            .await;
         let sum = summed.context("cannot compare etcd's data")?;
         show_unless_feeder("waits for the import on another member");
         let import = self.until(|attempt| attempt.import).await?;
@@ -129,7 +135,7 @@ impl Part<'_> {
         );
 
         reached("loading", self.attempt);
-        let job = Job::Load {
+        let job = SwitchJob::Load {
             journal: import.journal,
         };
         let report = |percent: u64| self.show(&format!("loads the import: {percent} %"));
@@ -138,7 +144,7 @@ impl Part<'_> {
         loaded.context("cannot load the import")?;
         self.show("follows etcd's writes until all members are warm");
         while follow(process).await? > CAUGHT_UP_MAX {}
-        self.say(Step::Warm).await;
+        self.say(SwitchStep::Warm).await;
         reached("warm", self.attempt);
         let fed = loop {
             match timeout(ROUND_EVERY, self.until(|attempt| attempt.fed)).await {
@@ -146,7 +152,7 @@ impl Part<'_> {
                 Err(_) => follow(process).await?,
             };
         };
-        let reached_end = process.run::<()>(&Job::Reach(fed)).await;
+        let reached_end = process.run::<()>(&SwitchJob::Reach(fed)).await;
         reached_end.context("cannot apply etcd's writes")
     }
 
@@ -157,15 +163,15 @@ impl Part<'_> {
 }
 
 /// Returns whether etcd is compacting.
-async fn round(feeder: &mut Process) -> anyhow::Result<bool> {
-    let is_compacting = feeder.run::<bool>(&Job::Round).await;
+async fn round(feeder: &mut JobProcess) -> anyhow::Result<bool> {
+    let is_compacting = feeder.run::<bool>(&SwitchJob::Round).await;
     is_compacting.context("cannot append etcd's writes")
 }
 
 /// Brings the copy to the journal's tail. Returns how long that took.
-async fn follow(copy: &mut Process) -> anyhow::Result<Duration> {
+async fn follow(copy: &mut JobProcess) -> anyhow::Result<Duration> {
     let began = Instant::now();
-    let followed = copy.run::<()>(&Job::Follow).await;
+    let followed = copy.run::<()>(&SwitchJob::Follow).await;
     followed.context("cannot apply etcd's writes")?;
     Ok(began.elapsed())
 }
