@@ -23,7 +23,7 @@ use etcd_state::kind::ObjectKind;
 use journal_client::Journal;
 use journal_service::values::duration;
 
-use crate::flags::{JournalFlags, Work};
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, connect, place_of, source_of};
 use crate::recover;
@@ -39,7 +39,7 @@ Examples:
   etcd-adapter archive run --to s3://backup/prod --keep 14d
   etcd-adapter archive list --from s3://backup/prod
   etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db")]
-pub enum Command {
+pub enum ArchiveCommand {
     /// Copy a running journal and its checkpoints to an archive, until the process is stopped
     Run(Box<Run>),
     /// Show which moments an archive can restore
@@ -97,14 +97,14 @@ pub struct Run {
     #[arg(action = clap::ArgAction::Set, value_parser = journal_service::log::is_json)]
     pub is_log_json: bool,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
     #[command(
         flatten,
         next_help_heading = "To recover after a quorum loss (without --fence, only to alert)"
     )]
-    recover: recover::Flags,
+    recover: recover::RecoveryFlags,
 }
 
 #[derive(Args)]
@@ -121,9 +121,9 @@ pub struct Serve {
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
-    when: When,
+    when: MomentFlags,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
     /// Flags of an adapter, after `--`
@@ -132,7 +132,7 @@ pub struct Serve {
 }
 
 #[derive(Args, Default, PartialEq)]
-pub struct When {
+pub struct MomentFlags {
     /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC),
     /// `2 hours ago`, or a position [default: the newest moment]
     #[arg(long, value_name = "MOMENT")]
@@ -143,11 +143,11 @@ pub struct When {
     pub timeline: Option<String>,
 }
 
-pub async fn run(command: Command) -> anyhow::Result<()> {
+pub async fn run(command: ArchiveCommand) -> anyhow::Result<()> {
     match command {
-        Command::Run(run) => archive(*run).await,
-        Command::List { from, kind } => list(&Archive::open(&place_of(&from, kind))?).await,
-        Command::Serve(args) => serve(*args).await,
+        ArchiveCommand::Run(run) => archive(*run).await,
+        ArchiveCommand::List { from, kind } => list(&Archive::open(&place_of(&from, kind))?).await,
+        ArchiveCommand::Serve(args) => serve(*args).await,
     }
 }
 
@@ -230,7 +230,7 @@ async fn archive(run: Run) -> anyhow::Result<()> {
 /// Opens an archive or a running journal. `journal` says how to reach the latter.
 pub async fn open(
     from: &str,
-    when: &When,
+    when: &MomentFlags,
     journal: impl Fn() -> anyhow::Result<JournalConfig>,
 ) -> anyhow::Result<PastJournal> {
     let moment = when.at.unwrap_or(Moment::Newest);

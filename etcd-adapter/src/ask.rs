@@ -28,7 +28,7 @@ const PAGE_BYTES_MAX: usize = 256 << 20;
 
 /// The TLS files for calls to adapters. The flags are spelled as in `etcdctl`.
 #[derive(Args, Default)]
-pub struct Certificates {
+pub struct CertificateFlags {
     /// Use TLS, and verify the adapters' certificates with these CA certificates
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
@@ -40,7 +40,7 @@ pub struct Certificates {
     key: Option<PathBuf>,
 }
 
-impl Certificates {
+impl CertificateFlags {
     fn tls(&self) -> Option<TlsFiles> {
         let identity = self
             .cert
@@ -95,7 +95,7 @@ impl Certificates {
             .await
     }
 
-    /// Like [`Certificates::send`], for a request on which the adapter may work for as long as
+    /// Like [`CertificateFlags::send`], for a request on which the adapter may work for as long as
     /// `work`.
     pub async fn send_slow(
         &self,

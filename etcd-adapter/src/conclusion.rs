@@ -4,15 +4,15 @@
 pub const UNDECIDED: u8 = 3;
 
 /// How a command has ended that has not failed.
-pub enum Conclusion {
+pub enum CommandConclusion {
     Done,
     /// The command exits with [`UNDECIDED`], and prints this reason.
     Undecided(&'static str),
 }
 
-impl Conclusion {
+impl CommandConclusion {
     /// Every command that discards data ends so after its plan, unless it has `--yes`.
-    pub const NEEDS_YES: Conclusion = Conclusion::Undecided(
+    pub const NEEDS_YES: CommandConclusion = CommandConclusion::Undecided(
         "nothing was changed: to carry out this plan, run the same command with --yes",
     );
 }

@@ -9,13 +9,13 @@ use etcd_recovery::work::WorkDir;
 pub use etcd_server::config::JournalFlags;
 
 #[derive(clap::Args, Clone)]
-pub struct Work {
+pub struct WorkDirFlags {
     /// Directory for a temporary copy of the data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
 }
 
-impl Work {
+impl WorkDirFlags {
     pub fn begin(&self) -> anyhow::Result<WorkDir> {
         let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
         WorkDir::below(&dir).with_context(|| {

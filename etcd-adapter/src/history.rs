@@ -18,7 +18,7 @@ use proto::Position;
 use proto::tool::TOOL;
 use tokio::sync::mpsc;
 
-use crate::flags::{JournalFlags, Work};
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, connect, source_of};
 
@@ -38,7 +38,7 @@ Examples:
   etcd-adapter history --from s3://backup/prod --values old --json /registry/configmaps/shop/web")]
 pub struct Args {
     #[command(flatten)]
-    scope: Scope,
+    scope: HistoryScopeFlags,
     /// Show only deletions
     #[arg(long)]
     deleted: bool,
@@ -53,7 +53,7 @@ pub struct Args {
 
 /// Which keys a command is about, and where their past is.
 #[derive(clap::Args)]
-pub struct Scope {
+pub struct HistoryScopeFlags {
     /// Keys, and prefixes that end with a slash
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
@@ -81,7 +81,7 @@ pub struct Scope {
     #[arg(long, value_name = "MOMENT", value_parser = Moment::since)]
     pub since: Option<Moment>,
     #[command(flatten)]
-    pub work: Work,
+    pub work: WorkDirFlags,
     #[command(flatten)]
     pub journal: JournalFlags,
 }
@@ -90,7 +90,7 @@ pub fn usage(problem: impl ToString) -> anyhow::Error {
     ConfigLoadError::Invalid(vec![problem.to_string()]).into()
 }
 
-impl Scope {
+impl HistoryScopeFlags {
     pub fn selection(&self) -> anyhow::Result<KeySelection> {
         KeySelection::new(
             &self.etcd_prefix,

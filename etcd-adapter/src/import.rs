@@ -20,7 +20,7 @@ use etcd_replica::store::{RocksOptions, Store};
 use journal_client::{FillingKind, PublishedJournal};
 use proto::tool::TOOL;
 
-use crate::flags::{JournalFlags, Work};
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::local::find_nodes;
 use crate::places::connect;
 
@@ -42,7 +42,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
 }

@@ -12,7 +12,7 @@ use etcd_server::front::status::SystemStatus;
 use etcd_state::kind::ObjectKind;
 use tokio::time::timeout;
 
-use crate::ask::Certificates;
+use crate::ask::CertificateFlags;
 use crate::flags::JournalFlags;
 use crate::rescue::endpoints_of_shell;
 
@@ -173,7 +173,7 @@ pub async fn local_page(
     }
     let page = timeout(
         ANSWER_MAX,
-        Certificates::default().page(&url, "/status.json", None),
+        CertificateFlags::default().page(&url, "/status.json", None),
     )
     .await;
     serde_json::from_str(&page.ok()?.ok()?).ok()

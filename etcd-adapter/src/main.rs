@@ -41,7 +41,7 @@ use journal_service::log::LoggingConfig;
 use journal_service::stderr;
 use proto::tool::TOOL;
 
-use crate::conclusion::{Conclusion, UNDECIDED};
+use crate::conclusion::{CommandConclusion, UNDECIDED};
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -84,7 +84,7 @@ enum Command {
     Undelete(undelete::Args),
     /// Back up continuously to object storage or a directory, and look at the backup
     #[command(subcommand)]
-    Archive(archive::Command),
+    Archive(archive::ArchiveCommand),
     /// Replay a journal or an archive with this release, and compare the states with those that
     /// adapters reported
     Rehearse(rehearse::Args),
@@ -159,8 +159,8 @@ fn main() -> ExitCode {
     let done = start(Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
     stderr::flush();
     match done {
-        Ok(Conclusion::Done) => ExitCode::SUCCESS,
-        Ok(Conclusion::Undecided(why)) => {
+        Ok(CommandConclusion::Done) => ExitCode::SUCCESS,
+        Ok(CommandConclusion::Undecided(why)) => {
             eprintln!("{TOOL} {name}: {why}");
             ExitCode::from(UNDECIDED)
         }
@@ -176,15 +176,15 @@ fn main() -> ExitCode {
 }
 
 /// Starts logging and a runtime, and runs a subcommand.
-fn start(command: Command) -> anyhow::Result<Conclusion> {
+fn start(command: Command) -> anyhow::Result<CommandConclusion> {
     let is_server = matches!(
         command,
-        Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_))
+        Command::Archive(archive::ArchiveCommand::Run(_) | archive::ArchiveCommand::Serve(_))
     );
     let level = std::env::var("RUST_LOG")
         .unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
     let (process, json) = match &command {
-        Command::Archive(archive::Command::Run(run)) => ("etcd-archiver", run.is_log_json),
+        Command::Archive(archive::ArchiveCommand::Run(run)) => ("etcd-archiver", run.is_log_json),
         _ => ("etcd-adapter", false),
     };
     LoggingConfig {
@@ -213,7 +213,7 @@ fn start(command: Command) -> anyhow::Result<Conclusion> {
             Command::Split(args) => return split::run(args).await,
             Command::Usage(args) => usage::run(args).await?,
         }
-        Ok(Conclusion::Done)
+        Ok(CommandConclusion::Done)
     });
     runtime.shutdown_background();
     done

@@ -27,13 +27,13 @@ use journal_service::values::duration;
 use proto::tool::TOOL;
 use tokio::process::Command;
 
-use self::copies::Copies;
-use crate::conclusion::Conclusion;
-use crate::flags::{JournalFlags, Work};
+use self::copies::GivenCopies;
+use crate::conclusion::CommandConclusion;
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::kinds;
 use crate::local::{NODES, find_nodes, installed, locate};
 use crate::places::connect;
-use crate::rescue::{Access, endpoints_of_shell};
+use crate::rescue::{AccessFlags, endpoints_of_shell};
 use crate::split::journals;
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
@@ -75,15 +75,15 @@ pub struct Args {
     #[arg(long = "continue", value_name = "COPY")]
     continues: Option<String>,
     #[command(flatten)]
-    flags: Flags,
+    flags: RecoveryFlags,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
 }
 
 #[derive(clap::Args)]
-pub struct Flags {
+pub struct RecoveryFlags {
     /// A program with its arguments, which runs without a shell. It also gets the NAME and ADDRESS
     /// of each lost voter and silent adapter. It exits 0 if no earlier machine of that name still
     /// runs, and changes nothing. `true` answers only for nodes, and is right only if two machines
@@ -101,7 +101,7 @@ pub struct Flags {
     #[arg(long, value_name = "TIME", value_parser = duration)]
     max_loss: Option<Duration>,
     #[command(flatten)]
-    access: Access,
+    access: AccessFlags,
 }
 
 /// Refuses the syntax of a shell, because `true && check` would otherwise say yes to everything.
@@ -124,7 +124,7 @@ pub async fn run(
         work,
         mut journal,
     }: Args,
-) -> anyhow::Result<Conclusion> {
+) -> anyhow::Result<CommandConclusion> {
     let places: Vec<String> = places.into_iter().flat_map(place::parts).collect();
     let installed = installed(&places);
     if !installed.contains_key(NODES) {
@@ -144,7 +144,7 @@ pub async fn run(
         hints,
         flags,
         work,
-        copies: Copies::default(),
+        copies: GivenCopies::default(),
     };
     // Wrong flags are reported before a PLACE is read, which may take long.
     recovery.flags.addresses()?;
@@ -163,9 +163,9 @@ struct Recovery {
     continues: Option<String>,
     /// Addresses at which adapters may listen.
     hints: Vec<String>,
-    flags: Flags,
-    work: Work,
-    copies: Copies,
+    flags: RecoveryFlags,
+    work: WorkDirFlags,
+    copies: GivenCopies,
 }
 
 /// How the recovery of one journal has ended, with the kind unless it is the first journal.
@@ -304,7 +304,7 @@ impl Recovery {
 }
 
 /// The command succeeds only if every journal works.
-fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
+fn conclude(ends: &[End]) -> anyhow::Result<CommandConclusion> {
     let mut failures = Vec::new();
     for (kind, end) in ends {
         let why = match end {
@@ -326,15 +326,15 @@ fn conclude(ends: &[End]) -> anyhow::Result<Conclusion> {
     ensure!(failures.is_empty(), failures.join("\n"));
     let outcomes = || ends.iter().filter_map(|(_, end)| end.as_ref().ok());
     if outcomes().any(|it| matches!(it, RecoveryOutcome::Planned)) {
-        return Ok(Conclusion::NEEDS_YES);
+        return Ok(CommandConclusion::NEEDS_YES);
     }
     if outcomes().any(|it| matches!(it, RecoveryOutcome::Recovered(_))) {
         println!("The cluster works again. Its clients list everything anew.");
     }
-    Ok(Conclusion::Done)
+    Ok(CommandConclusion::Done)
 }
 
-impl Flags {
+impl RecoveryFlags {
     /// The addresses in `--endpoints`.
     fn addresses(&self) -> anyhow::Result<Vec<String>> {
         let mut addresses = Vec::new();
@@ -352,7 +352,7 @@ impl Flags {
     pub fn recoverer(
         &self,
         journal: &JournalConfig,
-        work: Work,
+        work: WorkDirFlags,
         is_archiver: bool,
     ) -> anyhow::Result<Recoverer> {
         let named = self.addresses()?;
@@ -383,7 +383,7 @@ impl Flags {
 
 struct Machine {
     fence: Option<String>,
-    work: Work,
+    work: WorkDirFlags,
     /// The archiver writes to its log, and the command to stdout.
     is_archiver: bool,
 }
@@ -469,11 +469,11 @@ mod tests {
         };
         assert!(matches!(
             with_pods(Ok(RecoveryOutcome::Serving)),
-            Ok(Conclusion::Done)
+            Ok(CommandConclusion::Done)
         ));
         assert!(matches!(
             with_pods(Ok(RecoveryOutcome::Planned)),
-            Ok(Conclusion::Undecided(_))
+            Ok(CommandConclusion::Undecided(_))
         ));
         for pods in [Ok(RecoveryOutcome::Unserved), Err(anyhow!("no copy"))] {
             let error = with_pods(pods).err().unwrap();

@@ -13,7 +13,7 @@ use etcd_replica::boot::replay::ReplayFindings;
 use journal_service::metrics::ProcessMetrics;
 use tokio::time::Instant;
 
-use crate::flags::{JournalFlags, Work};
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::local::find_nodes;
 use crate::places::{JOURNAL_PREFIX, connect, source_of};
 
@@ -40,7 +40,7 @@ pub struct Args {
     #[arg(long)]
     timeline: Option<String>,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
 }

@@ -10,7 +10,7 @@ use journal_client::tls::CertificateRole;
 use journal_client::transport::Channel;
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::ask::Certificates;
+use crate::ask::CertificateFlags;
 
 /// etcdctl's variable for `--endpoints`.
 pub const ENDPOINTS: &str = "ETCDCTL_ENDPOINTS";
@@ -31,9 +31,9 @@ pub fn endpoints_of_shell() -> Vec<String> {
     mut_arg("cert", |flag| flag.env("ETCDCTL_CERT")),
     mut_arg("key", |flag| flag.env("ETCDCTL_KEY"))
 )]
-pub struct Access {
+pub struct AccessFlags {
     #[command(flatten)]
-    pub certificates: Certificates,
+    pub certificates: CertificateFlags,
     /// A user with the role root, if authentication is enabled and the certificate is not such a
     /// user's
     #[arg(
@@ -55,7 +55,7 @@ pub fn names_adapter(from: &str) -> bool {
     })
 }
 
-impl Access {
+impl AccessFlags {
     /// The address in a URL, and how to reach it.
     pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, AdapterDialer)> {
         let (address, tls) = self.certificates.address(url)?;

@@ -31,13 +31,13 @@ use journal_client::{FillingKind, JournalDescription};
 use proto::tool::TOOL;
 use proto::{JournalName, ListedName};
 
-use crate::archive::{When, open};
-use crate::conclusion::Conclusion;
-use crate::flags::{JournalFlags, Work};
+use crate::archive::{MomentFlags, open};
+use crate::conclusion::CommandConclusion;
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::import;
 use crate::local::{ANSWER_MAX, find_nodes};
 use crate::places::{JOURNAL_PREFIX, source_of};
-use crate::rescue::{Access, ENDPOINTS, endpoints_of_shell, names_adapter};
+use crate::rescue::{AccessFlags, ENDPOINTS, endpoints_of_shell, names_adapter};
 use crate::split::journals;
 
 #[derive(clap::Args)]
@@ -65,7 +65,7 @@ pub struct Args {
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
-    when: When,
+    when: MomentFlags,
     /// Take the name of the journal in use, which is closed and kept. Adapters and the archiver
     /// follow by themselves, also onto new nodes. Without this flag, the new journal is a separate
     /// cluster
@@ -109,11 +109,11 @@ pub struct Args {
     #[arg(long, value_name = "URL", env = ENDPOINTS, default_value = "127.0.0.1:2379", value_parser = first_of_list)]
     endpoint: String,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
     #[command(flatten, next_help_heading = "To reach running adapters")]
-    access: Access,
+    access: AccessFlags,
 }
 
 /// etcdctl's variable is a list, and any member can answer.
@@ -132,7 +132,7 @@ enum Form {
     EtcdFiles,
 }
 
-pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
+pub async fn run(mut args: Args) -> anyhow::Result<CommandConclusion> {
     find_nodes(&mut args.journal, std::slice::from_ref(&args.endpoint)).await;
     if let Some(file) = &args.file {
         ensure!(!file.exists(), "{} exists already", file.display());
@@ -157,7 +157,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
         }
         write_file(&held.content, file)
             .with_context(|| format!("cannot write {}", file.display()))?;
-        return Ok(Conclusion::Done);
+        return Ok(CommandConclusion::Done);
     }
     let journal = args.journal.journal()?;
     let name = &journal.name;
@@ -195,7 +195,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
             .await;
         args.print_commands(&journal, form, content);
         args.check_api_servers(&journal, replaced.as_ref()).await?;
-        return Ok(Conclusion::NEEDS_YES);
+        return Ok(CommandConclusion::NEEDS_YES);
     }
     let read = async {
         let replaced = destination.check().await?;
@@ -246,7 +246,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
              Adapters that have served another journal follow only a restore with --replace."
         );
     }
-    Ok(Conclusion::Done)
+    Ok(CommandConclusion::Done)
 }
 
 fn print(line: String) {
@@ -340,7 +340,7 @@ impl Args {
             usage("--from-journal-endpoints needs --from journal:NAME")
         );
         ensure!(
-            form == Form::Entries || self.when == When::default(),
+            form == Form::Entries || self.when == MomentFlags::default(),
             usage("--at and --timeline need an archive or a journal as the source")
         );
         ensure!(
@@ -390,7 +390,7 @@ impl Args {
         Ok(self.from == format!("{JOURNAL_PREFIX}{name}")
             && self.from_journal_endpoints.is_empty()
             && self.merge_from.is_empty()
-            && self.when == When::default())
+            && self.when == MomentFlags::default())
     }
 
     async fn merge_kinds(
@@ -402,7 +402,7 @@ impl Args {
         let moment = self.moment_of(main);
         let mut given = Vec::new();
         for from in &self.merge_from {
-            let when = When {
+            let when = MomentFlags {
                 at: Some(moment),
                 timeline: None,
             };
@@ -541,7 +541,12 @@ impl Args {
     }
 
     /// Reads a source, and prints what it is and holds.
-    async fn read(&self, from: &str, form: Form, when: &When) -> anyhow::Result<TemporaryState> {
+    async fn read(
+        &self,
+        from: &str,
+        form: Form,
+        when: &MomentFlags,
+    ) -> anyhow::Result<TemporaryState> {
         let guard = self.work.begin()?;
         let work = guard.path();
         let path = Path::new(from);
@@ -600,7 +605,12 @@ impl Args {
         Ok(nodes)
     }
 
-    async fn replay(&self, from: &str, when: &When, work: &Path) -> anyhow::Result<ClusterContent> {
+    async fn replay(
+        &self,
+        from: &str,
+        when: &MomentFlags,
+        work: &Path,
+    ) -> anyhow::Result<ClusterContent> {
         if Path::new(from).is_dir() {
             ensure!(
                 !Archive::open(from)?.timelines().await?.is_empty(),

@@ -16,12 +16,12 @@ use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
 use proto::tool::TOOL;
 
-use crate::conclusion::Conclusion;
-use crate::flags::{JournalFlags, Work};
+use crate::conclusion::CommandConclusion;
+use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::kinds;
 use crate::local::find_nodes;
 use crate::places::connect;
-use crate::rescue::{Access, ENDPOINTS};
+use crate::rescue::{AccessFlags, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(
@@ -57,11 +57,11 @@ pub struct Args {
     )]
     endpoints: Vec<String>,
     #[command(flatten)]
-    work: Work,
+    work: WorkDirFlags,
     #[command(flatten)]
     journal: JournalFlags,
     #[command(flatten, next_help_heading = "To reach running adapters")]
-    access: Access,
+    access: AccessFlags,
 }
 
 /// The main journal of these flags, and the way to the journals of its kinds.
@@ -77,7 +77,7 @@ pub fn journals(flags: &JournalConfig) -> anyhow::Result<ShardedJournals> {
     })
 }
 
-pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
+pub async fn run(mut args: Args) -> anyhow::Result<CommandConclusion> {
     find_nodes(&mut args.journal, &args.endpoints).await;
     until_stopped(args.split())
         .await?
@@ -89,7 +89,7 @@ fn print(line: String) {
 }
 
 impl Args {
-    async fn split(&self) -> anyhow::Result<Conclusion> {
+    async fn split(&self) -> anyhow::Result<CommandConclusion> {
         let journals = journals(&self.journal.journal()?)?;
         let first = self.endpoints.first().context("--endpoints is empty")?;
         let (_, dialer) = self.access.dialer(first)?;
@@ -129,7 +129,7 @@ impl Args {
                     );
                 }
                 print_flags("Next", &moved);
-                return Ok(Conclusion::Done);
+                return Ok(CommandConclusion::Done);
             }
         }
         let split = SplitJob {
@@ -148,11 +148,11 @@ impl Args {
             check_api_servers_stopped(&addresses, &dialer, serves_main, &print).await?;
         }
         if !self.yes {
-            return Ok(Conclusion::NEEDS_YES);
+            return Ok(CommandConclusion::NEEDS_YES);
         }
         split.carry_out(&plan).await?;
         print_flags("Next", &plan.moved);
-        Ok(Conclusion::Done)
+        Ok(CommandConclusion::Done)
     }
 
     /// Whether an API server has ever run on the store of this adapter.

@@ -27,7 +27,7 @@ use crate::flags::JournalFlags;
 use crate::kinds;
 use crate::local::{ANSWER_MAX, NODES, installed, local_page, locate, nodes_on};
 use crate::places::connect;
-use crate::rescue::{Access, ENDPOINTS};
+use crate::rescue::{AccessFlags, ENDPOINTS};
 
 /// Limit on the adapters that are asked, because a member list may name any number.
 const ADAPTERS_MAX: usize = 256;
@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', env = ENDPOINTS)]
     endpoints: Vec<String>,
     #[command(flatten)]
-    access: Access,
+    access: AccessFlags,
     #[command(flatten)]
     journal: JournalFlags,
 }
@@ -210,7 +210,7 @@ fn name_of(main: &str, kind: Option<ObjectKind>) -> String {
 /// Asks the given adapters of the main journal or of a kind, and then those that their answers
 /// list. A hint is only a guess, so its silence counts only if no adapter has answered.
 async fn ask_adapters(
-    access: &Access,
+    access: &AccessFlags,
     cluster: &JournalConfig,
     kind: Option<ObjectKind>,
     endpoints: Vec<String>,
@@ -401,7 +401,10 @@ struct StateHash {
 }
 
 /// The table of the state hashes of the adapters that have reported.
-async fn state_hashes(access: &Access, reports: &BTreeMap<String, AdapterReport>) -> Vec<String> {
+async fn state_hashes(
+    access: &AccessFlags,
+    reports: &BTreeMap<String, AdapterReport>,
+) -> Vec<String> {
     let ask = async |url: &str| -> anyhow::Result<StateHash> {
         let page = timeout(ANSWER_MAX, access.send(Method::GET, url, "/adapter/hash"));
         let page = page.await.context("no answer")??;
@@ -428,7 +431,7 @@ async fn state_hashes(access: &Access, reports: &BTreeMap<String, AdapterReport>
     lines
 }
 
-async fn largest_kinds(access: &Access, url: &str) -> anyhow::Result<Vec<String>> {
+async fn largest_kinds(access: &AccessFlags, url: &str) -> anyhow::Result<Vec<String>> {
     let token = access.log_in(access.channel(url)?).await?;
     let token = token.as_ref().map(|token| token.to_str()).transpose()?;
     let path = "/adapter/usage?prefix=/registry/";

@@ -19,9 +19,9 @@ use proto::Position;
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
-use crate::capacity::client::Connection;
-use crate::conclusion::Conclusion;
-use crate::history::{CHOOSE_GROUP, Scope, describe, span, undelete_command, usage};
+use crate::capacity::client::AdapterConnectionFlags;
+use crate::conclusion::CommandConclusion;
+use crate::history::{CHOOSE_GROUP, HistoryScopeFlags, describe, span, undelete_command, usage};
 use crate::import;
 use crate::local::find_nodes;
 use crate::places::connect;
@@ -65,7 +65,7 @@ Examples:
   etcd-adapter undelete --from s3://backup/prod --exact /acme/ --at 'yesterday 14:03'")]
 pub struct Args {
     #[command(flatten)]
-    scope: Scope,
+    scope: HistoryScopeFlags,
     /// Bring keys back as they were at this moment: a position, `yesterday 14:03`,
     /// `2026-12-24 14:03` (both UTC) or `2 hours ago` [default: just before the only group of
     /// deletions in the selection]
@@ -90,7 +90,7 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     check_after: Duration,
     #[command(flatten, next_help_heading = "To reach running adapters")]
-    connection: Connection,
+    connection: AdapterConnectionFlags,
 }
 
 /// What the command has read from its source.
@@ -103,7 +103,7 @@ struct Chosen {
     save: Option<String>,
 }
 
-pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
+pub async fn run(mut args: Args) -> anyhow::Result<CommandConclusion> {
     find_nodes(&mut args.scope.journal, &args.connection.endpoints).await;
     until_stopped(args.undelete())
         .await?
@@ -111,7 +111,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<Conclusion> {
 }
 
 impl Args {
-    async fn undelete(&self) -> anyhow::Result<Conclusion> {
+    async fn undelete(&self) -> anyhow::Result<CommandConclusion> {
         let selection = self.check_flags()?;
         let chosen = match self.scope.snapshot() {
             Some(file) => Some(self.read_snapshot(file, selection).await?),
@@ -119,13 +119,13 @@ impl Args {
         };
         match chosen {
             Some(chosen) => self.carry_out(chosen).await,
-            None => Ok(Conclusion::Undecided(
+            None => Ok(CommandConclusion::Undecided(
                 "choose a group of deletions; nothing was changed",
             )),
         }
     }
 
-    async fn carry_out(&self, chosen: Chosen) -> anyhow::Result<Conclusion> {
+    async fn carry_out(&self, chosen: Chosen) -> anyhow::Result<CommandConclusion> {
         let Chosen {
             undelete,
             command,
@@ -155,7 +155,7 @@ impl Args {
                 println!("If you follow the advice for a skipped key, plan again with: {command}");
             }
             println!("To carry this out: {command} --yes");
-            return Ok(Conclusion::Undecided(
+            return Ok(CommandConclusion::Undecided(
                 "this was a dry run, and nothing was changed",
             ));
         }
@@ -205,7 +205,7 @@ impl Args {
                 "There is nothing to write. `{TOOL} history` shows whether other deletions have more."
             );
         }
-        Ok(Conclusion::Done)
+        Ok(CommandConclusion::Done)
     }
 
     async fn check(

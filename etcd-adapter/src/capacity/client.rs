@@ -10,10 +10,10 @@ use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{MemberListRequest, MemberListResponse, RangeRequest};
 
-use crate::rescue::{Access, ENDPOINTS, call, request};
+use crate::rescue::{AccessFlags, ENDPOINTS, call, request};
 
 #[derive(clap::Args)]
-pub struct Connection {
+pub struct AdapterConnectionFlags {
     /// Client addresses of adapters
     #[arg(
         long,
@@ -24,24 +24,24 @@ pub struct Connection {
     )]
     pub endpoints: Vec<String>,
     #[command(flatten)]
-    access: Access,
+    access: AccessFlags,
 }
 
 /// A connection to one adapter, and a login that all adapters accept.
-pub struct Client<'a> {
-    access: &'a Access,
+pub struct AdapterClient<'a> {
+    access: &'a AccessFlags,
     pub target: TargetAdapter,
 }
 
 /// The table's key, as it was read.
-pub struct Stored {
+pub struct StoredTable {
     pub text: String,
     /// 0 if the key does not exist.
     pub revision: i64,
     pub is_kubernetes: bool,
 }
 
-impl Stored {
+impl StoredTable {
     /// An invalid table has no tier, because adapters ignore all of it.
     pub fn tier(&self) -> Option<&'static SizeTier> {
         PartitionTable::parse(self.text.as_bytes()).ok()?.tier
@@ -62,15 +62,15 @@ impl Stored {
     }
 }
 
-impl Connection {
+impl AdapterConnectionFlags {
     /// Connects to the first endpoint that answers, and reads the table.
-    pub async fn open(&self) -> anyhow::Result<(Client<'_>, Stored)> {
+    pub async fn open(&self) -> anyhow::Result<(AdapterClient<'_>, StoredTable)> {
         let mut failures = Vec::new();
         for endpoint in &self.endpoints {
             let opened = async {
                 let channel = self.access.channel(endpoint)?;
                 let token = self.access.log_in(channel.clone()).await?;
-                let client = Client {
+                let client = AdapterClient {
                     access: &self.access,
                     target: TargetAdapter { channel, token },
                 };
@@ -86,7 +86,7 @@ impl Connection {
     }
 }
 
-impl Client<'_> {
+impl AdapterClient<'_> {
     pub async fn capacity(&self, address: &str) -> anyhow::Result<CapacityPage> {
         let token = self
             .target
@@ -108,7 +108,7 @@ impl Client<'_> {
         call(ClusterClient::new(self.target.channel.clone()).member_list(list)).await
     }
 
-    async fn read(&self) -> anyhow::Result<Stored> {
+    async fn read(&self) -> anyhow::Result<StoredTable> {
         let mut kv = KvClient::new(self.target.channel.clone());
         let get = |key: &'static str| {
             request(
@@ -139,7 +139,7 @@ impl Client<'_> {
             }
         };
         let text = String::from_utf8_lossy(&table.value).into_owned();
-        Ok(Stored {
+        Ok(StoredTable {
             text,
             revision: table.mod_revision,
             is_kubernetes,
@@ -148,7 +148,7 @@ impl Client<'_> {
 
     /// Replaces the table if it is still `stored` (compare-and-swap), and says so. An empty text
     /// deletes the key.
-    pub async fn write(&self, stored: &Stored, text: &str) -> anyhow::Result<()> {
+    pub async fn write(&self, stored: &StoredTable, text: &str) -> anyhow::Result<()> {
         PartitionTable::parse(text.as_bytes())?;
         if stored.text == text && (stored.revision == 0) == text.is_empty() {
             println!("The table is like this already.");

@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use proto::tool::TOOL;
 use tokio::time::{Instant, sleep};
 
-use super::client::{Client, Connection, Stored};
+use super::client::{AdapterClient, AdapterConnectionFlags, StoredTable};
 use super::{text, tier};
 
 /// Interval between the two samples from which rates are computed.
@@ -29,14 +29,14 @@ pub struct Args {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    connection: Connection,
+    connection: AdapterConnectionFlags,
 }
 
 #[derive(clap::Subcommand)]
 enum Command {
     /// Print the table, in the form that `set` reads
     #[command(after_help = "Example:\n  etcd-adapter partitions table > table.txt")]
-    Table(Connection),
+    Table(AdapterConnectionFlags),
     /// Replace the table, and keep the tier
     #[command(after_help = "\
 A line is NAME QUOTA [essential] PREFIX... A file that `table` printed is refused if the table has changed since.
@@ -48,7 +48,7 @@ Examples:
         /// The new table; `-` reads the standard input
         file: PathBuf,
         #[command(flatten)]
-        connection: Connection,
+        connection: AdapterConnectionFlags,
     },
     /// Add or replace one partition
     #[command(after_help = "\
@@ -63,18 +63,18 @@ Examples:
         /// Its key prefixes, after `essential` if it is that [default: as they are]
         prefixes: Vec<String>,
         #[command(flatten)]
-        connection: Connection,
+        connection: AdapterConnectionFlags,
     },
     /// Remove one partition; its keys stay, and count for the next shorter prefix or for `other`
     #[command(after_help = "Example:\n  etcd-adapter partitions remove acme")]
     Remove {
         name: String,
         #[command(flatten)]
-        connection: Connection,
+        connection: AdapterConnectionFlags,
     },
     /// Go back to the built-in partitions, and keep the tier
     #[command(after_help = "Example:\n  etcd-adapter partitions reset")]
-    Reset(Connection),
+    Reset(AdapterConnectionFlags),
     /// List the tiers with the present use, or change the tier for all adapters while they run
     Tier(tier::Args),
 }
@@ -169,7 +169,7 @@ pub async fn run(
     }
 }
 
-async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Result<()> {
+async fn change(client: &AdapterClient<'_>, stored: &StoredTable, new: &str) -> anyhow::Result<()> {
     let table = PartitionTable::parse(new.as_bytes())?;
     // An empty table turns partitions off. That must not be the effect of an empty file or a broken
     // pipe.
@@ -214,7 +214,7 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     client.write(stored, new).await
 }
 
-async fn show(connection: &Connection) -> anyhow::Result<()> {
+async fn show(connection: &AdapterConnectionFlags) -> anyhow::Result<()> {
     let (client, _) = connection.open().await?;
     let before = sample(&client, &connection.endpoints).await?;
     let began = Instant::now();
@@ -294,7 +294,10 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn sample(client: &Client<'_>, endpoints: &[String]) -> anyhow::Result<Vec<CapacityPage>> {
+async fn sample(
+    client: &AdapterClient<'_>,
+    endpoints: &[String],
+) -> anyhow::Result<Vec<CapacityPage>> {
     let pages = endpoints
         .iter()
         .map(|at| async move { client.capacity(at).await.with_context(|| at.clone()) });

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use proto::etcd::Member;
 use proto::tool::TOOL;
 
-use super::client::{Client, Connection};
+use super::client::{AdapterClient, AdapterConnectionFlags};
 use super::text;
 
 #[derive(clap::Args)]
@@ -29,7 +29,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME,..", value_delimiter = ',', requires = "tier")]
     skip: Vec<String>,
     #[command(flatten)]
-    connection: Connection,
+    connection: AdapterConnectionFlags,
 }
 
 #[derive(Clone, Copy)]
@@ -54,7 +54,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-async fn unset(connection: &Connection) -> anyhow::Result<()> {
+async fn unset(connection: &AdapterConnectionFlags) -> anyhow::Result<()> {
     let (client, stored) = connection.open().await?;
     if stored.tier().is_none() {
         println!("No tier is set.");
@@ -70,7 +70,7 @@ async fn unset(connection: &Connection) -> anyhow::Result<()> {
     client.write(&stored, table).await
 }
 
-async fn list(connection: &Connection) -> anyhow::Result<()> {
+async fn list(connection: &AdapterConnectionFlags) -> anyhow::Result<()> {
     let row = |name: &str, columns: [String; 8]| {
         println!(
             "{name:<12}{}",
@@ -184,7 +184,7 @@ fn churn(bytes_per_second: f64) -> String {
 async fn set(
     tier: &'static SizeTier,
     skip: &[String],
-    connection: &Connection,
+    connection: &AdapterConnectionFlags,
 ) -> anyhow::Result<()> {
     let (client, stored) = connection.open().await?;
     PartitionTable::parse(stored.text.as_bytes())
@@ -261,7 +261,7 @@ async fn set(
 /// The capacity of a member. The answer must name that member, because an advertised URL such as
 /// `127.0.0.1` leads to another adapter from here.
 async fn ask(
-    client: &Client<'_>,
+    client: &AdapterClient<'_>,
     cluster: u64,
     member: &Member,
     given: &[CapacityPage],

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use super::sample::{Calls, Sample};
+use super::sample::{CallCounts, ProcessSample};
 
 /// The number of windows in a comparison. A window is the time between two rounds.
 pub const WINDOWS: usize = 30;
@@ -33,26 +33,26 @@ const START_JITTER: f64 = 1.5;
 
 /// The samples of all processes at one moment. A process that does not answer has none.
 #[derive(Clone, Debug)]
-pub struct Round {
+pub struct SampleRound {
     /// Seconds since the first round.
     pub at: f64,
-    pub canary: Option<Sample>,
-    pub baselines: Vec<Option<Sample>>,
+    pub canary: Option<ProcessSample>,
+    pub baselines: Vec<Option<ProcessSample>>,
 }
 
 #[derive(Debug, PartialEq)]
-pub enum Verdict {
+pub enum CanaryVerdict {
     Pass,
     Worse(String),
     TooLittleData(String),
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for CanaryVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Pass => f.write_str("pass"),
-            Verdict::Worse(why) => write!(f, "worse: {why}"),
-            Verdict::TooLittleData(why) => write!(f, "too little data: {why}"),
+            CanaryVerdict::Pass => f.write_str("pass"),
+            CanaryVerdict::Worse(why) => write!(f, "worse: {why}"),
+            CanaryVerdict::TooLittleData(why) => write!(f, "too little data: {why}"),
         }
     }
 }
@@ -76,7 +76,11 @@ fn names_and_margins(is_node: bool) -> [(&'static str, f64); 4] {
 
 /// The measures of one process in one window. `lag` converts a position to the seconds by which it
 /// is behind.
-fn measures(before: Sample, after: Sample, lag: impl Fn(f64) -> f64) -> Option<[f64; 4]> {
+fn measures(
+    before: ProcessSample,
+    after: ProcessSample,
+    lag: impl Fn(f64) -> f64,
+) -> Option<[f64; 4]> {
     let probe = before.probe.and(after.probe)?;
     let count = after.work_count - before.work_count;
     (after.load - before.load >= LOAD_MIN && count > 0.0).then(|| {
@@ -90,11 +94,11 @@ fn measures(before: Sample, after: Sample, lag: impl Fn(f64) -> f64) -> Option<[
     })
 }
 
-impl Round {
+impl SampleRound {
     /// The sample of a baseline, unless it is of the wrong kind, or is the canary under another
     /// address.
-    fn baseline(&self, number: usize) -> Option<Sample> {
-        let is_other = |it: &Sample| {
+    fn baseline(&self, number: usize) -> Option<ProcessSample> {
+        let is_other = |it: &ProcessSample| {
             self.canary
                 .is_none_or(|own| own.is_node == it.is_node && own.started != it.started)
         };
@@ -106,7 +110,7 @@ impl Round {
     }
 
     /// The samples of each baseline that answered in this round and in `next`.
-    fn baselines_until(&self, next: &Round) -> Vec<(Sample, Sample)> {
+    fn baselines_until(&self, next: &SampleRound) -> Vec<(ProcessSample, ProcessSample)> {
         (0..self.baselines.len())
             .filter_map(|number| self.baseline(number).zip(next.baseline(number)))
             .collect()
@@ -121,8 +125,8 @@ impl Round {
 }
 
 /// Returns the verdict, and a line about each measure. Further rounds never undo
-/// [`Verdict::Worse`]. `old` is the canary before its upgrade, if that is known.
-pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
+/// [`CanaryVerdict::Worse`]. `old` is the canary before its upgrade, if that is known.
+pub fn judge(rounds: &[SampleRound], old: Option<ProcessSample>) -> (CanaryVerdict, Vec<String>) {
     let windows: Vec<_> = rounds
         .windows(2)
         .filter_map(|pair| window(&rounds[0], &pair[0], &pair[1]))
@@ -153,12 +157,12 @@ pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
     let (high, name) = highest;
     let missing = WINDOWS.saturating_sub(windows.len());
     let verdict = if let Some(why) = fault(rounds, old) {
-        Verdict::Worse(why)
+        CanaryVerdict::Worse(why)
     } else if high >= WORSE_WINDOWS {
-        Verdict::Worse(format!("{name} was too high in {high} windows"))
+        CanaryVerdict::Worse(format!("{name} was too high in {high} windows"))
     } else if missing > WINDOWS / 2 || high + missing >= WORSE_WINDOWS {
         // The second case: the missing windows could have made the canary worse.
-        Verdict::TooLittleData(format!(
+        CanaryVerdict::TooLittleData(format!(
             "{missing} of {WINDOWS} windows had too few writes, a failed request, or no ready pair to compare"
         ))
     } else if rounds
@@ -166,18 +170,22 @@ pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
         .and_then(|round| round.canary.filter(|it| !it.refuses)?.probe)
         .is_none()
     {
-        Verdict::TooLittleData(
+        CanaryVerdict::TooLittleData(
             "the canary was not ready at the end, or failed a request".to_owned(),
         )
     } else {
-        Verdict::Pass
+        CanaryVerdict::Pass
     };
     (verdict, table)
 }
 
 /// The measures of the canary, and the highest of each among the baselines. `None` if the window
 /// does not count.
-fn window(first: &Round, before: &Round, after: &Round) -> Option<([f64; 4], [f64; 4])> {
+fn window(
+    first: &SampleRound,
+    before: &SampleRound,
+    after: &SampleRound,
+) -> Option<([f64; 4], [f64; 4])> {
     let rate = (after.furthest() - first.furthest()) / (after.at - first.at);
     let lag = |position: f64| {
         if rate > 0.0 {
@@ -198,9 +206,9 @@ fn window(first: &Round, before: &Round, after: &Round) -> Option<([f64; 4], [f6
 }
 
 /// An event that makes the canary worse whatever its measures are.
-fn fault(rounds: &[Round], old: Option<Sample>) -> Option<String> {
+fn fault(rounds: &[SampleRound], old: Option<ProcessSample>) -> Option<String> {
     let canary: Vec<_> = rounds.iter().filter_map(|round| round.canary).collect();
-    let is_restart = |it: &[Sample]| {
+    let is_restart = |it: &[ProcessSample]| {
         (it[1].started - it[0].started).abs() > START_JITTER || it[1].cpu < it[0].cpu
     };
     if canary.windows(2).any(is_restart) {
@@ -208,7 +216,7 @@ fn fault(rounds: &[Round], old: Option<Sample>) -> Option<String> {
     }
     let mut disagrees = canary.iter().any(|sample| sample.disagrees);
     let mut failed = 0;
-    let has_failed = |(from, to): &(Sample, Sample)| {
+    let has_failed = |(from, to): &(ProcessSample, ProcessSample)| {
         to.probe.is_none() || to.refuses || to.failed_calls > from.failed_calls
     };
     for pair in rounds.windows(2) {
@@ -239,9 +247,9 @@ fn fault(rounds: &[Round], old: Option<Sample>) -> Option<String> {
 /// lowest among the baselines in this window and the canary before its upgrade, because the cause
 /// of a low share may also be the whole cluster, or a client that only the canary has.
 fn has_low_share(
-    (from, to): (Sample, Sample),
-    baselines: &[(Sample, Sample)],
-    old: Option<Sample>,
+    (from, to): (ProcessSample, ProcessSample),
+    baselines: &[(ProcessSample, ProcessSample)],
+    old: Option<ProcessSample>,
 ) -> bool {
     (0..to.calls.len()).any(|kind| {
         let others = baselines
@@ -249,7 +257,7 @@ fn has_low_share(
             .map(|(from, to)| to.calls[kind].since(from.calls[kind]));
         let usual = others
             .chain(old.map(|old| old.calls[kind]))
-            .map(Calls::share)
+            .map(CallCounts::share)
             .fold(1.0, f64::min);
         let own = to.calls[kind].since(from.calls[kind]);
         own.all - own.successful >= UNSUCCESSFUL_MIN && own.share() < usual - SHARE_MARGIN
@@ -268,24 +276,24 @@ mod tests {
 
     /// The verdict on a canary and two baselines that apply 100 entries a second, each in 1 ms.
     /// `change` gets the number of each round, and alters the round.
-    fn verdict(change: impl Fn(f64, &mut Round)) -> String {
+    fn verdict(change: impl Fn(f64, &mut SampleRound)) -> String {
         verdict_after(None, change)
     }
 
-    fn verdict_after(old: Option<Sample>, change: impl Fn(f64, &mut Round)) -> String {
+    fn verdict_after(old: Option<ProcessSample>, change: impl Fn(f64, &mut SampleRound)) -> String {
         let round = |number: usize| {
             let at = number as f64;
             let sample = |started| {
                 let count = 100.0 * at;
                 let probe = Some(0.001);
-                let idle = Sample {
+                let idle = ProcessSample {
                     started,
                     cpu: at,
                     memory: 1e9,
                     probe,
-                    ..Sample::default()
+                    ..ProcessSample::default()
                 };
-                Some(Sample {
+                Some(ProcessSample {
                     position: count,
                     work_time: count / 1e3,
                     work_count: count,
@@ -293,7 +301,7 @@ mod tests {
                     ..idle
                 })
             };
-            let mut round = Round {
+            let mut round = SampleRound {
                 at,
                 canary: sample(100.0),
                 baselines: vec![sample(1.0), sample(2.0)],
@@ -306,17 +314,17 @@ mod tests {
             .to_string()
     }
 
-    fn with_canary(change: impl Fn(f64, &mut Sample)) -> String {
+    fn with_canary(change: impl Fn(f64, &mut ProcessSample)) -> String {
         verdict(|at, round| change(at, round.canary.as_mut().unwrap()))
     }
 
-    fn slow_down(sample: &mut Option<Sample>, factor: f64) {
+    fn slow_down(sample: &mut Option<ProcessSample>, factor: f64) {
         sample.as_mut().unwrap().work_time *= factor;
     }
 
     #[test]
     fn each_measure_is_worse_only_above_its_limit() {
-        type Change = fn(&mut Sample, f64);
+        type Change = fn(&mut ProcessSample, f64);
         let cases: [(&str, Change, f64, f64); 4] = [
             ("apply time", |canary, by| canary.work_time *= by, 1.25, 1.3),
             ("lag", |canary, by| canary.position -= by, 90.0, 110.0),
@@ -356,7 +364,7 @@ mod tests {
 
     #[test]
     fn the_worst_baseline_sets_the_limit() {
-        let both_slow = |_: f64, round: &mut Round| {
+        let both_slow = |_: f64, round: &mut SampleRound| {
             slow_down(&mut round.canary, 3.0);
             slow_down(&mut round.baselines[1], 3.0);
         };
@@ -365,7 +373,7 @@ mod tests {
 
     #[test]
     fn the_canary_is_not_its_own_baseline() {
-        let listed_twice = |_: f64, round: &mut Round| {
+        let listed_twice = |_: f64, round: &mut SampleRound| {
             slow_down(&mut round.canary, 3.0);
             round.baselines.push(round.canary);
         };
@@ -404,7 +412,7 @@ mod tests {
         assert_eq!(silent(2.0), "pass");
         assert!(silent(3.0).starts_with("worse: the canary was not ready"));
         assert!(with_canary(|at, canary| canary.failed_calls = at.min(3.0)).starts_with("worse"));
-        let all_unready = |at: f64, round: &mut Round| {
+        let all_unready = |at: f64, round: &mut SampleRound| {
             let all = round
                 .baselines
                 .iter_mut()
@@ -420,7 +428,7 @@ mod tests {
     fn a_canary_that_fails_real_requests_never_passes() {
         assert_eq!(with_canary(|at, canary| canary.refuses = at == 5.0), "pass");
         assert!(with_canary(|_, canary| canary.refuses = true).starts_with("worse"));
-        let baselines_fail_too = |at: f64, round: &mut Round| {
+        let baselines_fail_too = |at: f64, round: &mut SampleRound| {
             round.canary.as_mut().unwrap().refuses = at < 30.0;
             round
                 .baselines
@@ -435,11 +443,11 @@ mod tests {
     fn the_share_of_successful_writes_must_not_fall() {
         let calls = |at: f64, share: f64| {
             [
-                Calls {
+                CallCounts {
                     all: 1e4 * at,
                     successful: 1e4 * at,
                 },
-                Calls {
+                CallCounts {
                     all: 200.0 * at,
                     successful: 200.0 * at * share,
                 },
@@ -447,9 +455,9 @@ mod tests {
         };
         let is_worse = |own: f64, baseline: f64, old: f64| {
             let verdict = verdict_after(
-                Some(Sample {
+                Some(ProcessSample {
                     calls: calls(9.0, old),
-                    ..Sample::default()
+                    ..ProcessSample::default()
                 }),
                 |at, round| {
                     round.canary.as_mut().unwrap().calls = calls(at, own);
@@ -464,7 +472,7 @@ mod tests {
 
     #[test]
     fn missing_evidence_never_passes() {
-        let slow_with_a_gap = |at: f64, round: &mut Round| {
+        let slow_with_a_gap = |at: f64, round: &mut SampleRound| {
             slow_down(&mut round.canary, 3.0);
             round.baselines.retain(|_| at > 5.0);
         };

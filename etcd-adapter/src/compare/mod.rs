@@ -16,12 +16,12 @@ use futures::future::join_all;
 use journal_service::values::duration;
 use tokio::time::{Instant, sleep};
 
-use self::judge::{Round, Verdict, WINDOWS, judge};
-use self::requests::Requests;
-use self::sample::Sample;
-use crate::ask::Certificates;
-use crate::conclusion::Conclusion;
-use crate::rescue::Access;
+use self::judge::{CanaryVerdict, SampleRound, WINDOWS, judge};
+use self::requests::ProbeRequests;
+use self::sample::ProcessSample;
+use crate::ask::CertificateFlags;
+use crate::conclusion::CommandConclusion;
+use crate::rescue::AccessFlags;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    access: Access,
+    access: AccessFlags,
 }
 
 pub async fn run(
@@ -71,7 +71,7 @@ pub async fn run(
         check,
         access,
     }: Args,
-) -> anyhow::Result<Conclusion> {
+) -> anyhow::Result<CommandConclusion> {
     // An address without a scheme means plain HTTP, because the certificates are usually meant for
     // the client port.
     let url = |url: &String| {
@@ -96,10 +96,10 @@ pub async fn run(
         .or(host.map(|host| format!("{host}:2379")))
         .context("--canary is no URL")
         .map_err(invalid)?;
-    let requests = Requests::new(&access, client);
+    let requests = ProbeRequests::new(&access, client);
     if check {
         requests.send().await?;
-        return Ok(Conclusion::Done);
+        return Ok(CommandConclusion::Done);
     }
     let read = |file: PathBuf| {
         std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))
@@ -108,7 +108,7 @@ pub async fn run(
         .map(read)
         .transpose()
         .map_err(invalid)?
-        .and_then(|page| Sample::read(&page));
+        .and_then(|page| ProcessSample::read(&page));
     let began = Instant::now();
     let mut rounds = Vec::new();
     let mut problems = vec![None; addresses.len()];
@@ -122,7 +122,7 @@ pub async fn run(
             .zip(probes)
             .map(|(address, probe)| fetch(certificates, address, probe));
         let mut fetched = join_all(fetching).await;
-        if let (Some(sample @ Sample { is_node: false, .. }), problem) = &mut fetched[0]
+        if let (Some(sample @ ProcessSample { is_node: false, .. }), problem) = &mut fetched[0]
             && let Err(error) = requests.send().await
         {
             sample.refuses = true;
@@ -135,7 +135,7 @@ pub async fn run(
             last.clone_from(problem);
         }
         let mut samples = fetched.into_iter().map(|(sample, _)| sample);
-        rounds.push(Round {
+        rounds.push(SampleRound {
             at,
             canary: samples.next().flatten(),
             baselines: samples.collect(),
@@ -143,22 +143,24 @@ pub async fn run(
         // Stop early, because later windows cannot undo "worse", and clients depend on the canary
         // meanwhile.
         let judged = judge(&rounds, old);
-        if rounds.len() > WINDOWS || matches!(judged.0, Verdict::Worse(_)) {
+        if rounds.len() > WINDOWS || matches!(judged.0, CanaryVerdict::Worse(_)) {
             break judged;
         }
         sleep(length / WINDOWS as u32).await;
     };
     table.iter().for_each(|line| println!("{line}"));
     println!("{verdict}");
-    if matches!(verdict, Verdict::TooLittleData(_)) {
-        return Ok(Conclusion::Undecided("the canary could not be judged"));
+    if matches!(verdict, CanaryVerdict::TooLittleData(_)) {
+        return Ok(CommandConclusion::Undecided(
+            "the canary could not be judged",
+        ));
     }
-    ensure!(verdict == Verdict::Pass, "the canary is worse");
-    Ok(Conclusion::Done)
+    ensure!(verdict == CanaryVerdict::Pass, "the canary is worse");
+    Ok(CommandConclusion::Done)
 }
 
 /// The seconds that `/readyz` takes. An adapter does a linearizable read for it.
-async fn probe(certificates: &Certificates, address: &str) -> anyhow::Result<f64> {
+async fn probe(certificates: &CertificateFlags, address: &str) -> anyhow::Result<f64> {
     let began = Instant::now();
     certificates.page(address, "/readyz", None).await?;
     Ok(began.elapsed().as_secs_f64())
@@ -167,14 +169,14 @@ async fn probe(certificates: &Certificates, address: &str) -> anyhow::Result<f64
 /// Reads a process's metrics, and adds the result of its probe. Also returns why one of the two
 /// failed.
 async fn fetch(
-    certificates: &Certificates,
+    certificates: &CertificateFlags,
     address: &str,
     probe: anyhow::Result<f64>,
-) -> (Option<Sample>, Option<String>) {
+) -> (Option<ProcessSample>, Option<String>) {
     let sample = match certificates
         .page(address, "/metrics", None)
         .await
-        .map(|page| Sample::read(&page))
+        .map(|page| ProcessSample::read(&page))
     {
         Ok(Some(sample)) => sample,
         Ok(None) => {
@@ -187,7 +189,7 @@ async fn fetch(
     };
     match probe {
         Ok(seconds) => (
-            Some(Sample {
+            Some(ProcessSample {
                 probe: Some(seconds),
                 ..sample
             }),

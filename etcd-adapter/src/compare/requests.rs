@@ -12,7 +12,7 @@ use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use tokio::time::timeout;
 
-use crate::rescue::{Access, call, request};
+use crate::rescue::{AccessFlags, call, request};
 
 /// The prefix of the key that is written. A random number follows, because two canaries may be
 /// compared at once.
@@ -22,16 +22,16 @@ const VALUE_BYTES: usize = 4 << 10;
 /// Longest time for all requests of one round. It allows for an election and for a slow login.
 const ROUND_MAX: Duration = Duration::from_secs(20);
 
-pub struct Requests<'a> {
-    access: &'a Access,
+pub struct ProbeRequests<'a> {
+    access: &'a AccessFlags,
     url: String,
     /// All rounds use one key, so that a round deletes what a failed round has left.
     key: Bytes,
 }
 
-impl<'a> Requests<'a> {
-    pub fn new(access: &'a Access, url: String) -> Requests<'a> {
-        Requests {
+impl<'a> ProbeRequests<'a> {
+    pub fn new(access: &'a AccessFlags, url: String) -> ProbeRequests<'a> {
+        ProbeRequests {
             access,
             url,
             key: format!("{PREFIX}{:08x}", rand::random::<u32>()).into(),

@@ -2,7 +2,7 @@
 
 /// One process at one moment. Times are in seconds, and counts are since the start of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Sample {
+pub struct ProcessSample {
     pub is_node: bool,
     /// When the process started, in Unix time.
     pub started: f64,
@@ -22,7 +22,7 @@ pub struct Sample {
     pub failed_calls: f64,
     /// The reads and the writes of clients, with any code. They are kept apart, because reads may
     /// be far more frequent.
-    pub calls: [Calls; 2],
+    pub calls: [CallCounts; 2],
     /// Comparisons in which states differed, and stores that were rebuilt for that reason.
     pub disagreements: f64,
     pub disagrees: bool,
@@ -33,14 +33,14 @@ pub struct Sample {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Calls {
+pub struct CallCounts {
     pub all: f64,
     pub successful: f64,
 }
 
-impl Calls {
-    fn read(page: &str, methods: &[&str]) -> Calls {
-        let mut calls = Calls::default();
+impl CallCounts {
+    fn read(page: &str, methods: &[&str]) -> CallCounts {
+        let mut calls = CallCounts::default();
         let is_counted = |labels: &str| {
             methods
                 .iter()
@@ -62,8 +62,8 @@ impl Calls {
         calls
     }
 
-    pub fn since(self, earlier: Calls) -> Calls {
-        Calls {
+    pub fn since(self, earlier: CallCounts) -> CallCounts {
+        CallCounts {
             all: self.all - earlier.all,
             successful: self.successful - earlier.successful,
         }
@@ -79,10 +79,10 @@ impl Calls {
     }
 }
 
-impl Sample {
+impl ProcessSample {
     /// `None` for the page of another program. A metric that the page lacks, as during a start,
     /// counts as 0.
-    pub fn read(page: &str) -> Option<Sample> {
+    pub fn read(page: &str) -> Option<ProcessSample> {
         let sum = |name: &str| -> f64 {
             let series = page.lines().filter_map(|line| line.strip_prefix(name));
             let values = series.filter(|rest| rest.starts_with([' ', '{']));
@@ -91,16 +91,16 @@ impl Sample {
                 .filter(|it| it.is_finite())
                 .sum()
         };
-        let process = Sample {
+        let process = ProcessSample {
             started: sum("process_start_time_seconds"),
             cpu: sum("process_cpu_seconds_total"),
             memory: sum("process_resident_memory_bytes")
                 - sum("adapter_memory_bytes")
                 - sum("adapter_other_processes_bytes"),
-            ..Sample::default()
+            ..ProcessSample::default()
         };
         if sum("journal_build_info") > 0.0 {
-            return Some(Sample {
+            return Some(ProcessSample {
                 is_node: true,
                 position: sum("journal_applied_position"),
                 work_time: sum("journal_sync_seconds_sum"),
@@ -110,15 +110,15 @@ impl Sample {
                 ..process
             });
         }
-        (sum("adapter_build_info") > 0.0).then(|| Sample {
+        (sum("adapter_build_info") > 0.0).then(|| ProcessSample {
             position: sum("adapter_applied_position"),
             work_time: sum("etcd_server_apply_duration_seconds_sum"),
             work_count: sum("adapter_entries_applied_total"),
             load: sum("adapter_commands_applied_total"),
             failed_calls: sum("adapter_kv_calls_failed_total"),
             calls: [
-                Calls::read(page, &["Range"]),
-                Calls::read(page, &["Put", "Txn", "DeleteRange"]),
+                CallCounts::read(page, &["Range"]),
+                CallCounts::read(page, &["Put", "Txn", "DeleteRange"]),
             ],
             disagreements: sum("adapter_hash_disagreements_total") + sum("adapter_replays_total"),
             disagrees: sum("adapter_disagrees") > 0.0,
@@ -146,21 +146,21 @@ mod tests {
             r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch",grpc_type="bidi_stream"} 5"#,
         ];
         let calls = [
-            Calls::default(),
-            Calls {
+            CallCounts::default(),
+            CallCounts {
                 all: 7.0,
                 successful: 3.0,
             },
         ];
         assert_eq!(
-            Sample::read(&lines.join("\n")),
-            Some(Sample {
+            ProcessSample::read(&lines.join("\n")),
+            Some(ProcessSample {
                 memory: 70.0,
                 calls,
-                ..Sample::default()
+                ..ProcessSample::default()
             })
         );
-        assert_eq!(Sample::read(&lines[2..].join("\n")), None);
+        assert_eq!(ProcessSample::read(&lines[2..].join("\n")), None);
     }
 
     /// A renamed metric would read as 0 for every process, and so let any canary pass.

@@ -15,13 +15,13 @@ use journal_log::disk::real::RealFs;
 use journal_server::api::stopped_journal;
 use proto::JournalName;
 
-use crate::flags::Work;
+use crate::flags::WorkDirFlags;
 use crate::import;
 use crate::places::place_of;
 use crate::rescue::names_adapter;
 
 #[derive(Default)]
-pub struct Copies {
+pub struct GivenCopies {
     /// The archive of the main journal, which has those of the kinds inside.
     archive: Option<String>,
     /// The directories of stopped nodes, each with the one of its journals that holds its lock.
@@ -32,13 +32,13 @@ pub struct Copies {
     work_dirs: Vec<WorkDir>,
 }
 
-impl Copies {
+impl GivenCopies {
     /// Adds a PLACE, for a run that begins with the journal `first`.
     pub async fn open(
         &mut self,
         place: &str,
         first: &JournalConfig,
-        work: &Work,
+        work: &WorkDirFlags,
     ) -> anyhow::Result<()> {
         let path = Path::new(place);
         ensure!(
