@@ -10,7 +10,7 @@ use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::Leadership;
 use journal_server::process::fatal::ExitReason;
-use journal_server::raft::RaftRole;
+use journal_server::raft::{EntryPayloadData, ProposedEntry, RaftRole};
 use journal_server::raft::outcomes::AppendOutcomes;
 use journal_server::state::{ControlCommand, LEVEL};
 use local_cluster::check::history::Outcome;
@@ -1026,13 +1026,7 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .encode_to_vec(),
     );
     let outcomes = Arc::new(AppendOutcomes::default());
-    let entry = (
-        outcomes.issue(0, Arc::new(())),
-        EntryKind::Control,
-        crc32fast::hash(&body),
-        EntryStamp::default(),
-        body,
-    );
+    let entry = ProposedEntry { slot: outcomes.issue(0, Arc::new(())), data: EntryPayloadData { kind: EntryKind::Control, crc: crc32fast::hash(&body), stamp: EntryStamp::default(), body } };
     group
         .replica()
         .propose(group.status().term, vec![entry], &outcomes)

@@ -12,6 +12,7 @@ use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailFr
 use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::{RaftGroup, TailEnd};
 use journal_server::raft::outcomes::AppendOutcomes;
+use journal_server::raft::{EntryPayloadData, ProposedEntry};
 use local_cluster::check::history::{EntryId, Outcome};
 use proto::Position;
 use rand::Rng;
@@ -565,13 +566,7 @@ async fn propose(
             number,
         }
         .payload(bytes);
-        (
-            outcomes.issue(0, Arc::new(())),
-            EntryKind::Entry,
-            crc32fast::hash(&body),
-            EntryStamp::default(),
-            body,
-        )
+        ProposedEntry { slot: outcomes.issue(0, Arc::new(())), data: EntryPayloadData { kind: EntryKind::Entry, crc: crc32fast::hash(&body), stamp: EntryStamp::default(), body } }
     };
     leader
         .replica()

@@ -183,22 +183,23 @@ fn put(fs: &dyn Fs, path: &Path, bytes: &[u8]) {
     file.sync().expect("no fault is injected");
 }
 
-type LogState = (
-    Option<LogId>,
-    Option<LogId>,
-    Option<Vote>,
-    Option<LogId>,
-    Vec<StateVersion>,
-);
+#[derive(Debug, PartialEq)]
+struct LogState {
+    last: Option<LogId>,
+    purged: Option<LogId>,
+    vote: Option<Vote>,
+    applied: Option<LogId>,
+    versions: Vec<StateVersion>,
+}
 
 fn state_of(log: &Log) -> LogState {
-    (
-        log.last(),
-        log.purged(),
-        log.vote(),
-        log.recovered_applied(),
-        log.versions(),
-    )
+    LogState {
+        last: log.last(),
+        purged: log.purged(),
+        vote: log.vote(),
+        applied: log.recovered_applied(),
+        versions: log.versions(),
+    }
 }
 
 /// Reads all readable entries. A hole is not a failure, because the input may contain anything.

@@ -31,6 +31,7 @@ use super::condition::AppendCondition;
 use super::{Leadership, NODE_INFLIGHT_BYTES, RaftGroup};
 use crate::process::metrics::{self, Histogram};
 use crate::raft::outcomes::{AppendOutcomes, EntryResources, OutcomeRun, UncommittedOutcome};
+use crate::raft::{EntryPayloadData, ProposedEntry};
 use crate::refusal::{self, Refusal, RefusalReason};
 use journal_log::{EntryKind, EntryStamp};
 
@@ -322,7 +323,13 @@ impl AppendStream {
                 EntryKind::Entry
             };
             let stamp = entry.stamp.map_or_else(|| stamp.clone(), |copied| *copied);
-            feed.push((slot, kind, entry.crc, stamp, entry.payload));
+            let data = EntryPayloadData {
+                kind,
+                crc: entry.crc,
+                stamp,
+                body: entry.payload,
+            };
+            feed.push(ProposedEntry { slot, data });
         }
         let fed = feed.len() as u64;
         self.issued += fed;

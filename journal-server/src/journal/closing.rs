@@ -21,7 +21,7 @@ use journal_log::{EntryKind, EntryStamp, LogEntry};
 use tokio::sync::RwLockReadGuard;
 
 use super::{Leadership, RaftGroup};
-use crate::raft::CommandError;
+use crate::raft::{CommandError, EntryPayloadData, ProposedEntry};
 use crate::raft::outcomes::{AppendOutcomes, OutcomeRun};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, ControlCommand};
@@ -60,13 +60,15 @@ impl RaftGroup {
         let mut status = self.replica.watch_status();
         let outcomes = Arc::new(AppendOutcomes::default());
         let body = state::encode_command(&ControlCommand::Close);
-        let entry = (
-            outcomes.issue(0, Arc::new(())),
-            EntryKind::Control,
-            crc32fast::hash(&body),
-            EntryStamp::default(),
-            body,
-        );
+        let entry = ProposedEntry {
+            slot: outcomes.issue(0, Arc::new(())),
+            data: EntryPayloadData {
+                kind: EntryKind::Control,
+                crc: crc32fast::hash(&body),
+                stamp: EntryStamp::default(),
+                body,
+            },
+        };
         self.replica.propose(term, vec![entry], &outcomes).await;
         let unknown =
             || CommandError::Unknown("the leadership ended before the journal was closed".into());

@@ -28,7 +28,7 @@ use journal_log::EntryKind;
 
 use super::RaftGroup;
 use crate::raft::outcomes::{AppendOutcomes, UncommittedOutcome};
-use crate::raft::{Proposal, is_planted, reading};
+use crate::raft::{ProposedEntry, is_planted, reading};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// Limits the positions that one check reads. The check ends at the first client entry, so only
@@ -171,13 +171,13 @@ impl AppendCondition {
         &mut self,
         group: &RaftGroup,
         term: u64,
-        entries: Vec<Proposal>,
+        entries: Vec<ProposedEntry>,
         outcomes: &Arc<AppendOutcomes>,
     ) -> Result<(), Refusal> {
         debug_assert!(self.count.is_some(), "the log was not checked");
         let mut entries = entries.into_iter();
         while let Some(entry) = entries.next() {
-            let slot = entry.0;
+            let slot = entry.slot;
             let mut proposal = pin!(group.replica.propose(term, [entry], outcomes));
             // The entry enters the queue within one poll, so a lock around each poll makes that and
             // the check one step.
@@ -197,7 +197,7 @@ impl AppendCondition {
                 // Settle the entry while `proposal` lives, because its responder answers `Unknown`
                 // when it is dropped.
                 let why = self.overtaken();
-                for slot in [slot].into_iter().chain(entries.map(|entry| entry.0)) {
+                for slot in [slot].into_iter().chain(entries.map(|entry| entry.slot)) {
                     outcomes.settle(slot, UncommittedOutcome::Rejected(why.clone()));
                 }
                 return Err(why);
@@ -225,6 +225,7 @@ mod tests {
 
     use super::*;
     use crate::journal::{AppendStream, OfferedEntry, test_group};
+    use crate::raft::EntryPayloadData;
     use crate::raft::outcomes::OutcomeRun;
 
     /// More entries than a task gives to Raft in one poll.
@@ -272,13 +273,15 @@ mod tests {
         condition.check(&group).await.unwrap();
         assert_eq!(refusal_at(&group, condition.at).await, None);
         let outcomes = Arc::new(AppendOutcomes::default());
-        let entry = (
-            outcomes.issue(0, Arc::new(())),
-            EntryKind::Entry,
-            0,
-            Default::default(),
-            Default::default(),
-        );
+        let entry = ProposedEntry {
+            slot: outcomes.issue(0, Arc::new(())),
+            data: EntryPayloadData {
+                kind: EntryKind::Entry,
+                crc: 0,
+                stamp: Default::default(),
+                body: Default::default(),
+            },
+        };
         let why = condition
             .propose(&group, group.status().term, vec![entry], &outcomes)
             .await

@@ -67,7 +67,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use journal_client::assert_promise;
 use openraft::Instant as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
@@ -86,7 +85,8 @@ use self::network::{MemberConnections, PeerLinkFactory};
 use self::notices::NoticeContext;
 use self::responder::{AppendResponder, forwarded};
 use self::state_machine::StateMachine;
-use self::types::{EntryPayloadData, TypeConfig};
+pub use self::types::EntryPayloadData;
+use self::types::TypeConfig;
 use crate::process::offload::BlockingOffload;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::outcomes::AppendOutcomes;
@@ -99,9 +99,12 @@ use journal_log::{EntryKind, EntryStamp, Log, LogEntry, StateVersion};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// An entry for [`RaftReplica::propose`]: its slot in the stream's outcomes, its kind, checksum, stamp
-/// and payload.
-pub type Proposal = (u64, EntryKind, u32, EntryStamp, Bytes);
+/// An entry for [`RaftReplica::propose`].
+pub struct ProposedEntry {
+    /// The entry's slot in the outcomes of its stream.
+    pub slot: u64,
+    pub data: EntryPayloadData,
+}
 
 /// The shortest lease. It outlasts the pauses of a starved machine, and round trips of a second.
 /// Most failovers do not wait for it (`suspicion.rs`).
@@ -312,17 +315,12 @@ impl RaftReplica {
     pub async fn propose(
         &self,
         term: u64,
-        entries: impl IntoIterator<Item = Proposal>,
+        entries: impl IntoIterator<Item = ProposedEntry>,
         outcomes: &Arc<AppendOutcomes>,
     ) {
         let leader = types::CommittedLeaderId::new(term);
-        for (slot, kind, crc, stamp, body) in entries {
-            let write = self.raft.write(EntryPayloadData {
-                kind,
-                crc,
-                stamp,
-                body,
-            });
+        for ProposedEntry { slot, data } in entries {
+            let write = self.raft.write(data);
             let write = write
                 .with_leader(leader)
                 .responder(AppendResponder::new(outcomes.clone(), slot));
