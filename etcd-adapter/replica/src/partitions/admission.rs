@@ -36,9 +36,11 @@ use super::in_force::{
     Partition, PartitionCounters, PartitionSize, PartitionsHandle, TableInForce, WriteOp, writes,
 };
 use super::table::{COMPACTOR_KEY, PartitionTable, TABLE_KEY};
-use crate::proposal::PARTITION_BYTES_MAX;
 use crate::view::ReadView;
 
+/// Bytes that one partition may have in flight. A larger command is admitted when its partition has
+/// nothing else in flight.
+pub const PARTITION_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys that one command may delete by ranges, because apply serves no other
 /// partition meanwhile. This many take a few tenths of a second.
 pub const DELETED_KEYS_MAX: u64 = 100_000;

@@ -22,7 +22,7 @@ mod tests;
 mod tier;
 
 pub use admission::{
-    DELETED_KEYS_MAX, PendingGrowth, QuotaAdmission, TableWrites, deleted_keys, only_frees_space,
+    DELETED_KEYS_MAX, PARTITION_BYTES_MAX, PendingGrowth, QuotaAdmission, TableWrites, deleted_keys, only_frees_space,
 };
 pub use in_force::{
     Partition, PartitionSize, PartitionsHandle, TableDefaults, TableInForce, TableOrigin,

@@ -34,7 +34,6 @@ use latency::ApplyLatency;
 pub use outbox::AppliedEntry;
 use outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, SentEntry};
 use queues::{PartitionQueues, QueueAdmission};
-pub(crate) use shares::PARTITION_BYTES_MAX;
 pub use shares::WriteShare;
 use task::BATCH_BYTES_MAX;
 pub use task::{ProposalTask, SelfDescription};

@@ -24,11 +24,8 @@ use std::sync::Arc;
 
 use etcd_memory::requests::SMALL_BYTES;
 
-use crate::partitions::EVENTS;
+use crate::partitions::{EVENTS, PARTITION_BYTES_MAX};
 
-/// Bytes that one partition may have in flight. A larger command is admitted when its partition has
-/// nothing else in flight.
-pub const PARTITION_BYTES_MAX: usize = 1 << 20;
 /// The same limit for a share that yields, while essential commands are in flight. Their latency
 /// grows with the bytes ahead of them.
 const YIELDING_BYTES_MAX: usize = 256 << 10;

@@ -18,13 +18,13 @@ use super::outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, S
 use super::queues::PartitionQueues;
 use super::users::UserWriteLimits;
 use super::{
-    PARTITION_BYTES_MAX, ProposalInbox, ProposeError, Proposer, ProposerShared,
+    ProposalInbox, ProposeError, Proposer, ProposerShared,
     REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX, is_urgent,
 };
 use crate::end::AdapterEndReason;
 use crate::metrics::AdapterMetrics;
 use crate::name::DirectoryIdentity;
-use crate::partitions::{PendingGrowth, QuotaAdmission};
+use crate::partitions::{PARTITION_BYTES_MAX, PendingGrowth, QuotaAdmission};
 use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on
