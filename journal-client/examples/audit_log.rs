@@ -12,16 +12,14 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, ClientSettings, Cluster, Entry, Journal, ReadJournal, RemoteJournal, TailError,
-    TcpConnector, TrimPolicy,
+    AppendError, Cluster, Entry, Journal, Position, ReadJournal, RemoteJournal, TailError,
+    TrimPolicy,
 };
-use proto::Position;
 
 /// How many of the latest ids a reader remembers. Older ids are not needed, because a writer
 /// retries only briefly, so the copies of a record are close together in the journal.
@@ -40,10 +38,8 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn open(endpoints: &str) -> anyhow::Result<RemoteJournal> {
-    // Without TLS, this connector reaches only nodes on this machine. To use TLS, pass certificates
-    // instead of `None`.
-    let connector = Arc::new(TcpConnector::new(None, false)?);
-    let cluster = Cluster::new(endpoints.split(','), connector, ClientSettings::default())?;
+    // Without `.tls(..)`, the client reaches only nodes on this machine.
+    let cluster = Cluster::builder(endpoints.split(',')).build()?;
     Ok(cluster
         .journal_or_create(&"audit".parse()?, TrimPolicy::Free, 0)
         .await?)

@@ -6,12 +6,10 @@
 //! single_writer 127.0.0.1:7400 alice
 //! ```
 
-use std::sync::Arc;
-
 use anyhow::{Context, bail};
 use futures::TryStreamExt;
 use journal_client::{
-    AppendError, ClientSettings, Cluster, Entry, Journal, ReadJournal, RefusalReason, TcpConnector,
+    AppendError, Cluster, Entry, Journal, ReadJournal, RefusalReason,
     TrimPolicy,
 };
 
@@ -21,11 +19,7 @@ async fn main() -> anyhow::Result<()> {
     let [endpoints, name] = &arguments[..] else {
         bail!("usage: single_writer ENDPOINTS NAME")
     };
-    let cluster = Cluster::new(
-        endpoints.split(','),
-        Arc::new(TcpConnector::new(None, false)?),
-        ClientSettings::default(),
-    )?;
+    let cluster = Cluster::builder(endpoints.split(',')).build()?;
     let journal = cluster
         .journal_or_create(&"ledger".parse()?, TrimPolicy::Free, 0)
         .await?;
@@ -56,12 +50,8 @@ async fn main() -> anyhow::Result<()> {
     println!("{name} writes; the balance is {balance}");
     for line in std::io::stdin().lines() {
         balance += line?.parse::<i64>()?;
-        match appender
-            .append(vec![Entry::new(format!("balance {balance}"))])
-            .await
-            .remove(0)
-            .await
-        {
+        let entry = Entry::new(format!("balance {balance}"));
+        match appender.append_one(entry).await {
             Ok(_) => println!("{balance}"),
             Err(AppendError::Rejected(why)) if why.reason == RefusalReason::Conflict => {
                 bail!("{name} was taken over: {why}")

@@ -5,6 +5,7 @@ use proto::Position;
 /// A definite refusal: the request had no effect and will have none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
+#[non_exhaustive]
 pub struct Refusal {
     pub reason: RefusalReason,
     pub message: String,
@@ -30,6 +31,7 @@ impl Refusal {
 /// Why a request was refused. Reasons are distinguished only where a program may want to react
 /// differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum RefusalReason {
     /// The server gave no reason, or one that this version does not know.
     Unspecified,
@@ -104,7 +106,8 @@ impl RefusalReason {
 }
 
 /// An append that was not acknowledged. The two cases differ in what is safe: after `Rejected` the
-/// entry may be sent again; after `Unknown` sending it again may append it twice.
+/// entry may be sent again; after `Unknown` sending it again may append it twice. There can be
+/// no third case, so a `match` needs no wildcard. New causes are new [`RefusalReason`]s.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// The entry is not in the journal and never will be.
@@ -118,6 +121,7 @@ pub enum AppendError {
 
 /// A failed call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -150,6 +154,7 @@ impl Error {
 
 /// Why a tail stream ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TailError {
     /// The entries asked for are trimmed. Reading can continue at `start`.
     #[error("the requested entries were trimmed: the journal begins at {start} now")]

@@ -26,9 +26,11 @@ pub struct Entry {
     /// Whether the entry is admitted even when ordinary entries are refused for lack of disk space.
     /// The server limits the rate of urgent entries. The flag has no effect unless the journal has
     /// the policy [`TrimPolicy::Checkpointed`].
+    #[doc(hidden)]
     pub urgent: bool,
     /// Set for an entry that is copied from another journal. Only a [`FillingJournal`](crate::FillingJournal)
     /// accepts it.
+    #[doc(hidden)]
     pub origin: Option<Box<EntryOrigin>>,
 }
 
@@ -51,6 +53,7 @@ impl Entry {
         }
     }
 
+    #[doc(hidden)]
     pub fn urgent(payload: impl Into<Bytes>) -> Self {
         Entry {
             urgent: true,
@@ -78,6 +81,7 @@ pub trait ReadJournal: Send + Sync + 'static {
     async fn describe(&self) -> Result<JournalDescription, Error>;
 
     /// The journal that holds the pieces of a checkpoint, for reading.
+    #[doc(hidden)]
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal>;
 
     /// Declares that the caller has read the journal up to `mark`, for example in an earlier
@@ -101,7 +105,7 @@ pub trait ReadJournal: Send + Sync + 'static {
 /// - The implementation sends an entry again only after a node has rejected it for certain, for
 ///   example because the leadership was moving to another node.
 /// - **A closed journal has ended.** Every acknowledged entry is below its final tail. `append`,
-///   `check_tail`, `trim` and `begin_checkpoint` are refused with
+///   `check_tail`, `trim` and new checkpoints are refused with
 ///   [`RefusalReason::Closed`](crate::RefusalReason::Closed). A tail stream delivers all entries, and then ends
 ///   with that refusal. The checkpoints stay readable.
 #[async_trait]
@@ -152,6 +156,7 @@ pub trait Journal: ReadJournal {
     /// it. The replaced checkpoint is deleted, and its writer gets
     /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason::NoSuchJournal). A cluster refuses the call unless
     /// the journal has the policy [`TrimPolicy::Checkpointed`].
+    #[doc(hidden)]
     async fn begin_checkpoint(
         &self,
         replaces: Option<JournalId>,
@@ -161,6 +166,7 @@ pub trait Journal: ReadJournal {
     /// Registers a checkpoint whose pieces are all appended. May be repeated. Once two checkpoints
     /// are registered, the journal is trimmed automatically up to the older of the two, and any
     /// earlier checkpoint is deleted.
+    #[doc(hidden)]
     async fn finish_checkpoint(
         &self,
         id: JournalId,
@@ -169,6 +175,7 @@ pub trait Journal: ReadJournal {
 
     /// The journal that holds the pieces of a checkpoint. It accepts entries only while the
     /// checkpoint is unfinished.
+    #[doc(hidden)]
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal>;
 }
 
@@ -189,6 +196,11 @@ pub trait Appender: Send + Sync {
     /// Backpressure: waits while too many bytes are unanswered.
     async fn append(&self, entries: Vec<Entry>) -> Vec<AppendTicket>;
 
+    /// Sends one entry, and waits for its outcome.
+    async fn append_one(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.append(vec![entry]).await.remove(0).await
+    }
+
     /// The term of the leader that received the last entries.
     fn term(&self) -> u64;
 }
@@ -200,6 +212,7 @@ pub struct AppendTicket(oneshot::Receiver<Result<Position, AppendError>>);
 impl AppendTicket {
     /// Returns a ticket and the sender that resolves it. If the sender is dropped unused, the
     /// outcome is unknown.
+    #[doc(hidden)]
     pub fn new() -> (oneshot::Sender<Result<Position, AppendError>>, AppendTicket) {
         let (answer, ticket) = oneshot::channel();
         (answer, AppendTicket(ticket))
@@ -285,6 +298,7 @@ pub struct JournalDescription {
     pub generation: u64,
     /// The other lineages that this journal stands in for: see [`JournalDescription::is_replacement_of`].
     pub replaces: Vec<Lineage>,
+    #[doc(hidden)]
     pub filled_from: Option<FilledFrom>,
     /// The journal has ended, and `tail` is final.
     pub closed: bool,
@@ -300,5 +314,6 @@ pub struct JournalDescription {
     pub disk_bytes: u64,
     /// The registered checkpoints, ordered by position, and then the unfinished one, if there is
     /// one.
+    #[doc(hidden)]
     pub checkpoints: Vec<Checkpoint>,
 }

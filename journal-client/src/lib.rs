@@ -1,58 +1,92 @@
-//! The client library of the journal. This crate owns the contract of a journal, and the
-//! connections to its nodes. It may not know how a node replicates or stores entries, or what a
-//! payload means.
+//! The client library of the journal, a replicated log. This program connects to a cluster, appends
+//! an entry and reads it back:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/hello.rs")]
+//! ```
 //!
 //! [`Journal`] is the contract, and [`ReadJournal`] its reading half. [`RemoteJournal`] implements
-//! it against a cluster, [`MemoryJournal`] within a process, and the `conformance` suite checks
-//! that both fulfil the contract.
-//!
-//! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only
-//! [`transport`] uses sockets. [`tls`] and [`Backoff`] are here because both `journal-server` and
-//! `etcd-adapter` use them.
+//! it against a [`Cluster`], and [`MemoryJournal`] within a process, for your tests.
+//! [`ClusterBuilder::tls`] reaches nodes on other machines. An append that fails with
+//! [`AppendError::Unknown`] may be in the journal, so the library never sends it again.
+
+// This crate owns the contract of a journal, and the connections to its nodes. It may not know how a
+// node replicates or stores entries, or what a payload means. The `conformance` suite checks that both
+// implementations fulfil the contract.
+//
+// Only `refusal`, the remote journal, `checkpoint` and `fuzz` use wire types, and only `transport`
+// uses sockets. Hidden items are for this project's servers and tools, and may change at any time.
 
 mod backoff;
 mod channel;
 mod checkpoint;
 mod checkpoint_writer;
 #[cfg(feature = "testing")]
+#[doc(hidden)]
 pub mod conformance;
 mod error;
 #[cfg(feature = "testing")]
+#[doc(hidden)]
 pub mod fuzz;
 mod identity;
 mod journal;
 mod memory;
+#[doc(hidden)]
 pub mod metrics;
+#[doc(hidden)]
 pub mod promise;
+#[doc(hidden)]
 pub mod refusal;
 mod remote;
+#[doc(hidden)]
 pub mod resolver;
 mod retry;
+#[doc(hidden)]
 pub mod tls;
+#[doc(hidden)]
 pub mod transport;
 
-pub use backoff::Backoff;
-pub use checkpoint::{Checkpoint, ContentHash, RegisteredCheckpoint};
-pub use checkpoint_writer::{CheckpointWriter, PieceError};
 pub use error::{AppendError, Error, Refusal, RefusalReason, TailError};
-pub use identity::{FilledFrom, JournalIdentity};
+pub use identity::JournalIdentity;
 pub use journal::{
-    AppendTicket, Appender, CheckedTail, Entry, EntryOrigin, EntryRun, Journal, JournalDescription,
-    ReadJournal, TailEntry, TailStream, TrimPolicy,
+    AppendTicket, Appender, CheckedTail, Entry, EntryRun, Journal, JournalDescription, ReadJournal,
+    TailEntry, TailStream, TrimPolicy,
 };
-pub use memory::{MemoryJournal, PlannedOutcome};
-pub use proto::journal::{NamedNode, Retention, RetiredDirectory, Superseded};
+pub use memory::MemoryJournal;
+#[doc(inline)]
+pub use proto::journal::Retention;
+#[doc(inline)]
+pub use proto::{BranchMark, InvalidName, JournalId, JournalName, Lineage, Position};
 pub use remote::{
-    AdminClient, ArchiveReport, ClientSettings, Cluster, FillingJournal, FillingKind, JournalInfo,
-    JournalStage, JournalWithHistory, MembershipChange, NewFillingJournal, NewJournal, NodeStatus,
-    NodeSurvey, OwnNode, PublishedJournal, RecordedChange, RemoteJournal, RetiredJournal,
-    RetiredLogs, RunReader, TailFrom,
+    AdminClient, BuildError, ClientSettings, Cluster, ClusterBuilder, JournalInfo, JournalStage,
+    RemoteJournal, TailFrom,
 };
-pub use tls::TlsFiles;
-pub use transport::{Connector, TcpConnector};
+#[doc(inline)]
+pub use tls::{TlsError, TlsFiles, TlsIdentity};
+#[doc(inline)]
+pub use transport::InvalidAddress;
+
+#[doc(hidden)]
+pub use self::{
+    backoff::Backoff,
+    checkpoint::{Checkpoint, ContentHash, RegisteredCheckpoint},
+    checkpoint_writer::{CheckpointWriter, PieceError},
+    identity::FilledFrom,
+    journal::EntryOrigin,
+    memory::PlannedOutcome,
+    remote::{
+        ArchiveReport, FillingJournal, FillingKind, JournalWithHistory, MembershipChange,
+        NewFillingJournal, NewJournal, NodeStatus, NodeSurvey, OwnNode, PublishedJournal,
+        RecordedChange, RetiredJournal, RetiredLogs, RunReader,
+    },
+    transport::{Connector, TcpConnector},
+};
+#[doc(hidden)]
+pub use proto::journal::{NamedNode, RetiredDirectory, Superseded};
 
 /// How long work may wait for a peer when nothing shows that the peer has failed. A shorter timer
 /// may ask another node, but only evidence, such as a closed connection or a newer term, discards
 /// work sooner. Otherwise, when all machines are slow, each attempt would be discarded shortly
 /// before its answer, and its retry would add to the load.
+#[doc(hidden)]
 pub const LONG_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);

@@ -104,11 +104,13 @@ impl MemoryJournal {
 
     /// Sets the outcome of the next entry. Repeated calls set the outcomes of the entries after it,
     /// in order.
+    #[doc(hidden)]
     pub fn next(&self, fate: PlannedOutcome) {
         self.shared.state.lock().fates.push_back(fate);
     }
 
     /// The journal that holds the pieces of a checkpoint, so that a test can set their outcomes.
+    #[doc(hidden)]
     pub fn pieces(&self, id: JournalId) -> Option<MemoryJournal> {
         let state = self.shared.state.lock();
         state

@@ -77,7 +77,7 @@ impl Reader {
                         .violated(format!("{}: the tail is broken at {at}: {why}", self.name));
                     return at;
                 }
-                Err(TailError::Failed(_)) => break,
+                Err(_) => break,
             }
         }
         at

@@ -441,6 +441,10 @@ fn run_the_examples(endpoints: &str) {
             .map(Result::unwrap);
         (child, lines)
     };
+    let (mut hello, mut lines) = run("hello", &Vec::from_iter(endpoints.split(',')));
+    assert_eq!(lines.next().unwrap(), r#"b"world""#);
+    assert!(hello.wait().unwrap().success());
+
     let (mut writer, _output) = run("audit_log", &["record", endpoints, "a guest came"]);
     assert!(writer.wait().unwrap().success());
     // The reading command never exits by itself, so read one line and then kill it.

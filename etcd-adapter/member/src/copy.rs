@@ -145,7 +145,7 @@ async fn check_tail_until<F: Future<Output = Result<CheckedTail, Error>>>(
     let may_pass = |error: &Error| match error {
         Error::Unavailable(_) | Error::Unconfirmed(_) => true,
         Error::Refused(refusal) => refusal.reason.is_transient(),
-        Error::Protocol(_) | Error::Shorter { .. } => false,
+        _ => false,
     };
     let mut backoff = Backoff::CALL;
     loop {

@@ -57,9 +57,10 @@ pub struct JournalInfo {
     pub generation: u64,
     /// The other lineages that this journal stands in for.
     pub replaces: Vec<Lineage>,
+    #[doc(hidden)]
     pub filled_from: Option<FilledFrom>,
     pub stage: JournalStage,
-    /// The parent journal, if any: see [`NewJournal::parent`].
+    /// The journal whose permissions apply to this one too, and with which it is deleted.
     pub parent: Option<JournalId>,
 }
 
@@ -198,6 +199,7 @@ impl AdminClient {
     }
 
     /// Like `create`, but with all options of a new journal.
+    #[doc(hidden)]
     pub async fn create_as(&self, new: &NewJournal) -> Result<(JournalInfo, bool), Error> {
         let request = new.to_wire();
         let reply = self
@@ -328,6 +330,7 @@ impl AdminClient {
     // ---- the cluster -----------------------------------------------------------------------
 
     /// The status of the node at this address.
+    #[doc(hidden)]
     pub async fn status(&self, address: &str) -> Result<NodeStatus, Error> {
         self.ask_status(address, wire::StatusRequest::default())
             .await
@@ -349,11 +352,13 @@ impl AdminClient {
 
     /// The status of all nodes, by address. Asks the nodes that this client knows, and then every
     /// other member that appears in an answer.
+    #[doc(hidden)]
     pub async fn status_of_all(&self) -> BTreeMap<String, Result<NodeStatus, Error>> {
         self.ask_all(&wire::StatusRequest::default()).await
     }
 
     /// Tells all nodes that answer what the archive of a journal can restore, for their status.
+    #[doc(hidden)]
     pub async fn report_archived(&self, journal: &JournalName, report: ArchiveReport) {
         self.ask_all(&wire::StatusRequest {
             archived_journal: journal.to_string(),
@@ -391,6 +396,7 @@ impl AdminClient {
     }
 
     /// Requests a membership change. [`AdminClient::remaining`] reports its progress.
+    #[doc(hidden)]
     pub async fn change_members(&self, change: MembershipChange) -> Result<RecordedChange, Error> {
         let request = wire::ChangeMembersRequest {
             change: Some(change.into()),
@@ -417,6 +423,7 @@ impl AdminClient {
     /// node's answer counts only on two conditions. The node must have applied the catalogue entry
     /// that records the change. And the node must be a member or lead the catalogue, because only
     /// such nodes still receive the catalogue's updates.
+    #[doc(hidden)]
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
@@ -427,6 +434,7 @@ impl AdminClient {
 
     /// Raises the cluster's feature level now, if every member supports `level`. Returns the level
     /// in force.
+    #[doc(hidden)]
     pub async fn raise_level(&self, level: u32) -> Result<u32, Error> {
         let raised = self.ask_cluster(None, RepeatPolicy::Always, |mut cluster| async move {
             cluster.raise_level(wire::RaiseLevelRequest { level }).await
@@ -436,6 +444,7 @@ impl AdminClient {
 
     /// Moves the leadership of one journal, or of the catalogue, to the given node or to the
     /// healthiest one. Returns what was done, as text.
+    #[doc(hidden)]
     pub async fn transfer_leader(
         &self,
         journal: JournalId,
@@ -455,6 +464,7 @@ impl AdminClient {
     }
 
     /// Moves all leaderships away from the node at this address.
+    #[doc(hidden)]
     pub async fn transfer_all_leaders(
         &self,
         address: &str,

@@ -115,6 +115,7 @@ impl NewFillingJournal {
     }
 }
 
+#[doc(hidden)]
 impl AdminClient {
     /// Creates a filling, and deletes unfinished fillings of the same name. Refused with
     /// [`RefusalReason::Exists`] if a journal has the name, unless the filling takes its place.
@@ -317,6 +318,7 @@ async fn describe(journal: &RemoteJournal) -> Result<JournalDescription, Error> 
     super::description(reply.await?)
 }
 
+#[doc(hidden)]
 impl RemoteJournal {
     /// Closes the journal for good, and returns its final tail. Its entries stay readable. Can be
     /// repeated.

@@ -33,6 +33,7 @@ pub struct JournalWithHistory {
     holders: Arc<Holders>,
 }
 
+#[doc(hidden)]
 impl RemoteJournal {
     /// This journal with its history. An adapter must not follow that, because loading a newer
     /// checkpoint is faster than replaying trimmed entries.

@@ -34,6 +34,7 @@ impl Cluster {
 
     /// Like [`Cluster::latest`], but if `cluster_id` is given, the journals of other clusters do
     /// not count.
+    #[doc(hidden)]
     pub async fn latest_in(
         &self,
         cluster_id: Option<&str>,

@@ -7,6 +7,7 @@
 
 mod admin;
 mod appender;
+mod builder;
 mod check_tail;
 mod describe;
 mod filling;
@@ -25,6 +26,7 @@ mod stream;
 mod survey;
 mod tail;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +41,7 @@ pub use admin::{
     NodeStatus, RecordedChange,
 };
 use appender::{AppenderBounds, OwnAppender, SharedAppender};
+pub use builder::{BuildError, ClusterBuilder};
 use check_tail::TailChecker;
 use describe::first_to_describe;
 pub use filling::{FillingJournal, FillingKind, NewFillingJournal, PublishedJournal};
@@ -65,7 +68,7 @@ use crate::transport::{ChannelOptions, Connector, InvalidAddress};
 pub struct ClientSettings {
     /// How long to keep retrying after transient refusals, or while nodes do not answer. An unsent
     /// entry or an unanswered tail check then fails. Other calls first finish their
-    /// attempt, which may take [`LONG_DEADLINE`](crate::LONG_DEADLINE).
+    /// attempt, which may take ten seconds.
     pub leader_timeout: Duration,
     /// How long to wait for one node's answer before another node is asked. A call to the leader
     /// goes on meanwhile.
@@ -79,6 +82,7 @@ pub struct ClientSettings {
     /// Limit on the bytes of unanswered entries in one appender. At this limit, callers wait
     /// (backpressure).
     pub unanswered_bytes_max: usize,
+    #[doc(hidden)]
     pub channel: ChannelOptions,
 }
 
@@ -103,8 +107,17 @@ pub struct Cluster {
     settings: ClientSettings,
 }
 
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster")
+            .field("nodes", &self.nodes.addresses())
+            .finish_non_exhaustive()
+    }
+}
+
 impl Cluster {
-    /// `endpoints` are addresses (`host:port`) of some of the nodes; the client learns the others.
+    /// Like [`Cluster::builder`], for a caller that makes its own connections.
+    #[doc(hidden)]
     pub fn new(
         endpoints: impl IntoIterator<Item = impl Into<String>>,
         connector: Arc<dyn Connector>,
@@ -120,6 +133,7 @@ impl Cluster {
     }
 
     /// A client of the same endpoints that is not bound to a cluster yet.
+    #[doc(hidden)]
     pub fn fresh(&self) -> Cluster {
         Cluster {
             nodes: Arc::new(self.nodes.fresh()),
@@ -129,6 +143,7 @@ impl Cluster {
 
     /// A new client that stays with the cluster of this id, and also knows these addresses of its
     /// nodes.
+    #[doc(hidden)]
     pub fn within(
         &self,
         cluster_id: &str,
@@ -246,6 +261,14 @@ pub struct RemoteJournal {
     bounds: AppenderBounds,
 }
 
+impl fmt::Debug for RemoteJournal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RemoteJournal")
+            .field("id", &self.id())
+            .finish_non_exhaustive()
+    }
+}
+
 impl RemoteJournal {
     pub fn id(&self) -> JournalId {
         self.leader.id
@@ -261,6 +284,7 @@ impl RemoteJournal {
 
     /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of
     /// [`ClientSettings::tail_from`].
+    #[doc(hidden)]
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
         let leader = self.leader.clone();
         match prefer {

@@ -18,6 +18,7 @@ use crate::journal::{CheckedTail, EntryRun, JournalDescription, ReadJournal, Tai
 /// to read and verify the whole log. Keep-alives detect a dead node much earlier.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
+#[doc(hidden)]
 impl AdminClient {
     /// Makes the node at this address set its data of this cluster aside, and waits until it has
     /// restarted empty. May be repeated. The node refuses with [`RefusalReason::NotReady`](crate::RefusalReason)

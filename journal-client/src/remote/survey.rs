@@ -27,6 +27,7 @@ pub struct NodeSurvey {
     pub gone: Vec<String>,
 }
 
+#[doc(hidden)]
 impl AdminClient {
     /// Asks the nodes that this client knows, and then every address that an answer names.
     pub async fn survey(&self) -> NodeSurvey {

@@ -32,6 +32,7 @@ pub enum TailFrom {
     /// that follower, too.
     Nearest,
     /// Like `Nearest`, but only this node while the journal is busy and the node keeps up.
+    #[doc(hidden)]
     Own(OwnNode),
     /// The node at this address. If it fails, any other node.
     Node(String),

@@ -64,6 +64,7 @@ pub struct TlsIdentity {
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TlsError {
     #[error("cannot read {path}: {why}")]
     Unreadable { path: PathBuf, why: String },
@@ -93,6 +94,7 @@ pub enum TlsError {
     NoCommonVersion(String),
 }
 
+#[doc(hidden)]
 impl TlsFiles {
     /// The name that the certificate of the server at `host` must contain.
     pub fn server_name_of(&self, host: &str) -> Result<ServerName<'static>, TlsError> {
@@ -442,6 +444,7 @@ impl<T, P: CertificateSource> Reloading<T, P> {
     }
 }
 
+#[doc(hidden)]
 impl TlsIdentity {
     fn read(&self) -> Result<Arc<SingleCertAndKey>, TlsError> {
         let unreadable = |path: &Path, why: &str| TlsError::Unreadable {

@@ -557,7 +557,7 @@ async fn a_conditional_appender_keeps_its_condition_at_the_next_leader() {
         .await;
     journal.append(entry("successor")).await.unwrap();
     assert_rejected(
-        &appender.append(vec![entry("late")]).await.remove(0).await,
+        &appender.append_one(entry("late")).await,
         RefusalReason::Conflict,
     );
     assert_eq!(world.texts(), ["old leader", "new leader", "successor"]);
@@ -572,9 +572,7 @@ async fn a_node_that_ignores_the_condition_gets_no_entry() {
     let appender = journal.appender_at(at).await.unwrap();
     world.on_append(0, [OnAppend::Move { commit: 0, to: 1 }]);
     let outcome = appender
-        .append(vec![entry("conditional")])
-        .await
-        .remove(0)
+        .append_one(entry("conditional"))
         .await;
     assert!(
         matches!(outcome, Err(AppendError::Rejected(_))),

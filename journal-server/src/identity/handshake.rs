@@ -115,9 +115,5 @@ fn read<T: std::str::FromStr>(metadata: &MetadataMap, key: &'static str) -> Resu
 }
 
 fn refuse(message: String) -> Refusal {
-    Refusal {
-        reason: RefusalReason::WrongCluster,
-        message,
-        leader: None,
-    }
+    Refusal::new(RefusalReason::WrongCluster, message)
 }

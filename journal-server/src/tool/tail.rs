@@ -182,6 +182,7 @@ fn explain(error: TailError) -> anyhow::Error {
         TailError::Failed(error) => {
             anyhow::Error::from(Error::clone(&error)).context("reading failed")
         }
+        other => other.into(),
     }
 }
 

@@ -182,7 +182,7 @@ impl From<TailError> for CopyError {
     fn from(error: TailError) -> CopyError {
         match error {
             TailError::Failed(error) => error.into(),
-            TailError::Gap { .. } | TailError::Broken { .. } => CopyError::Failed(error.into()),
+            _ => CopyError::Failed(error.into()),
         }
     }
 }

@@ -310,7 +310,7 @@ impl CheckpointTask {
             let is_transient = match &error {
                 Error::Unavailable(_) | Error::Unconfirmed(_) => true,
                 Error::Refused(refusal) => refusal.reason.is_transient(),
-                Error::Protocol(_) | Error::Shorter { .. } => false,
+                _ => false,
             };
             if !is_transient || began.elapsed() > REGISTER_MAX {
                 return Err(error);

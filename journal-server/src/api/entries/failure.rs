@@ -28,6 +28,7 @@ impl From<Refusal> for HttpFailure {
             reason,
             message,
             leader,
+            ..
         }: Refusal,
     ) -> HttpFailure {
         let status = match reason {
