@@ -13,7 +13,7 @@ pub fn tail(reply: TailReply) {
         return;
     };
     let mut reader = RunReader::new(Position(run.from));
-    if let Ok(taken) = reader.take(run.clone()) {
+    if let Ok(taken) = reader.verify_next_run(run.clone()) {
         assert!(
             taken
                 .entries
@@ -22,7 +22,7 @@ pub fn tail(reply: TailReply) {
         );
         assert_eq!(reader.next, Position(run.to));
         assert!(
-            run.from == run.to || reader.take(run).is_err(),
+            run.from == run.to || reader.verify_next_run(run).is_err(),
             "the same run was taken twice"
         );
     }

@@ -301,7 +301,7 @@ impl DataDir {
                 if let Some(why) = disk::mounts::warning(data_dir) {
                     tracing::warn!("unsuitable file system for the data directory: {why}");
                 }
-                Some(DirLock::take(data_dir).map_err(unusable)?)
+                Some(DirLock::acquire(data_dir).map_err(unusable)?)
             }
             BlockingMode::Tasks => None,
         };
@@ -686,7 +686,7 @@ impl journal_log::SyncWatch for NodeDisk {
     fn watch(&self, sync: &mut dyn FnMut() -> std::io::Result<()>) -> std::io::Result<()> {
         let timer = self.sync_begins();
         let result = sync();
-        timer.done();
+        timer.finish();
         result
     }
 
@@ -694,7 +694,7 @@ impl journal_log::SyncWatch for NodeDisk {
         struct UnderWay(Option<disk::SyncTimer>);
         impl Drop for UnderWay {
             fn drop(&mut self) {
-                self.0.take().map(disk::SyncTimer::done);
+                self.0.take().map(disk::SyncTimer::finish);
             }
         }
         Box::new(UnderWay(Some(self.sync_begins())))

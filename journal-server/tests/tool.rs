@@ -299,7 +299,7 @@ fn other_directories_and_those_in_use_are_refused() {
             "{}",
             text(&output)
         );
-        let _lock = DirLock::take(data.path()).unwrap();
+        let _lock = DirLock::acquire(data.path()).unwrap();
         let output = journal(command, data.path());
         assert_eq!(code(&output), 2, "{}", text(&output));
         assert!(

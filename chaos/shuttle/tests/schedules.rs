@@ -165,7 +165,7 @@ impl Requests {
     fn commit(&mut self) {
         let (done, synced) = mpsc::channel();
         self.log
-            .barrier(Box::new(move |result| done.send(result).unwrap()));
+            .after_durable(Box::new(move |result| done.send(result).unwrap()));
         synced.recv().unwrap().unwrap();
         self.committed
             .store(self.ids.len() as u64, Ordering::SeqCst);

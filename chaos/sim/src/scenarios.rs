@@ -1026,7 +1026,7 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .encode_to_vec(),
     );
     let outcomes = Arc::new(AppendOutcomes::default());
-    let entry = ProposedEntry { slot: outcomes.issue(0, Arc::new(())), data: EntryPayloadData { kind: EntryKind::Control, crc: crc32fast::hash(&body), stamp: EntryStamp::default(), body } };
+    let entry = ProposedEntry { slot: outcomes.allocate_slot(0, Arc::new(())), data: EntryPayloadData { kind: EntryKind::Control, crc: crc32fast::hash(&body), stamp: EntryStamp::default(), body } };
     group
         .replica()
         .propose(group.status().term, vec![entry], &outcomes)

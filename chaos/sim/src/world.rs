@@ -274,7 +274,7 @@ impl World {
                     {
                         let invariants = self.invariants.clone();
                         let group = group.id();
-                        log.barrier(Box::new(move |synced| {
+                        log.after_durable(Box::new(move |synced| {
                             if synced.is_ok() {
                                 invariants.vote_is_durable(id, group, vote);
                             }

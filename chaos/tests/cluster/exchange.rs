@@ -74,7 +74,7 @@ async fn wait_for_view(
     is_expected: impl Fn(&ClusterView) -> bool,
 ) -> ClusterView {
     let admin = test.cluster.client().unwrap().admin();
-    let has_settled = async || match ClusterView::take(&admin).await {
+    let has_settled = async || match ClusterView::collect(&admin).await {
         Ok(view) if view.change.is_none() && is_expected(&view) => Ok(view),
         view => Err(format!("{view:?}")),
     };

@@ -57,7 +57,7 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     .await
     .unwrap();
     let verdict = async || {
-        ClusterView::take(&client.admin())
+        ClusterView::collect(&client.admin())
             .await
             .unwrap()
             .verdict

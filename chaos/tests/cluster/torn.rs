@@ -99,12 +99,12 @@ fn write_until_cut(
         let next = log.last().map_or(0, |last| last.position + 1);
         let positions = next..next + rand::random_range(1..6);
         log.append(positions.map(entry).collect(), Box::new(drop));
-        let WriterStep::Write(batch) = writer.take() else {
+        let WriterStep::Write(batch) = writer.next_batch() else {
             panic!("there is something to write");
         };
         let result = writer.perform(&batch);
         assert_eq!(result.is_err(), fails);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
     }
     report
 }

@@ -235,7 +235,7 @@ impl<R: Read> UnappliedWalTail<R> {
                 }
             }
             match self.record()? {
-                Some(record) => self.take(record)?,
+                Some(record) => self.add_record(record)?,
                 // The commit index is beyond the end of the log. This happens if the member
                 // received a newer database from its leader, but stopped before it switched to that
                 // database.
@@ -275,7 +275,7 @@ impl<R: Read> UnappliedWalTail<R> {
             .map(|entry| entry.term)
     }
 
-    fn take(&mut self, record: Record) -> Result<(), EtcdFileError> {
+    fn add_record(&mut self, record: Record) -> Result<(), EtcdFileError> {
         match record.kind {
             kind::ENTRY => {
                 let entry = Entry::decode(record.data)

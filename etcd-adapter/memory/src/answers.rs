@@ -232,7 +232,7 @@ impl AnswerMemory {
 
     /// Reserves this many bytes, or grows the existing reservation in `share` to that size. Fails
     /// if too little memory is free, or if other responses wait.
-    pub(super) fn take(
+    pub(super) fn try_reserve(
         &self,
         bytes: usize,
         share: &mut Option<ResponseShare>,

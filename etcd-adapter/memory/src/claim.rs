@@ -67,7 +67,7 @@ impl MemoryClaim {
         let granted = self.share.as_ref().map_or(TINY_BYTES, ResponseShare::bytes);
         if self.bytes > granted {
             let sending = self.sending.get_or_insert_default();
-            if !answers.take(self.bytes, &mut self.share, sending) {
+            if !answers.try_reserve(self.bytes, &mut self.share, sending) {
                 self.refused = true;
                 self.share = None;
             }

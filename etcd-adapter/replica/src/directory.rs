@@ -173,7 +173,7 @@ impl DataDirectory for StoreDirectory {
             .iter()
             .map(|dir| dir.join(RECORD))
             .chain(files.map(|file| self.data.join(file)));
-        files.try_for_each(|file| done(std::fs::remove_file(file)))
+        files.try_for_each(|file| ignore_missing(std::fs::remove_file(file)))
     }
 
     fn place(&self) -> String {
@@ -251,12 +251,12 @@ fn exists(dir: &Path) -> bool {
 fn remove(dir: &Path) -> io::Result<()> {
     // Delete this file first, so that the remaining files do not count as a store if the process
     // ends half-way.
-    done(std::fs::remove_file(dir.join(CURRENT)))?;
-    done(std::fs::remove_dir_all(dir))
+    ignore_missing(std::fs::remove_file(dir.join(CURRENT)))?;
+    ignore_missing(std::fs::remove_dir_all(dir))
 }
 
 /// Counts the deletion of a file that does not exist as a success.
-fn done(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| {
         if error.kind() == io::ErrorKind::NotFound {
             Ok(())

@@ -265,7 +265,7 @@ impl ReadConfirmation {
         let mut began = Instant::now();
         loop {
             // The time of a slow request counts, so that it does not lengthen the silence twice.
-            let _ = timeout_at(began + IDLE_EVERY, self.awaited()).await;
+            let _ = timeout_at(began + IDLE_EVERY, self.wait_for_reader()).await;
             let (applied, requested) = {
                 let state = &mut *self.shared.state.lock();
                 state.requested.append(&mut state.waiting);
@@ -336,7 +336,7 @@ impl ReadConfirmation {
     /// Returns once a read waits. A wake-up alone does not show that, because it may be left over
     /// from a read that is answered. If this adapter then asked for the tail, the next read would
     /// wait for two requests, and leave another such wake-up.
-    async fn awaited(&self) {
+    async fn wait_for_reader(&self) {
         while !self.shared.state.lock().is_awaited() {
             self.shared.wake.notified().await;
         }

@@ -290,7 +290,7 @@ impl ReadView {
     /// No reader has seen an entry at or above this position. It differs from [`ReadView::applied`]
     /// during a publication, in which a reader can see the new revision before the new applied
     /// position.
-    pub fn shown(&self) -> Position {
+    pub fn shown_below(&self) -> Position {
         Position(self.0.shown.load(Ordering::Acquire)).max(self.applied())
     }
 
@@ -437,7 +437,7 @@ impl ReadView {
         // The read fails only if its versions may be deleted by now, which happens long after the
         // compaction itself. If the read failed as soon as its revision was compacted, a client
         // that compacts all the time would keep every long read from finishing.
-        match self.in_time(VersionPlace::end_of(revision), page.await) {
+        match self.unless_swept(VersionPlace::end_of(revision), page.await) {
             Err(ReadError::Late) => Err(CommandRefusal::Compacted.into()),
             page => page,
         }
@@ -462,13 +462,13 @@ impl ReadView {
                 count: selection.count,
             })
         };
-        self.in_time(bound, page.await)
+        self.unless_swept(bound, page.await)
     }
 
     /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. In that
     /// case `read` is discarded, even if it is an error about a missing row, because the deletion
     /// explains that error.
-    pub(super) fn in_time<T>(
+    pub(super) fn unless_swept<T>(
         &self,
         bound: VersionPlace,
         read: Result<T, ReadError>,
@@ -488,7 +488,7 @@ impl ReadView {
             let revision = self.revision();
             // If versions that the read needs were deleted meanwhile, retry at the current
             // revision.
-            match self.in_time(
+            match self.unless_swept(
                 VersionPlace::end_of(revision),
                 self.txn_at(txn, revision, claim).await,
             ) {
@@ -508,7 +508,7 @@ impl ReadView {
         let now = VersionPlace::end_of(revision);
         let mut succeeded = true;
         for compare in &txn.compare {
-            succeeded = self.holds(compare, now).await?;
+            succeeded = self.comparison_holds(compare, now).await?;
             if !succeeded {
                 break;
             }
@@ -555,7 +555,7 @@ impl ReadView {
             .filter(|requested| *requested > 0)
             .min()
             .unwrap_or(revision);
-        match self.in_time(VersionPlace::end_of(oldest), pages.await) {
+        match self.unless_swept(VersionPlace::end_of(oldest), pages.await) {
             Err(ReadError::Late) if oldest < revision => Err(CommandRefusal::Compacted.into()),
             pages => Ok(TxnRead {
                 revision,
@@ -566,7 +566,7 @@ impl ReadView {
     }
 
     /// Whether a comparison holds at `bound`. The values are read without the index lock.
-    async fn holds(&self, compare: &Compare, bound: VersionPlace) -> Result<bool, ReadError> {
+    async fn comparison_holds(&self, compare: &Compare, bound: VersionPlace) -> Result<bool, ReadError> {
         let mut comparison = ComparisonScan::new(compare, bound);
         loop {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
@@ -591,7 +591,7 @@ impl ReadView {
         revision: Revision,
         claim: &mut MemoryClaim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
-        // Return before the `in_time` check below, which assumes that the write created `revision`.
+        // Return before the `unless_swept` check below, which assumes that the write created `revision`.
         // A write that replaced nothing may have created no revision.
         if places.is_empty() {
             return Ok(Vec::new());
@@ -620,7 +620,7 @@ impl ReadView {
                 .store
                 .visit(part, &mut visitor)
                 .map_err(ReadError::from);
-            self.in_time(VersionPlace::end_of(revision - 1), read)?;
+            self.unless_swept(VersionPlace::end_of(revision - 1), read)?;
             if part.len() == FETCH_ROWS {
                 yield_to_others().await;
             }

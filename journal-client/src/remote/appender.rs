@@ -59,7 +59,7 @@ impl Drop for SharedAppender {
 async fn drive_shared(guard: DriverGuard, leader: Arc<LeaderTracker>) {
     let queue = &guard.0;
     let mut backoff = Backoff::LEADER;
-    while queue.wanted().await == DriverStep::Stream {
+    while queue.next_driver_step().await == DriverStep::Stream {
         match open_for_waiting_entries(queue, &leader).await {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
@@ -216,7 +216,7 @@ async fn drive_own(
 ) {
     let queue = &guard.0;
     let mut stream = first;
-    while stream.run().await == AfterStream::Another && queue.wanted().await == DriverStep::Stream {
+    while stream.run().await == AfterStream::Another && queue.next_driver_step().await == DriverStep::Stream {
         // No entry has an open outcome here, so the appender has no entry after its last
         // acknowledged one.
         let at = at.map(|at| at.max(queue.acknowledged_to()));

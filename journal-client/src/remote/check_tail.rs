@@ -100,7 +100,7 @@ impl TailChecker {
                 check: self.clone(),
                 finished: false,
             };
-            tokio::spawn(self.clone().rounds(asking));
+            tokio::spawn(self.clone().run_rounds(asking));
         }
         let answer = answered.await;
         answer.unwrap_or_else(|_| Err(Error::Unavailable("the runtime is shutting down".into())))
@@ -126,7 +126,7 @@ impl TailChecker {
     }
 
     /// Sends requests until no caller waits.
-    async fn rounds(self: Arc<Self>, mut asking: TaskGuard) {
+    async fn run_rounds(self: Arc<Self>, mut asking: TaskGuard) {
         let mut callers = Vec::new();
         let mut backoff = Backoff::LEADER;
         let mut last_error = None;

@@ -138,7 +138,7 @@ impl Both {
                     near: self.near.clone(),
                 });
             }
-            if let Some(run) = unseen(&mut self.reader, run) {
+            if let Some(run) = unseen_part(&mut self.reader, run) {
                 let leader = self.leader.clone();
                 self.decide(|offload, now| offload.on_run(&run, || leader.known(), now));
                 return Some(Ok(run));
@@ -194,7 +194,7 @@ impl Both {
 }
 
 /// The part of the run that the caller has not received yet.
-fn unseen(reader: &mut RunReader, mut run: EntryRun) -> Option<EntryRun> {
+fn unseen_part(reader: &mut RunReader, mut run: EntryRun) -> Option<EntryRun> {
     crate::assert_promise!(
         run.from <= reader.next,
         "each stream begins at or before the caller's position, and has no gaps"
@@ -239,7 +239,7 @@ fn runs_of(
                 tracing::error!(node = %address, "invalid tail response, trying another node: {broken}");
             };
             let run = match reply.map(|reply| reply.kind) {
-                Ok(Some(Kind::Run(run))) => reader.take(run).inspect_err(report).ok(),
+                Ok(Some(Kind::Run(run))) => reader.verify_next_run(run).inspect_err(report).ok(),
                 _ => None,
             };
             let run = run.filter(|run| leader.marks.on_run(run.mark.map(Into::into)));
@@ -382,7 +382,7 @@ mod tests {
         let arrived = [run(1, 3), run(1, 2), run(2, 6), run(3, 6), run(6, 7)];
         let delivered: Vec<_> = arrived
             .into_iter()
-            .filter_map(|run| unseen(&mut reader, run))
+            .filter_map(|run| unseen_part(&mut reader, run))
             .collect();
         assert_eq!(delivered, [run(1, 3), run(3, 6), run(6, 7)]);
     }

@@ -374,7 +374,7 @@ impl AppendQueue {
     }
 
     /// The server reports that the oldest sent entries are in the journal.
-    pub fn committed(&self, first: u64, last: u64) -> Result<(), ProtocolViolation> {
+    pub fn on_committed(&self, first: u64, last: u64) -> Result<(), ProtocolViolation> {
         let count = last.checked_sub(first).and_then(|n| n.checked_add(1));
         let mut state = self.state.lock();
         if first <= state.last_position.0 {
@@ -475,7 +475,7 @@ impl AppendQueue {
 
     /// Waits until there are entries that need a stream, or until the appender is closed or has
     /// ended.
-    pub async fn wanted(&self) -> DriverStep {
+    pub async fn next_driver_step(&self) -> DriverStep {
         loop {
             {
                 let state = self.state.lock();

@@ -193,7 +193,7 @@ impl RetiredJournal {
     async fn read(&self, reader: &mut RunReader) -> Result<EntryRun, TailError> {
         let from = reader.next.0;
         match self.logs.read(self.description.id.0, from).await?.kind {
-            Some(tail_reply::Kind::Run(run)) if run.to > from => reader.take(run),
+            Some(tail_reply::Kind::Run(run)) if run.to > from => reader.verify_next_run(run),
             Some(tail_reply::Kind::Gap(gap)) => Err(TailError::Gap {
                 start: Position(gap.start),
             }),

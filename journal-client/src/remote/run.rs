@@ -67,7 +67,7 @@ impl RunReader {
 
     /// Accepts a run if it begins where the last one ended, its entries lie in order within its
     /// range, and their checksums and writers are valid. Anything else is an error.
-    pub fn take(&mut self, run: wire::TailRun) -> Result<EntryRun, TailError> {
+    pub fn verify_next_run(&mut self, run: wire::TailRun) -> Result<EntryRun, TailError> {
         let broken = |at: u64, why: String| {
             Err(TailError::Broken {
                 at: Position(at),
@@ -208,7 +208,7 @@ mod tests {
 
     fn read(runs: &[wire::TailRun]) -> Result<Vec<EntryRun>, TailError> {
         let mut reader = RunReader::new(Position(runs[0].from));
-        runs.iter().map(|run| reader.take(run.clone())).collect()
+        runs.iter().map(|run| reader.verify_next_run(run.clone())).collect()
     }
 
     proptest! {
@@ -232,7 +232,7 @@ mod tests {
             let mut fewer = runs.clone();
             fewer.remove(lost);
             let mut reader = RunReader::new(Position(runs[0].from));
-            let outcome: Result<Vec<_>, _> = fewer.into_iter().map(|run| reader.take(run)).collect();
+            let outcome: Result<Vec<_>, _> = fewer.into_iter().map(|run| reader.verify_next_run(run)).collect();
             let is_broken = matches!(outcome, Err(TailError::Broken { .. }));
             prop_assert!(is_broken);
         }
@@ -293,7 +293,7 @@ mod tests {
             writers: vec!["a".into(), "b".into()],
             ..Default::default()
         };
-        let read = |writer| RunReader::new(Position(1)).take(run(writer));
+        let read = |writer| RunReader::new(Position(1)).verify_next_run(run(writer));
         let named = [0, 1, 2].map(|writer| read(writer).unwrap().entries[0].writer.to_string());
         assert_eq!(named, ["", "a", "b"]);
         assert!(
@@ -312,8 +312,8 @@ mod tests {
             term: 1,
             ..Default::default()
         };
-        assert_eq!(reader.take(empty(9)).unwrap().watermark, Position(9));
-        assert_eq!(reader.take(empty(8)).unwrap().watermark, Position(9));
+        assert_eq!(reader.verify_next_run(empty(9)).unwrap().watermark, Position(9));
+        assert_eq!(reader.verify_next_run(empty(8)).unwrap().watermark, Position(9));
         assert_eq!(reader.next, Position(7));
     }
 }

@@ -219,7 +219,7 @@ impl OpenAppendStream {
             Some(Outcome::Committed(wire::Committed { first, last })) => {
                 self.leader.saw_tail(Position(last.saturating_add(1)));
                 self.leader.refresh_members_if_due(Some(&self.address));
-                self.queue.committed(first, last)?;
+                self.queue.on_committed(first, last)?;
                 // `committed` has checked that `first <= last`.
                 self.leader.metrics.committed.increment(last - first + 1);
                 Ok(())

@@ -429,7 +429,7 @@ impl Source {
                 let before = reader.clone();
                 let term = run.term;
                 let mark = run.mark;
-                match reader.take(run) {
+                match reader.verify_next_run(run) {
                     Ok(run) if leader.marks.on_run(mark) => {
                         leader.saw_term(term);
                         Event::Run(run)

@@ -235,10 +235,10 @@ fn read_all(log: &Log) {
 
 fn run(writer: &mut LogWriter) {
     loop {
-        match writer.take() {
+        match writer.next_batch() {
             WriterStep::Write(batch) => {
                 let result = writer.perform(&batch);
-                writer.done(batch, result);
+                writer.report_synced_or_failed(batch, result);
             }
             WriterStep::Idle | WriterStep::Closed => return,
         }
@@ -303,9 +303,9 @@ fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
     }
     log.truncate_after(log.last().and_then(|last| log.log_id_at(last.position - 1)));
     run(&mut writer);
-    if let Some(batch) = writer.mark() {
+    if let Some(batch) = writer.prove_last_sync() {
         let result = writer.perform(&batch);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
     }
     close(&log, &mut writer);
 }

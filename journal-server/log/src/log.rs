@@ -64,7 +64,7 @@ impl Log {
     /// the error.
     pub fn append(&self, entries: Vec<LogEntry>, done: DoneCallback) {
         let Some(first) = entries.first().map(|entry| entry.id) else {
-            return self.barrier(done);
+            return self.after_durable(done);
         };
         let weight: usize = entries.iter().map(LogEntry::weight).sum();
         let refused = {
@@ -73,7 +73,7 @@ impl Log {
                 Some(failed_error(why))
             } else if state.closing {
                 Some(io::Error::other("the log is closed"))
-            } else if let Err(error) = state.outline.take(first, &entries) {
+            } else if let Err(error) = state.outline.add_entries(first, &entries) {
                 Some(error)
             } else {
                 for entry in &entries {
@@ -103,7 +103,7 @@ impl Log {
     }
 
     /// Calls `done` when all requests before it are durable.
-    pub fn barrier(&self, done: DoneCallback) {
+    pub fn after_durable(&self, done: DoneCallback) {
         self.enqueue_answered(done, |_, done| WriterQueueItem::Barrier(done));
     }
 
@@ -542,7 +542,7 @@ impl Log {
 
 impl LogOutline {
     /// Adds appended entries, or returns an error if they do not continue the log.
-    fn take(&mut self, first: LogId, entries: &[LogEntry]) -> io::Result<()> {
+    fn add_entries(&mut self, first: LogId, entries: &[LogEntry]) -> io::Result<()> {
         let mut trial_last = self.last();
         for entry in entries {
             let fits = match trial_last {
@@ -612,11 +612,11 @@ mod tests {
                 vec![7; ENTRY_BYTES as usize],
             );
             log.append(vec![entry], Box::new(|_| ()));
-            let WriterStep::Write(batch) = writer.take() else {
+            let WriterStep::Write(batch) = writer.next_batch() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&batch);
-            writer.done(batch, result);
+            writer.report_synced_or_failed(batch, result);
         }
         // The log has five segments, whose headers and other frames take some kilobytes each.
         for (position, entries) in [(0, 50), (1, 49), (25, 25), (49, 1), (50, 0), (99, 0)] {

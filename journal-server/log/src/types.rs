@@ -322,7 +322,7 @@ impl RingBudget {
             .saturating_sub(self.held.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn take(&self, bytes: usize) {
+    pub(crate) fn charge(&self, bytes: usize) {
         self.held.fetch_add(bytes, Ordering::Relaxed);
     }
 

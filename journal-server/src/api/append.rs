@@ -105,7 +105,7 @@ impl Session {
                 self.charge = None;
             }
             let term = self.stream.term();
-            let outcomes = self.stream.take().into_iter();
+            let outcomes = self.stream.take_outcomes().into_iter();
             self.replies.extend(
                 outcomes.map(|run| reply(term, outcome_out(self.stream.metrics_label(), run))),
             );

@@ -21,7 +21,7 @@ use crate::api::rules::{AccessAction, AccessRules};
 use crate::journal::{Leadership, NodeAdmission, RaftGroup};
 use crate::node::LocalNode;
 use crate::node::catalogue::RaftGroups;
-use crate::node::checkpoints::{TrimDecision, trim_of};
+use crate::node::checkpoints::{TrimDecision, allowed_trim};
 use crate::node::peer_disks::SILENCE;
 use crate::raft::{CommandError, RaftRole};
 use crate::refusal::{Refusal, RefusalReason};
@@ -271,7 +271,7 @@ async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<RaftGroup>, Re
 impl ClusterService {
     fn group_status(&self, groups: &RaftGroups, group: &Arc<RaftGroup>) -> wire::GroupStatus {
         let name = |node| node_name(groups.system(), node);
-        let trim_waits_for = match trim_of(&self.node, groups, group) {
+        let trim_waits_for = match allowed_trim(&self.node, groups, group) {
             _ if group.status().role != RaftRole::Leader => String::new(),
             TrimDecision::Done | TrimDecision::Due(_) => String::new(),
             TrimDecision::WaitsForSecond => "a second checkpoint".to_owned(),

@@ -90,7 +90,7 @@ impl OpenDataDirectory {
         // Check first, because taking the lock would create a directory that an operator has just
         // deleted.
         fs.list(path).map_err(|error| unreadable(error.into()))?;
-        let lock = locks.then(|| DirLock::take(path)).transpose();
+        let lock = locks.then(|| DirLock::acquire(path)).transpose();
         let _lock = lock.map_err(|error| Status::unavailable(error.to_string()))?;
         let (node, catalogue) = StoppedNode::with_catalogue(fs, path).map_err(unreadable)?;
         let cluster = ClusterId(node.ids.cluster);

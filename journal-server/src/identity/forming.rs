@@ -217,7 +217,7 @@ impl FormingState {
 
 /// Accepts an offer and records it in `file`, or returns why it is refused. This changes `file`
 /// only in memory, so the caller must write and sync the file before it answers the offer.
-pub fn take(
+pub fn accept_offer(
     file: &mut NodeFile,
     name: &str,
     list: Option<&InitialCluster>,
@@ -485,7 +485,7 @@ mod tests {
             let list = self.list.clone();
             let node = self.nodes.get_mut(&to).unwrap();
             let mut file = node.file.clone();
-            let taken = take(&mut file, &to, Some(&list), &offer);
+            let taken = accept_offer(&mut file, &to, Some(&list), &offer);
             let id = file.node_id;
             if !crash {
                 node.file = file;
@@ -751,7 +751,7 @@ mod tests {
         ];
         for (offer, expected) in table {
             let mut file = NodeFile::new(NodeId(2));
-            let why = take(&mut file, "b", Some(&list), &offer).unwrap_err();
+            let why = accept_offer(&mut file, "b", Some(&list), &offer).unwrap_err();
             assert!(why.contains(expected), "{why}");
             assert_eq!(
                 file,
@@ -761,18 +761,18 @@ mod tests {
         }
         let mut file = NodeFile::new(NodeId(2));
         assert!(
-            take(&mut file, "b", None, &good)
+            accept_offer(&mut file, "b", None, &good)
                 .unwrap_err()
                 .contains("not started with initial-cluster")
         );
-        take(&mut file, "b", Some(&list), &good).unwrap();
-        take(&mut file, "b", Some(&list), &good).expect("a repeated offer is accepted");
+        accept_offer(&mut file, "b", Some(&list), &good).unwrap();
+        accept_offer(&mut file, "b", Some(&list), &good).expect("a repeated offer is accepted");
         let other = MembershipOffer {
             cluster: ClusterId(6),
             ..good
         };
         assert!(
-            take(&mut file, "b", Some(&list), &other)
+            accept_offer(&mut file, "b", Some(&list), &other)
                 .unwrap_err()
                 .contains("belongs to cluster")
         );
@@ -781,7 +781,7 @@ mod tests {
             ..other
         };
         assert!(
-            take(&mut file, "b", Some(&list), &join).is_err(),
+            accept_offer(&mut file, "b", Some(&list), &join).is_err(),
             "a node belongs to one cluster for ever"
         );
     }
@@ -797,7 +797,7 @@ mod tests {
         };
         for list in [None, Some(list(&["a", "b"]))] {
             let mut file = NodeFile::new(NodeId(2));
-            take(&mut file, "b", list.as_ref(), &offer).unwrap();
+            accept_offer(&mut file, "b", list.as_ref(), &offer).unwrap();
             assert_eq!(file.cluster.unwrap().origin, NodeOrigin::Joined);
         }
     }

@@ -96,7 +96,7 @@ pub struct DirLock(File);
 impl DirLock {
     /// Takes the lock, and creates the directory if needed. The lock is released when the process
     /// exits, even after a crash.
-    pub fn take(dir: &Path) -> Result<DirLock, IdentityError> {
+    pub fn acquire(dir: &Path) -> Result<DirLock, IdentityError> {
         std::fs::create_dir_all(dir).map_err(unusable(dir))?;
         let path = dir.join("lock");
         let file = File::options()
@@ -326,7 +326,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let lock = dir.path().join("lock");
         std::fs::create_dir(&lock).unwrap();
-        let error = DirLock::take(dir.path()).unwrap_err().to_string();
+        let error = DirLock::acquire(dir.path()).unwrap_err().to_string();
         assert!(
             error.starts_with(&format!("cannot use {}: ", lock.display())),
             "{error}"

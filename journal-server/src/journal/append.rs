@@ -93,7 +93,7 @@ pub struct AppendStream {
     fed: VecDeque<(u64, Instant)>,
     /// Number of entries that this stream has given to Raft.
     issued: u64,
-    /// Number of entries whose outcomes `take` has returned.
+    /// Number of entries whose outcomes `take_outcomes` has returned.
     answered: u64,
     waiting: Option<Waiting>,
     /// Entries that waited, and have their part of the byte budget now.
@@ -315,7 +315,7 @@ impl AppendStream {
                 break;
             }
             self.group.shared.admission.on_admitted(entry.weight());
-            let slot = self.outcomes.issue(entry.weight(), message.clone());
+            let slot = self.outcomes.allocate_slot(entry.weight(), message.clone());
             // A follower that is short of space decides by the kind, too.
             let kind = if group.intake().is_urgent(&entry) {
                 EntryKind::Urgent
@@ -474,8 +474,8 @@ impl AppendStream {
     }
 
     /// Takes the outcomes that can be answered now, in order.
-    pub fn take(&mut self) -> Vec<OutcomeRun> {
-        let mut runs = self.outcomes.take();
+    pub fn take_outcomes(&mut self) -> Vec<OutcomeRun> {
+        let mut runs = self.outcomes.take_settled();
         let rejection = runs.iter().find_map(|run| match run {
             OutcomeRun::Rejected { why, .. } => Some(why.clone()),
             _ => None,
@@ -485,7 +485,7 @@ impl AppendStream {
             // entries and may still commit them, so they get the outcome `Unknown`.
             self.end(why);
             self.settle_open();
-            runs.extend(self.outcomes.take());
+            runs.extend(self.outcomes.take_settled());
         }
         let answered: u64 = runs.iter().map(count).sum();
         self.answered += answered;

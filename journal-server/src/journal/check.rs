@@ -62,7 +62,7 @@ pub(super) fn new<R: Clone + Send, F: Future<Output = Result<ConfirmedTail, Refu
                     if count == 0 {
                         return;
                     }
-                    rounds.push(round(check(replica.clone()), std::mem::take(&mut callers)));
+                    rounds.push(confirm_tail_for(check(replica.clone()), std::mem::take(&mut callers)));
                 }
             }
         }
@@ -72,7 +72,7 @@ pub(super) fn new<R: Clone + Send, F: Future<Output = Result<ConfirmedTail, Refu
 
 /// Runs one round, and returns how long it took. All `callers` arrived before it begins, so its
 /// answer is linearizable for them.
-async fn round(
+async fn confirm_tail_for(
     check: impl Future<Output = Result<ConfirmedTail, Refusal>>,
     callers: Vec<Answer>,
 ) -> Duration {

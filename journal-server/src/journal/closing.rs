@@ -61,7 +61,7 @@ impl RaftGroup {
         let outcomes = Arc::new(AppendOutcomes::default());
         let body = state::encode_command(&ControlCommand::Close);
         let entry = ProposedEntry {
-            slot: outcomes.issue(0, Arc::new(())),
+            slot: outcomes.allocate_slot(0, Arc::new(())),
             data: EntryPayloadData {
                 kind: EntryKind::Control,
                 crc: crc32fast::hash(&body),
@@ -83,7 +83,7 @@ impl RaftGroup {
                 );
                 return Ok(tail);
             }
-            if let Some(OutcomeRun::Rejected { why, .. }) = outcomes.take().pop() {
+            if let Some(OutcomeRun::Rejected { why, .. }) = outcomes.take_settled().pop() {
                 return Err(why.into());
             }
             if self.status().term > term {

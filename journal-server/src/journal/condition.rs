@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(refusal_at(&group, condition.at).await, None);
         let outcomes = Arc::new(AppendOutcomes::default());
         let entry = ProposedEntry {
-            slot: outcomes.issue(0, Arc::new(())),
+            slot: outcomes.allocate_slot(0, Arc::new(())),
             data: EntryPayloadData {
                 kind: EntryKind::Entry,
                 crc: 0,
@@ -286,7 +286,7 @@ mod tests {
             .propose(&group, group.status().term, vec![entry], &outcomes)
             .await
             .unwrap_err();
-        assert_eq!(outcomes.take(), [OutcomeRun::Rejected { count: 1, why }]);
+        assert_eq!(outcomes.take_settled(), [OutcomeRun::Rejected { count: 1, why }]);
     }
 
     /// The ordinary entry must not wait for the stalled stream, and no entry of that stream may
@@ -301,7 +301,7 @@ mod tests {
         test_group::append(&group, "ordinary".into()).await;
         let ordinary = group.progress().tail - 1;
         stalled.await;
-        let outcomes = stream.take();
+        let outcomes = stream.take_outcomes();
         let [
             OutcomeRun::Committed { first, last },
             OutcomeRun::Rejected { count, why },

@@ -148,7 +148,7 @@ pub async fn append(group: &Arc<RaftGroup>, payload: Bytes) {
             stamp: None,
         }])
         .await;
-    while stream.take().is_empty() {
+    while stream.take_outcomes().is_empty() {
         stream.changed().await;
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct ChartSample {
 }
 
 impl ChartSample {
-    pub fn take(node: &LocalNode, groups: &RaftGroups, now: Instant) -> ChartSample {
+    pub fn measure(node: &LocalNode, groups: &RaftGroups, now: Instant) -> ChartSample {
         ChartSample {
             sync_p99_us: node.disk.sync_times().p99.as_micros() as u64,
             append_p99_us: groups

@@ -261,7 +261,7 @@ pub(super) fn is_complete(checkpoint: &RaftGroup, end: u64) -> bool {
 
 /// Decides how far this journal can be trimmed now. The result is valid only on the journal's
 /// leader, which does the trimming.
-pub fn trim_of(node: &LocalNode, groups: &RaftGroups, journal: &RaftGroup) -> TrimDecision {
+pub fn allowed_trim(node: &LocalNode, groups: &RaftGroups, journal: &RaftGroup) -> TrimDecision {
     let synced = groups.syncs.latest();
     let catalogue = synced.catalogue();
     let has_one = catalogue
@@ -322,7 +322,7 @@ pub async fn trim(node: Arc<LocalNode>, groups: Arc<RaftGroups>, stop: Cancellat
             .all()
             .into_iter()
             .filter(|group| matches!(group.leadership(), Leadership::Leading { .. }));
-        let due = led.filter_map(|journal| match trim_of(&node, &groups, &journal) {
+        let due = led.filter_map(|journal| match allowed_trim(&node, &groups, &journal) {
             TrimDecision::Due(before) => Some((journal, before)),
             TrimDecision::Done | TrimDecision::WaitsForSecond | TrimDecision::WaitsFor { .. } => {
                 None

@@ -128,7 +128,7 @@ impl ClusterFormer {
         let result = self
             .0
             .identity
-            .change(|file| plan::take(file, name, list, &offer))
+            .change(|file| plan::accept_offer(file, name, list, &offer))
             .await;
         let node_id = self.0.identity.node_id().0;
         Ok(match result {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::journal::{IntakePolicy, Leadership, RaftGroup};
 use crate::node::LocalNode;
 use crate::node::catalogue::RaftGroups;
-use crate::node::checkpoints::{TrimDecision, trim_of};
+use crate::node::checkpoints::{TrimDecision, allowed_trim};
 use crate::process::metrics::{self, Gauge};
 use crate::state::TrimPolicy;
 
@@ -160,7 +160,7 @@ impl OfGroup {
                 tail_bytes as f64
             });
         let waits = matches!(group.leadership(), Leadership::Leading { .. })
-            && matches!(trim_of(node, groups, group), TrimDecision::WaitsFor { .. });
+            && matches!(allowed_trim(node, groups, group), TrimDecision::WaitsFor { .. });
         gauges.trim_waits.set(f64::from(u8::from(waits)));
     }
 

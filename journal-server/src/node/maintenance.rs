@@ -153,7 +153,7 @@ pub async fn run(
         let now = Instant::now();
         node.charts
             .lock()
-            .sample_if_due(now, || ChartSample::take(&node, &groups, now));
+            .sample_if_due(now, || ChartSample::measure(&node, &groups, now));
         if let Some(raise) = node.level_raise(&groups, &mut support)
             && raising.as_ref().is_none_or(JoinHandle::is_finished)
         {

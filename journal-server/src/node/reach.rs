@@ -296,7 +296,7 @@ pub async fn read(
     // Their purge is under way. They can be read again as soon as it is durable.
     let (done, synced) = oneshot::channel();
     let log = journal.replica().log();
-    log.barrier(Box::new(move |result| drop(done.send(result))));
+    log.after_durable(Box::new(move |result| drop(done.send(result))));
     drop(synced.await);
     read_once(groups, journal, checkpoint, positions, max_bytes).await
 }

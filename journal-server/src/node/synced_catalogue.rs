@@ -91,7 +91,7 @@ impl CatalogueSyncs {
                 publish();
             }
         };
-        self.system.replica().log().barrier(Box::new(on_sync));
+        self.system.replica().log().after_durable(Box::new(on_sync));
     }
 
     /// Waits until the entries below `tail`, which this node must have applied, are synced.

@@ -399,7 +399,7 @@ impl RaftReplica {
         if self.progress.get().tail < announced_tail && !skips_wait {
             let settled = self
                 .notices
-                .settled(status.term, announced_tail, &self.progress);
+                .wait_for_announced_entries(status.term, announced_tail, &self.progress);
             let why = "no follower has synced the newest entries, and one that is silent may have delivered them";
             let settled = tokio::time::timeout(sync_wait, settled).await;
             settled.map_err(|_| Refusal::new(RefusalReason::Syncing, why))?;

@@ -16,7 +16,7 @@
 //! So a follower's tail may be above the leader's. No tail check may return less than a reader has
 //! seen, and none may return an uncommitted position. Therefore the leader records each notice
 //! before it sends it, and a tail check waits until what was announced is committed
-//! ([`NoticeContext::settled`]). This assumes that only a notice can take a follower's tail above that of
+//! ([`NoticeContext::wait_for_announced_entries`]). This assumes that only a notice can take a follower's tail above that of
 //! a leader that still answers tail checks (`without_early_commit` in `network.rs`).
 //!
 //! openraft and the commit hints on disk know nothing of this. A notice must never become
@@ -122,7 +122,7 @@ impl NoticeContext {
     /// Waits until every position below `announced_tail` is committed here, or is known to be
     /// delivered nowhere. Also returns once a later leader has committed an entry, after which the
     /// caller must not answer.
-    pub async fn settled(&self, term: u64, announced_tail: u64, progress: &ProgressTracker) {
+    pub async fn wait_for_announced_entries(&self, term: u64, announced_tail: u64, progress: &ProgressTracker) {
         let mut progress = progress.watch();
         let mut announced = self.announced.subscribe();
         loop {
@@ -438,7 +438,7 @@ mod tests {
             (notices.announced_tail(3), notices.announced_tail(4)),
             (10, 0)
         );
-        let mut check = Box::pin(notices.settled(3, 10, &progress));
+        let mut check = Box::pin(notices.wait_for_announced_entries(3, 10, &progress));
         progress.committed(LogId::new(3, 5));
         full.on_reply(Some(LogId::new(3, 5)), true);
         full.on_full();

@@ -80,7 +80,7 @@ enum Outcome {
 
 impl AppendOutcomes {
     /// Allocates the next slot for an entry of size `bytes`, and returns the slot's number.
-    pub fn issue(&self, bytes: usize, resources: EntryResources) -> u64 {
+    pub fn allocate_slot(&self, bytes: usize, resources: EntryResources) -> u64 {
         let mut slots = self.slots.lock();
         slots.bytes += bytes;
         slots.pending.push_back(Slot {
@@ -90,7 +90,7 @@ impl AppendOutcomes {
         slots.base + slots.pending.len() as u64 - 1
     }
 
-    /// The total size of the entries whose outcomes `take` has not returned yet. The stream limits
+    /// The total size of the entries whose outcomes `take_settled` has not returned yet. The stream limits
     /// this number (backpressure), which also bounds the memory of the waiting answers.
     pub fn unanswered_bytes(&self) -> usize {
         self.slots.lock().bytes
@@ -155,7 +155,7 @@ impl AppendOutcomes {
     }
 
     /// When the slot at the front of the queue was last settled. That is when the latest outcomes
-    /// became ready for `take`, whether or not they have been taken since.
+    /// became ready for `take_settled`, whether or not they have been taken since.
     pub fn settled(&self) -> Option<Instant> {
         self.slots.lock().settled
     }
@@ -166,7 +166,7 @@ impl AppendOutcomes {
     }
 
     /// Takes the settled outcomes at the front, merged into runs.
-    pub fn take(&self) -> Vec<OutcomeRun> {
+    pub fn take_settled(&self) -> Vec<OutcomeRun> {
         let mut slots = self.slots.lock();
         let mut runs: Vec<OutcomeRun> = Vec::new();
         while let Some(slot) = slots.pending.front() {
@@ -234,20 +234,20 @@ mod tests {
     fn answers_keep_the_order_of_the_entries() {
         let outcomes = AppendOutcomes::default();
         for _ in 0..4 {
-            outcomes.issue(10, nothing());
+            outcomes.allocate_slot(10, nothing());
         }
         outcomes.committed(1, 8);
         outcomes.committed(2, 9);
-        assert_eq!(outcomes.take(), []);
+        assert_eq!(outcomes.take_settled(), []);
         outcomes.committed(0, 7);
         assert_eq!(
-            outcomes.take(),
+            outcomes.take_settled(),
             [OutcomeRun::Committed { first: 7, last: 9 }]
         );
         assert_eq!(outcomes.unanswered_bytes(), 10);
         outcomes.settle(3, UncommittedOutcome::Rejected(refusal::no_quorum()));
         assert_eq!(
-            outcomes.take(),
+            outcomes.take_settled(),
             [OutcomeRun::Rejected {
                 count: 1,
                 why: refusal::no_quorum()
@@ -260,21 +260,21 @@ mod tests {
     fn a_gap_between_positions_begins_a_new_run() {
         let outcomes = AppendOutcomes::default();
         for (slot, position) in [5, 6, 9].into_iter().enumerate() {
-            outcomes.issue(1, nothing());
+            outcomes.allocate_slot(1, nothing());
             outcomes.committed(slot as u64, position);
         }
         let runs = [
             OutcomeRun::Committed { first: 5, last: 6 },
             OutcomeRun::Committed { first: 9, last: 9 },
         ];
-        assert_eq!(outcomes.take(), runs);
+        assert_eq!(outcomes.take_settled(), runs);
     }
 
     #[test]
     fn a_settled_outcome_is_never_changed() {
         let outcomes = AppendOutcomes::default();
-        outcomes.issue(1, nothing());
-        outcomes.issue(1, nothing());
+        outcomes.allocate_slot(1, nothing());
+        outcomes.allocate_slot(1, nothing());
         outcomes.committed(0, 3);
         outcomes.settle_open(&UncommittedOutcome::Unknown("gone".into()));
         outcomes.committed(1, 4);
@@ -283,7 +283,7 @@ mod tests {
             why: "gone".into(),
         };
         assert_eq!(
-            outcomes.take(),
+            outcomes.take_settled(),
             [OutcomeRun::Committed { first: 3, last: 3 }, unknown]
         );
     }
@@ -294,7 +294,7 @@ mod tests {
         let first = nothing();
         let second = nothing();
         for held in [&first, &first, &second] {
-            outcomes.issue(10, held.clone());
+            outcomes.allocate_slot(10, held.clone());
         }
         outcomes.committed(1, 4);
         assert_eq!(

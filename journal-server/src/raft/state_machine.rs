@@ -315,7 +315,7 @@ pub async fn chain_at(log: &Log, offload: BlockingOffload, position: u64) -> io:
     }
     // Chains are known only for written entries, so wait until this one is written.
     let (done, written) = oneshot::channel();
-    log.barrier(Box::new(move |result| drop(done.send(result))));
+    log.after_durable(Box::new(move |result| drop(done.send(result))));
     written
         .await
         .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;

@@ -218,7 +218,7 @@ impl Catalogue {
 #[cfg(test)]
 impl GroupView {
     /// Does what Raft does for a step.
-    pub(crate) fn take(&mut self, step: &MemberStep) {
+    pub(crate) fn apply_step(&mut self, step: &MemberStep) {
         match step.clone() {
             MemberStep::Done | MemberStep::WaitFor(_) | MemberStep::WaitForCommit => {}
             MemberStep::AddLearner { node, member } | MemberStep::SetAddress { node, member } => {
@@ -306,7 +306,7 @@ mod tests {
             let view = self.groups.get_mut(&group_id).unwrap();
             let step = next_step(&self.catalogue, JournalId(group_id), view);
             step.assert_keeps_quorums(&self.catalogue, JournalId(group_id), view);
-            view.take(&step);
+            view.apply_step(&step);
             if let (MemberStep::Done, Some(change)) = (&step, &self.catalogue.change) {
                 self.apply(ControlCommand::ChangeReconciled {
                     change_id: change.id,

@@ -257,7 +257,7 @@ pub fn open(path: &Path) -> anyhow::Result<RestoreSource> {
             );
             return Ok(None);
         }
-        let run = reader.take(TailRun::decode(records.read()?)?)?;
+        let run = reader.verify_next_run(TailRun::decode(records.read()?)?)?;
         ensure!(
             run.to.0 - run.from.0 <= RUN_POSITIONS_MAX,
             "the file is damaged: one record covers the positions from {} to {}",

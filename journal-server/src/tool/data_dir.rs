@@ -36,7 +36,7 @@ impl DataDir {
             return Err(usage(text));
         }
         let lock =
-            DirLock::take(dir).map_err(|error| usage(format!("{error}. Stop the node first")))?;
+            DirLock::acquire(dir).map_err(|error| usage(format!("{error}. Stop the node first")))?;
         let file = dir.join("node");
         let node = NodeFile::load(&RealFs, &file).with_context(|| file.display().to_string())?;
         Ok(DataDir {

@@ -134,7 +134,7 @@ pub async fn delete(connection: &ConnectionFlags, args: DeleteArgs) -> anyhow::R
     let admin = connection.admin()?;
     if !args.force {
         // Ask all nodes, because each knows only its own readers.
-        let view = ClusterView::take(&admin).await?;
+        let view = ClusterView::collect(&admin).await?;
         let id = view
             .journals
             .iter()

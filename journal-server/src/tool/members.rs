@@ -175,7 +175,7 @@ async fn check_outcome(
     };
     let begun = Instant::now();
     loop {
-        let view = ClusterView::take(admin).await?;
+        let view = ClusterView::collect(admin).await?;
         let listed = view.nodes.iter().find(|it| it.node_id() == Some(node));
         let role = listed.map_or(NOT_A_MEMBER, |it| &it.role);
         if expected.contains(&role) {
@@ -192,7 +192,7 @@ async fn check_outcome(
 /// Refuses to remove a managed node while only such nodes vote, because its program would remove
 /// its own member with it.
 async fn check_keeps_member(admin: &AdminClient, id: NodeId) -> anyhow::Result<()> {
-    let view = ClusterView::take(admin).await?;
+    let view = ClusterView::collect(admin).await?;
     let is_managed = view
         .nodes
         .iter()
@@ -212,7 +212,7 @@ async fn check_keeps_member(admin: &AdminClient, id: NodeId) -> anyhow::Result<(
 
 /// Finds a node's id by name, address, id or prefix.
 pub async fn find(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
-    let view = ClusterView::take(admin).await?;
+    let view = ClusterView::collect(admin).await?;
     if let Some(id) = view.node(query).and_then(|node| node.node_id()) {
         return Ok(id);
     }
@@ -234,7 +234,7 @@ pub async fn find(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
 /// Finds the node to be replaced. Once the cluster has admitted a node's successor, two members
 /// have its name, and the name means the one that does not answer.
 async fn find_old(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
-    let view = ClusterView::take(admin).await?;
+    let view = ClusterView::collect(admin).await?;
     let silent = view
         .nodes
         .iter()
@@ -246,7 +246,7 @@ async fn find_old(admin: &AdminClient, query: &str) -> anyhow::Result<NodeId> {
 }
 
 async fn list(admin: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let view = ClusterView::take(admin).await?;
+    let view = ClusterView::collect(admin).await?;
     let mut out = std::io::stdout().lock();
     if json {
         let list: Vec<_> = view

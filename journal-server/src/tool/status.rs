@@ -37,7 +37,7 @@ pub struct Args {
 }
 
 pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
-    let view = ClusterView::take(&connection.admin()?).await;
+    let view = ClusterView::collect(&connection.admin()?).await;
     let mut out = std::io::stdout().lock();
     if view.is_err() && !args.json {
         let verdict = StatusVerdict::unknown(

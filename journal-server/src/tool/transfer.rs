@@ -40,7 +40,7 @@ pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()>
         Some(to) => Some(find(&admin, to).await?),
         None => None,
     };
-    let view = ClusterView::take(&admin).await?;
+    let view = ClusterView::collect(&admin).await?;
     let address_of = |query: &str| {
         let missing = || {
             UsageError(format!(

@@ -214,7 +214,7 @@ pub struct FollowerView {
 pub type NodeAnswers = BTreeMap<String, Result<NodeStatus, String>>;
 
 impl ClusterView {
-    pub async fn take(admin: &AdminClient) -> anyhow::Result<ClusterView> {
+    pub async fn collect(admin: &AdminClient) -> anyhow::Result<ClusterView> {
         ClusterView::ask(admin).await.map(ClusterView::of)
     }
 

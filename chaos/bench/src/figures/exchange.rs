@@ -113,7 +113,7 @@ async fn wait_for_vote(cluster: &Cluster, id: NodeId) -> anyhow::Result<()> {
     let admin = cluster.client()?.admin();
     let begun = Instant::now();
     loop {
-        let view = ClusterView::take(&admin).await?;
+        let view = ClusterView::collect(&admin).await?;
         if view.change.is_none()
             && view
                 .nodes

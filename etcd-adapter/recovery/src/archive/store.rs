@@ -771,7 +771,7 @@ fn read_part(part: &ArchivePart, compressed: &[u8]) -> anyhow::Result<Vec<EntryR
     let mut runs = Vec::new();
     while plain.has_remaining() {
         let run = TailRun::decode_length_delimited(&mut plain).with_context(damaged)?;
-        runs.push(reader.take(run).with_context(damaged)?);
+        runs.push(reader.verify_next_run(run).with_context(damaged)?);
     }
     ensure!(reader.next == part.to, damaged());
     Ok(runs)

@@ -115,7 +115,7 @@ impl BootSources<'_> {
     /// Begins with a store that is open already. If it does not fit the journal, it is closed, and
     /// treated like any store that a start finds.
     pub async fn adopt(&self, open: OpenStore) -> Result<(Store, MvccState), AdapterEndReason> {
-        if self.check(open.origin, &open.state).await.is_err() {
+        if self.check_state_fits_journal(open.origin, &open.state).await.is_err() {
             drop(open);
             return self.begin().await;
         }
@@ -132,7 +132,7 @@ impl BootSources<'_> {
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
             self.progress.enter(BootStep::Finding);
-            let description = ask("checkpoints", || self.journal.describe()).await;
+            let description = ask_until_answered("checkpoints", || self.journal.describe()).await;
             let usable = registered(description).filter(|(id, _)| !unusable.contains(id));
             let Some((id, checkpoint)) = usable.max_by_key(|(_, checkpoint)| checkpoint.position)
             else {
@@ -248,7 +248,7 @@ impl BootSources<'_> {
             .await
         {
             Ok(None) => return Ok(Local::Empty),
-            Ok(Some(((origin, state), store))) => match self.check(origin, &state).await {
+            Ok(Some(((origin, state), store))) => match self.check_state_fits_journal(origin, &state).await {
                 Ok(()) => {
                     let applied = state.applied();
                     let revision = state.revision();
@@ -281,7 +281,7 @@ impl BootSources<'_> {
                 // The store's position is unknown. The journal holds as much if it has all that
                 // clients have seen here.
                 self.progress.enter(BootStep::Finding);
-                let is_empty = record.is_none() && ask("tail", || is_unused(&**self.journal)).await;
+                let is_empty = record.is_none() && ask_until_answered("tail", || is_unused(&**self.journal)).await;
                 if was_ahead || is_empty || self.served > tail_of(&**self.journal).await.tail {
                     return refuse(&format_args!(
                         "it may hold more than the journal, and {error}"
@@ -340,14 +340,14 @@ impl BootSources<'_> {
             .progress
             .follow(BootStep::Loading(loading.clone()), loaded)
             .await?;
-        self.check(origin, &state).await?;
+        self.check_state_fits_journal(origin, &state).await?;
         tracing::info!(rows = loading.rows(), took = ?loading.took(), "the checkpoint is loaded");
         Ok(state)
     }
 
     /// Checks that a state belongs to this journal, and that the journal has the entries that come
     /// next.
-    async fn check(&self, origin: StoreOrigin, state: &MvccState) -> Result<(), JournalMismatch> {
+    async fn check_state_fits_journal(&self, origin: StoreOrigin, state: &MvccState) -> Result<(), JournalMismatch> {
         self.progress.enter(BootStep::Finding);
         if origin.journal != journal_key(self.description)
             || state.cluster() != cluster_id(self.description)
@@ -437,11 +437,11 @@ pub(super) async fn open<T: Send + 'static>(
 
 /// Waits until the journal answers, and returns its tail.
 pub async fn tail_of(journal: &dyn ReadJournal) -> CheckedTail {
-    ask("tail", || journal.check_tail()).await
+    ask_until_answered("tail", || journal.check_tail()).await
 }
 
 /// Asks the journal until it answers.
-async fn ask<T, F: Future<Output = Result<T, Error>>>(what: &str, ask: impl Fn() -> F) -> T {
+async fn ask_until_answered<T, F: Future<Output = Result<T, Error>>>(what: &str, ask: impl Fn() -> F) -> T {
     loop {
         match ask().await {
             Ok(answer) => return answer,

@@ -107,7 +107,7 @@ pub async fn load(
         let bytes = next.iter().map(Bytes::len).sum();
         let manifest;
         (manifest, filling) =
-            blocking(blocking_mode, move || Ok((filling.take(&next)?, filling))).await?;
+            blocking(blocking_mode, move || Ok((filling.add_pieces(&next)?, filling))).await?;
         loading.advance(bytes, filling.rows);
         if let Some(manifest) = manifest {
             return blocking(blocking_mode, move || {
@@ -218,7 +218,7 @@ impl NewStore {
 
     /// Decodes the next pieces and adds their contents. Returns the manifest once the checkpoint's
     /// last piece is decoded.
-    fn take(&mut self, pieces: &[Bytes]) -> Result<Option<CheckpointManifest>, CheckpointError> {
+    fn add_pieces(&mut self, pieces: &[Bytes]) -> Result<Option<CheckpointManifest>, CheckpointError> {
         let NewStore {
             decoder,
             restore,

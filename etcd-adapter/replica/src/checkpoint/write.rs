@@ -97,7 +97,7 @@ impl CheckpointTask {
                 }
             };
             let began = Instant::now();
-            let result = self.make(id).await;
+            let result = self.write_and_register(id).await;
             let mut progress = self.progress.lock();
             progress.written_bytes = 0;
             let Err(why) = result else {
@@ -197,7 +197,7 @@ impl CheckpointTask {
     }
 
     /// Writes and registers the checkpoint that this adapter has begun.
-    async fn make(&self, id: JournalId) -> Result<(), GiveUpReason> {
+    async fn write_and_register(&self, id: JournalId) -> Result<(), GiveUpReason> {
         let began = Instant::now();
         let opening = self.snapshots.open_after_marker(id);
         let marker = CheckpointNote::Marker { checkpoint: id }.command();
@@ -221,7 +221,7 @@ impl CheckpointTask {
         // Upload the pieces while waiting for the adapters' content hashes. An error in either ends
         // both, so the upload stops as soon as two adapters differ.
         let written = upload.write(source);
-        let (verdict, hash) = tokio::try_join!(self.confirmed(position), written)?;
+        let (verdict, hash) = tokio::try_join!(self.wait_until_confirmed(position), written)?;
         match verdict {
             ContentVerdict::Confirmed(expected) | ContentVerdict::Alone(expected)
                 if hash != expected =>
@@ -285,7 +285,7 @@ impl CheckpointTask {
 
     /// Waits until the adapters have confirmed the content, or until this adapter turns out to be
     /// the only live one.
-    async fn confirmed(&self, marker: Position) -> Result<ContentVerdict, GiveUpReason> {
+    async fn wait_until_confirmed(&self, marker: Position) -> Result<ContentVerdict, GiveUpReason> {
         let began = Instant::now();
         loop {
             match self.verdict(marker) {

@@ -53,7 +53,7 @@ impl PendingCommand {
     /// Whether the command should still be sent. A caller that times out closes its channel, but
     /// the deadline is checked too. After a pause of the whole process, the sending task may run
     /// before the caller has noticed its timeout.
-    pub fn wanted(&self) -> bool {
+    pub fn is_still_wanted(&self) -> bool {
         match &self.waiter {
             ReplyWaiter::WaitsUntil(until, answer) | ReplyWaiter::StaysUntil(until, answer) => {
                 Instant::now() < *until && !answer.is_closed()
@@ -223,7 +223,7 @@ impl ProposalOutbox {
     }
 
     /// Takes the next sequence number. This producer never uses it again.
-    pub fn number(&mut self) -> u64 {
+    pub fn next_sequence_number(&mut self) -> u64 {
         debug_assert!(self.producer.is_some(), "only a producer numbers entries");
         self.seq += 1;
         self.seq
@@ -420,7 +420,7 @@ mod tests {
     #[tokio::test]
     async fn an_entry_is_answered_once_however_often_it_arrives() {
         let mut outbox = started();
-        let seq = outbox.number();
+        let seq = outbox.next_sequence_number();
         outbox.push(sent(seq));
         let mut answered = Vec::new();
         outbox.on_applied(applied(3, 1), &mut answered);
@@ -432,7 +432,7 @@ mod tests {
     #[tokio::test]
     async fn the_same_number_from_another_producer_is_ignored() {
         let mut outbox = started();
-        let seq = outbox.number();
+        let seq = outbox.next_sequence_number();
         outbox.push(sent(seq));
         let mut answered = Vec::new();
         outbox.on_applied(applied(2, 1), &mut answered);
@@ -446,7 +446,7 @@ mod tests {
         let mut outbox = started();
         outbox.take_unresolved();
         for _ in 0..2 {
-            let seq = outbox.number();
+            let seq = outbox.next_sequence_number();
             outbox.push(sent(seq));
         }
         outbox.begin_hello(8);
@@ -578,7 +578,7 @@ mod tests {
     #[tokio::test]
     async fn after_gone_a_new_producer_numbers_from_one() {
         let mut outbox = started();
-        assert_eq!(outbox.number(), 1);
+        assert_eq!(outbox.next_sequence_number(), 1);
         assert_eq!(
             outbox.on_applied(
                 AppliedEntry::Gone {
@@ -603,6 +603,6 @@ mod tests {
             ),
             SenderAction::Started
         );
-        assert_eq!(outbox.number(), 1);
+        assert_eq!(outbox.next_sequence_number(), 1);
     }
 }

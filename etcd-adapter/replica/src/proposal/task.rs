@@ -531,7 +531,7 @@ impl ProposalTask {
             .chain(waiting)
         {
             // The caller of a dropped command gets `Timeout` or `Stopped`.
-            if !pending.wanted() || inbox.stopped {
+            if !pending.is_still_wanted() || inbox.stopped {
                 continue;
             }
             let refusal = if inbox.failed_over
@@ -595,7 +595,7 @@ impl ProposalTask {
         let mut batch: Vec<PendingCommand> = Vec::new();
         let mut bytes = 0;
         while let Some(pending) = inbox.waiting.pop_front() {
-            if !pending.wanted() {
+            if !pending.is_still_wanted() {
                 continue;
             }
             if pending.is_late(answered) {
@@ -659,7 +659,7 @@ impl ProposalTask {
         // If all commands are refused, the entry is sent without any, because it confirms the
         // reads.
         let growth = self.enforce_quotas(&mut batch);
-        let seq = outbox.number();
+        let seq = outbox.next_sequence_number();
         let status_report = reports.then(|| (self.status_report)());
         let urgent = batch.iter().all(|pending| is_urgent(&pending.command));
         // The commands are moved into the body and back out of it, so that nothing is copied.
@@ -724,7 +724,7 @@ impl ProposalTask {
     /// the journal is unreachable.
     fn forget_unwanted(&self) {
         let mut inbox = self.shared.inbox.lock();
-        inbox.waiting.retain(PendingCommand::wanted);
+        inbox.waiting.retain(PendingCommand::is_still_wanted);
         inbox.readers.retain(|reader| !reader.is_closed());
     }
 

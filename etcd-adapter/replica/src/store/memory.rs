@@ -219,7 +219,7 @@ impl StorageEngine for MemoryEngine {
         let mut content = self.content.write();
         let rows = content.log.range(from..to);
         let dropped: Vec<VersionPlace> = rows
-            .filter(|(at, row)| sweeps.drops(**at, row.is_tombstone()))
+            .filter(|(at, row)| sweeps.may_drop(**at, row.is_tombstone()))
             .map(|(at, _)| *at)
             .collect();
         for at in dropped {

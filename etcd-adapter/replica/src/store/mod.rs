@@ -391,7 +391,7 @@ impl Store {
             tracing::warn!("the store could not be compacted: obsolete rows still take space");
             return Ok(false);
         }
-        self.sweeps.done(piece);
+        self.sweeps.finish_piece(piece);
         Ok(self.sweeps.is_due(floor, depth))
     }
 

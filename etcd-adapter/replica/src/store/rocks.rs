@@ -326,7 +326,7 @@ fn log_options(options: &RocksOptions, sweeps: Arc<SweepState>) -> Options {
         let (Ok(at), Ok(row)) = (read_place(place), read_row(value)) else {
             return Decision::Keep;
         };
-        if sweeps.drops(at, row.is_tombstone()) {
+        if sweeps.may_drop(at, row.is_tombstone()) {
             Decision::Remove
         } else {
             Decision::Keep

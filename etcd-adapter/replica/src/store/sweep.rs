@@ -151,7 +151,7 @@ impl SweepState {
     }
 
     /// Whether a row may be dropped.
-    pub fn drops(&self, at: VersionPlace, tombstone: bool) -> bool {
+    pub fn may_drop(&self, at: VersionPlace, tombstone: bool) -> bool {
         self.examined.fetch_add(1, Ordering::Relaxed);
         let known = self.known.read();
         let Some(Known { ranges, places }) = &*known else {
@@ -276,7 +276,7 @@ impl SweepState {
     /// Marks a piece as done. Ignores any piece but the current one of the running sweep, because
     /// two tasks may get the same piece, and the slower task reports it after the sweep has moved
     /// on.
-    pub fn done(&self, piece: Piece) {
+    pub fn finish_piece(&self, piece: Piece) {
         let mut running = self.running.lock();
         let Some(sweep) = running.as_mut().filter(|sweep| sweep.piece() == piece) else {
             return;
@@ -312,18 +312,18 @@ mod tests {
         let first = next(floor).unwrap();
         let late = next(floor).unwrap();
         assert_eq!(first, late);
-        sweeps.done(first);
+        sweeps.finish_piece(first);
         let second = next(floor).unwrap();
-        sweeps.done(late);
+        sweeps.finish_piece(late);
         assert_eq!(next(floor), Some(second));
         while let Some(piece) = next(floor) {
-            sweeps.done(piece);
+            sweeps.finish_piece(piece);
         }
         assert_eq!(sweeps.fully_swept(), floor);
 
         let first = next(higher).unwrap();
         for old in [late, second] {
-            sweeps.done(old);
+            sweeps.finish_piece(old);
             assert_eq!((next(higher), sweeps.fully_swept()), (Some(first), floor));
         }
     }

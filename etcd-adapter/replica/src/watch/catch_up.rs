@@ -131,7 +131,7 @@ impl Group {
     /// While the visits exceed their limit, the last members leave the group. They get nothing and
     /// keep their places, so a later round serves them. The first member always stays, so each
     /// session advances in its turn.
-    fn takers(&mut self, row: &Row, takers: &mut Vec<usize>) -> bool {
+    fn find_interested(&mut self, row: &Row, takers: &mut Vec<usize>) -> bool {
         let mut with_prev = false;
         self.wanting.find(&row.key, |place| {
             let Member { from, options, .. } = &self.members[place];
@@ -182,7 +182,7 @@ impl CatchUpReader {
     /// Serves watchers until the store fails.
     pub async fn run(mut self) -> Result<(), ReadError> {
         loop {
-            match self.turn()? {
+            match self.run_round()? {
                 ReadRound::Advanced => tokio::task::yield_now().await,
                 ReadRound::Idle if self.hub.counts().1 == 0 => self.hub.reader.notified().await,
                 ReadRound::Full | ReadRound::Idle => {
@@ -193,7 +193,7 @@ impl CatchUpReader {
     }
 
     /// Serves all watchers that need only recent events, and reads one piece of the log for others.
-    pub fn turn(&mut self) -> Result<ReadRound, ReadError> {
+    pub fn run_round(&mut self) -> Result<ReadRound, ReadError> {
         self.hub.end_compacted(self.hub.view.compact_revision());
         let recent = self.deliver_recent()?;
         let turn = self.read_piece()?;
@@ -234,7 +234,7 @@ impl CatchUpReader {
                 break;
             }
             last = main;
-            let with_prev = group.takers(&event.row, &mut takers);
+            let with_prev = group.find_interested(&event.row, &mut takers);
             let before = event.size();
             if with_prev && event.keep_prev(|row| self.hub.view.previous(row))? {
                 cost += LOOKUP_COST + ((event.size() - before) >> 10);
@@ -309,7 +309,7 @@ impl CatchUpReader {
         let mut deliveries = Vec::new();
         for row in rows {
             let mut takers = Vec::new();
-            let with_prev = group.takers(&row, &mut takers);
+            let with_prev = group.find_interested(&row, &mut takers);
             if !takers.is_empty() {
                 deliveries.push((row, takers, with_prev));
             }

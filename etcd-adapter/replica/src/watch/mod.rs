@@ -148,7 +148,7 @@ struct Watcher {
 
 impl Watcher {
     /// Whether the watcher may get a progress notification for this revision.
-    fn has_all(&self, revision: Revision) -> bool {
+    fn may_report_progress(&self, revision: Revision) -> bool {
         self.sync_state == SyncState::Synced && self.progress_from <= revision
     }
 }
@@ -405,7 +405,7 @@ impl HubState {
         let mut up_to_date = BTreeSet::new();
         for id in ids {
             if let Some(watcher) = self.watchers.get_mut(&WatcherKey { session, id })
-                && watcher.has_all(revision)
+                && watcher.may_report_progress(revision)
             {
                 watcher.handed = revision;
                 up_to_date.insert(id);
@@ -522,7 +522,7 @@ impl HubState {
         };
         watcher.handed = watcher.handed.min(from.main - 1);
         if watcher.options.newest_only {
-            self.sessions[&key.session].miss();
+            self.sessions[&key.session].record_dropped_events();
         } else {
             self.set_sync_state(key, SyncState::Behind(from));
         }

@@ -91,7 +91,7 @@ impl ReadView {
         let before = VersionPlace::end_of(row.at.main - 1);
         let version = self.with_state(|state| replaced(state, row));
         let read = version.map_or(Ok(Vec::new()), |version| self.store().rows(&[version.at]));
-        match self.in_time(before, read.map_err(ReadError::from)) {
+        match self.unless_swept(before, read.map_err(ReadError::from)) {
             Err(ReadError::Late) => Ok(None),
             read => Ok(read?.pop()),
         }

@@ -166,7 +166,7 @@ impl WatchQueue {
             charged[0].as_ref().map_or(0, PoolShare::bytes),
             Ordering::Relaxed,
         );
-        // Update the count under the lock, because `take` resets it to zero.
+        // Update the count under the lock, because `take_items` resets it to zero.
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if items.is_empty() {
             *items = more;
@@ -176,7 +176,7 @@ impl WatchQueue {
     }
 
     /// Records that events for a `newest_only` watcher were dropped.
-    pub fn miss(&self) {
+    pub fn record_dropped_events(&self) {
         self.content.lock().missed = true;
     }
 
@@ -269,7 +269,7 @@ impl WatchQueue {
         std::mem::take(&mut content.charged)
     }
 
-    pub fn take(&self) -> TakenItems {
+    pub fn take_items(&self) -> TakenItems {
         let mut content = self.content.lock();
         let charged = self.reset(&mut content);
         let items = std::mem::take(&mut content.items);
@@ -311,7 +311,7 @@ mod tests {
                 let content = queue.content.lock();
                 assert_eq!(queue.bytes(), content.items.len());
                 drop(content);
-                taken += queue.take().items.len();
+                taken += queue.take_items().items.len();
             }
         });
     }

@@ -164,7 +164,7 @@ impl WatchSession {
             .own(&state)
             .filter(|(_, watcher)| watcher.sync_state != SyncState::Ended);
         let (keys, up_to_date): (Vec<_>, Vec<_>) = live
-            .map(|(key, watcher)| (*key, watcher.has_all(revision)))
+            .map(|(key, watcher)| (*key, watcher.may_report_progress(revision)))
             .unzip();
         if !keys.is_empty() && up_to_date.into_iter().all(|one| one) {
             for key in keys {
@@ -200,7 +200,7 @@ impl WatchSession {
     }
 
     /// Takes the queued items.
-    pub fn take(&self) -> Vec<WatchQueueItem> {
+    pub fn take_items(&self) -> Vec<WatchQueueItem> {
         self.take_newest().0
     }
 
@@ -219,7 +219,7 @@ impl WatchSession {
     }
 
     fn take_all(&self) -> TakenItems {
-        let taken = self.queue.take();
+        let taken = self.queue.take_items();
         if taken.awaited {
             self.hub.reader.notify_one();
         }

@@ -148,20 +148,20 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
             ..WatchOptions::plain(keys("a/", "a0"))
         },
     );
-    session.take();
+    session.take_items();
 
     // Each `prompt` stands for a client that has listed these keys at this revision. Of two lists
     // at the same revision, only the first causes a progress notification.
     hub.prompt(&keys("a/", "a0"), 1);
     hub.prompt(&keys("a/", "a0"), 1);
     assert!(matches!(
-        session.take()[..],
+        session.take_items()[..],
         [WatchQueueItem::Progress { revision: 1, .. }]
     ));
 
     hub.prompt(&keys("a/", "a0"), 2);
     hub.prompt(&keys("b/", "b0"), 2);
-    assert!(session.take().is_empty());
+    assert!(session.take_items().is_empty());
     let row = |main, key: &'static str| Row {
         at: VersionPlace::start_of(main),
         key: key.as_bytes().into(),
@@ -172,25 +172,25 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     };
     hub.publish(vec![row(2, "c")], 2).unwrap();
     assert!(matches!(
-        session.take()[..],
+        session.take_items()[..],
         [WatchQueueItem::Progress { revision: 2, .. }]
     ));
     hub.prompt(&keys("a/", "a0"), 3);
     hub.publish(vec![row(3, "a/1")], 3).unwrap();
     assert!(
-        matches!(session.take()[..], [WatchQueueItem::Events { .. }]),
+        matches!(session.take_items()[..], [WatchQueueItem::Events { .. }]),
         "the event makes a progress notification unnecessary"
     );
     hub.publish(vec![row(4, "c")], 4).unwrap();
-    assert!(session.take().is_empty());
+    assert!(session.take_items().is_empty());
 
     // The client with the higher revision still waits after the event that serves the other one.
     hub.prompt(&keys("a/", "a0"), 6);
     hub.prompt(&keys("a/", "a0"), 5);
-    assert!(session.take().is_empty());
+    assert!(session.take_items().is_empty());
     hub.publish(vec![row(5, "a/1"), row(6, "c")], 6).unwrap();
     assert!(matches!(
-        session.take()[..],
+        session.take_items()[..],
         [
             WatchQueueItem::Events { .. },
             WatchQueueItem::Progress { revision: 6, .. }
@@ -200,10 +200,10 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     // The notification stays due until its revision is published.
     hub.prompt(&keys("a/", "a0"), 8);
     hub.publish(vec![row(7, "c")], 7).unwrap();
-    session.take();
+    session.take_items();
     hub.publish(vec![row(8, "c")], 8).unwrap();
     assert!(matches!(
-        session.take()[..],
+        session.take_items()[..],
         [WatchQueueItem::Progress { revision: 8, .. }]
     ));
 }
@@ -249,15 +249,15 @@ fn a_watcher_from_now_gets_no_earlier_event() {
         },
     );
     assert!(matches!(
-        session.take()[..],
+        session.take_items()[..],
         [WatchQueueItem::Created { revision: 2, .. }]
     ));
     world.hub.prompt(&keys("a", ""), 1);
-    assert!(session.take().is_empty(), "progress never goes back");
+    assert!(session.take_items().is_empty(), "progress never goes back");
     world.hub.publish(rows, 2).unwrap();
     let rows = world.apply(put(2));
     world.hub.publish(rows, 3).unwrap();
-    let items = session.take();
+    let items = session.take_items();
     let [WatchQueueItem::Events { events, .. }] = &items[..] else {
         panic!("{items:?}")
     };
@@ -283,7 +283,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
             ..WatchOptions::plain(keys("a", ""))
         },
     );
-    session.take();
+    session.take_items();
     let row = |main, bytes| Row {
         at: VersionPlace::start_of(main),
         key: "a".as_bytes().into(),
@@ -323,7 +323,7 @@ fn previous_versions_count_towards_the_size_of_events() {
             key: Bytes::from_static(b"a"),
             ..DeleteRange::default()
         }));
-        reader.take();
+        reader.take_items();
     }
     let kept = world.hub.state.lock().ring.len();
     assert!(kept <= 2 * RING_BYTES_MAX / BYTES, "{kept} are kept");
@@ -334,7 +334,7 @@ fn previous_versions_count_towards_the_size_of_events() {
             0
         }
     };
-    let queued: usize = sleeper.take().iter().map(events).sum();
+    let queued: usize = sleeper.take_items().iter().map(events).sum();
     assert!(
         queued <= QUEUE_BYTES_MAX / BYTES + 1 && world.hub.counts().1 == 1,
         "{queued} are queued"
@@ -350,7 +350,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
     let mut sessions: Vec<_> = (0..30).map(|_| WatchSession::open(&hub)).collect();
     for (number, session) in sessions.iter_mut().enumerate() {
         session.create(0, WatchOptions::plain(keys(&format!("{number:02}"), "")));
-        session.take();
+        session.take_items();
     }
     let row = |main: i64| Row {
         at: VersionPlace::start_of(main),
@@ -371,7 +371,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
         );
         read.extend(
             sessions[29]
-                .take()
+                .take_items()
                 .into_iter()
                 .filter_map(|item| match item {
                     WatchQueueItem::Events { events, .. } => Some(events[0].row.at.main),
@@ -392,7 +392,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
             0
         }
     };
-    let queued: usize = sessions[2].take().iter().map(events).sum();
+    let queued: usize = sessions[2].take_items().iter().map(events).sum();
     let slow = WatcherKey { session: 3, id: 0 };
     assert!(behind(&hub).contains(&(slow, VersionPlace::start_of(2 + 30 * queued as i64))));
 }
@@ -405,7 +405,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     let [mut reader, mut sleeper] = [(); 2].map(|()| WatchSession::open(&hub));
     for session in [&mut reader, &mut sleeper] {
         session.create(0, WatchOptions::plain(keys("a", "")));
-        session.take();
+        session.take_items();
     }
     for main in 2..10 {
         let at = VersionPlace::start_of(main);
@@ -419,13 +419,13 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
             lease: 0,
         };
         hub.publish(vec![row], main).unwrap();
-        let items = reader.take();
+        let items = reader.take_items();
         assert!(
             matches!(items[..], [WatchQueueItem::Events { .. }]),
             "{main}: {items:?}"
         );
     }
-    assert!(sleeper.take().is_empty());
+    assert!(sleeper.take_items().is_empty());
     assert_eq!(
         behind(&hub),
         [(WatcherKey { session: 2, id: 0 }, VersionPlace::start_of(2))]
@@ -536,8 +536,8 @@ fn a_blocked_session_is_skipped_and_resumes() {
     };
     for session in [&reader, &sleeper] {
         let mut got = 0;
-        while world.reader.turn().unwrap() != ReadRound::Idle || got < CHANGES {
-            got += session.take().iter().map(events).sum::<usize>();
+        while world.reader.run_round().unwrap() != ReadRound::Idle || got < CHANGES {
+            got += session.take_items().iter().map(events).sum::<usize>();
         }
         assert_eq!(got, CHANGES);
         let queued = world
@@ -577,7 +577,7 @@ fn the_reader_reads_a_row_once_for_all_sessions() {
             );
         }
         let mut turns = 0_usize;
-        while reader.turn().unwrap() != ReadRound::Idle {
+        while reader.run_round().unwrap() != ReadRound::Idle {
             turns += 1;
         }
         let events = |item: WatchQueueItem| {
@@ -589,7 +589,7 @@ fn the_reader_reads_a_row_once_for_all_sessions() {
         };
         let received: Vec<Vec<Arc<WatchEvent>>> = sessions
             .iter()
-            .map(|session| session.take().into_iter().flat_map(events).collect())
+            .map(|session| session.take_items().into_iter().flat_map(events).collect())
             .collect();
         for got in &received {
             assert_eq!(got.len(), CHANGES);
@@ -677,7 +677,7 @@ struct Client {
 impl Client {
     /// Consumes the queued items, and returns whether there were any.
     fn take(&mut self, rows: &[Row]) -> bool {
-        let items = self.session.take();
+        let items = self.session.take_items();
         for item in &items {
             if let Some(id) = self.unfinished.take() {
                 let next_watcher = match item {
@@ -825,14 +825,14 @@ proptest! {
                     clients[session].session.progress_of_all(1);
                 }
                 Act::Take { session } => drop(clients[session].take(&world.rows)),
-                Act::ReadRound => drop(world.reader.turn().unwrap()),
+                Act::ReadRound => drop(world.reader.run_round().unwrap()),
             }
         }
         // The reader may wait for memory that a client frees, even by finding its queue empty. So
         // only a turn after the clients' turn shows that the reader is idle.
         loop {
             let taken = clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count();
-            if world.reader.turn().unwrap() == ReadRound::Idle && taken == 0 {
+            if world.reader.run_round().unwrap() == ReadRound::Idle && taken == 0 {
                 break;
             }
         }
@@ -921,7 +921,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
                 queued < 2 * QUEUE_BYTES_MAX + 2 * (OF_ALL + 1) * 200,
                 "{queued}"
             );
-            let items = session.take();
+            let items = session.take_items();
             let is_quiet = items.is_empty();
             for item in items {
                 let WatchQueueItem::Events {
@@ -938,7 +938,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
                     .all(|received| received.len() % 2 == 0),
                 "a revision is split"
             );
-            let is_idle = reader.turn().unwrap() == ReadRound::Idle;
+            let is_idle = reader.run_round().unwrap() == ReadRound::Idle;
             turns += usize::from(!is_idle);
             if is_idle && is_quiet && is_last {
                 return publishing.join().unwrap();

@@ -101,7 +101,7 @@ impl SharedApiState {
         let consistency = Consistency::of_range(&request);
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
-        self.before_read(client, consistency).await?;
+        self.confirm_before_read(client, consistency).await?;
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
@@ -129,7 +129,7 @@ impl SharedApiState {
 
     /// Waits until this adapter has the state that a read must show. A serializable read may show
     /// an older state, but none older than the clients have seen during a failover.
-    async fn before_read(
+    async fn confirm_before_read(
         &self,
         client: &Credentials,
         consistency: Consistency,
@@ -289,7 +289,7 @@ impl SharedApiState {
         txn: &Txn,
         consistency: Consistency,
     ) -> Result<BuiltResponse<TxnResponse>, Status> {
-        self.before_read(client, consistency).await?;
+        self.confirm_before_read(client, consistency).await?;
         let caller = self
             .permitted(client, |state, caller| state.check_txn(caller, txn))
             .await?;
@@ -525,7 +525,7 @@ impl Kv for KvService {
         if range.has_filters() {
             return Err(status::STREAM_REVISION_FILTERS.into());
         }
-        shared.before_read(&client, consistency).await?;
+        shared.confirm_before_read(&client, consistency).await?;
         let caller = shared.may_read(&client, &range).await?;
         let (sender, pieces) = mpsc::channel(2);
         let sending = Arc::<SendProgress>::default();

@@ -196,7 +196,7 @@ impl Outbound {
     /// The stream must then end, even if it has no further response to queue, because its queued
     /// responses hold memory that other watches wait for. The client loses no events, because it
     /// can watch again from the revision at which it stopped reading.
-    async fn stuck(&self) {
+    async fn wait_until_stuck(&self) {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
         let is_full = || {
             self.memory.is_full()
@@ -285,7 +285,7 @@ impl Stream {
         tokio::select! {
             biased;
             () = outbound.closed() => {}
-            () = outbound.stuck() => {}
+            () = outbound.wait_until_stuck() => {}
             () = served => {}
         }
     }
@@ -331,7 +331,7 @@ impl Stream {
                 },
                 () = events(&self.session, in_a_row == REQUESTS_MAX) => {
                     in_a_row = 0;
-                    self.pump().await
+                    self.send_queued().await
                 }
             };
             if let Err(end) = served {
@@ -503,10 +503,10 @@ impl Stream {
     }
 
     /// Sends the items that are queued in the session.
-    async fn pump(&mut self) -> Result<(), End> {
+    async fn send_queued(&mut self) -> Result<(), End> {
         let began = Instant::now();
         let sent = self.events_sent;
-        let pumped = self.pump_unmeasured().await;
+        let pumped = self.send_queued_unmeasured().await;
         if self.events_sent > sent {
             self.shared
                 .metrics
@@ -515,7 +515,7 @@ impl Stream {
         pumped
     }
 
-    async fn pump_unmeasured(&mut self) -> Result<(), End> {
+    async fn send_queued_unmeasured(&mut self) -> Result<(), End> {
         self.answer_progress_requests();
         let mut live = Live::new();
         let (items, _charged) = self.session.take_charged();
@@ -687,7 +687,7 @@ impl Stream {
         for event in events {
             let revision = event.row.at.main;
             let pieces = event.encoded(options.wants_prev(revision));
-            if !response.takes(revision, bytes_max) {
+            if !response.accepts_revision(revision, bytes_max) {
                 self.send_written(watcher, std::mem::take(&mut response), current, false)
                     .await?;
             } else if !response.events.is_empty()
@@ -802,7 +802,7 @@ impl EncodedEvents {
     /// Whether an event of this revision may be added to the response. An event of the response's
     /// last revision always may, because a revision is never split. A new revision may begin only
     /// while the response is below both [`REVISIONS_MAX`] and `bytes_max`.
-    fn takes(&self, revision: Revision, bytes_max: usize) -> bool {
+    fn accepts_revision(&self, revision: Revision, bytes_max: usize) -> bool {
         revision == self.revision
             || self.events.is_empty()
             || (self.revisions < REVISIONS_MAX && self.bytes < bytes_max)
@@ -824,7 +824,7 @@ mod tests {
             let mut lengths = Vec::new();
             let mut written = EncodedEvents::default();
             for (revision, event) in all {
-                if !written.events.is_empty() && !written.takes(revision, EVENTS_BYTES_MAX) {
+                if !written.events.is_empty() && !written.accepts_revision(revision, EVENTS_BYTES_MAX) {
                     lengths.push(std::mem::take(&mut written).events.len());
                 }
                 written.add(revision, &[event]);
@@ -863,7 +863,7 @@ mod tests {
                 ..Default::default()
             }))
         };
-        let mut stuck = pin!(outbound.stuck());
+        let mut stuck = pin!(outbound.wait_until_stuck());
         // A client that has read every response may stay idle indefinitely.
         assert!(send().await.is_ok() && responses.next().await.is_some());
         assert!(timeout(10 * READ_TIMEOUT, &mut stuck).await.is_err());

@@ -29,7 +29,7 @@ pub fn ensure(config: &Config) -> anyhow::Result<()> {
         let TlsIdentity { cert, key } = &wanted.identity;
         if !is_usable(&wanted.identity).unwrap_or(false) {
             let (certificate, private) =
-                make(wanted).context("cannot make a self-signed certificate")?;
+                generate_certificate(wanted).context("cannot make a self-signed certificate")?;
             write(key, &private.private_key_to_pem_pkcs8()?)?;
             write(cert, &certificate.to_pem()?)?;
             tracing::info!(path = %cert.display(), "self-signed certificate created");
@@ -47,7 +47,7 @@ fn is_usable(files: &TlsIdentity) -> anyhow::Result<bool> {
         && certificate.public_key()?.public_eq(&key))
 }
 
-fn make(wanted: &SelfSignedCertificate) -> Result<(X509, PKey<Private>), ErrorStack> {
+fn generate_certificate(wanted: &SelfSignedCertificate) -> Result<(X509, PKey<Private>), ErrorStack> {
     let curve = EcGroup::from_curve_name(Nid::X9_62_PRIME256V1)?;
     let key = PKey::from_ec_key(EcKey::generate(&curve)?)?;
     let mut name = X509Name::builder()?;

@@ -121,7 +121,7 @@ impl TunnelHost for StandbyService {
     }
 
     fn shown(&self) -> Position {
-        self.shared.replica.view.shown()
+        self.shared.replica.view.shown_below()
     }
 }
 

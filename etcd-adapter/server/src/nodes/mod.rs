@@ -179,7 +179,7 @@ impl JournalNodes {
                     }
                     match roster.to_join(own.id, address) {
                         step if step == RosterStep::Done || own.is_retiring => return Ok(node),
-                        step => self.take(step).await.map_err(anyhow::Error::from),
+                        step => self.execute_step(step).await.map_err(anyhow::Error::from),
                     }
                 }
                 Err(error) => Err(error),
@@ -250,7 +250,7 @@ impl JournalNodes {
                 let step = roster.to_match(member);
                 if step != RosterStep::Done {
                     failures
-                        .pause_after(self.take(step).await.map_err(anyhow::Error::from))
+                        .pause_after(self.execute_step(step).await.map_err(anyhow::Error::from))
                         .await;
                     continue;
                 }
@@ -297,7 +297,7 @@ impl JournalNodes {
             && replica.reads.confirm().await.is_ok()
         {
             let _ = self
-                .take(roster.to_remove_stray(&members_of(&replica.view)))
+                .execute_step(roster.to_remove_stray(&members_of(&replica.view)))
                 .await;
         }
     }
@@ -322,7 +322,7 @@ impl JournalNodes {
                     Ok((RosterStep::Ask(_), _)) if is_lasting => return false,
                     Ok((step, roster)) => {
                         refusal = None;
-                        if let Err(Error::Refused(refused)) = self.take(step).await {
+                        if let Err(Error::Refused(refused)) = self.execute_step(step).await {
                             refusal = Some(refused);
                         }
                         // The node may be the last voter only until a new member's node votes.
@@ -415,7 +415,7 @@ impl JournalNodes {
                         late = NodeNotPromoted::Timeout;
                         // The next roster shows whether this had an effect.
                         let _ = self
-                            .take(RosterStep::Ask(MembershipChange::Promote { node: id }))
+                            .execute_step(RosterStep::Ask(MembershipChange::Promote { node: id }))
                             .await;
                     }
                 }
@@ -426,7 +426,7 @@ impl JournalNodes {
         promoted.unwrap_or(Err(late))
     }
 
-    async fn take(&self, step: RosterStep) -> Result<(), Error> {
+    async fn execute_step(&self, step: RosterStep) -> Result<(), Error> {
         let RosterStep::Ask(change) = step else {
             return Ok(());
         };

@@ -57,7 +57,7 @@ pub async fn run(config: Config, env: AdapterEnv) -> Result<(), AdapterEndReason
         signal(SignalKind::hangup())?,
     ];
     let stream = supervisor::inherited()?;
-    let sockets = supervisor::take(&stream)?;
+    let sockets = supervisor::receive_listeners(&stream)?;
     let status = Arc::new(Status::default());
     tokio::spawn(status.liveness.clone().watch("main".into()));
     let env = AdapterEnv {

@@ -185,7 +185,7 @@ pub fn give(link: &UnixStream, listeners: &[impl AsRef<ClientListener>]) -> io::
 }
 
 /// Receives the listening sockets that the supervisor passed.
-pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, ListenerRole)>> {
+pub fn receive_listeners(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, ListenerRole)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut urls = vec![0; URLS_BYTES_MAX];
@@ -236,7 +236,7 @@ mod tests {
             .collect();
         let (ours, theirs) = UnixStream::pair().unwrap();
         give(&ours, &listeners).unwrap();
-        let inherited = take(&theirs).unwrap();
+        let inherited = receive_listeners(&theirs).unwrap();
         assert_eq!(
             inherited
                 .iter()

@@ -468,9 +468,9 @@ fn is_served(hub: &WatchHub, stream: &WatchSession, mut disturb: impl FnMut()) -
     let mut reader = CatchUpReader::new(hub.clone());
     (0..8).any(|_| {
         disturb();
-        reader.turn().unwrap();
+        reader.run_round().unwrap();
         stream
-            .take()
+            .take_items()
             .iter()
             .any(|item| matches!(item, WatchQueueItem::Events { .. }))
     })

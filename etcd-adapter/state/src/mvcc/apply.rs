@@ -188,7 +188,7 @@ impl<'a> EntryInProgress<'a> {
                 state.applied
             );
             debug_assert!(state.whole, "the previous entry is finished");
-            if let Err(why) = admit(state, self.body) {
+            if let Err(why) = admit_in_sequence(state, self.body) {
                 self.applied.outcome = EntryOutcome::Skipped(why);
             }
         }
@@ -210,7 +210,7 @@ impl<'a> EntryInProgress<'a> {
                     }
                     Stage::Decided(Err(refusal)) => Err(refusal),
                     Stage::Changing(answer) => {
-                        left -= self.change(state, left);
+                        left -= self.apply_staged_changes(state, left);
                         if !state.whole {
                             self.stage = Stage::Changing(answer);
                             return Ok(ApplyStep::Advance);
@@ -267,7 +267,7 @@ impl<'a> EntryInProgress<'a> {
     }
 
     /// Applies an effect, except for its key changes. This function only stages the key changes,
-    /// and [`EntryInProgress::change`] applies them.
+    /// and [`EntryInProgress::apply_staged_changes`] applies them.
     fn commit(&mut self, state: &mut MvccState, effect: Effect) {
         let position = self.applied.position;
         let applied = &mut self.applied;
@@ -319,7 +319,7 @@ impl<'a> EntryInProgress<'a> {
             }
             Effect::Raise(alarm) => drop(state.alarms.insert(alarm)),
             Effect::Clear(alarm) => drop(state.alarms.remove(&alarm)),
-            Effect::Registry(change) => register(state, change, applied),
+            Effect::Registry(change) => change_registry(state, change, applied),
             Effect::Level(level) => {
                 debug_assert!(level >= state.level, "the level never falls");
                 state.level = level;
@@ -335,7 +335,7 @@ impl<'a> EntryInProgress<'a> {
 
     /// Applies up to `keys_max` of the staged changes, which all belong to one revision. Returns
     /// how many it applied.
-    fn change(&mut self, state: &mut MvccState, keys_max: usize) -> usize {
+    fn apply_staged_changes(&mut self, state: &mut MvccState, keys_max: usize) -> usize {
         let upto = self.changes.len().min(self.made.saturating_add(keys_max));
         if self.made == 0 && upto > 0 {
             state.revision += 1;
@@ -405,7 +405,7 @@ fn may_visit_many_keys(state: &MvccState, command: &Command) -> bool {
 
 /// Admits an entry only if it is the next entry of a live producer, or a lone `Hello` or `Restored`
 /// without a producer.
-fn admit(state: &MvccState, body: &EntryBody) -> Result<(), EntrySkipReason> {
+fn admit_in_sequence(state: &MvccState, body: &EntryBody) -> Result<(), EntrySkipReason> {
     if body.producer == Position::NONE {
         let begins = body.seq == 0
             && matches!(
@@ -597,13 +597,13 @@ fn decide(
             ));
         }
         Command::Hello(hello) if place.producer == Position::NONE => {
-            registry.hello(hello, place.position, state.cluster)?
+            registry.decide_hello(hello, place.position, state.cluster)?
         }
         Command::Hello(_) => return Err(CommandRefusal::Misplaced.into()),
         Command::Gone {
             producer,
             last_entry,
-        } => registry.gone(*producer, *last_entry, place.producer),
+        } => registry.decide_gone(*producer, *last_entry, place.producer),
         Command::MemberAdd {
             peer_urls,
             learner,
@@ -617,7 +617,7 @@ fn decide(
         )?,
         Command::MemberPromote { id } => registry.promote(*id)?,
         Command::MemberRemove { id, node } => registry.remove(*id, *node)?,
-        Command::MemberForget { id } => registry.forget(*id),
+        Command::MemberForget { id } => registry.decide_forget(*id),
         Command::MemberUpdate { id, peer_urls } => registry.update(*id, peer_urls)?,
         Command::MoveLeader { target, term } => registry.move_leader(*target, *term)?,
     };
@@ -652,12 +652,12 @@ fn restore(state: &mut MvccState, generation: u64, revision: Revision, applied: 
     }
     state.sums.leases = sum;
     let change = state.registry.end_all();
-    register(state, change, applied);
+    change_registry(state, change, applied);
 }
 
 /// Changes producers and members, and updates their part of the state hash: subtracts the hashes of
 /// the affected records as they were before the change, and adds their hashes after it.
-fn register(state: &mut MvccState, change: RegistryChange, applied: &mut ApplyResult) {
+fn change_registry(state: &mut MvccState, change: RegistryChange, applied: &mut ApplyResult) {
     let members: Vec<u64> = change.members.iter().map(|(id, _)| *id).collect();
     let producers: Vec<Position> = change.producers.iter().map(|(id, _)| *id).collect();
     applied.ended.extend(

@@ -306,7 +306,7 @@ impl MemberRegistry {
             .max_by_key(|member| (member.node.is_some(), member.is_vacant()))
     }
 
-    pub fn hello(&self, hello: &Hello, position: Position, cluster: u64) -> Decision {
+    pub fn decide_hello(&self, hello: &Hello, position: Position, cluster: u64) -> Decision {
         let existing = self.find(&hello.name, hello.node.as_ref().map(|node| node.id));
         let current = existing
             .and_then(|member| member.producer)
@@ -363,7 +363,7 @@ impl MemberRegistry {
     /// Decides a `Gone` command, by which `sender` declares that `producer` has stopped. A producer
     /// can always end itself. Any other sender can end it only if it has written no entry after
     /// `last_entry`, because a later entry shows that it still runs.
-    pub fn gone(
+    pub fn decide_gone(
         &self,
         producer: Position,
         last_entry: Position,
@@ -397,7 +397,7 @@ impl MemberRegistry {
     }
 
     /// Decides a `MemberForget` command.
-    pub fn forget(&self, id: u64) -> (CommandAnswer, RegistryChange) {
+    pub fn decide_forget(&self, id: u64) -> (CommandAnswer, RegistryChange) {
         let gone = self.departed().any(|member| member.id == id);
         let change = RegistryChange {
             members: gone.then_some((id, None)).into_iter().collect(),

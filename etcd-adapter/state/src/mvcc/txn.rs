@@ -290,7 +290,7 @@ impl<'a> DraftChanges<'a> {
     fn compare(&self, txn: &Txn) -> Result<Path, DecisionStop> {
         let mut holds = true;
         for compare in &txn.compare {
-            if !self.holds(compare)? {
+            if !self.comparison_holds(compare)? {
                 holds = false;
                 break;
             }
@@ -305,7 +305,7 @@ impl<'a> DraftChanges<'a> {
     }
 
     /// Whether the comparison holds for every key in its range.
-    fn holds(&self, compare: &Compare) -> Result<bool, ValueLost> {
+    fn comparison_holds(&self, compare: &Compare) -> Result<bool, ValueLost> {
         let mut comparison =
             ComparisonScan::new(compare, VersionPlace::end_of(self.state.revision));
         loop {

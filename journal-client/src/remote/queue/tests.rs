@@ -129,7 +129,7 @@ impl World {
             }
             Step::Commit(count) if self.stream.is_some() => {
                 if let Some((first, last)) = self.commit(count) {
-                    self.queue.committed(first, last).expect("a good answer");
+                    self.queue.on_committed(first, last).expect("a good answer");
                 }
             }
             Step::Reject(count, reason) if self.stream.is_some() => {
@@ -242,7 +242,7 @@ proptest! {
         world.step(Step::Open);
         world.step(Step::Take);
         let fits = first > 0 && last >= first && last - first < 2;
-        prop_assert_eq!(world.queue.committed(first, last).is_ok(), fits);
+        prop_assert_eq!(world.queue.on_committed(first, last).is_ok(), fits);
         prop_assume!(!fits);
         prop_assert_eq!(world.queue.unknown(count, String::new()).is_ok(), (1..=2).contains(&count));
     }

@@ -121,7 +121,7 @@ pub fn verify(
     }
     let mut replay = SegmentReplay::for_verification(ids);
     for (i, segment) in begun.iter().enumerate() {
-        if let Err(error) = replay.segment(segment, begun.get(i + 1)) {
+        if let Err(error) = replay.replay_segment(segment, begun.get(i + 1)) {
             match error {
                 Error::Invalid { .. } => invalid.push(error.to_string()),
                 error => return Err(error),

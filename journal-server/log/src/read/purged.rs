@@ -213,11 +213,11 @@ mod tests {
         }
 
         fn write(&mut self) {
-            let WriterStep::Write(batch) = self.writer.take() else {
+            let WriterStep::Write(batch) = self.writer.next_batch() else {
                 panic!("there is something to write")
             };
             let result = self.writer.perform(&batch);
-            self.writer.done(batch, result);
+            self.writer.report_synced_or_failed(batch, result);
             self.keeper.step().unwrap();
         }
 

@@ -112,7 +112,7 @@ pub(crate) fn recover(
     let mut replay = SegmentReplay::new(*ids, options.index_step_bytes);
     replay.reads_all = options.read_all;
     for (i, segment) in begun.iter().enumerate() {
-        replay.segment(segment, begun.get(i + 1))?;
+        replay.replay_segment(segment, begun.get(i + 1))?;
     }
     if let Some(next) = replay.proven_next()
         && unused.as_ref().is_none_or(|(number, _)| *number != next)

@@ -413,11 +413,11 @@ mod tests {
                 )],
                 Box::new(|_| ()),
             );
-            let WriterStep::Write(batch) = writer.take() else {
+            let WriterStep::Write(batch) = writer.next_batch() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&batch);
-            writer.done(batch, result);
+            writer.report_synced_or_failed(batch, result);
         };
         append(0);
         let segment = log.shared.index.read().segment(1).cloned().unwrap();

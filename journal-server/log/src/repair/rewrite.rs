@@ -310,7 +310,7 @@ impl<'a> SegmentCopy<'a> {
                 self.header_state = Some(HeaderState::of(&header));
                 return Ok(true);
             }
-            self.take(&header, &payload).map_err(writing())?;
+            self.copy_frame(&header, &payload).map_err(writing())?;
             at = header.end();
             incarnation = header.incarnation;
         }
@@ -325,7 +325,7 @@ impl<'a> SegmentCopy<'a> {
         Ok(matches!(end, SegmentEndState::Followed(_)))
     }
 
-    fn take(&mut self, header: &FrameHeader, payload: &[u8]) -> std::io::Result<()> {
+    fn copy_frame(&mut self, header: &FrameHeader, payload: &[u8]) -> std::io::Result<()> {
         self.layout.copy(&mut self.ops, header, payload)?;
         self.header_state = Some(HeaderState::of(header));
         self.perform(STEP_BYTES)

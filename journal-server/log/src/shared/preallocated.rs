@@ -62,7 +62,7 @@ impl SegmentPreallocator {
     }
 
     /// Returns a file for segment `number`: its name is durable, and all its bytes are zero.
-    pub(crate) fn take(&self, number: u64) -> io::Result<PreallocatedSegment> {
+    pub(crate) fn take_segment_file(&self, number: u64) -> io::Result<PreallocatedSegment> {
         let mut slot = self.slot.lock();
         slot.taken = number;
         self.ready_bytes.store(0, Ordering::Relaxed);

@@ -45,7 +45,7 @@ impl EntryRing {
             entry.id
         );
         self.bytes += entry.weight();
-        self.budget.take(entry.weight());
+        self.budget.charge(entry.weight());
         self.entries.push_back(entry);
     }
 

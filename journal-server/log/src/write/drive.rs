@@ -26,19 +26,19 @@ impl LogWriter {
     pub fn run_blocking(mut self) {
         let shared = self.shared.clone();
         loop {
-            let batch = match self.take() {
+            let batch = match self.next_batch() {
                 WriterStep::Write(batch) => batch,
                 WriterStep::Closed => return,
                 WriterStep::Idle => {
                     let is_idle = wait(&shared, self.idle_timeout());
-                    match is_idle.then(|| self.idle()).flatten() {
+                    match is_idle.then(|| self.on_idle()).flatten() {
                         Some(batch) => batch,
                         None => continue,
                     }
                 }
             };
             let result = self.perform(&batch);
-            self.done(batch, result);
+            self.report_synced_or_failed(batch, result);
         }
     }
 }
@@ -70,7 +70,7 @@ where
 {
     let shared = writer.shared.clone();
     loop {
-        let batch = match writer.take() {
+        let batch = match writer.next_batch() {
             WriterStep::Write(batch) => batch,
             WriterStep::Closed => return,
             WriterStep::Idle => {
@@ -88,7 +88,7 @@ where
                         true
                     }
                 };
-                match (!woken).then(|| writer.idle()).flatten() {
+                match (!woken).then(|| writer.on_idle()).flatten() {
                     Some(batch) => batch,
                     None => continue,
                 }
@@ -103,7 +103,7 @@ where
         let result = writer.perform(&batch);
         pause(&batch).await;
         drop(watched);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
     }
 }
 
@@ -207,11 +207,11 @@ mod tests {
             vec![LogEntry::new(LogId::new(1, 0), EntryKind::Entry, "entry")],
             Box::new(|_| ()),
         );
-        let WriterStep::Write(batch) = writer.take() else {
+        let WriterStep::Write(batch) = writer.next_batch() else {
             panic!("there is something to write")
         };
         let result = writer.perform(&batch);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
         let writes = watch.writes.lock().clone();
         assert!(
             matches!(writes.as_slice(), [before, after] if before < after),

@@ -237,11 +237,11 @@ mod tests {
                 vec![7; ENTRY_BYTES],
             );
             log.append(vec![entry], Box::new(|_| ()));
-            let WriterStep::Write(batch) = writer.take() else {
+            let WriterStep::Write(batch) = writer.next_batch() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&batch);
-            writer.done(batch, result);
+            writer.report_synced_or_failed(batch, result);
             std::mem::take(&mut log.shared.keeper.state.lock().requested)
         };
         // From a quarter of the segment on, the writer wakes the keeper to get a preallocated

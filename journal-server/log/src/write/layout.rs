@@ -168,7 +168,7 @@ impl FrameLayout {
         number: u64,
         previous: PreviousSegment,
     ) -> io::Result<()> {
-        let next = self.preallocator.take(number)?;
+        let next = self.preallocator.take_segment_file(number)?;
         self.active = ActiveSegment::new(number, next.file.clone(), next.file_bytes);
         let header = SegmentHeader {
             ids: self.ids,

@@ -45,9 +45,9 @@ const AVERAGED_BATCHES: u64 = 64;
     reason = "the large variant is the common one"
 )]
 pub enum WriterStep {
-    /// Perform this batch, then report with [`LogWriter::done`].
+    /// Perform this batch, then report with [`LogWriter::report_synced_or_failed`].
     Write(WriteBatch),
-    /// Nothing is queued. If that lasts, write the batch that [`LogWriter::mark`] returns.
+    /// Nothing is queued. If that lasts, write the batch that [`LogWriter::prove_last_sync`] returns.
     Idle,
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
@@ -111,7 +111,7 @@ impl LogWriter {
     }
 
     /// Takes queued requests, up to the batch limits, and lays them out as one batch.
-    pub fn take(&mut self) -> WriterStep {
+    pub fn next_batch(&mut self) -> WriterStep {
         if self.ended {
             return WriterStep::Closed;
         }
@@ -159,7 +159,7 @@ impl LogWriter {
     /// Lays out a Mark frame, which proves that the last batch was synced. It has two copies, so it
     /// survives the loss of a block. Returns `None` if the log already ends with such a mark, or if
     /// a request has been queued in the meantime.
-    pub fn mark(&mut self) -> Option<WriteBatch> {
+    pub fn prove_last_sync(&mut self) -> Option<WriteBatch> {
         if !self.layout.is_mark_due {
             return None;
         }
@@ -206,7 +206,7 @@ impl LogWriter {
 
     /// Reports the outcome of a batch: either its entries are durable, or the log has failed
     /// permanently.
-    pub fn done(&mut self, batch: WriteBatch, result: io::Result<()>) {
+    pub fn report_synced_or_failed(&mut self, batch: WriteBatch, result: io::Result<()>) {
         self.is_writing = false;
         // After any failure, even one outside this batch, nothing may be reported as durable.
         let failed_before = self.shared.state.lock().failed.clone();
@@ -437,7 +437,7 @@ impl LogWriter {
             && !preallocator.is_ready()
     }
 
-    /// How long to wait for new requests before `LogWriter::idle` runs, which writes a mark and frees
+    /// How long to wait for new requests before `LogWriter::on_idle` runs, which writes a mark and frees
     /// memory.
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {
         let has_work = self.layout.is_mark_due || !self.shared.state.lock().ring.is_empty();
@@ -445,9 +445,9 @@ impl LogWriter {
     }
 
     /// Runs when no request came within `LogWriter::idle_timeout`.
-    pub(crate) fn idle(&mut self) -> Option<WriteBatch> {
+    pub(crate) fn on_idle(&mut self) -> Option<WriteBatch> {
         self.free_memory();
-        self.mark()
+        self.prove_last_sync()
     }
 
     /// Frees the cache of recent entries (the ring) and the buffers of the last batch. Readers then

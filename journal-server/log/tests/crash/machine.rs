@@ -78,9 +78,9 @@ pub enum OpenError {
 /// segment can be repaired. If a hole lies in the current segment, the writer has to seal that
 /// segment.
 pub fn patch(log: &Log, writer: &mut LogWriter, entries: &[LogEntry]) -> Result<(), Error> {
-    while let WriterStep::Write(batch) = writer.take() {
+    while let WriterStep::Write(batch) = writer.next_batch() {
         let result = writer.perform(&batch);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
     }
     log.patch_blocking(entries)
 }
@@ -332,16 +332,16 @@ impl Machine {
                 running.note_applied(version.at);
                 running.log.install_snapshot(version, chain, done);
             }
-            Request::Barrier => running.log.barrier(done),
+            Request::Barrier => running.log.after_durable(done),
         }
     }
 
     /// Lets the writer take, perform and report one batch, with random other events between those
     /// three calls.
     pub fn step_writer(&mut self, rng: &mut SmallRng) -> Result<(), String> {
-        let batch = match self.running().writer().take() {
+        let batch = match self.running().writer().next_batch() {
             WriterStep::Write(batch) => Some(batch),
-            WriterStep::Idle if rng.random_bool(0.5) => self.running().writer().mark(),
+            WriterStep::Idle if rng.random_bool(0.5) => self.running().writer().prove_last_sync(),
             WriterStep::Idle | WriterStep::Closed => None,
         };
         let Some(batch) = batch else { return Ok(()) };
@@ -356,7 +356,7 @@ impl Machine {
             self.read_somewhere(rng)?;
         }
         let failed = result.is_err();
-        self.running().writer().done(batch, result);
+        self.running().writer().report_synced_or_failed(batch, result);
         self.note_answers()?;
         if failed {
             self.check_all_answered()?;
@@ -366,7 +366,7 @@ impl Machine {
 
     /// Runs the writer until nothing is left to write.
     pub fn write_queued(&mut self) -> Result<(), String> {
-        while let WriterStep::Write(batch) = self.running().writer().take() {
+        while let WriterStep::Write(batch) = self.running().writer().next_batch() {
             self.perform(batch)?;
         }
         if self.is_failed() {
@@ -381,14 +381,14 @@ impl Machine {
         self.write_queued()?;
         self.running()
             .writer()
-            .mark()
+            .prove_last_sync()
             .map_or(Ok(()), |batch| self.perform(batch))
     }
 
     fn perform(&mut self, batch: WriteBatch) -> Result<(), String> {
         let writer = self.running().writer();
         let result = writer.perform(&batch);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
         self.note_answers()
     }
 

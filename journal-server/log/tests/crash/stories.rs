@@ -548,7 +548,7 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     append(&mut machine, 1, 4, 50);
     hint(&mut machine);
     let writer = machine.running().writer();
-    let WriterStep::Write(batch) = writer.take() else {
+    let WriterStep::Write(batch) = writer.next_batch() else {
         panic!("there is something to write")
     };
     writer.perform(&batch).unwrap();
@@ -874,11 +874,11 @@ fn one_sync_answers_its_newest_append() {
                 Box::new(move |result| answered.lock().push((position, result.is_ok()))),
             );
         }
-        let WriterStep::Write(batch) = writer.take() else {
+        let WriterStep::Write(batch) = writer.next_batch() else {
             panic!("there is something to write")
         };
         let result = writer.perform(&batch);
-        writer.done(batch, result);
+        writer.report_synced_or_failed(batch, result);
     }
     assert_eq!(*answered.lock(), [(5, true), (10, true), (15, true)]);
 }

@@ -316,7 +316,7 @@ async fn append(
             .await;
         loop {
             stream.feed_granted().await;
-            match (stream.take().pop(), stream.ended()) {
+            match (stream.take_outcomes().pop(), stream.ended()) {
                 (Some(OutcomeRun::Committed { first, .. }), _) => return Ok(first),
                 (Some(OutcomeRun::Rejected { why, .. }), _) => return Err(rejected(why)),
                 (Some(OutcomeRun::Unknown { why, .. }), _) => return Err(unknown(why)),

@@ -123,12 +123,12 @@ impl HoleFacts {
         answers.iter().filter_map(move |answer| {
             let state = answer.state.as_ref().ok()?;
             let vote = state.vote.filter(|vote| vote.term > bound)?;
-            (state.first <= self.first && self.lacks(state)).then_some((answer.source.node, vote))
+            (state.first <= self.first && self.proves_entry_missing(state)).then_some((answer.source.node, vote))
         })
     }
 
     /// Applies the rule to the answers of the other members.
-    pub fn rule(&self, answers: &[PeerAnswer]) -> CutDecision {
+    pub fn decide_cut(&self, answers: &[PeerAnswer]) -> CutDecision {
         let mut without = BTreeSet::new();
         let mut newest: Option<Vote> = None;
         for (node, vote) in self.ruled_out_by(answers) {
@@ -166,7 +166,7 @@ impl HoleFacts {
     }
 
     /// Whether a member's answer proves that its log lacks the entry.
-    fn lacks(&self, state: &RepairAnswer) -> bool {
+    fn proves_entry_missing(&self, state: &RepairAnswer) -> bool {
         if state.last.is_none_or(|last| last.position < self.first) {
             return true;
         }
@@ -254,21 +254,21 @@ mod tests {
     fn two_of_three_voters_must_rule_the_entry_out() {
         let shorter = LogId::new(5, 9);
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter), answer(3, 7, shorter)]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter), answer(3, 7, shorter)]),
             cut(3, 7)
         );
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter)]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter)]),
             CutDecision::Wait
         );
-        assert_eq!(case(THREE).rule(&[]), CutDecision::Wait);
+        assert_eq!(case(THREE).decide_cut(&[]), CutDecision::Wait);
     }
 
     #[test]
     fn a_voter_in_the_entrys_term_may_still_receive_it() {
         let shorter = LogId::new(5, 9);
         assert_eq!(
-            case(THREE).rule(&[answer(2, 5, shorter), answer(3, 7, shorter)]),
+            case(THREE).decide_cut(&[answer(2, 5, shorter), answer(3, 7, shorter)]),
             CutDecision::Wait
         );
     }
@@ -285,11 +285,11 @@ mod tests {
             committed: true,
         });
         assert_eq!(
-            case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
+            case.decide_cut(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
             CutDecision::Wait
         );
         assert_eq!(
-            case.rule(&[answer(2, 9, shorter), answer(3, 9, shorter)]),
+            case.decide_cut(&[answer(2, 9, shorter), answer(3, 9, shorter)]),
             cut(2, 9)
         );
         // A node that has only voted for a candidate has acknowledged nothing in that term.
@@ -299,11 +299,11 @@ mod tests {
             committed: false,
         });
         assert_eq!(
-            case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
+            case.decide_cut(&[answer(2, 8, shorter), answer(3, 8, shorter)]),
             cut(2, 8)
         );
         assert_eq!(
-            case.rule(&[answer(2, 7, shorter), answer(3, 8, shorter)]),
+            case.decide_cut(&[answer(2, 7, shorter), answer(3, 8, shorter)]),
             CutDecision::Wait
         );
     }
@@ -313,12 +313,12 @@ mod tests {
         let shorter = LogId::new(5, 9);
         let other = LogId::new(6, 20);
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, other)]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter), answer(3, 6, other)]),
             cut(2, 6)
         );
         let same = LogId::new(5, 20);
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, same)]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter), answer(3, 6, same)]),
             CutDecision::Wait
         );
         let mut damaged = answer(3, 6, other);
@@ -328,7 +328,7 @@ mod tests {
             ..state
         });
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter), damaged]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter), damaged]),
             CutDecision::Wait
         );
         let mut trimmed = answer(3, 6, other);
@@ -336,7 +336,7 @@ mod tests {
             .state
             .map(|state| RepairAnswer { first: 15, ..state });
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter), trimmed]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter), trimmed]),
             CutDecision::Wait
         );
     }
@@ -346,14 +346,14 @@ mod tests {
         let mut case = case(THREE);
         case.identity = None;
         assert_eq!(
-            case.rule(&[
+            case.decide_cut(&[
                 answer(2, 7, LogId::new(5, 9)),
                 answer(3, 7, LogId::new(6, 10))
             ]),
             cut(2, 7)
         );
         assert_eq!(
-            case.rule(&[
+            case.decide_cut(&[
                 answer(2, 7, LogId::new(5, 9)),
                 answer(3, 7, LogId::new(4, 10))
             ]),
@@ -366,7 +366,7 @@ mod tests {
         let shorter = LogId::new(5, 9);
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
         assert_eq!(
-            case(joint).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
+            case(joint).decide_cut(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
             CutDecision::Wait
         );
         let all = [
@@ -374,7 +374,7 @@ mod tests {
             answer(3, 6, shorter),
             answer(4, 7, shorter),
         ];
-        assert_eq!(case(joint).rule(&all), cut(4, 7));
+        assert_eq!(case(joint).decide_cut(&all), cut(4, 7));
     }
 
     /// Nodes 1 and 2 alone may have committed the entry, together with the removal of node 4.
@@ -382,19 +382,19 @@ mod tests {
     fn half_of_the_voters_cannot_rule_an_entry_out() {
         let four = case(&[&[1, 2, 3, 4]]);
         let answers = [2, 3, 4].map(|node| answer(node, 6, LogId::new(5, 9)));
-        assert_eq!(four.rule(&answers[1..]), CutDecision::Wait);
-        assert_eq!(four.rule(&answers), cut(2, 6));
+        assert_eq!(four.decide_cut(&answers[1..]), CutDecision::Wait);
+        assert_eq!(four.decide_cut(&answers), cut(2, 6));
     }
 
     #[test]
     fn learners_do_not_count() {
         let shorter = LogId::new(5, 9);
         assert_eq!(
-            case(THREE).rule(&[answer(2, 6, shorter), answer(9, 6, shorter)]),
+            case(THREE).decide_cut(&[answer(2, 6, shorter), answer(9, 6, shorter)]),
             CutDecision::Wait
         );
         assert_eq!(
-            case(&[]).rule(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
+            case(&[]).decide_cut(&[answer(2, 6, shorter), answer(3, 6, shorter)]),
             CutDecision::Wait
         );
     }

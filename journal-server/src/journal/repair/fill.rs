@@ -179,7 +179,7 @@ impl HoleFiller {
         // Ignore the barrier's result, because the node exits anyway if the writer has failed.
         let (done, written) = oneshot::channel();
         self.log
-            .barrier(Box::new(move |result| drop(done.send(result))));
+            .after_durable(Box::new(move |result| drop(done.send(result))));
         let _ = written.await;
         let mut sources = self.sources();
         let mut waits = Vec::new();

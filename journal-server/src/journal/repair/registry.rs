@@ -139,7 +139,7 @@ impl RepairRegistry {
                     .run(move || Ok(answer_running(&reader, from, to, max_bytes)))
                     .await?;
                 let (done, durable) = oneshot::channel();
-                log.barrier(Box::new(move |result| drop(done.send(result))));
+                log.after_durable(Box::new(move |result| drop(done.send(result))));
                 durable
                     .await
                     .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
@@ -282,11 +282,11 @@ mod tests {
                 vec![position as u8; len],
             );
             log.append(vec![entry], Box::new(|_| ()));
-            let WriterStep::Write(plan) = writer.take() else {
+            let WriterStep::Write(plan) = writer.next_batch() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&plan);
-            writer.done(plan, result);
+            writer.report_synced_or_failed(plan, result);
         }
         let positions = |answer: RepairAnswer| {
             answer

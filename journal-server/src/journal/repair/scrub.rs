@@ -108,11 +108,11 @@ mod tests {
         for position in 0..120 {
             let entry = LogEntry::new(LogId::new(1, position), EntryKind::Entry, vec![7; 10_000]);
             log.append(vec![entry], Box::new(|_| ()));
-            let WriterStep::Write(plan) = writer.take() else {
+            let WriterStep::Write(plan) = writer.next_batch() else {
                 panic!("there is something to write")
             };
             let result = writer.perform(&plan);
-            writer.done(plan, result);
+            writer.report_synced_or_failed(plan, result);
         }
         log
     }

@@ -199,7 +199,7 @@ async fn cut(
         .as_ref()
         .map(|(_, voters)| voters.clone())
         .unwrap_or_default();
-    let CutDecision::Cut { vote: newer } = facts.rule(answers) else {
+    let CutDecision::Cut { vote: newer } = facts.decide_cut(answers) else {
         return Ok(false);
     };
     let log = log.clone();

@@ -187,7 +187,7 @@ impl World {
             match next_step(&self.catalogue, JournalId::SYSTEM, &self.group) {
                 MemberStep::WaitFor(_) | MemberStep::WaitForCommit => return,
                 MemberStep::Done => break,
-                step => self.group.take(&step),
+                step => self.group.apply_step(&step),
             }
         }
         if let Some(change_id) = self.catalogue.change.as_ref().map(|change| change.id) {

@@ -262,7 +262,7 @@ impl NodeDisk {
             .set_peers_healthy(Instant::now(), healthy);
     }
 
-    /// Call it right before a sync, on any thread, and [`SyncTimer::done`] right after the sync.
+    /// Call it right before a sync, on any thread, and [`SyncTimer::finish`] right after the sync.
     pub fn sync_begins(&self) -> SyncTimer {
         let began = Instant::now();
         let mut syncs = self.0.syncs.lock();
@@ -456,7 +456,7 @@ impl NodeDisk {
     }
 }
 
-/// One sync under way. Dropping it without [`SyncTimer::done`] discards the measurement.
+/// One sync under way. Dropping it without [`SyncTimer::finish`] discards the measurement.
 #[derive(Debug)]
 pub struct SyncTimer {
     disk: NodeDisk,
@@ -466,7 +466,7 @@ pub struct SyncTimer {
 
 impl SyncTimer {
     /// Records that the sync ended, with or without an error, and returns how long it took.
-    pub fn done(self) -> Duration {
+    pub fn finish(self) -> Duration {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
         metrics::journal_sync_seconds.series([]).record(took);

@@ -40,7 +40,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
         }
         other.create(0, WatchOptions::plain(keys("a/399", "")));
         world.run(delete("a/", "a0"));
-        assert_eq!(events_of(&other.take()).count(), 1);
+        assert_eq!(events_of(&other.take_items()).count(), 1);
 
         let mut received = vec![Vec::new(); WATCHERS];
         loop {
@@ -62,7 +62,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
                 "half a revision"
             );
             drop((items, _charged));
-            if world.reader.turn().unwrap() == ReadRound::Idle {
+            if world.reader.run_round().unwrap() == ReadRound::Idle {
                 break;
             }
         }
@@ -97,10 +97,10 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     }
     world.run(delete("a/", "a0"));
     assert_eq!(world.hub.counts(), (400, 400));
-    while world.reader.turn().unwrap() != ReadRound::Idle {}
+    while world.reader.run_round().unwrap() != ReadRound::Idle {}
     world.put("b", Bytes::new());
     world.put("a/1", Bytes::new());
-    assert!(events_of(&session.take()).eq((0..400).map(|id| (id, VersionPlace::start_of(later)))));
+    assert!(events_of(&session.take_items()).eq((0..400).map(|id| (id, VersionPlace::start_of(later)))));
 }
 
 /// Each small delete makes an event with a large previous version, for a stream of its own that
@@ -132,8 +132,8 @@ fn a_tenants_streams_share_one_limit_for_events() {
     other.create(0, WatchOptions::plain(keys("a/9", "")));
     world.run(delete("a/", "a0"));
     assert!(memory.held() < 7 * BYTES, "{}", memory.held());
-    assert_eq!(events_of(&other.take()).count(), 1);
-    assert_eq!(world.reader.turn().unwrap(), ReadRound::Idle);
+    assert_eq!(events_of(&other.take_items()).count(), 1);
+    assert_eq!(world.reader.run_round().unwrap(), ReadRound::Idle);
     drop(sessions);
     assert_eq!((tenant.held(), memory.held()), (0, 0));
 }
@@ -158,7 +158,7 @@ fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
     }
     let mut received = 0;
     while received < sessions.len() {
-        while world.reader.turn().unwrap() != ReadRound::Idle {}
+        while world.reader.run_round().unwrap() != ReadRound::Idle {}
         assert!(
             (BYTES..7 * BYTES).contains(&tenant.held()),
             "{}",
@@ -166,7 +166,7 @@ fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
         );
         received += sessions
             .iter_mut()
-            .map(|session| events_of(&session.take()).count())
+            .map(|session| events_of(&session.take_items()).count())
             .sum::<usize>();
     }
     assert_eq!(received, sessions.len());

@@ -186,7 +186,7 @@ impl SegmentReplay {
     /// summarizes them. A footer lacks two things: the versions, and the chain at the purge mark.
     /// So the footer suffices only if the next segment opens with a State frame, which holds both.
     /// Otherwise the segment is read frame by frame.
-    pub(crate) fn segment(
+    pub(crate) fn replay_segment(
         &mut self,
         begun: &BegunSegment,
         next: Option<&BegunSegment>,
@@ -425,13 +425,13 @@ impl SegmentReplay {
             let unread = match found {
                 FrameRead::Entries(frame) if bad_bodies.is_empty() => {
                     incarnation =
-                        self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
+                        self.apply_good_frame(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
                     continue;
                 }
                 FrameRead::Other(header, payload) => {
                     self.check_copy(&mut window, &header).map_err(reading)?;
                     incarnation =
-                        self.take(&mut tail, header.end(), GoodFrame::Other(header, payload))?;
+                        self.apply_good_frame(&mut tail, header.end(), GoodFrame::Other(header, payload))?;
                     continue;
                 }
                 unread => unread,
@@ -445,7 +445,7 @@ impl SegmentReplay {
                     segment: begun.number,
                     offset: at,
                 });
-                incarnation = self.take(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
+                incarnation = self.apply_good_frame(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
                 continue;
             }
             let Classified { cause, next_header } = self
@@ -481,7 +481,7 @@ impl SegmentReplay {
                     self.report.damaged_frames += 1;
                     self.open_holes.push(OpenHole::bodies(&frame, &bad_bodies));
                     incarnation =
-                        self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
+                        self.apply_good_frame(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
                 }
                 FrameRead::BadPayload(header) => {
                     self.compare_with_header(&mut tail, &header)?;
@@ -517,7 +517,7 @@ impl SegmentReplay {
     }
 
     /// Applies a good frame and returns its incarnation.
-    fn take(&mut self, tail: &mut ReplayedTail, end: u64, frame: GoodFrame) -> Result<u32, Error> {
+    fn apply_good_frame(&mut self, tail: &mut ReplayedTail, end: u64, frame: GoodFrame) -> Result<u32, Error> {
         self.compare_with_header(tail, frame.header())?;
         if let GoodFrame::Entries(entries) = &frame {
             self.check_continues(tail, entries.header.first())?;
