@@ -9,8 +9,7 @@
 use anyhow::{Context, bail};
 use futures::TryStreamExt;
 use journal_client::{
-    AppendError, Cluster, Entry, Journal, ReadJournal, RefusalReason,
-    TrimPolicy,
+    AppendError, Cluster, Entry, Journal, ReadJournal, RefusalReason, TrimPolicy,
 };
 
 #[tokio::main]

@@ -28,8 +28,8 @@ pub struct Entry {
     /// the policy [`TrimPolicy::Checkpointed`].
     #[doc(hidden)]
     pub urgent: bool,
-    /// Set for an entry that is copied from another journal. Only a [`FillingJournal`](crate::FillingJournal)
-    /// accepts it.
+    /// Set for an entry that is copied from another journal. Only a
+    /// [`FillingJournal`](crate::FillingJournal) accepts it.
     #[doc(hidden)]
     pub origin: Option<Box<EntryOrigin>>,
 }
@@ -67,8 +67,8 @@ impl Entry {
 #[async_trait]
 pub trait ReadJournal: Send + Sync + 'static {
     /// Streams the journal from `from` on, without end: first the existing entries, then each new
-    /// entry. The entries arrive in batches ([`EntryRun`]), and the implementation checks that each run
-    /// begins where the previous one ended.
+    /// entry. The entries arrive in batches ([`EntryRun`]), and the implementation checks that each
+    /// run begins where the previous one ended.
     ///
     /// If `from` is above the tail, the stream waits. If `from` is below `start`, the stream ends
     /// with [`TailError::Gap`].
@@ -87,8 +87,8 @@ pub trait ReadJournal: Send + Sync + 'static {
     /// Declares that the caller has read the journal up to `mark`, for example in an earlier
     /// process. The marks of the runs that this value delivers are remembered without this call.
     /// From then on, appends, tail checks and tail streams are refused with
-    /// [`RefusalReason::Forked`](crate::RefusalReason::Forked) if the journal does not hold that branch. The
-    /// default does nothing, which suits a journal that cannot lose entries.
+    /// [`RefusalReason::Forked`](crate::RefusalReason::Forked) if the journal does not hold that
+    /// branch. The default does nothing, which suits a journal that cannot lose entries.
     fn remember(&self, _mark: BranchMark) {}
 }
 
@@ -106,8 +106,8 @@ pub trait ReadJournal: Send + Sync + 'static {
 ///   example because the leadership was moving to another node.
 /// - **A closed journal has ended.** Every acknowledged entry is below its final tail. `append`,
 ///   `check_tail`, `trim` and new checkpoints are refused with
-///   [`RefusalReason::Closed`](crate::RefusalReason::Closed). A tail stream delivers all entries, and then ends
-///   with that refusal. The checkpoints stay readable.
+///   [`RefusalReason::Closed`](crate::RefusalReason::Closed). A tail stream delivers all entries,
+///   and then ends with that refusal. The checkpoints stay readable.
 #[async_trait]
 pub trait Journal: ReadJournal {
     /// Appends one entry, over a stream that all callers share. Concurrent calls have no order
@@ -123,8 +123,9 @@ pub trait Journal: ReadJournal {
 
     /// Opens a conditional appender: **an entry is admitted only if every entry at or above `at`
     /// came from this appender.** Otherwise the entry is rejected with
-    /// [`RefusalReason::Conflict`](crate::RefusalReason::Conflict), and the appender ends. The condition is
-    /// checked for each entry, and not by this call. The entries of one call are not atomic.
+    /// [`RefusalReason::Conflict`](crate::RefusalReason::Conflict), and the appender ends. The
+    /// condition is checked for each entry, and not by this call. The entries of one call are not
+    /// atomic.
     ///
     /// - **Compare and append.** Read the journal, and pass the `to` of the last [`EntryRun`].
     /// - **Takeover.** The successor appends one ordinary entry, reads up to it, and passes the
@@ -154,8 +155,8 @@ pub trait Journal: ReadJournal {
     /// at most one unfinished checkpoint, so if several callers try to begin one, only one
     /// succeeds. If an unfinished checkpoint exists, the call is refused unless `replaces` names
     /// it. The replaced checkpoint is deleted, and its writer gets
-    /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason::NoSuchJournal). A cluster refuses the call unless
-    /// the journal has the policy [`TrimPolicy::Checkpointed`].
+    /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason::NoSuchJournal). A cluster refuses the
+    /// call unless the journal has the policy [`TrimPolicy::Checkpointed`].
     #[doc(hidden)]
     async fn begin_checkpoint(
         &self,
@@ -188,8 +189,8 @@ pub trait Journal: ReadJournal {
 ///
 /// The appender ends at the first entry that is rejected for another reason, or is `Unknown`. Later
 /// entries that are already in flight may still be appended, or become `Unknown`. All other later
-/// entries are rejected ([`RefusalReason::StreamEnded`](crate::RefusalReason)). The caller then opens another
-/// appender.
+/// entries are rejected ([`RefusalReason::StreamEnded`](crate::RefusalReason)). The caller then
+/// opens another appender.
 #[async_trait]
 pub trait Appender: Send + Sync {
     /// Sends entries in the order of the calls, and returns one ticket for each entry, in order.
@@ -296,7 +297,8 @@ pub struct JournalDescription {
     /// 1970, raised above every generation that the restore knew of. Readers need to know of a
     /// restore, because the restored journal may lack the newest entries of the original.
     pub generation: u64,
-    /// The other lineages that this journal stands in for: see [`JournalDescription::is_replacement_of`].
+    /// The other lineages that this journal stands in for: see
+    /// [`JournalDescription::is_replacement_of`].
     pub replaces: Vec<Lineage>,
     #[doc(hidden)]
     pub filled_from: Option<FilledFrom>,

@@ -10,9 +10,9 @@
 //! [`ClusterBuilder::tls`] reaches nodes on other machines. An append that fails with
 //! [`AppendError::Unknown`] may be in the journal, so the library never sends it again.
 
-// This crate owns the contract of a journal, and the connections to its nodes. It may not know how a
-// node replicates or stores entries, or what a payload means. The `conformance` suite checks that both
-// implementations fulfil the contract.
+// This crate owns the contract of a journal, and the connections to its nodes. It may not know how
+// a node replicates or stores entries, or what a payload means. The `conformance` suite checks that
+// both implementations fulfil the contract.
 //
 // Only `refusal`, the remote journal, `checkpoint` and `fuzz` use wire types, and only `transport`
 // uses sockets. Hidden items are for this project's servers and tools, and may change at any time.

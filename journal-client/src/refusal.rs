@@ -140,7 +140,8 @@ pub fn never_sent(status: &Status) -> bool {
     crate::retry::is_unseen(status)
 }
 
-/// Maps each `RefusalReason` to its wire counterpart. Conversions in both directions use this table.
+/// Maps each `RefusalReason` to its wire counterpart. Conversions in both directions use this
+/// table.
 const REASONS: [(RefusalReason, wire::Reason); 22] = [
     (RefusalReason::Unspecified, wire::Reason::Unspecified),
     (RefusalReason::NotLeader, wire::Reason::NotLeader),

@@ -73,8 +73,8 @@ enum Security {
 
 impl TcpConnector {
     /// Connects to nodes. With `tls`, every connection is encrypted, both sides present
-    /// certificates, and the server must have the [`CertificateRole`] of a node. Without it, only loopback
-    /// addresses are allowed, unless `plaintext` is set.
+    /// certificates, and the server must have the [`CertificateRole`] of a node. Without it, only
+    /// loopback addresses are allowed, unless `plaintext` is set.
     pub fn new(tls: Option<TlsFiles>, plaintext: bool) -> Result<Self, TlsError> {
         TcpConnector::to(CertificateRole::Node, tls, plaintext)
     }

@@ -1,5 +1,5 @@
-//! Restores a journal from a [`RestoreSource`]: the file of a backup, or the data directory of a stopped
-//! node.
+//! Restores a journal from a [`RestoreSource`]: the file of a backup, or the data directory of a
+//! stopped node.
 //!
 //! The new journal has exactly the entries that clients wrote, each with its time, its writer and
 //! its position, because readers store how far they have read. It is written into a filling, and is

@@ -1,6 +1,6 @@
-//! The whole node. `NodeServer` opens the node's parts in order, and owns its sockets and long-lived
-//! tasks. It normally stops the parts in order (graceful shutdown), but stops at once after a fatal
-//! error.
+//! The whole node. `NodeServer` opens the node's parts in order, and owns its sockets and
+//! long-lived tasks. It normally stops the parts in order (graceful shutdown), but stops at once
+//! after a fatal error.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

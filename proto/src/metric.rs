@@ -12,7 +12,8 @@ use std::marker::PhantomData;
 use metrics::Label;
 pub use metrics::{Counter, Gauge, Histogram};
 
-/// Declares metrics: for each one a [`MetricFamily`] with the metric's name, and a list of all of them.
+/// Declares metrics: for each one a [`MetricFamily`] with the metric's name, and a list of all of
+/// them.
 ///
 /// ```text
 /// declare_metrics! {

@@ -566,7 +566,15 @@ async fn propose(
             number,
         }
         .payload(bytes);
-        ProposedEntry { slot: outcomes.allocate_slot(0, Arc::new(())), data: EntryPayloadData { kind: EntryKind::Entry, crc: crc32fast::hash(&body), stamp: EntryStamp::default(), body } }
+        ProposedEntry {
+            slot: outcomes.allocate_slot(0, Arc::new(())),
+            data: EntryPayloadData {
+                kind: EntryKind::Entry,
+                crc: crc32fast::hash(&body),
+                stamp: EntryStamp::default(),
+                body,
+            },
+        }
     };
     leader
         .replica()

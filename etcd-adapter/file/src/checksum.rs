@@ -3,7 +3,8 @@
 use etcd_state::mvcc::MvccState;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-/// With this metadata key, a call of Snapshot gets a file that ends in a [`RunningChecksum::crc32c`].
+/// With this metadata key, a call of Snapshot gets a file that ends in a
+/// [`RunningChecksum::crc32c`].
 pub const CRC_METADATA: &str = "adapter-crc32c";
 
 /// A checksum that is being computed.

@@ -2,11 +2,11 @@
 //! the member's log. This crate owns the formats of these files. It may not know the journal, or an
 //! adapter's store.
 //!
-//! [`DatabaseWriter`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a
-//! real etcd can start from it. [`DatabaseReader`] reads a database, and [`LiveDatabase`] reads that of a running
-//! etcd. [`UnappliedWalTail`] reads a stopped member's write-ahead log, and returns the entries that the
-//! member's database still lacks. All readers yield the types of `etcd-state`, so that the result
-//! can be imported into a journal.
+//! [`DatabaseWriter`] writes an adapter's state as an etcd database. `etcdutl` accepts that file,
+//! and a real etcd can start from it. [`DatabaseReader`] reads a database, and [`LiveDatabase`]
+//! reads that of a running etcd. [`UnappliedWalTail`] reads a stopped member's write-ahead log, and
+//! returns the entries that the member's database still lacks. All readers yield the types of
+//! `etcd-state`, so that the result can be imported into a journal.
 //!
 //! A file may come from anywhere, so no number in it is trusted. A reader uses little memory, even
 //! if the file claims huge sizes. A reader refuses content that the types of `etcd-state` cannot

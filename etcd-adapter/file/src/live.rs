@@ -2,10 +2,10 @@
 //!
 //! Each read opens the path again, because a defragmentation or a leader's snapshot replaces the
 //! file. It never locks the file, because etcd must lock it again after a defragmentation. Each
-//! result comes from one transaction ([`LiveTransaction`]). If etcd commits during a read, the read returns
-//! the leaves that it had finished before, or begins again. Two results may come from different
-//! transactions, so the caller must look at the [`LastCompaction`] of each: without a compaction, etcd
-//! only adds rows at the end.
+//! result comes from one transaction ([`LiveTransaction`]). If etcd commits during a read, the read
+//! returns the leaves that it had finished before, or begins again. Two results may come from
+//! different transactions, so the caller must look at the [`LastCompaction`] of each: without a
+//! compaction, etcd only adds rows at the end.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -30,8 +30,8 @@ pub struct DatabaseWriter {
 
 impl DatabaseWriter {
     /// Writes the beginning of the file to `out`. `state` supplies everything except the rows,
-    /// which the caller adds afterwards with [`DatabaseWriter::rows`]. `lengths` are the lengths of those
-    /// rows ([`etcd_row::length`]), in order.
+    /// which the caller adds afterwards with [`DatabaseWriter::rows`]. `lengths` are the lengths of
+    /// those rows ([`etcd_row::length`]), in order.
     pub fn new(
         state: &MvccState,
         term: u64,

@@ -174,7 +174,8 @@ pub fn session(data: &[u8]) -> &'static str {
                 break;
             }
         }
-        // This loop always ends, because polling one of `Echo`'s calls never wakes another call.
+        // This loop always ends, because polling one of `EchoHandler`'s calls never wakes another
+        // call.
         while session.run() && !session.is_output_full() {
             session.begin_round();
         }

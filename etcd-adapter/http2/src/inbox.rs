@@ -20,8 +20,8 @@ struct State {
     /// client's flow-control window.
     begun: Bytes,
     unread: BytesMut,
-    /// Bytes that the handler has consumed since [`RequestBodyInbox::collect`] last took this count for a
-    /// WINDOW_UPDATE.
+    /// Bytes that the handler has consumed since [`RequestBodyInbox::collect`] last took this count
+    /// for a WINDOW_UPDATE.
     consumed: usize,
     end: Option<End>,
     reader: Option<Waker>,

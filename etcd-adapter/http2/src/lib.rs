@@ -64,16 +64,17 @@ fn is_untouched(status: &Status) -> bool {
 
 /// Answers the requests of a connection. Implemented by the services and, in tests, by an echo.
 pub trait RequestHandler: Send + Unpin + 'static {
-    /// Identifies which unary gRPC call a request asks for. [`RequestHandler::unary`] derives it from the
-    /// headers.
+    /// Identifies which unary gRPC call a request asks for. [`RequestHandler::unary`] derives it
+    /// from the headers.
     type Call: Clone + Send + Sync + Unpin;
 
     /// Returns the unary call that these headers request. The request then goes to
-    /// [`RequestHandler::answer`]. If this returns `None`, the request goes to [`RequestHandler::serve`] instead.
+    /// [`RequestHandler::answer`]. If this returns `None`, the request goes to
+    /// [`RequestHandler::serve`] instead.
     fn unary(&self, request: &Request<()>) -> Option<Self::Call>;
 
-    /// The longest message for [`RequestHandler::answer`], in bytes. Longer ones go to [`RequestHandler::serve`],
-    /// which refuses them.
+    /// The longest message for [`RequestHandler::answer`], in bytes. Longer ones go to
+    /// [`RequestHandler::serve`], which refuses them.
     fn message_bytes_max(&self) -> usize;
 
     /// Bytes of memory that decoding the message takes, in addition to the message itself.
@@ -89,8 +90,9 @@ pub trait RequestHandler: Send + Unpin + 'static {
         message: Bytes,
     ) -> BoxFuture<'static, Result<UnaryResponse, Status>>;
 
-    /// Answers all other requests. The request carries its [`RequestCharge`](etcd_memory::RequestCharge) as an
-    /// HTTP extension, and the handler must charge what it keeps of the body. The response carries
-    /// its [`ResponseMemory`] in the same way.
+    /// Answers all other requests. The request carries its
+    /// [`RequestCharge`](etcd_memory::RequestCharge) as an HTTP extension, and the handler must
+    /// charge what it keeps of the body. The response carries its [`ResponseMemory`] in the same
+    /// way.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;
 }

@@ -102,12 +102,12 @@ impl<C> Http2Stream<C> {
         }
     }
 
-    /// The part of [`Http2Stream::unsent`] that counts as "parked". When too many bytes are parked, the
-    /// connection stops polling all its calls. A client may put off reading a watch until another
-    /// call is answered. If the watch's unread bytes stopped the polling, that answer would never
-    /// come. So a gRPC stream counts as 0 if the client is still sending on it, or if it has a
-    /// [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts as one frame at
-    /// most.
+    /// The part of [`Http2Stream::unsent`] that counts as "parked". When too many bytes are parked,
+    /// the connection stops polling all its calls. A client may put off reading a watch until
+    /// another call is answered. If the watch's unread bytes stopped the polling, that answer would
+    /// never come. So a gRPC stream counts as 0 if the client is still sending on it, or if it has
+    /// a [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts as one frame
+    /// at most.
     pub fn parked(&self) -> usize {
         match &self.phase {
             _ if self.is_page => self.unsent(),

@@ -2,8 +2,8 @@
 //!
 //! `h2` reads and writes a [`Pipe`] in memory instead of the socket. On a socket, it would read for
 //! as long as the client sends, and keep all requests that it finds. It would also make a system
-//! call for each response of more than a kilobyte. Here it gets one [`InputFrames`] at a time, and its
-//! output is collected, so it never holds a queue of frames.
+//! call for each response of more than a kilobyte. Here it gets one batch of [`InputFrames`] at a
+//! time, and its output is collected, so it never holds a queue of frames.
 
 use std::io;
 use std::pin::Pin;
@@ -153,8 +153,8 @@ impl Http2Wire {
         self.connection.is_none()
     }
 
-    /// Lets `h2` handle the bytes of one [`InputFrames`], and appends all frames that it can send to
-    /// `out`. Returns the request that the input begins.
+    /// Lets `h2` handle the bytes of one [`InputFrames`], and appends all frames that it can send
+    /// to `out`. Returns the request that the input begins.
     pub fn exchange(
         &mut self,
         input: &[u8],

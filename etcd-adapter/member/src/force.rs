@@ -244,7 +244,8 @@ async fn fill(member: &MemberContext, old: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A recovery for [`RecoveryMode::Force`] in the cluster of this member's node. `log` gets its lines.
+/// A recovery for [`RecoveryMode::Force`] in the cluster of this member's node. `log` gets its
+/// lines.
 pub fn recoverer(
     member: &MemberContext,
     cluster: Cluster,

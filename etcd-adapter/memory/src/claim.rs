@@ -23,8 +23,8 @@ pub enum NoMemory {
 /// A response's claim to memory while it is being built.
 ///
 /// The code that builds a response requests memory before each part. After a refusal it stops
-/// building, but still calls [`MemoryClaim::grow`] for each remaining part, so that the total size is
-/// known. Then it waits for that total, and builds the response again.
+/// building, but still calls [`MemoryClaim::grow`] for each remaining part, so that the total size
+/// is known. Then it waits for that total, and builds the response again.
 pub struct MemoryClaim {
     answers: Option<AnswerMemory>,
     /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`].

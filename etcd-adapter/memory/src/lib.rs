@@ -1,19 +1,19 @@
-//! Memory budget for everything that clients can make this process hold: one [`MemoryBudget`] for all
-//! connections, in three fixed parts, so that no kind of use starves another. When a part is full,
-//! clients get backpressure. This crate owns the accounts and the queues for memory. It may not
-//! know the HTTP/2 server or the replica, which both charge it.
+//! Memory budget for everything that clients can make this process hold: one [`MemoryBudget`] for
+//! all connections, in three fixed parts, so that no kind of use starves another. When a part is
+//! full, clients get backpressure. This crate owns the accounts and the queues for memory. It may
+//! not know the HTTP/2 server or the replica, which both charge it.
 //!
 //! - **Connections** (a quarter): requests, open calls, and data that a connection buffers. A
 //!   request counts at its inflated and decoded size until its call ends, or until its stream has
 //!   handled it. Large messages wait for a reservation in half of this part, see [`requests`].
 //!   Small responses and non-gRPC responses count until they are sent. Each connection has an
-//!   [`ConnectionAccount`] with a fair share, see [`MemoryPool::share`]. While a connection exceeds its share, its
-//!   new requests are refused. Strangers cannot reduce the share of a user to nothing, see
-//!   [`ConnectionRank`].
-//! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`MemoryClaim`]
-//!   before it is built, and waits if none is free. A [`ResponseMemory`] then holds the reservation
-//!   until the client has read the response, or until the unread response is dropped to free memory
-//!   for waiting responses. See [`answers`].
+//!   [`ConnectionAccount`] with a fair share, see [`MemoryPool::share`]. While a connection exceeds
+//!   its share, its new requests are refused. Strangers cannot reduce the share of a user to
+//!   nothing, see [`ConnectionRank`].
+//! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a
+//!   [`MemoryClaim`] before it is built, and waits if none is free. A [`ResponseMemory`] then holds
+//!   the reservation until the client has read the response, or until the unread response is
+//!   dropped to free memory for waiting responses. See [`answers`].
 //! - **Watches** (a quarter): events that watch streams still hold. An event counts once, however
 //!   many streams hold it. Above the limit, the streams that are furthest behind drop their queued
 //!   events, and read them again from the store. The state of each watcher also counts. Watchers
@@ -56,7 +56,8 @@ pub use tenant::{TenantMemory, TenantRegistry};
 pub struct MemoryBudget {
     pub connections: Arc<MemoryPool>,
     requests: RequestMemory,
-    /// See [`RequestCharge::keep_trusted`]. With the budget of a machine of 1 GiB, it holds 10,000 streams.
+    /// See [`RequestCharge::keep_trusted`]. With the budget of a machine of 1 GiB, it holds 10,000
+    /// streams.
     pub streams: Arc<MemoryPool>,
     pub answers: AnswerMemory,
     pub watches: Arc<MemoryPool>,

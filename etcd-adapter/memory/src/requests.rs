@@ -1,5 +1,5 @@
-//! Admission control for the memory of requests. Each call has one [`RequestCharge`], which its transport
-//! creates.
+//! Admission control for the memory of requests. Each call has one [`RequestCharge`], which its
+//! transport creates.
 //!
 //! A large message reserves memory before it is received or inflated, and keeps the reservation
 //! until its call ends. If too little is free, the message waits, and flow control holds its client
@@ -8,8 +8,8 @@
 //! transport ends it. So a client cannot lock others out, however many connections it opens.
 //!
 //! Small buffers need no reservation, and a call that may wait without a limit must not keep one.
-//! Both use a [`FairShareHold`] instead, which counts against the connection's fair share, and is refused
-//! above it. The open streams of trusted clients have a pool of their own, see
+//! Both use a [`FairShareHold`] instead, which counts against the connection's fair share, and is
+//! refused above it. The open streams of trusted clients have a pool of their own, see
 //! [`RequestCharge::keep_trusted`].
 
 use std::collections::BTreeMap;
@@ -46,9 +46,9 @@ const PROGRESS_BYTES: usize = 64 << 10;
 /// longer than the default request timeout, so this normally ends only calls that are not polled,
 /// because their client does not read.
 const EXECUTION_CHECKS: u32 = 40;
-/// Bytes that a connection may always have in each of the two kinds of [`FairShareHold`], however full the
-/// pool is. Enough for the beginning of a large message together with one read from the socket, or
-/// for ten open streams.
+/// Bytes that a connection may always have in each of the two kinds of [`FairShareHold`], however
+/// full the pool is. Enough for the beginning of a large message together with one read from the
+/// socket, or for ten open streams.
 const HOLD_BYTES_MIN: usize = 160 << 10;
 /// Shortest time between two log lines about refusals, because clients repeat refused calls.
 const LOG_EVERY: Duration = Duration::from_secs(60);
@@ -242,8 +242,8 @@ pub struct ConnectionCharges(Arc<Connection>);
 struct Connection {
     memory: RequestMemory,
     address: RemoteAddress,
-    /// Bytes in the holds of [`RequestCharge::buffer`]. Counted apart from `kept`, so that a connection
-    /// with many open streams can still send messages.
+    /// Bytes in the holds of [`RequestCharge::buffer`]. Counted apart from `kept`, so that a
+    /// connection with many open streams can still send messages.
     buffers: AtomicUsize,
     /// Bytes in the holds of [`RequestCharge::kept`].
     kept: AtomicUsize,
@@ -473,9 +473,9 @@ impl RequestCharge {
         self.0.kept.lock().set(bytes)
     }
 
-    /// Like [`RequestCharge::keep`], for a new stream of a trusted client. It counts in `streams`, where it
-    /// takes nothing from its connection's other calls. One client may fill that pool, because all
-    /// connections then still have their fair shares.
+    /// Like [`RequestCharge::keep`], for a new stream of a trusted client. It counts in `streams`,
+    /// where it takes nothing from its connection's other calls. One client may fill that pool,
+    /// because all connections then still have their fair shares.
     pub fn keep_trusted(
         &self,
         bytes: usize,

@@ -12,8 +12,8 @@ use crate::record::JournalForked;
 /// Why an adapter ends, or fails to start.
 ///
 /// This is no [`std::error::Error`], so that `?` cannot hide a reason in an [`anyhow::Error`], from
-/// which it would come back as [`AdapterEndReason::Failed`]. The same holds for [`JournalForked`] and
-/// [`CannotContinue`].
+/// which it would come back as [`AdapterEndReason::Failed`]. The same holds for [`JournalForked`]
+/// and [`CannotContinue`].
 #[derive(Debug)]
 pub enum AdapterEndReason {
     /// A replacement of the journal was published.

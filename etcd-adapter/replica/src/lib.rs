@@ -85,8 +85,8 @@ const LEADER_LOST_AFTER: u32 = 3;
 /// second.
 const JOURNAL_LOST_AFTER: Duration = Duration::from_millis(1500);
 
-/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`BackgroundTasks`]
-/// lives.
+/// The handles to this adapter's copy of the journal. Its tasks run as long as its
+/// [`BackgroundTasks`] lives.
 pub struct Replica {
     config: ReplicaConfig,
     /// The hash that identifies the journal (see [`boot::journal_key`]).

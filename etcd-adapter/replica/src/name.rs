@@ -2,14 +2,14 @@
 //!
 //! A process takes its name by a `Hello`, which ends the producer that had the name before. After a
 //! crash, the restarted process should do so at once. But a second machine with the same `--name`
-//! must not end an adapter that runs. So the data directory has an [`DirectoryIdentity`], which is part of
-//! every `Hello`. A process that finds its own identity in the journal is a restart of the same
-//! adapter, and takes the name at once. A process that finds another identity first waits for a
-//! sign of life from the name's holder. The sign is a status report which shows that the holder has
-//! applied an entry written after the waiting process started. A mere entry of the holder is not
-//! enough, because the entries of a dead process may reach the journal late. If no sign comes, the
-//! waiting process takes the name. But if the journal's leader changed meanwhile, the process waits
-//! again, because no adapter can write during a failover of the journal.
+//! must not end an adapter that runs. So the data directory has a [`DirectoryIdentity`], which is
+//! part of every `Hello`. A process that finds its own identity in the journal is a restart of the
+//! same adapter, and takes the name at once. A process that finds another identity first waits for
+//! a sign of life from the name's holder. The sign is a status report which shows that the holder
+//! has applied an entry written after the waiting process started. A mere entry of the holder is
+//! not enough, because the entries of a dead process may reach the journal late. If no sign comes,
+//! the waiting process takes the name. But if the journal's leader changed meanwhile, the process
+//! waits again, because no adapter can write during a failover of the journal.
 //!
 //! A process exits if it finds the holder alive, or if another process takes its name later. The
 //! supervisor does not restart it ([`AdapterEndReason::is_for_good`]).

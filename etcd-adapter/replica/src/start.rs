@@ -1,6 +1,7 @@
 //! Starts a [`Replica`]: replays the journal, takes the adapter's name, and runs the replica's
 //! background tasks. The steps are [`PreparedReplica::replay`], [`PreparedReplica::start`] and
-//! [`StartedReplica::wait_for_member_id`]. Between them, the caller can let a member's node join the journal.
+//! [`StartedReplica::wait_for_member_id`]. Between them, the caller can let a member's node join
+//! the journal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

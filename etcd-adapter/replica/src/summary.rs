@@ -8,8 +8,8 @@ use journal_client::JournalIdentity;
 use proto::{BranchMark, Lineage, Position};
 use serde::{Deserialize, Serialize};
 
-/// With this metadata key, a call of Snapshot gets one message with a [`StoreSummary`] as JSON, instead
-/// of the snapshot. So both need the role `root`, and both work without a journal.
+/// With this metadata key, a call of Snapshot gets one message with a [`StoreSummary`] as JSON,
+/// instead of the snapshot. So both need the role `root`, and both work without a journal.
 pub const SUMMARY_METADATA: &str = "adapter-summary";
 
 /// What an adapter's snapshot would hold, and how far its clients have seen the journal.

@@ -339,8 +339,8 @@ impl ReadView {
     }
 
     /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is
-    /// published, so use [`ReadView::published`] for data that clients see. `inspect` must be short,
-    /// because apply waits for the lock.
+    /// published, so use [`ReadView::published`] for data that clients see. `inspect` must be
+    /// short, because apply waits for the lock.
     pub fn with_state<T>(&self, inspect: impl FnOnce(&MvccState) -> T) -> T {
         inspect(&self.0.state.read())
     }
@@ -566,7 +566,11 @@ impl ReadView {
     }
 
     /// Whether a comparison holds at `bound`. The values are read without the index lock.
-    async fn comparison_holds(&self, compare: &Compare, bound: VersionPlace) -> Result<bool, ReadError> {
+    async fn comparison_holds(
+        &self,
+        compare: &Compare,
+        bound: VersionPlace,
+    ) -> Result<bool, ReadError> {
         let mut comparison = ComparisonScan::new(compare, bound);
         loop {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
@@ -591,8 +595,8 @@ impl ReadView {
         revision: Revision,
         claim: &mut MemoryClaim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
-        // Return before the `unless_swept` check below, which assumes that the write created `revision`.
-        // A write that replaced nothing may have created no revision.
+        // Return before the `unless_swept` check below, which assumes that the write created
+        // `revision`. A write that replaced nothing may have created no revision.
         if places.is_empty() {
             return Ok(Vec::new());
         }

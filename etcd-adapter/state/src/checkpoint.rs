@@ -3,9 +3,9 @@
 //!
 //! The stream begins with the records, in any order: leases, members and the other parts of the
 //! state that have no revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by
-//! main and sub revision ([`VersionPlace`]). The stream is compressed with zstd and cut into pieces at any
-//! byte, so a row may be larger than a piece. The last piece is the [`CheckpointManifest`], with the counts
-//! and hashes that a reader verifies.
+//! main and sub revision ([`VersionPlace`]). The stream is compressed with zstd and cut into pieces
+//! at any byte, so a row may be larger than a piece. The last piece is the [`CheckpointManifest`],
+//! with the counts and hashes that a reader verifies.
 //!
 //! ```text
 //! piece    = 1, a part of the compressed stream  |  2, the manifest
@@ -109,8 +109,8 @@ impl CheckpointEncoder {
         CheckpointEncoder::with_pieces_of(PIECE_BYTES)
     }
 
-    /// Like [`CheckpointEncoder::new`], but with pieces of at most `bytes_max`. Needed if a journal limits
-    /// its entries to less than [`PIECE_BYTES`].
+    /// Like [`CheckpointEncoder::new`], but with pieces of at most `bytes_max`. Needed if a journal
+    /// limits its entries to less than [`PIECE_BYTES`].
     pub fn with_pieces_of(bytes_max: usize) -> io::Result<CheckpointEncoder> {
         let stream = Compressor::new(vec![PART], COMPRESSION_LEVEL)?;
         let piece_bytes = bytes_max.clamp(2, PIECE_BYTES);

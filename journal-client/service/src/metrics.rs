@@ -1,10 +1,10 @@
 //! Writes `/metrics` pages with `metrics-exporter-prometheus`, from values that are read at scrape
 //! time.
 //!
-//! A [`MetricsPage`] accepts only declared metrics (see [`proto::metric`]), and gives each its `# HELP`
-//! and `# TYPE` line. It calls the exporter's `formatting` functions directly. The exporter's
-//! recorder cannot take the bucket counts of a [`Histogram`], only every single sample, so a scrape
-//! would cost more the more requests were served (ADR 26).
+//! A [`MetricsPage`] accepts only declared metrics (see [`proto::metric`]), and gives each its
+//! `# HELP` and `# TYPE` line. It calls the exporter's `formatting` functions directly. The
+//! exporter's recorder cannot take the bucket counts of a [`Histogram`], only every single sample,
+//! so a scrape would cost more the more requests were served (ADR 26).
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};

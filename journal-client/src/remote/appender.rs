@@ -216,7 +216,9 @@ async fn drive_own(
 ) {
     let queue = &guard.0;
     let mut stream = first;
-    while stream.run().await == AfterStream::Another && queue.next_driver_step().await == DriverStep::Stream {
+    while stream.run().await == AfterStream::Another
+        && queue.next_driver_step().await == DriverStep::Stream
+    {
         // No entry has an open outcome here, so the appender has no entry after its last
         // acknowledged one.
         let at = at.map(|at| at.max(queue.acknowledged_to()));

@@ -215,8 +215,8 @@ impl FillingJournal {
         self.publish_with(Some(superseded)).await
     }
 
-    /// Publishes, whichever journal [`FillingJournal::closes`] names, and records the superseded clusters,
-    /// if there are any.
+    /// Publishes, whichever journal [`FillingJournal::closes`] names, and records the superseded
+    /// clusters, if there are any.
     pub async fn publish_with(
         self,
         superseded: Option<wire::Superseded>,

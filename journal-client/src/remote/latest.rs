@@ -20,10 +20,11 @@ impl Cluster {
     /// journal with the highest generation. The caller decides whether it may use the result. The
     /// journal has a client of its own, which stays with the journal's cluster.
     ///
-    /// Asks once. Takes at most [`ClientSettings::attempt_timeout`](super::ClientSettings::attempt_timeout),
-    /// or `leader_timeout` if a majority of the nodes is silent. Fails with
-    /// [`RefusalReason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such
-    /// a journal.
+    /// Asks once. Takes at most
+    /// [`ClientSettings::attempt_timeout`](super::ClientSettings::attempt_timeout), or
+    /// `leader_timeout` if a majority of the nodes is silent. Fails with
+    /// [`RefusalReason::NoSuchJournal`] only if a majority of the endpoints says so, and no node
+    /// has such a journal.
     pub async fn latest(
         &self,
         name: &JournalName,

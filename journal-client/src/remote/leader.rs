@@ -61,7 +61,8 @@ struct State {
     asking: Option<Asking>,
     /// The last leader that a node has named for the newest term, and that term.
     named: Option<(u64, String)>,
-    /// The calls of [`LeaderTracker::describe`], by address. A closed channel belongs to a finished call.
+    /// The calls of [`LeaderTracker::describe`], by address. A closed channel belongs to a finished
+    /// call.
     describing: BTreeMap<String, Describing>,
 }
 

@@ -97,8 +97,8 @@ pub(super) struct AppendQueue {
 
 struct State {
     phase: Phase,
-    /// Number of the current stream. The connection may still poll the [`AppendRequests`] of an older
-    /// stream, which must not get entries.
+    /// Number of the current stream. The connection may still poll the [`AppendRequests`] of an
+    /// older stream, which must not get entries.
     stream: u64,
     /// Entries that a leader rejected and that will be sent again on the next stream.
     returned: VecDeque<Pending>,
@@ -115,8 +115,8 @@ struct State {
     /// The reason for which new entries are refused, once the appender has ended.
     ended: Option<Refusal>,
     /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the
-    /// queue will not send it again. An appender of `QueueOwner::Own` must end then, because continuing
-    /// would skip that entry.
+    /// queue will not send it again. An appender of `QueueOwner::Own` must end then, because
+    /// continuing would skip that entry.
     broken: bool,
     /// Whether the first entry rejected on this stream was urgent. [`applies_to_later_entry`] needs
     /// to know that.
@@ -292,7 +292,8 @@ impl AppendQueue {
 
     // ---- the stream's side -----------------------------------------------------------------
 
-    /// Begins a stream and returns its number. The stream gets entries only after [`AppendQueue::open`].
+    /// Begins a stream and returns its number. The stream gets entries only after
+    /// [`AppendQueue::open`].
     pub fn begin(&self) -> u64 {
         let mut state = self.state.lock();
         assert!(state.sent.is_empty(), "the last stream was not finished");
@@ -710,8 +711,8 @@ impl State {
         if !entries.is_empty() {
             self.messages.push_back(entries.len());
             self.assert_invariants();
-            // The id is 0 here, because `AppendRequests` has already named the journal in the stream's
-            // first message.
+            // The id is 0 here, because `AppendRequests` has already named the journal in the
+            // stream's first message.
             return Poll::Ready(Some(wire::AppendRequest {
                 entries,
                 ..Default::default()

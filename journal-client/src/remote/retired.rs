@@ -21,8 +21,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 #[doc(hidden)]
 impl AdminClient {
     /// Makes the node at this address set its data of this cluster aside, and waits until it has
-    /// restarted empty. May be repeated. The node refuses with [`RefusalReason::NotReady`](crate::RefusalReason)
-    /// unless its own [`NodeSurvey`](super::NodeSurvey) shows that the quorum is lost. Takes about
+    /// restarted empty. May be repeated. The node refuses with
+    /// [`RefusalReason::NotReady`](crate::RefusalReason) unless its own
+    /// [`NodeSurvey`](super::NodeSurvey) shows that the quorum is lost. Takes about
     /// [`ClientSettings::admin_timeout`] at most.
     pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
         self.retire_without(address, cluster_id, &[]).await
@@ -56,8 +57,8 @@ impl AdminClient {
 
     /// Opens a journal in a retired directory of the node at this address, or in the data that the
     /// node runs on, if `directory` is the name that this data would get. Refused with
-    /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason) if the directory has no such journal, and with
-    /// [`RefusalReason::Invalid`](crate::RefusalReason) if the log is damaged or missing.
+    /// [`RefusalReason::NoSuchJournal`](crate::RefusalReason) if the directory has no such journal,
+    /// and with [`RefusalReason::Invalid`](crate::RefusalReason) if the log is damaged or missing.
     pub async fn retired_journal(
         &self,
         address: &str,

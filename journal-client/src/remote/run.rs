@@ -208,7 +208,9 @@ mod tests {
 
     fn read(runs: &[wire::TailRun]) -> Result<Vec<EntryRun>, TailError> {
         let mut reader = RunReader::new(Position(runs[0].from));
-        runs.iter().map(|run| reader.verify_next_run(run.clone())).collect()
+        runs.iter()
+            .map(|run| reader.verify_next_run(run.clone()))
+            .collect()
     }
 
     proptest! {
@@ -312,8 +314,14 @@ mod tests {
             term: 1,
             ..Default::default()
         };
-        assert_eq!(reader.verify_next_run(empty(9)).unwrap().watermark, Position(9));
-        assert_eq!(reader.verify_next_run(empty(8)).unwrap().watermark, Position(9));
+        assert_eq!(
+            reader.verify_next_run(empty(9)).unwrap().watermark,
+            Position(9)
+        );
+        assert_eq!(
+            reader.verify_next_run(empty(8)).unwrap().watermark,
+            Position(9)
+        );
         assert_eq!(reader.next, Position(7));
     }
 }

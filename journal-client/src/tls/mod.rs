@@ -150,8 +150,8 @@ impl CertificateSource for TlsFiles {
     }
 }
 
-/// Certificate files and TLS options of a server. Unlike [`TlsFiles`], it can also admit clients that
-/// have no certificate.
+/// Certificate files and TLS options of a server. Unlike [`TlsFiles`], it can also admit clients
+/// that have no certificate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServerTlsFiles {
     pub identity: TlsIdentity,

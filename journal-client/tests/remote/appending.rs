@@ -571,9 +571,7 @@ async fn a_node_that_ignores_the_condition_gets_no_entry() {
     let at = journal.check_tail().await.unwrap().tail;
     let appender = journal.appender_at(at).await.unwrap();
     world.on_append(0, [OnAppend::Move { commit: 0, to: 1 }]);
-    let outcome = appender
-        .append_one(entry("conditional"))
-        .await;
+    let outcome = appender.append_one(entry("conditional")).await;
     assert!(
         matches!(outcome, Err(AppendError::Rejected(_))),
         "{outcome:?}"

@@ -3,9 +3,9 @@
 //! the network, or what a payload means.
 //!
 //! [`open`] runs crash recovery and returns three things. The [`Log`] is a handle that queues
-//! changes and reads entries; it can be cloned freely. The [`LogWriter`] writes and syncs the queued
-//! changes, and one thread or task must drive it. The [`SegmentKeeper`] preallocates and deletes files in
-//! the background.
+//! changes and reads entries; it can be cloned freely. The [`LogWriter`] writes and syncs the
+//! queued changes, and one thread or task must drive it. The [`SegmentKeeper`] preallocates and
+//! deletes files in the background.
 //!
 //! Each module imports only from the modules to its left: `types`, `disk` ← `format` ← `shared` ←
 //! `write` ← `recover` ← `repair` ← `read` ← `log` ← `open`.

@@ -1,5 +1,5 @@
 //! Opens a log: runs crash recovery, then builds the log, its writer and its keeper. If recovery
-//! finds damage, returns a [`DamagedLog`] log instead, which waits for repair.
+//! finds damage, returns a [`DamagedLog`] instead, which waits for repair.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -39,7 +39,8 @@ pub enum OpenedLog {
     Damaged(DamagedLog),
 }
 
-/// Opens the journal in `dir`. Creates it if it does not exist and [`LogOptions::create`] allows that.
+/// Opens the journal in `dir`. Creates it if it does not exist and [`LogOptions::create`] allows
+/// that.
 pub fn open(
     fs: Arc<dyn Fs>,
     dir: &Path,

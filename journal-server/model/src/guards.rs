@@ -3,9 +3,9 @@
 /// A condition of the code in `journal-server/src/raft/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Guard {
-    /// `Announcer::next` announces only what the leader has synced.
+    /// `NoticeAnnouncer::next` announces only what the leader has synced.
     LeaderHasSynced,
-    /// `Announcer::announce` announces only entries of the leader's term.
+    /// `NoticeAnnouncer::announce` announces only entries of the leader's term.
     NoticeIsOfTerm,
     /// `commits_with`: the leader and the follower are a majority.
     NoticeNeedsMajority,
@@ -15,13 +15,13 @@ pub enum Guard {
     NoticeNeedsCurrentMembers,
     /// `is_majority` asks for a majority of both the old and the new voters.
     EveryConfiguration,
-    /// `Delivery` waits until the follower has synced the entry.
+    /// `NoticeDelivery` waits until the follower has synced the entry.
     FollowerHasSynced,
-    /// `Delivery` uses the follower's reply to this leader, and not the end of its log.
+    /// `NoticeDelivery` uses the follower's reply to this leader, and not the end of its log.
     FollowerHasMatched,
-    /// `Delivery::update` delivers only up to an entry of the leader's term.
+    /// `NoticeDelivery::update` delivers only up to an entry of the leader's term.
     DeliveryIsOfTerm,
-    /// `Announcer::drop` keeps the announcement of a broken stream.
+    /// `NoticeAnnouncer::drop` keeps the announcement of a broken stream.
     BrokenStreamCounts,
     /// `on_full` withdraws nothing that the follower has acknowledged.
     FullKeepsAcknowledged,

@@ -1,7 +1,7 @@
 //! Authentication: a caller's identity is the names in the client certificate of its connection.
 //!
-//! A [`CallerIdentity`] is put into the extensions of every request, and the access rules are applied to
-//! it. The content of a request cannot change the caller.
+//! A [`CallerIdentity`] is put into the extensions of every request, and the access rules are
+//! applied to it. The content of a request cannot change the caller.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 //! that are under way, and their turns on the runtime's thread (fair scheduling).
 //!
 //! A client is identified by the first name of its certificate or, without TLS, its address. Each
-//! client has a share of each of the node's memory budgets ([`BudgetKind`]), so that a client's load
-//! slows down only that client (backpressure), and the node's memory has a bound. Calls from other
-//! nodes of the cluster are not charged, because replication must not wait for clients.
+//! client has a share of each of the node's memory budgets ([`BudgetKind`]), so that a client's
+//! load slows down only that client (backpressure), and the node's memory has a bound. Calls from
+//! other nodes of the cluster are not charged, because replication must not wait for clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -304,10 +304,10 @@ impl MemoryCharge {
 /// The part of a client's budget that the messages of one call hold. A request message holds its
 /// charge from the arrival of its first byte until the handler takes the message, or the call ends.
 ///
-/// A handler that charges its answers puts a second `CallCharges` into the extensions of its response.
-/// That one holds the charge of each answer until the answer is encoded. `ChargedAnswer` then moves
-/// the charge to the encoded bytes. If the budget is not [`BudgetKind::Reads`], the handler puts its
-/// `BudgetKind` there, too.
+/// A handler that charges its answers puts a second `CallCharges` into the extensions of its
+/// response. That one holds the charge of each answer until the answer is encoded. `ChargedAnswer`
+/// then moves the charge to the encoded bytes. If the budget is not [`BudgetKind::Reads`], the
+/// handler puts its `BudgetKind` there, too.
 #[derive(Debug, Clone, Default)]
 pub struct CallCharges(Arc<Mutex<Option<MemoryCharge>>>);
 

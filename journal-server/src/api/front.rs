@@ -332,8 +332,8 @@ async fn handshake(
     Ok((Box::new(stream), caller))
 }
 
-/// Runs the tasks of one connection under the fair scheduling of its client ([`ClientAccount::run`]).
-/// These tasks are the connection itself, and hyper's task for each call.
+/// Runs the tasks of one connection under the fair scheduling of its client
+/// ([`ClientAccount::run`]). These tasks are the connection itself, and hyper's task for each call.
 #[derive(Clone)]
 struct Executor {
     client: Arc<ClientAccount>,

@@ -206,8 +206,8 @@ impl ServiceContext {
         self.groups.get(id)
     }
 
-    /// Like `group`, but also returns the [`StreamPermission`], so that a stream can recheck it while the
-    /// stream is open.
+    /// Like `group`, but also returns the [`StreamPermission`], so that a stream can recheck it
+    /// while the stream is open.
     fn group_for_stream(
         &self,
         extensions: &Extensions,

@@ -1,4 +1,4 @@
-//! The gRPC service `NodeRetirement`: retires this node, and serves its logs to their very end, retired
+//! The gRPC service `Retirement`: retires this node, and serves its logs to their very end, retired
 //! or not.
 //!
 //! No other service shows these ends, because they hold entries that may never have been committed.

@@ -121,8 +121,8 @@ impl AccessRules {
         }
     }
 
-    /// Like [`AccessRules::decide`], but returns a [`StreamPermission`] that a stream can check again while it
-    /// is open.
+    /// Like [`AccessRules::decide`], but returns a [`StreamPermission`] that a stream can check
+    /// again while it is open.
     pub fn permit(
         &self,
         caller: &CallerIdentity,

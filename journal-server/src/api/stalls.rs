@@ -12,7 +12,8 @@
 //! cannot block others for ever. A budget serves its waiters in order, so the moving reader soon
 //! waits, too. The lines that an idle HTTP reader gets need no budget, but are too short to count.
 //!
-//! A request that stops halfway holds memory, too. [`RequestStallTimer`] finds it, and only that call ends.
+//! A request that stops halfway holds memory, too. [`RequestStallTimer`] finds it, and only that
+//! call ends.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

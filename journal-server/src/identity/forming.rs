@@ -86,7 +86,7 @@ pub enum FormingStep {
     Record(Vec<NodeFileMember>),
     /// Offer the recorded cluster to these members.
     Offer(Vec<NodeFileMember>),
-    /// No member needs an offer from this node any more. If the node file still says `FormingState`,
+    /// No member needs an offer from this node any more. If the node file still says `Forming`,
     /// change that durably to [`NodeOrigin::Formed`].
     Settle,
 }

@@ -2,10 +2,10 @@
 //!
 //! The id is a random number drawn when the directory is created. An empty directory is therefore
 //! always a new node. Raft needs this, because a node with a wiped disk has forgotten its votes,
-//! and could vote twice in one term if it kept its old id. [`NodeIdentity`] owns the node file, which
-//! stores the identity; nothing else writes that file. [`forming`] decides how a cluster is formed,
-//! `crate::node::forming` sends the messages for that, and [`handshake`] is the metadata of every
-//! call between nodes. [`retired`] sets the data of a lost cluster aside.
+//! and could vote twice in one term if it kept its old id. [`NodeIdentity`] owns the node file,
+//! which stores the identity; nothing else writes that file. [`forming`] decides how a cluster is
+//! formed, `crate::node::forming` sends the messages for that, and [`handshake`] is the metadata of
+//! every call between nodes. [`retired`] sets the data of a lost cluster aside.
 
 pub mod fork;
 pub mod forming;

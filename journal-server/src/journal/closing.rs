@@ -3,11 +3,11 @@
 //! **No client entry follows the closing entry.** Entries are acknowledged and delivered when they
 //! are committed, which is before they are applied, so they must be kept out of the log:
 //!
-//! - The leader that proposes the closing entry holds `RaftGroup::proposals` exclusively, and append
-//!   streams hold it shared while they propose. So Raft has received all earlier entries of this
-//!   leader first. The lock is released only once the closing entry is applied, or was rejected
-//!   before it reached the log, or its term is over. Raft rejects entries of a stream whose term is
-//!   over.
+//! - The leader that proposes the closing entry holds `RaftGroup::proposals` exclusively, and
+//!   append streams hold it shared while they propose. So Raft has received all earlier entries of
+//!   this leader first. The lock is released only once the closing entry is applied, or was
+//!   rejected before it reached the log, or its term is over. Raft rejects entries of a stream
+//!   whose term is over.
 //! - A later leader serves no client until it has applied an entry of its own term
 //!   (`leadership.rs`). If the closing entry is in its log, it has then applied that entry, too.
 //!
@@ -21,14 +21,14 @@ use journal_log::{EntryKind, EntryStamp, LogEntry};
 use tokio::sync::RwLockReadGuard;
 
 use super::{Leadership, RaftGroup};
-use crate::raft::{CommandError, EntryPayloadData, ProposedEntry};
 use crate::raft::outcomes::{AppendOutcomes, OutcomeRun};
+use crate::raft::{CommandError, EntryPayloadData, ProposedEntry};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, ControlCommand};
 
 impl RaftGroup {
-    /// Closes the journal as its leader, and returns the final tail. Idempotent. ([`RaftGroup::close`]
-    /// only stops the group on this node.)
+    /// Closes the journal as its leader, and returns the final tail. Idempotent.
+    /// ([`RaftGroup::close`] only stops the group on this node.)
     pub async fn end(self: &Arc<Self>) -> Result<u64, CommandError> {
         let exclusive = self.proposals.clone().write_owned().await;
         let term = match self.leadership() {

@@ -4,12 +4,12 @@
 //! The check is optimistic. No stream waits for another one, because the transport may stop polling
 //! a stream at any await, and a lock that such a stream held would stop all writers of the journal.
 //!
-//! 1. At its first entry, the stream notes `AppendActivity::count`, which rises before or as any stream
-//!    gives Raft an entry. If an unconditional stream is in the middle of a message, that is a
-//!    conflict already.
+//! 1. At its first entry, the stream notes `AppendActivity::count`, which rises before or as any
+//!    stream gives Raft an entry. If an unconditional stream is in the middle of a message, that is
+//!    a conflict already.
 //! 2. It waits until Raft has worked off its queue. Every entry that the noted count covers is then
-//!    in the log, or is rejected. (`RaftGroup::undecided` cannot tell that, because it also falls when
-//!    a client goes away.)
+//!    in the log, or is rejected. (`RaftGroup::undecided` cannot tell that, because it also falls
+//!    when a client goes away.)
 //! 3. It reads the log from `at` to its end, committed or not. A client entry there is a conflict.
 //! 4. It puts each entry into Raft's queue in one step with a check that only this stream has
 //!    raised the count since.
@@ -69,7 +69,8 @@ impl RaftGroup {
 /// The condition of one stream.
 pub(super) struct AppendCondition {
     at: u64,
-    /// The value of `AppendActivity::count` while the condition holds. `None` until the log is checked.
+    /// The value of `AppendActivity::count` while the condition holds. `None` until the log is
+    /// checked.
     count: Option<u64>,
 }
 
@@ -286,7 +287,10 @@ mod tests {
             .propose(&group, group.status().term, vec![entry], &outcomes)
             .await
             .unwrap_err();
-        assert_eq!(outcomes.take_settled(), [OutcomeRun::Rejected { count: 1, why }]);
+        assert_eq!(
+            outcomes.take_settled(),
+            [OutcomeRun::Rejected { count: 1, why }]
+        );
     }
 
     /// The ordinary entry must not wait for the stalled stream, and no entry of that stream may

@@ -5,9 +5,10 @@
 //! An entry's age is the difference of two times. It seems too high if the entry's time is behind,
 //! or if the present time is ahead. So each of the two is bounded from its dangerous side:
 //!
-//! - [`MajorityClock::stamp`] gives an entry a time that a majority of the clocks *has not passed* by more
-//!   than [`TOLERANCE_MS`]. That holds for every entry, because a limit may be set later.
-//! - [`MajorityClock::old_below`] counts back from a time that a majority of the clocks *has reached*.
+//! - [`MajorityClock::stamp`] gives an entry a time that a majority of the clocks *has not passed*
+//!   by more than [`TOLERANCE_MS`]. That holds for every entry, because a limit may be set later.
+//! - [`MajorityClock::old_below`] counts back from a time that a majority of the clocks *has
+//!   reached*.
 //!
 //! While fewer than a majority of the clocks are wrong, each of these majorities has a right one.
 //! So the entry was admitted no later than its time plus the tolerance, and the present is no

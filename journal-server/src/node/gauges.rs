@@ -160,7 +160,10 @@ impl OfGroup {
                 tail_bytes as f64
             });
         let waits = matches!(group.leadership(), Leadership::Leading { .. })
-            && matches!(allowed_trim(node, groups, group), TrimDecision::WaitsFor { .. });
+            && matches!(
+                allowed_trim(node, groups, group),
+                TrimDecision::WaitsFor { .. }
+            );
         gauges.trim_waits.set(f64::from(u8::from(waits)));
     }
 

@@ -2,9 +2,9 @@
 //! [`crate::identity::retired`]) for one of three reasons:
 //!
 //! - **It is quarantined or forked**, and [`super::forks`] finds that its data may be set aside.
-//! - **An administrator asks**, and the node's own [`NodeSurvey`] shows that the quorum is lost. The
-//!   check does not rely on the caller, because a mistaken or slow caller must not end a cluster
-//!   that works, or that has recovered.
+//! - **An administrator asks**, and the node's own [`NodeSurvey`] shows that the quorum is lost.
+//!   The check does not rely on the caller, because a mistaken or slow caller must not end a
+//!   cluster that works, or that has recovered.
 //! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions,
 //!   because either side may be unable to reach the other. The node then retires even if it has a
 //!   leader, because the recovered journal has the higher generation, and adapters have left the

@@ -2,8 +2,8 @@
 //! threads. Timeouts and measurements use tokio's clock, which can be paused; wall-clock time is
 //! only for display, and for a journal's limit by age (`node/clocks.rs`).
 //!
-//! Other modules must open sockets and draw random numbers through [`NodeEnv`], because a simulation
-//! has to be repeatable from its seed.
+//! Other modules must open sockets and draw random numbers through [`NodeEnv`], because a
+//! simulation has to be repeatable from its seed.
 
 use std::fmt::{self, Debug};
 use std::io;

@@ -12,7 +12,7 @@
 //! The proof has two conditions:
 //!
 //! - The voters, which come from openraft's metrics, lag by at most one step of a change of members
-//!   (`Notices::check_lag`). Majorities that are one step apart still have a voter in common.
+//!   (`NoticeContext::check_lag`). Majorities that are one step apart still have a voter in common.
 //!   Two leaders cannot both commit a different step from the same voters, because openraft takes
 //!   no step until the leader has committed an entry of its term.
 //! - No follower learns of a commit until the leader's own tail has risen (`without_early_commit`

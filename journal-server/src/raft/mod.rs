@@ -397,9 +397,11 @@ impl RaftReplica {
         let is_ignored = is_planted!(AnnouncedIgnored);
         let skips_wait = is_ignored || is_planted!(AnnouncedAnswered);
         if self.progress.get().tail < announced_tail && !skips_wait {
-            let settled = self
-                .notices
-                .wait_for_announced_entries(status.term, announced_tail, &self.progress);
+            let settled = self.notices.wait_for_announced_entries(
+                status.term,
+                announced_tail,
+                &self.progress,
+            );
             let why = "no follower has synced the newest entries, and one that is silent may have delivered them";
             let settled = tokio::time::timeout(sync_wait, settled).await;
             settled.map_err(|_| Refusal::new(RefusalReason::Syncing, why))?;

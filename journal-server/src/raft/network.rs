@@ -72,8 +72,9 @@ pub struct PeerLinkFactory {
     pub(super) notices: Arc<NoticeContext>,
     /// The links send into this channel the id of every follower that has lost entries, so that the
     /// catalogue can record it as quarantined. A report is dropped if the channel is full. That is
-    /// harmless, because the membership reconciler also reports [`AcknowledgedByFollowers::detected_losses`],
-    /// again and again until the catalogue lists those nodes.
+    /// harmless, because the membership reconciler also reports
+    /// [`AcknowledgedByFollowers::detected_losses`], again and again until the catalogue lists
+    /// those nodes.
     pub lost: mpsc::Sender<u64>,
 }
 

@@ -2,9 +2,9 @@
 //! With three voters such an entry is committed, and the follower knows that one round trip before
 //! openraft would tell it.
 //!
-//! The leader announces its syncs in notices on the replication stream ([`NoticeAnnouncer`]), and the
-//! follower evaluates Raft's commit rule ([`NoticeDelivery`]). The rule has three parts, and each
-//! prevents a loss:
+//! The leader announces its syncs in notices on the replication stream ([`NoticeAnnouncer`]), and
+//! the follower evaluates Raft's commit rule ([`NoticeDelivery`]). The rule has three parts, and
+//! each prevents a loss:
 //!
 //! - **Both have synced the entry.** Otherwise one may crash, and then vote for a node that lacks
 //!   the entry.
@@ -16,8 +16,9 @@
 //! So a follower's tail may be above the leader's. No tail check may return less than a reader has
 //! seen, and none may return an uncommitted position. Therefore the leader records each notice
 //! before it sends it, and a tail check waits until what was announced is committed
-//! ([`NoticeContext::wait_for_announced_entries`]). This assumes that only a notice can take a follower's tail above that of
-//! a leader that still answers tail checks (`without_early_commit` in `network.rs`).
+//! ([`NoticeContext::wait_for_announced_entries`]). This assumes that only a notice can take a
+//! follower's tail above that of a leader that still answers tail checks (`without_early_commit` in
+//! `network.rs`).
 //!
 //! openraft and the commit hints on disk know nothing of this. A notice must never become
 //! openraft's `leader_commit`, because openraft would commit entries that the follower has accepted
@@ -122,7 +123,12 @@ impl NoticeContext {
     /// Waits until every position below `announced_tail` is committed here, or is known to be
     /// delivered nowhere. Also returns once a later leader has committed an entry, after which the
     /// caller must not answer.
-    pub async fn wait_for_announced_entries(&self, term: u64, announced_tail: u64, progress: &ProgressTracker) {
+    pub async fn wait_for_announced_entries(
+        &self,
+        term: u64,
+        announced_tail: u64,
+        progress: &ProgressTracker,
+    ) {
         let mut progress = progress.watch();
         let mut announced = self.announced.subscribe();
         loop {

@@ -1,8 +1,8 @@
 //! The outcomes of one append stream, in the order in which its entries arrived.
 //!
 //! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) by
-//! calling the entry's `Responder`. Slots are nearly always settled in order. The stream's task
-//! takes consecutive equal outcomes as one run, and answers each run with one message.
+//! calling the entry's `AppendResponder`. Slots are nearly always settled in order. The stream's
+//! task takes consecutive equal outcomes as one run, and answers each run with one message.
 //!
 //! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never
 //! changes; a settled slot holds no resources of the node, even if the stream never takes its
@@ -90,8 +90,8 @@ impl AppendOutcomes {
         slots.base + slots.pending.len() as u64 - 1
     }
 
-    /// The total size of the entries whose outcomes `take_settled` has not returned yet. The stream limits
-    /// this number (backpressure), which also bounds the memory of the waiting answers.
+    /// The total size of the entries whose outcomes `take_settled` has not returned yet. The stream
+    /// limits this number (backpressure), which also bounds the memory of the waiting answers.
     pub fn unanswered_bytes(&self) -> usize {
         self.slots.lock().bytes
     }

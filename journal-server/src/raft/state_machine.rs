@@ -21,7 +21,7 @@
 //!
 //! The catalogue's leader raises the cluster's feature level a day after every member has begun to
 //! support a higher level (`node/level.rs`). Until then, commands of a higher level are refused
-//! (`Group::command`).
+//! (`RaftGroup::command`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -2,9 +2,9 @@
 //! are members, and which change of members is under way.
 //!
 //! The catalogue holds the *desired* state. The leader of each group runs the membership reconciler
-//! until the group has the catalogue's members, and then reports [`ControlCommand::ChangeReconciled`].
-//! Because the change is recorded before any group acts on it, a new leader can continue the
-//! change.
+//! until the group has the catalogue's members, and then reports
+//! [`ControlCommand::ChangeReconciled`]. Because the change is recorded before any group acts on
+//! it, a new leader can continue the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -13,7 +13,7 @@ pub enum ControlCommand {
     Trim {
         before: u64,
     },
-    /// Ends a journal. Valid in every group except `system`. Only `Group::end` may propose it.
+    /// Ends a journal. Valid in every group except `system`. Only `RaftGroup::end` may propose it.
     Close,
     /// Records the members that the cluster was formed with. The first leader of the group `system`
     /// proposes it. The command has no effect once the catalogue has members.

@@ -35,8 +35,8 @@ impl DataDir {
             );
             return Err(usage(text));
         }
-        let lock =
-            DirLock::acquire(dir).map_err(|error| usage(format!("{error}. Stop the node first")))?;
+        let lock = DirLock::acquire(dir)
+            .map_err(|error| usage(format!("{error}. Stop the node first")))?;
         let file = dir.join("node");
         let node = NodeFile::load(&RealFs, &file).with_context(|| file.display().to_string())?;
         Ok(DataDir {

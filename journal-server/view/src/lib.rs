@@ -1,6 +1,6 @@
 //! Combines the status reports of all nodes into one view of the cluster, and shows it to people.
-//! This crate owns that view, its [`StatusVerdict`], and the [`live`] page. It may not know how a node
-//! works, because adapters show the view, too.
+//! This crate owns that view, its [`StatusVerdict`], and the [`live`] page. It may not know how a
+//! node works, because adapters show the view, too.
 //!
 //! Reports may contradict each other for a moment, and the report of a removed node may stay wrong
 //! for ever. So each fact comes from its best source: a journal's state from its leader (the one

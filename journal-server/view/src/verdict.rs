@@ -48,7 +48,7 @@ impl StatusVerdict {
         )
     }
 
-    /// `which` is `WriteAvailability`, or names some of them, as in `WriteAvailability to audit`.
+    /// `which` is `Writes`, or names some of them, as in `Writes to audit`.
     pub fn stopped(which: &str, why: &str, advice: &str) -> StatusVerdict {
         StatusVerdict::new(
             WriteAvailability::Stopped,

@@ -29,8 +29,8 @@ pub struct BoltDatabase<F> {
 /// One transaction of a file that bbolt may be writing.
 ///
 /// bbolt writes a meta after the pages of its transaction, and overwrites a page only after it has
-/// written the meta that frees the page. So whatever was read before [`LiveTransaction::is_open`] returned
-/// true belongs to this transaction. Anything else may be torn, and so may an error.
+/// written the meta that frees the page. So whatever was read before [`LiveTransaction::is_open`]
+/// returned true belongs to this transaction. Anything else may be torn, and so may an error.
 pub struct LiveTransaction<F> {
     pub database: BoltDatabase<F>,
     metas: [MetaPage; 2],

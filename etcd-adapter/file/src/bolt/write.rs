@@ -1,7 +1,7 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
-//! The lengths of all items must be known in advance ([`BucketLayout`]), because the metas are written
-//! first, and they state how many pages the file has and where its root bucket is.
+//! The lengths of all items must be known in advance ([`BucketLayout`]), because the metas are
+//! written first, and they state how many pages the file has and where its root bucket is.
 //!
 //! The writer also follows two rules that the format does not require. If a tree breaks them, bbolt
 //! panics or damages the file when it modifies that tree:

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Length of a time slice ([`TimeSlice`]), after which other connections on the thread get their turn.
-/// With a shorter slice, a brief preemption of the thread could end the slice early, and so split a
-/// batch of responses into several writes.
+/// Length of a time slice ([`TimeSlice`]), after which other connections on the thread get their
+/// turn. With a shorter slice, a brief preemption of the thread could end the slice early, and so
+/// split a batch of responses into several writes.
 const ROUND_MAX: Duration = Duration::from_millis(4);
 /// Maximum number of steps (frames or polls) between two reads of the clock. The gap begins at one
 /// step and doubles up to this maximum, so that a round of slow steps still ends soon after its

@@ -1,7 +1,8 @@
 //! Requests: headers and bodies, until a call begins.
 //!
-//! Most calls are unary: the session gathers the whole message and passes it to `RequestHandler::answer`.
-//! All other requests go to `RequestHandler::serve`, which reads the body piece by piece.
+//! Most calls are unary: the session gathers the whole message and passes it to
+//! `RequestHandler::answer`. All other requests go to `RequestHandler::serve`, which reads the body
+//! piece by piece.
 
 use std::task::Poll;
 
@@ -25,8 +26,8 @@ const HEADER_BYTES: usize = 160;
 /// watch and lease requests are smaller.
 const BODY_BYTES_FREE: usize = 1 << 10;
 /// Bytes that decoding a small unary message may take. A message that needs more goes to
-/// `RequestHandler::serve`, which waits for a reservation first. Enough for a Txn with 128 operations in
-/// each of its two branches.
+/// `RequestHandler::serve`, which waits for a reservation first. Enough for a Txn with 128
+/// operations in each of its two branches.
 const DECODED_BYTES_FREE: usize = 128 << 10;
 
 impl<A: RequestHandler> Http2Session<A> {

@@ -13,7 +13,8 @@ use crate::RequestBody;
 
 async fn connect<A: RequestHandler>(handler: A, builder: &Builder) -> SendRequest<Bytes> {
     let (mut pipe, _) = serve(handler, transport(10_000), CancellationToken::new());
-    // Strip the preface that `h2` sends, because `Http2Connection` expects its caller to have read it.
+    // Strip the preface that `h2` sends, because `Http2Connection` expects its caller to have read
+    // it.
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     tokio::spawn(async move {
         let mut ours = ours;

@@ -105,8 +105,8 @@ impl StockHandle {
 
     /// Whether etcd has finished its start. Until then, SIGTERM kills it instead of stopping it.
     ///
-    /// [`StockHandle::health`] does not show this. etcd installs its signal handler only after it has
-    /// published its name through Raft, and it repeats a lost proposal only after its request
+    /// [`StockHandle::health`] does not show this. etcd installs its signal handler only after it
+    /// has published its name through Raft, and it repeats a lost proposal only after its request
     /// timeout. It is healthy meanwhile.
     pub fn has_started(&self) -> bool {
         let mut message = [0; READY.len()];

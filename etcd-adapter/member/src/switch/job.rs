@@ -66,7 +66,7 @@ const EXPORTED_PERCENT_MAX: u64 = 95;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SwitchJob {
     // The jobs of the feeder's process, in their order.
-    /// Returns a [`ImportBase`].
+    /// Returns an [`ImportBase`].
     ChooseBase,
     /// Fills the journal from this member's etcd, which has `listed` these members. Returns an
     /// [`ImportedJournal`].
@@ -98,7 +98,7 @@ pub enum SwitchJob {
     // The jobs of the rollback, each in a process of its own.
     /// Makes `etcd-next` from the stopped adapter's store and the journal. Returns the state hash.
     Export { etcdutl: PathBuf, token: String },
-    /// Returns an [`SwitchEstimate`].
+    /// Returns a [`SwitchEstimate`].
     RehearseExport { etcdutl: PathBuf, stock: PathBuf },
 }
 

@@ -2,9 +2,9 @@
 //! served.
 //!
 //! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the
-//! journal is closed, so that no adapter accepts a write that etcd would lack. The file [`KeptJournal`] is
-//! written before stock etcd may start, and is deleted last. So a member that is killed at any
-//! point goes on from there.
+//! journal is closed, so that no adapter accepts a write that etcd would lack. The file
+//! [`KeptJournal`] is written before stock etcd may start, and is deleted last. So a member that is
+//! killed at any point goes on from there.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! A model of three members that switch back and forth, under the real [`SwitchRuleState`]. At any step a
-//! member may crash, give up, or be reverted to stock etcd, and any entry may be lost, delayed or
-//! repeated. In a migration, the feeder's copy lags behind etcd, and its rounds may arrive late.
-//! After the rollback, a member keeps the journal, and deletes it once etcd has served. A member
-//! may also lose `ETCD_ENGINE` at a restart, while its `Ready` stays in the journal.
+//! A model of three members that switch back and forth, under the real [`SwitchRuleState`]. At any
+//! step a member may crash, give up, or be reverted to stock etcd, and any entry may be lost,
+//! delayed or repeated. In a migration, the feeder's copy lags behind etcd, and its rounds may
+//! arrive late. After the rollback, a member keeps the journal, and deletes it once etcd has
+//! served. A member may also lose `ETCD_ENGINE` at a restart, while its `Ready` stays in the
+//! journal.
 
 use std::collections::{BTreeMap, BTreeSet};
 

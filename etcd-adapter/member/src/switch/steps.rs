@@ -147,7 +147,7 @@ impl ReadyAttempt<'_> {
         }
     }
 
-    /// Says `JoinedAttempt`, and returns once all members have.
+    /// Says `Joined`, and returns once all members have.
     async fn join_the_others(&self) -> anyhow::Result<()> {
         reached("joining", self.attempt);
         let join = async {

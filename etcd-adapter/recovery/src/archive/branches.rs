@@ -82,7 +82,8 @@ impl Timed {
         other.listed.1.as_ref().and_then(|it| it.source) == Some(self.listed.0.key)
     }
 
-    /// See [`OpenTimeline::copied_ms`]. A later restore within the same nodes changes nothing about it.
+    /// See [`OpenTimeline::copied_ms`]. A later restore within the same nodes changes nothing about
+    /// it.
     fn copied_ms(&self, all: &[Timed]) -> Option<u64> {
         let beside = |one: &Timed, other: &Timed| have_same_nodes(&one.listed, &other.listed);
         let own = all.iter().filter(|it| beside(it, self));

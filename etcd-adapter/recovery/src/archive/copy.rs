@@ -56,8 +56,8 @@ use crate::metrics::ArchiverMetrics;
 /// A part (one object in the archive) is written as soon as its payloads reach this many bytes. A
 /// failed write begins anew, so a larger part would waste more of a slow link.
 const PART_BYTES: usize = 8 << 20;
-/// The archive is listed after this many times [`ArchiveCopier::every`], because object stores charge for
-/// each request. By default that is ten minutes, which is also the most.
+/// The archive is listed after this many times [`ArchiveCopier::every`], because object stores
+/// charge for each request. By default that is ten minutes, which is also the most.
 const CHECK_FACTOR: u32 = 20;
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(600);
 /// Longest interval between two checks for a new checkpoint.
@@ -193,7 +193,8 @@ impl ArchiveCopier {
         ArchiveCopier::in_cluster(cluster, None, name, archive)
     }
 
-    /// Like [`ArchiveCopier::new`]. With `own_cluster`, the journals of other clusters do not count.
+    /// Like [`ArchiveCopier::new`]. With `own_cluster`, the journals of other clusters do not
+    /// count.
     pub fn in_cluster(
         cluster: Cluster,
         own_cluster: Option<OwnClusterIdSource>,

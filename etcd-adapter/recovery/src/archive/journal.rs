@@ -37,9 +37,9 @@ pub struct ArchivedJournal {
 impl ArchivedJournal {
     /// Opens a timeline for a replay up to `until`. The returned journal has the checkpoints from
     /// which a replay can reach `until`, and all entries after the oldest of these checkpoints. The
-    /// replay begins with the newest checkpoint that is not damaged. The returned `JournalDescription`
-    /// lists all archived checkpoints, even those that the returned journal lacks. With that list,
-    /// the replay can compare its state with each checkpoint that it passes.
+    /// replay begins with the newest checkpoint that is not damaged. The returned
+    /// `JournalDescription` lists all archived checkpoints, even those that the returned journal
+    /// lacks. With that list, the replay can compare its state with each checkpoint that it passes.
     pub async fn open(
         archive: &Archive,
         timeline: Timeline,

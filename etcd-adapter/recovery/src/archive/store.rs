@@ -341,9 +341,9 @@ impl Archive {
     /// was partly deleted must not make the others unusable. It is still listed, so that a restore
     /// never takes an older one in its place.
     ///
-    /// Fails with [`ArchiveReadError::WrongKey`] if the key suits no record. Readers and the copier begin
-    /// here, so the copier never takes the archive of another key for an empty one, and never mixes
-    /// two keys in it.
+    /// Fails with [`ArchiveReadError::WrongKey`] if the key suits no record. Readers and the copier
+    /// begin here, so the copier never takes the archive of another key for an empty one, and never
+    /// mixes two keys in it.
     pub async fn timelines(&self) -> Result<Vec<ListedTimeline>, ArchiveReadError> {
         let listed = self.stores.quick.list_with_delimiter(Some(&self.root));
         let listed = listed.await.map_err(cannot_list);

@@ -42,7 +42,8 @@ pub struct SeenInEarlierSurveys {
     retired: BTreeMap<CopyLocation, Result<RetiredJournal, Error>>,
     /// The logs of the last survey.
     pub logs: BTreeMap<CopyLocation, RetiredJournal>,
-    /// See [`RecoverySurvey::log_times`]. Each time has the committed position at which it was read.
+    /// See [`RecoverySurvey::log_times`]. Each time has the committed position at which it was
+    /// read.
     log_times: BTreeMap<CopyLocation, (Position, u64)>,
     /// See [`RecoverySurvey::forked`].
     pub forked: BTreeMap<CopyLocation, String>,

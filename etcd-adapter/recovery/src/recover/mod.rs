@@ -12,9 +12,9 @@
 //! 3. If the quorum is lost, it retires the survivors, which set their data aside. The empty
 //!    nodes then form a new cluster by themselves. For this, the evidence must have held for
 //!    [`Recoverer::wait`].
-//! 4. It writes the state into a filling, gives the [`RecoveryReport`], and publishes the filling as the
-//!    next generation. That one catalogue command is the commit. Adapters follow as after any
-//!    restore, and raise the revision.
+//! 4. It writes the state into a filling, gives the [`RecoveryReport`], and publishes the filling
+//!    as the next generation. That one catalogue command is the commit. Adapters follow as after
+//!    any restore, and raise the revision.
 //!
 //! Before each change, the fence must hold, and a survey after the fence must lead to the same
 //! plan.
@@ -22,8 +22,8 @@
 //! Nothing is deleted, and every step can be seen in the next survey. So a recovery may be killed
 //! at any point, and any instance continues another's work. Of several instances only one
 //! publishes, because the command is refused once the name has changed hands. This module uses only
-//! tokio's clock, and reaches the machine only through a [`RecoveryHost`], because the simulation runs it
-//! too.
+//! tokio's clock, and reaches the machine only through a [`RecoveryHost`], because the simulation
+//! runs it too.
 
 mod act;
 mod ask;

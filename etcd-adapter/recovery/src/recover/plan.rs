@@ -87,8 +87,8 @@ pub struct RecoveryPlan {
     pub is_lost: bool,
     /// The nodes that the fence must answer for, apart from the silent adapters.
     pub lost: Vec<NamedNode>,
-    /// `None` only in [`RecoveryStep::Retire`], because the log of a retired node may become readable, and
-    /// a restore needs new nodes, too.
+    /// `None` only in [`RecoveryStep::Retire`], because the log of a retired node may become
+    /// readable, and a restore needs new nodes, too.
     pub source: Option<RecoverySource>,
     pub step: RecoveryStep,
 }

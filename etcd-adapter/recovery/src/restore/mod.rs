@@ -1,10 +1,10 @@
 //! The work of `etcd-adapter restore`: reads one source, and publishes its state as a new journal
 //! ([`run`]).
 //!
-//! To read a moment of the [`PastJournal`], a restore replays a journal, as an adapter does when it
-//! starts, and compares the result with the hashes that the journal's adapters reported at the
-//! time. Signals, the time of day and stdout come from the caller, because the simulation runs this
-//! module too.
+//! To read a moment of the past ([`PastJournal`]), a restore replays a journal, as an adapter does
+//! when it starts, and compares the result with the hashes that the journal's adapters reported at
+//! the time. Signals, the time of day and stdout come from the caller, because the simulation runs
+//! this module too.
 
 mod adapters;
 mod api_servers;

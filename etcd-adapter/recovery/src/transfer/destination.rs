@@ -128,8 +128,9 @@ impl DestinationJournal {
         }
     }
 
-    /// Warns of the loss in general. Call this before [`DestinationJournal::publish`], because a command
-    /// that is killed after it has published never gets to [`DestinationJournal::report_loss`].
+    /// Warns of the loss in general. Call this before [`DestinationJournal::publish`], because a
+    /// command that is killed after it has published never gets to
+    /// [`DestinationJournal::report_loss`].
     pub fn announce_loss(&self, report: &mut dyn FnMut(String)) {
         if !matches!(self.kind, FillingKind::Import) {
             report(format!(

@@ -3,12 +3,12 @@
 //!
 //! 1. [`ClusterContent::read`] reads an etcd database, and applies the newer commands from the etcd
 //!    member's write-ahead log. These commands get the same revisions as in etcd. If the source is
-//!    a journal, [`ClusterContent::replay`] replays it instead, and checks the result against the hashes
-//!    that the journal's adapters reported. The target is not touched until the whole source has
-//!    been read.
+//!    a journal, [`ClusterContent::replay`] replays it instead, and checks the result against the
+//!    hashes that the journal's adapters reported. The target is not touched until the whole source
+//!    has been read.
 //! 2. [`ClusterContent::write`] writes the result as a checkpoint of the new journal, which a
-//!    [`DestinationJournal`] then publishes. [`ClusterContent::write_file`] writes an etcd database instead of a
-//!    checkpoint.
+//!    [`DestinationJournal`] then publishes. [`ClusterContent::write_file`] writes an etcd database
+//!    instead of a checkpoint.
 //!
 //! Memory use is bounded by the size of the index, because the values are kept in a store during
 //! the transfer. The calling task is blocked for milliseconds at a time.
@@ -462,8 +462,8 @@ impl ClusterContent {
         self.write_file_if(|_| Ok(()), file, progress)
     }
 
-    /// Like [`ClusterContent::write_file`], but writes nothing unless `fits` accepts the file's size in
-    /// bytes.
+    /// Like [`ClusterContent::write_file`], but writes nothing unless `fits` accepts the file's
+    /// size in bytes.
     pub fn write_file_if(
         &self,
         fits: impl FnOnce(u64) -> anyhow::Result<()>,

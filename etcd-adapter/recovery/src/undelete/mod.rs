@@ -1,9 +1,9 @@
 //! The work of `etcd-adapter history` and `etcd-adapter undelete`: brings old keys back while the
 //! cluster runs.
 //!
-//! One replay of the [`HistorySource`] gives the selected keys as they were, and the deletions to undo. A
-//! snapshot file gives only the keys. A [`UndeletePlan`] compares them with the live keys, and the
-//! [`TargetAdapter`] gets the plan's Txns. These invariants hold:
+//! One replay of the [`HistorySource`] gives the selected keys as they were, and the deletions to
+//! undo. A snapshot file gives only the keys. An [`UndeletePlan`] compares them with the live keys,
+//! and the [`TargetAdapter`] gets the plan's Txns. These invariants hold:
 //!
 //! 1. All writes are ordinary Txns through an adapter, so permissions, quotas and watches work as
 //!    always.

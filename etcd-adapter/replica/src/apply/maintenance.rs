@@ -266,8 +266,8 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Whether a replay should call [`GarbageCollector::clear`] now. Nothing else drops compacted data
-    /// until the adapter serves clients, so a long replay could otherwise fill the disk.
+    /// Whether a replay should call [`GarbageCollector::clear`] now. Nothing else drops compacted
+    /// data until the adapter serves clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
         !self.compactions.is_empty()

@@ -7,9 +7,9 @@
 //! process. If an entry needs a higher feature level than this program supports, apply stops before
 //! that entry.
 //!
-//! The [`Applier`] has a part for each of its other jobs. `StoreFlusher` and `GarbageCollector` maintain the
-//! store, `StateHashComparison` compares the state with that of other adapters, and `MarkerHashes` takes part in
-//! checkpoints.
+//! The [`Applier`] has a part for each of its other jobs. `StoreFlusher` and `GarbageCollector`
+//! maintain the store, `StateHashComparison` compares the state with that of other adapters, and
+//! `MarkerHashes` takes part in checkpoints.
 
 mod alarms;
 mod comparison;
@@ -166,8 +166,8 @@ impl Default for ApplyOptions {
 #[derive(Default)]
 pub struct ServedRecord {
     /// The file that records the served position. Apply updates it before clients can see a new
-    /// state. `None` for an ephemeral adapter, and if the environment (`Env`) replaces the data
-    /// directory, as tests do.
+    /// state. `None` for an ephemeral adapter, and if the environment (`AdapterEnv`) replaces the
+    /// data directory, as tests do.
     pub position: Option<ServedPosition>,
     /// The environment's data directory, which records the marks if there is no `position`.
     pub data_directory: Option<Arc<dyn DataDirectory>>,

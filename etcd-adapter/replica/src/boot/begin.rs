@@ -115,7 +115,11 @@ impl BootSources<'_> {
     /// Begins with a store that is open already. If it does not fit the journal, it is closed, and
     /// treated like any store that a start finds.
     pub async fn adopt(&self, open: OpenStore) -> Result<(Store, MvccState), AdapterEndReason> {
-        if self.check_state_fits_journal(open.origin, &open.state).await.is_err() {
+        if self
+            .check_state_fits_journal(open.origin, &open.state)
+            .await
+            .is_err()
+        {
             drop(open);
             return self.begin().await;
         }
@@ -248,40 +252,43 @@ impl BootSources<'_> {
             .await
         {
             Ok(None) => return Ok(Local::Empty),
-            Ok(Some(((origin, state), store))) => match self.check_state_fits_journal(origin, &state).await {
-                Ok(()) => {
-                    let applied = state.applied();
-                    let revision = state.revision();
-                    tracing::info!(%applied, revision, "the store is reopened");
-                    return Ok(Local::Usable(store, Box::new(state)));
-                }
-                Err(why @ JournalMismatch::Behind { .. }) if !was_ahead => why.to_string(),
-                Err(JournalMismatch::Behind { .. }) => {
-                    return refuse(&"it holds entries that the journal has lost");
-                }
-                Err(why) => {
-                    if let Some(record) = record {
-                        let record = match why {
-                            JournalMismatch::Foreign => AdapterRecord {
-                                is_ahead: true,
-                                ..record
-                            },
-                            _ => record.with_fork(JournalForked(format!(
-                                "the journal contradicts the store: {why}"
-                            ))),
-                        };
-                        self.data_directory
-                            .keep_record(&record)
-                            .context("cannot write the record")?;
+            Ok(Some(((origin, state), store))) => {
+                match self.check_state_fits_journal(origin, &state).await {
+                    Ok(()) => {
+                        let applied = state.applied();
+                        let revision = state.revision();
+                        tracing::info!(%applied, revision, "the store is reopened");
+                        return Ok(Local::Usable(store, Box::new(state)));
                     }
-                    return refuse(&why);
+                    Err(why @ JournalMismatch::Behind { .. }) if !was_ahead => why.to_string(),
+                    Err(JournalMismatch::Behind { .. }) => {
+                        return refuse(&"it holds entries that the journal has lost");
+                    }
+                    Err(why) => {
+                        if let Some(record) = record {
+                            let record = match why {
+                                JournalMismatch::Foreign => AdapterRecord {
+                                    is_ahead: true,
+                                    ..record
+                                },
+                                _ => record.with_fork(JournalForked(format!(
+                                    "the journal contradicts the store: {why}"
+                                ))),
+                            };
+                            self.data_directory
+                                .keep_record(&record)
+                                .context("cannot write the record")?;
+                        }
+                        return refuse(&why);
+                    }
                 }
-            },
+            }
             Err(error) if error.is_damage() => {
                 // The store's position is unknown. The journal holds as much if it has all that
                 // clients have seen here.
                 self.progress.enter(BootStep::Finding);
-                let is_empty = record.is_none() && ask_until_answered("tail", || is_unused(&**self.journal)).await;
+                let is_empty = record.is_none()
+                    && ask_until_answered("tail", || is_unused(&**self.journal)).await;
                 if was_ahead || is_empty || self.served > tail_of(&**self.journal).await.tail {
                     return refuse(&format_args!(
                         "it may hold more than the journal, and {error}"
@@ -347,7 +354,11 @@ impl BootSources<'_> {
 
     /// Checks that a state belongs to this journal, and that the journal has the entries that come
     /// next.
-    async fn check_state_fits_journal(&self, origin: StoreOrigin, state: &MvccState) -> Result<(), JournalMismatch> {
+    async fn check_state_fits_journal(
+        &self,
+        origin: StoreOrigin,
+        state: &MvccState,
+    ) -> Result<(), JournalMismatch> {
         self.progress.enter(BootStep::Finding);
         if origin.journal != journal_key(self.description)
             || state.cluster() != cluster_id(self.description)
@@ -441,7 +452,10 @@ pub async fn tail_of(journal: &dyn ReadJournal) -> CheckedTail {
 }
 
 /// Asks the journal until it answers.
-async fn ask_until_answered<T, F: Future<Output = Result<T, Error>>>(what: &str, ask: impl Fn() -> F) -> T {
+async fn ask_until_answered<T, F: Future<Output = Result<T, Error>>>(
+    what: &str,
+    ask: impl Fn() -> F,
+) -> T {
     loop {
         match ask().await {
             Ok(answer) => return answer,

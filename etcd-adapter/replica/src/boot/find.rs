@@ -1,10 +1,10 @@
 //! Finds the journal that an adapter may run on, and follows that journal's replacement.
 //!
 //! An adapter never creates its journal, because it cannot tell a first start from a start after
-//! the loss of all disks. An adapter with a [`AdapterRecord`] runs only on the recorded journal or on a
-//! later replacement of it. So it never serves an empty cluster or a copy in the place of its own,
-//! and never goes back a generation. An adapter without a record joins any journal, but begins no
-//! empty cluster if it sees a sign that a cluster has existed.
+//! the loss of all disks. An adapter with an [`AdapterRecord`] runs only on the recorded journal or
+//! on a later replacement of it. So it never serves an empty cluster or a copy in the place of its
+//! own, and never goes back a generation. An adapter without a record joins any journal, but begins
+//! no empty cluster if it sees a sign that a cluster has existed.
 //!
 //! The recorded journal must also hold the branch that the adapter has applied (ADR 40). Once it
 //! has failed to, only a replacement ends the wait.

@@ -106,8 +106,10 @@ pub async fn load(
         };
         let bytes = next.iter().map(Bytes::len).sum();
         let manifest;
-        (manifest, filling) =
-            blocking(blocking_mode, move || Ok((filling.add_pieces(&next)?, filling))).await?;
+        (manifest, filling) = blocking(blocking_mode, move || {
+            Ok((filling.add_pieces(&next)?, filling))
+        })
+        .await?;
         loading.advance(bytes, filling.rows);
         if let Some(manifest) = manifest {
             return blocking(blocking_mode, move || {
@@ -218,7 +220,10 @@ impl NewStore {
 
     /// Decodes the next pieces and adds their contents. Returns the manifest once the checkpoint's
     /// last piece is decoded.
-    fn add_pieces(&mut self, pieces: &[Bytes]) -> Result<Option<CheckpointManifest>, CheckpointError> {
+    fn add_pieces(
+        &mut self,
+        pieces: &[Bytes],
+    ) -> Result<Option<CheckpointManifest>, CheckpointError> {
         let NewStore {
             decoder,
             restore,

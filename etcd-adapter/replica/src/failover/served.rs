@@ -11,10 +11,10 @@
 //! responses that standby adapters send to forwarded clients. The served position is the higher of
 //! the two.
 //!
-//! The adapter process also records the [`BranchMark`] of that position, so that its successor notices a
-//! fork even in entries that the store has lost, or that the journal has trimmed. After the two
-//! records, it keeps the last mark of each earlier term that it has read, by which a recovery
-//! compares this store with shorter copies.
+//! The adapter process also records the [`BranchMark`] of that position, so that its successor
+//! notices a fork even in entries that the store has lost, or that the journal has trimmed. After
+//! the two records, it keeps the last mark of each earlier term that it has read, by which a
+//! recovery compares this store with shorter copies.
 //!
 //! Forwarded clients return while their last answers from the standby adapter are still on their
 //! way, and that adapter may be ahead of this one. So the adapter process looks at the supervisor's

@@ -225,8 +225,8 @@ impl TableInForce {
                 _ if definition.name == SYSTEM => {
                     default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN))
                 }
-                // The store is often on a tmpfs that is smaller than the quota, and events must not be
-                // able to fill it.
+                // The store is often on a tmpfs that is smaller than the quota, and events must not
+                // be able to fill it.
                 (_, Some(total)) if definition.name == EVENTS => {
                     Some(default_quota.unwrap_or(u64::MAX).min(total / 4))
                 }

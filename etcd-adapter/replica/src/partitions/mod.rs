@@ -1,14 +1,14 @@
 //! Partitions: named sets of key prefixes, each with its own quota, inside the one journal and
 //! revision order.
 //!
-//! The [`PartitionTable`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never
-//! reads it. Only admission does, before a command is proposed, so the rules can change without
-//! changing a replay (ADR 33). A store without that key has the built-in table if it holds a
-//! Kubernetes cluster or has a kind's label, and otherwise no partitions.
+//! The [`PartitionTable`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply
+//! never reads it. Only admission does, before a command is proposed, so the rules can change
+//! without changing a replay (ADR 33). A store without that key has the built-in table if it holds
+//! a Kubernetes cluster or has a kind's label, and otherwise no partitions.
 //!
-//! [`PartitionsHandle`] is the handle. It gives the table [`TableInForce`], with each [`Partition`]'s quota,
-//! size and counters. [`PartitionRefresher`] keeps it up to date. [`QuotaAdmission`] has the rules, which
-//! `api/quota.rs` and the proposal task apply.
+//! A [`PartitionsHandle`] gives the [`TableInForce`], with each [`Partition`]'s quota,
+//! size and counters. [`PartitionRefresher`] keeps it up to date. [`QuotaAdmission`] has the rules,
+//! which `api/quota.rs` and the proposal task apply.
 
 mod admission;
 mod deletion;
@@ -22,7 +22,8 @@ mod tests;
 mod tier;
 
 pub use admission::{
-    DELETED_KEYS_MAX, PARTITION_BYTES_MAX, PendingGrowth, QuotaAdmission, TableWrites, deleted_keys, only_frees_space,
+    DELETED_KEYS_MAX, PARTITION_BYTES_MAX, PendingGrowth, QuotaAdmission, TableWrites,
+    deleted_keys, only_frees_space,
 };
 pub use in_force::{
     Partition, PartitionSize, PartitionsHandle, TableDefaults, TableInForce, TableOrigin,

@@ -2,10 +2,10 @@
 //!
 //! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the
 //! thread reports progress ([`advanced`]). The apply task, which executes the journal's entries, is
-//! alive as long as it keeps processing the keys of its current entry ([`ApplyWorkTracker`]). An entry has no
-//! time limit, because a restart would not help: the new process would have to apply the same entry
-//! again. But apply counts as stuck if it finishes no key of the entry for 300 s (`HUNG` in
-//! `replica/src/readiness.rs`). A journal outage affects none of these signals.
+//! alive as long as it keeps processing the keys of its current entry ([`ApplyWorkTracker`]). An
+//! entry has no time limit, because a restart would not help: the new process would have to apply
+//! the same entry again. But apply counts as stuck if it finishes no key of the entry for 300 s
+//! (`HUNG` in `replica/src/readiness.rs`). A journal outage affects none of these signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,9 +55,9 @@ pub fn advanced() {
 }
 
 impl LivenessMonitor {
-    /// Registers the calling thread's loop for the checks of [`LivenessMonitor::find_stuck`]. The future
-    /// never completes. It reports progress each time that the loop polls it, and the checks end
-    /// when it is dropped. `name` is for logs.
+    /// Registers the calling thread's loop for the checks of [`LivenessMonitor::find_stuck`]. The
+    /// future never completes. It reports progress each time that the loop polls it, and the checks
+    /// end when it is dropped. `name` is for logs.
     pub async fn watch(self, name: String) {
         let own = Arc::new(Loop {
             name,

@@ -116,7 +116,8 @@ impl StoreSpace {
         })
     }
 
-    /// Keeps the reserve of this kind of file system, instead of that of [`FileSystemSharing::Own`].
+    /// Keeps the reserve of this kind of file system, instead of that of
+    /// [`FileSystemSharing::Own`].
     #[must_use]
     pub fn on(self, file_system: FileSystemSharing) -> StoreSpace {
         StoreSpace {

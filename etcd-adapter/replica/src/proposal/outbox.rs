@@ -1,8 +1,9 @@
 //! Entries that this adapter has sent and not seen applied: the producer's side of at-most-once
 //! delivery (idempotent producer).
 //!
-//! The [`ProposalOutbox`] only keeps state: it runs no task and does no I/O. The sending task adds entries
-//! to it, and the applier reports their outcomes. Each of the two holds its lock only for a moment.
+//! The [`ProposalOutbox`] only keeps state: it runs no task and does no I/O. The sending task adds
+//! entries to it, and the applier reports their outcomes. Each of the two holds its lock only for a
+//! moment.
 //!
 //! - A sequence number belongs to one entry, for ever. An entry is sent again with the same bytes.
 //! - A caller is answered only when its entry comes back through the journal's tail and is applied.
@@ -160,8 +161,8 @@ pub struct ProposalOutbox {
     /// Bytes of the unresolved entries.
     bytes: usize,
     /// The sequence number and position of each entry of this adapter that apply skipped. No entry
-    /// may be both here and in `acknowledged`: that would be an [`SenderAction::Contradiction`]. Both
-    /// lists are kept, because either the skip or the acknowledgement may be reported first.
+    /// may be both here and in `acknowledged`: that would be a [`SenderAction::Contradiction`].
+    /// Both lists are kept, because either the skip or the acknowledgement may be reported first.
     skipped: VecDeque<(u64, Position)>,
     /// This adapter's entries that were acknowledged when they were first sent. All earlier entries
     /// of the same stream were acknowledged, too.
@@ -259,7 +260,8 @@ impl ProposalOutbox {
 
     /// Takes the unresolved entries, unless they belong to the present producer and so may still
     /// take effect. That happens if a second `Hello` is applied while the sending task acts on the
-    /// first, because the task then gets another [`SenderAction::Started`] after it has sent entries.
+    /// first, because the task then gets another [`SenderAction::Started`] after it has sent
+    /// entries.
     pub fn take_of_ended_producer(&mut self) -> VecDeque<SentEntry> {
         if self.unsettled {
             self.take_unresolved()

@@ -1,6 +1,6 @@
-//! The partitions' queues, as callers and the sending task share them. [`WriteShares`] decides; this
-//! module adds the lock, and guards that give back a place or a permit however a call or a command
-//! ends.
+//! The partitions' queues, as callers and the sending task share them. [`WriteShares`] decides;
+//! this module adds the lock, and guards that give back a place or a permit however a call or a
+//! command ends.
 //!
 //! A queue holds the command itself, and the sending task admits it. If the caller had to collect a
 //! permit instead, a connection that is not polled, because its client does not read, would keep

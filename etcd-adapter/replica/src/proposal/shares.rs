@@ -1,9 +1,9 @@
 //! Fair queuing between partitions: each partition's share of the write path.
 //!
 //! Commands are sent and applied in order, so a command waits for all bytes that are in flight
-//! (admitted, and not yet applied or dropped). [`WriteShares`] keeps those few. A partition's further
-//! commands wait in its own queue, where they delay no other partition, and are refused if that
-//! queue is full (backpressure).
+//! (admitted, and not yet applied or dropped). [`WriteShares`] keeps those few. A partition's
+//! further commands wait in its own queue, where they delay no other partition, and are refused if
+//! that queue is full (backpressure).
 //!
 //! Small commands have a queue of their own in each partition, so that a flood of large ones neither
 //! refuses nor holds up another client's lock.
@@ -107,7 +107,8 @@ impl WriteShare {
 pub enum ShareAdmission<T> {
     /// The command is in flight until [`WriteShares::release`].
     Admitted(T),
-    /// The command waits for [`WriteShares::admit`]. The number is its ticket, for [`WriteShares::withdraw`].
+    /// The command waits for [`WriteShares::admit`]. The number is its ticket, for
+    /// [`WriteShares::withdraw`].
     Queued(u64),
     Refused(T),
 }

@@ -18,8 +18,8 @@ use super::outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, S
 use super::queues::PartitionQueues;
 use super::users::UserWriteLimits;
 use super::{
-    ProposalInbox, ProposeError, Proposer, ProposerShared,
-    REQUEST_MEMORY_PER_QUEUES, SENT_BYTES_MAX, is_urgent,
+    ProposalInbox, ProposeError, Proposer, ProposerShared, REQUEST_MEMORY_PER_QUEUES,
+    SENT_BYTES_MAX, is_urgent,
 };
 use crate::end::AdapterEndReason;
 use crate::metrics::AdapterMetrics;

@@ -19,8 +19,8 @@ const ROW_BYTES: u64 = 32;
 /// bytes for each byte that it frees, and leaves less than a fifth of the store as garbage.
 /// Tombstones have the same limit.
 const GARBAGE_PERCENT: u64 = 20;
-/// Replaces [`GARBAGE_PERCENT`] for [`SweepDepth::Shallow`]. The copies then take at most a third of the
-/// garbage's space.
+/// Replaces [`GARBAGE_PERCENT`] for [`SweepDepth::Shallow`]. The copies then take at most a third
+/// of the garbage's space.
 const SHALLOW_PERCENT: u64 = 75;
 
 /// How much of `log` a sweep rewrites.

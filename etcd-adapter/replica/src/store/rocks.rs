@@ -8,9 +8,9 @@
 //! mmap avoids a copy.
 //!
 //! RocksDB's own snapshots are never used. Ordinary reads need none, because rows do not change.
-//! [`StorageEngine::hold`] cannot use one, because the compaction filter drops rows even if a snapshot
-//! includes them. It uses iterators instead, because RocksDB keeps the files that an open iterator
-//! reads.
+//! [`StorageEngine::hold`] cannot use one, because the compaction filter drops rows even if a
+//! snapshot includes them. It uses iterators instead, because RocksDB keeps the files that an open
+//! iterator reads.
 
 use std::fs::File;
 use std::path::Path;

@@ -23,7 +23,7 @@
 //!   forgot the values that the tombstone hides. A sweep that skips anything proves nothing about
 //!   tombstones, and neither does a sweep before the last start.
 //! - An open snapshot is not affected, because the engine keeps the snapshot's files
-//!   (`Engine::hold`).
+//!   (`StorageEngine::hold`).
 
 use std::ops::Range;
 use std::sync::Arc;

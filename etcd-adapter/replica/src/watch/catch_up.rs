@@ -3,8 +3,8 @@
 //! The reader has a thread of its own, and reads the store's log in pieces. It reads each row, and
 //! the previous version of the row's key, only once for all watchers that need the row. It puts the
 //! events into the queues of the sessions. A session whose queue is full is skipped until its
-//! client has read more, so a slow client holds up only itself. [`CatchUpRotation`] ensures that every
-//! other session gets its turn.
+//! client has read more, so a slow client holds up only itself. [`CatchUpRotation`] ensures that
+//! every other session gets its turn.
 //!
 //! # Why there is no gap and no repetition
 //!

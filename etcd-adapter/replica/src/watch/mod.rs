@@ -1,7 +1,7 @@
 //! Watches: delivers applied events to the watchers of their keys (fan-out with flow control).
 //!
-//! The applier publishes each batch to the [`WatchHub`], which queues every event for the sessions whose
-//! watchers want it. A session is one watch stream of a client. The queue of each session is
+//! The applier publishes each batch to the [`WatchHub`], which queues every event for the sessions
+//! whose watchers want it. A session is one watch stream of a client. The queue of each session is
 //! bounded, and so is the memory of all queues (backpressure). A watcher whose session does not
 //! keep up falls behind, and so does one that begins in the past. The catch-up reader
 //! ([`CatchUpReader`]) reads the missed events for all such watchers together. No slow client holds

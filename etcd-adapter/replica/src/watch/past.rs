@@ -97,9 +97,9 @@ impl ReadView {
         }
     }
 
-    /// Like [`ReadView::previous`], for many rows in one read of the store. One read pays off because
-    /// the rows are close together in the history, and so are their previous versions. The result
-    /// is cut short if it would exceed `bytes_max`, but it always covers the first row.
+    /// Like [`ReadView::previous`], for many rows in one read of the store. One read pays off
+    /// because the rows are close together in the history, and so are their previous versions. The
+    /// result is cut short if it would exceed `bytes_max`, but it always covers the first row.
     pub fn all_previous(
         &self,
         rows: &[&Row],

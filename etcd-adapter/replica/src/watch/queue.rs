@@ -184,7 +184,8 @@ impl WatchQueue {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The limit on [`WatchQueue::bytes`]. It is 0 while the session's tenant holds all that it may.
+    /// The limit on [`WatchQueue::bytes`]. It is 0 while the session's tenant holds all that it
+    /// may.
     pub fn bytes_max(&self) -> usize {
         self.tenant.get().map_or(QUEUE_BYTES_MAX, |tenant| {
             tenant.share().min(QUEUE_BYTES_MAX)

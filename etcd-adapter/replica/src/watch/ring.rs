@@ -61,8 +61,8 @@ impl EventRing {
         }
     }
 
-    /// The events from this place on. They are complete if the place is in revision [`EventRing::from`]
-    /// or later.
+    /// The events from this place on. They are complete if the place is in revision
+    /// [`EventRing::from`] or later.
     pub fn since(&self, from: VersionPlace) -> impl Iterator<Item = &Arc<WatchEvent>> {
         let first = self.events.partition_point(|event| event.row.at < from);
         self.events.range(first..)

@@ -547,8 +547,8 @@ fn a_writing_txn_reads_compared_values_in_batches() {
 }
 
 /// To decide a Txn is to compute its outcome without changing the state yet. A large Txn gets a
-/// separate step for this (`ApplyStep::Decide`), which needs only a read lock, because the exclusive
-/// index lock would block all reads.
+/// separate step for this (`ApplyStep::Decide`), which needs only a read lock, because the
+/// exclusive index lock would block all reads.
 #[test]
 fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
     let put = |n: usize| {

@@ -206,8 +206,8 @@ impl SharedApiState {
         Ok(reply)
     }
 
-    /// Like [`SharedApiState::propose`], but without the checks of quota, validity and size. Permissions
-    /// and alarms are still checked.
+    /// Like [`SharedApiState::propose`], but without the checks of quota, validity and size.
+    /// Permissions and alarms are still checked.
     pub async fn propose_as(
         &self,
         client: &Credentials,
@@ -244,8 +244,8 @@ impl SharedApiState {
         }
     }
 
-    /// Like [`SharedApiState::submit`], for a command whose partition is known. `None` if there are no
-    /// partitions.
+    /// Like [`SharedApiState::submit`], for a command whose partition is known. `None` if there are
+    /// no partitions.
     async fn submit_in(
         &self,
         partition: Option<&Partition>,
@@ -358,8 +358,9 @@ impl Drop for CountOnDrop<'_> {
 }
 
 /// Builds a response within the memory budget. The caller loops: it builds the response with
-/// [`ResponseAttempt::claim`], and passes it to [`ResponseAttempt::finish`]. If the budget was exhausted, `finish`
-/// drops the partial response and waits for memory, and the caller builds the response again.
+/// [`ResponseAttempt::claim`], and passes it to [`ResponseAttempt::finish`]. If the budget was
+/// exhausted, `finish` drops the partial response and waits for memory, and the caller builds the
+/// response again.
 struct ResponseAttempt {
     claim: MemoryClaim,
     otherwise: status::EtcdError,

@@ -268,9 +268,9 @@ const KNOWN_SERVICES: [&str; 9] = [
 /// Changes the code of an error from the Lock or Election service to `Unknown`, as in etcd. etcd
 /// implements both services through an internal client, which drops the codes of errors. This
 /// function also removes the `Status` from the response's extensions, because that status may be
-/// marked as `Untouched` ("the call had no effect"), which makes the client retry automatically. A
-/// retry is unsafe, because a call to these services consists of several requests, and some of them
-/// may have taken effect.
+/// marked as `CallHadNoEffect` ("the call had no effect"), which makes the client retry
+/// automatically. A retry is unsafe, because a call to these services consists of several requests,
+/// and some of them may have taken effect.
 fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().remove::<Status>();
     let headers = response.headers_mut();
@@ -301,8 +301,8 @@ fn check_offline(path: &str, shared: &SharedApiState) -> Result<(), Status> {
     }
 }
 
-/// Methods that a learner serves. `Range` is listed for serializable reads only: [`SharedApiState::range`]
-/// refuses linearizable reads on a learner.
+/// Methods that a learner serves. `Range` is listed for serializable reads only:
+/// [`SharedApiState::range`] refuses linearizable reads on a learner.
 const FOR_LEARNERS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",

@@ -1,8 +1,8 @@
 //! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request
 //! bytes into the response bytes without creating a task or a body.
 //!
-//! [`GrpcServices::call`] is the general path, and handles every call that the fast path declines. Both
-//! paths have the same semantics, metrics and errors.
+//! [`GrpcServices::call`] is the general path, and handles every call that the fast path declines.
+//! Both paths have the same semantics, metrics and errors.
 
 use std::future::Future;
 use std::pin::pin;
@@ -87,8 +87,8 @@ fn method(path: &str) -> Option<Method> {
 
 impl GrpcServices {
     /// Parses the headers of a unary call. Returns `None`, which leaves the call to
-    /// [`GrpcServices::call`], if the fast path does not handle the method, or if a header is malformed
-    /// or needs special handling, such as compression.
+    /// [`GrpcServices::call`], if the fast path does not handle the method, or if a header is
+    /// malformed or needs special handling, such as compression.
     pub fn unary(&self, request: &http::Request<()>) -> Option<UnaryCall> {
         let path = request.uri().path();
         let method = method(path)?;

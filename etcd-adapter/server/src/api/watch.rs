@@ -824,7 +824,9 @@ mod tests {
             let mut lengths = Vec::new();
             let mut written = EncodedEvents::default();
             for (revision, event) in all {
-                if !written.events.is_empty() && !written.accepts_revision(revision, EVENTS_BYTES_MAX) {
+                if !written.events.is_empty()
+                    && !written.accepts_revision(revision, EVENTS_BYTES_MAX)
+                {
                     lengths.push(std::mem::take(&mut written).events.len());
                 }
                 written.add(revision, &[event]);

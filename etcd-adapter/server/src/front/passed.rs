@@ -15,8 +15,8 @@ use tokio::io::Interest;
 
 use super::connection::AcceptedStream;
 
-/// A new queue of sockets: the end for [`send`], and the end for a [`SocketReceiver`]. The kernel bounds
-/// the queue.
+/// A new queue of sockets: the end for [`send`], and the end for a [`SocketReceiver`]. The kernel
+/// bounds the queue.
 pub fn queue() -> io::Result<(OwnedFd, OwnedFd)> {
     UnixDatagram::pair().map(|(sender, receiver)| (sender.into(), receiver.into()))
 }

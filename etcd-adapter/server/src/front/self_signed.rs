@@ -47,7 +47,9 @@ fn is_usable(files: &TlsIdentity) -> anyhow::Result<bool> {
         && certificate.public_key()?.public_eq(&key))
 }
 
-fn generate_certificate(wanted: &SelfSignedCertificate) -> Result<(X509, PKey<Private>), ErrorStack> {
+fn generate_certificate(
+    wanted: &SelfSignedCertificate,
+) -> Result<(X509, PKey<Private>), ErrorStack> {
     let curve = EcGroup::from_curve_name(Nid::X9_62_PRIME256V1)?;
     let key = PKey::from_ec_key(EcKey::generate(&curve)?)?;
     let mut name = X509Name::builder()?;

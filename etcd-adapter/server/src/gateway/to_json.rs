@@ -2,8 +2,8 @@
 //! 64-bit numbers are strings, bytes are base64, enum values are names, and absent fields are
 //! omitted.
 //!
-//! A [`JsonWriter`] walks the encoded message and writes its JSON in pieces. So a large response needs
-//! memory only for its encoded form and one piece, instead of several times its length.
+//! A [`JsonWriter`] walks the encoded message and writes its JSON in pieces. So a large response
+//! needs memory only for its encoded form and one piece, instead of several times its length.
 
 use std::io::Write;
 
@@ -181,8 +181,8 @@ mod tests {
         }
     }
 
-    /// `JsonWriter` cannot read packed fields, which is how protobuf encodes repeated numbers. So no
-    /// response may have a repeated number.
+    /// `JsonWriter` cannot read packed fields, which is how protobuf encodes repeated numbers. So
+    /// no response may have a repeated number.
     #[test]
     fn no_response_has_repeated_numbers() {
         fn check(message: &MessageSchema, depth: usize) {

@@ -8,11 +8,11 @@
 //! 1. `MemberAdd` writes the record.
 //! 2. The new member adds its node as a learner ([`JournalNodes::enter`]), and then names it in its
 //!    `Hello`.
-//! 3. `MemberPromote` promotes the node ([`JournalNodes::promote`]), and then the record. A member that was
-//!    added as a voter promotes its own node ([`JournalNodes::follow`]), and is listed as unstarted until
-//!    the node votes.
-//! 4. `MemberRemove` removes the node from every Raft group ([`JournalNodes::remove`]), and then the
-//!    record.
+//! 3. `MemberPromote` promotes the node ([`JournalNodes::promote`]), and then the record. A member
+//!    that was added as a voter promotes its own node ([`JournalNodes::follow`]), and is listed as
+//!    unstarted until the node votes.
+//! 4. `MemberRemove` removes the node from every Raft group ([`JournalNodes::remove`]), and then
+//!    the record.
 //!
 //! A node that has a record is never added again, and the catalogue promotes no node that it does
 //! not list. So after step 4 has removed the node, step 3 cannot take effect. If step 2 names a
@@ -478,8 +478,8 @@ async fn finish_promotions(members: &[Member], roster: &NodeRoster, replica: &Re
     }
 }
 
-/// Whether [`JournalNodes::enter`] has added this node to a cluster, in which it has no vote yet. The list
-/// of founders is empty for a node that had its record already.
+/// Whether [`JournalNodes::enter`] has added this node to a cluster, in which it has no vote yet.
+/// The list of founders is empty for a node that had its record already.
 fn is_joining(node: &HelloNode) -> bool {
     !node.founders.is_empty() && node.founders.iter().all(|(id, _)| *id != node.id)
 }

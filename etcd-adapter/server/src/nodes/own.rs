@@ -128,7 +128,8 @@ impl JournalNodes {
         }
     }
 
-    /// Runs for ever, and asks the own node once for all calls of [`JournalNodes::refresh`] that wait.
+    /// Runs for ever, and asks the own node once for all calls of [`JournalNodes::refresh`] that
+    /// wait.
     pub async fn serve_refreshes(self: Arc<Self>) {
         loop {
             self.refresh_wanted.notified().await;

@@ -41,7 +41,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use crate::supervisor::process::{CHILD, LaunchCommand, MemberLaunch};
 pub use link::{
-    DataSize, InsideLongEntry, ProcessReport, SupervisorLink, SupervisorOrder, inherited, receive_listeners,
+    DataSize, InsideLongEntry, ProcessReport, SupervisorLink, SupervisorOrder, inherited,
+    receive_listeners,
 };
 
 use crate::config::Config;

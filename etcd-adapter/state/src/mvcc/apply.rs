@@ -7,11 +7,11 @@
 //! on which adapter applies the entry, on which other entries it applies together with this one, or
 //! on the time.
 //!
-//! A large entry may take long, so it is applied in steps ([`EntryInProgress`]), between which the lock
-//! of the state can be released. A decision that may visit many keys needs only a read lock, and a
-//! large set of changes is made in batches. The result does not depend on the steps. Between two
-//! steps, reads at an earlier revision see nothing of the entry. But a lease has only one list of
-//! keys, which the steps change in place. So a reader may return that list only while
+//! A large entry may take long, so it is applied in steps ([`EntryInProgress`]), between which the
+//! lock of the state can be released. A decision that may visit many keys needs only a read lock,
+//! and a large set of changes is made in batches. The result does not depend on the steps. Between
+//! two steps, reads at an earlier revision see nothing of the entry. But a lease has only one list
+//! of keys, which the steps change in place. So a reader may return that list only while
 //! [`MvccState::is_whole`] is true, which means that no command is partly applied.
 //!
 //! The effects of entries have only debug assertions, because an entry that failed an assertion in
@@ -123,8 +123,8 @@ pub struct EntryInProgress<'a> {
     /// How many of `changes` are applied so far.
     made: usize,
     /// The leases that this entry ended. They are kept here so that they are freed in
-    /// [`EntryInProgress::finish`], which runs without the lock of the state. Freeing may take long,
-    /// because a lease may have very many keys.
+    /// [`EntryInProgress::finish`], which runs without the lock of the state. Freeing may take
+    /// long, because a lease may have very many keys.
     ended: Vec<Lease>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A compaction only sets one number. The versions that it makes unreadable are removed from the
 //! index (*forgotten*) later, in small steps and at each adapter's own pace
-//! ([`super::MvccState::forget`]). So decisions, answers and hashes must be the same however much an
-//! adapter has forgotten.
+//! ([`super::MvccState::forget`]). So decisions, answers and hashes must be the same however much
+//! an adapter has forgotten.
 
 use super::state::MvccState;
 use super::types::{CommandRefusal, Revision};

@@ -6,8 +6,8 @@
 //! cannot show that: it covers the history only by a running sum over all changes ever made, and a
 //! copy cannot recompute that sum, because it lacks the compacted changes. The content hash is
 //! instead computed on demand, by a walk of the index, so a state that was rebuilt from rows
-//! ([`super::StateRestorer`]) gives the same result as the original. The result does not depend on how
-//! far an adapter's garbage collection has progressed.
+//! ([`super::StateRestorer`]) gives the same result as the original. The result does not depend on
+//! how far an adapter's garbage collection has progressed.
 
 use super::hash;
 use super::index::KeyIndex;
@@ -36,8 +36,8 @@ impl ContentHasher {
     }
 
     /// Visits up to `steps` keys. Returns true if all keys are visited. Fails if the state was
-    /// compacted after [`ContentHasher::new`], and the index has begun to forget versions that belong
-    /// to the hash.
+    /// compacted after [`ContentHasher::new`], and the index has begun to forget versions that
+    /// belong to the hash.
     pub fn step(&mut self, index: &KeyIndex, steps: usize) -> Result<bool, CommandRefusal> {
         if index.floor() > self.floor.max(0) {
             return Err(CommandRefusal::Compacted);

@@ -16,11 +16,11 @@
 //! - A field with its default value (the number 0 or an empty list) is left out. So a later release
 //!   can add a field without changing old hashes, because the field has its default value at all
 //!   old positions.
-//! - Any other change of the encoding needs a new feature level ([`super::MvccState::level`]), and the
-//!   entry that raises the level must recompute the hashes of the scalars (such as the revision)
-//!   and of the registry (members and producers). The encoding of key versions and leases never
-//!   changes, because there may be millions of them, and rehashing them would take too long for one
-//!   entry.
+//! - Any other change of the encoding needs a new feature level ([`super::MvccState::level`]), and
+//!   the entry that raises the level must recompute the hashes of the scalars (such as the
+//!   revision) and of the registry (members and producers). The encoding of key versions and leases
+//!   never changes, because there may be millions of them, and rehashing them would take too long
+//!   for one entry.
 
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -43,9 +43,9 @@ pub(super) struct HashSums {
     pub registry: u128,
 }
 
-/// The hash of one version of a key. Both `HashSums::events` and `HashSums::live` use it. It must stay the
-/// same at all feature levels, because checkpoints are verified with it, and recomputing it for all
-/// versions would take seconds.
+/// The hash of one version of a key. Both `HashSums::events` and `HashSums::live` use it. It must
+/// stay the same at all feature levels, because checkpoints are verified with it, and recomputing
+/// it for all versions would take seconds.
 pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
     let mut record = [0u8; 192];
     let fields = [

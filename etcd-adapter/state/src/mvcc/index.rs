@@ -2,9 +2,9 @@
 //!
 //! Commands are decided from the index alone. A read at any revision walks the index and takes, for
 //! each key, the newest version at or below that revision. The index holds no values, so the read
-//! then fetches each value from the store by the version's place ([`VersionPlace`]: main and sub revision).
-//! New versions always come after all existing ones, so a read of an old revision sees the same
-//! content throughout, even if it runs in steps.
+//! then fetches each value from the store by the version's place ([`VersionPlace`]: main and sub
+//! revision). New versions always come after all existing ones, so a read of an old revision sees
+//! the same content throughout, even if it runs in steps.
 //!
 //! Garbage collection is given a revision, the *floor*. It keeps the versions that a read at or
 //! above the floor can see, and forgets the others. It works in small steps, and for each floor it
@@ -192,8 +192,8 @@ const DELTAS_MAX: usize = 1 << 16;
 /// Limit on the key bytes of remembered deltas. It is needed because a delta keeps its key in
 /// memory even after the index has dropped the key.
 const DELTAS_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of groups that [`KeyIndex::set_published`] drops in one call, because readers wait
-/// meanwhile. Dropping this many takes about a millisecond.
+/// Maximum number of groups that [`KeyIndex::set_published`] drops in one call, because readers
+/// wait meanwhile. Dropping this many takes about a millisecond.
 const GROUPS_AT_ONCE: usize = 32;
 
 /// Bytes that a version counts against the quota, beside its key and value.

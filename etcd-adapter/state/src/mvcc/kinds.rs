@@ -91,7 +91,8 @@ impl MvccState {
         Ok(())
     }
 
-    /// Like [`MvccState::check_place`], for all comparisons and operations in both branches of a Txn.
+    /// Like [`MvccState::check_place`], for all comparisons and operations in both branches of a
+    /// Txn.
     pub fn check_txn_place(&self, txn: &Txn) -> Result<(), CommandRefusal> {
         for compare in &txn.compare {
             self.check_place(&compare.key, &compare.range_end)?;

@@ -3,9 +3,9 @@
 //! change between releases.
 //!
 //! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records
-//! are encoded only when a batch of entries is written to the store ([`super::MvccState::record`]). So
-//! each record is encoded once per batch, however often it changed. The key index and the leases'
-//! key lists have no record, because they are rebuilt from `log`, the store's table of all
+//! are encoded only when a batch of entries is written to the store ([`super::MvccState::record`]).
+//! So each record is encoded once per batch, however often it changed. The key index and the
+//! leases' key lists have no record, because they are rebuilt from `log`, the store's table of all
 //! versions.
 
 use bytes::Bytes;
@@ -54,8 +54,8 @@ impl MvccState {
     }
 
     /// Lists the members of the etcd cluster that this state was imported from, so that they keep
-    /// their ids. Call it after [`MvccState::move_to`]. The first `Hello` gives each of them the node
-    /// at its peer URL.
+    /// their ids. Call it after [`MvccState::move_to`]. The first `Hello` gives each of them the
+    /// node at its peer URL.
     pub fn keep_members(&mut self, members: impl IntoIterator<Item = Member>) {
         let kept = |member: Member| {
             (
@@ -92,7 +92,8 @@ fn scalars(state: &MvccState) -> Vec<u8> {
     put_uint(&mut out, state.cluster);
     put_uint(&mut out, state.applied.0);
     out.extend_from_slice(&state.sums.events.to_be_bytes());
-    // The state hash lets `StateRestorer` detect a copy whose rows and records do not belong together.
+    // The state hash lets `StateRestorer` detect a copy whose rows and records do not belong
+    // together.
     out.extend_from_slice(&state.hash().to_be_bytes());
     put_int(&mut out, state.revision);
     put_int(&mut out, state.compact_revision);

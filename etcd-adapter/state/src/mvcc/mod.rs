@@ -1,11 +1,11 @@
 //! The MVCC state machine: etcd's semantics as a pure function of the journal.
 //!
-//! [`apply()`] takes one entry at its position and changes the [`MvccState`]. The same entries give the
-//! same state, the same revisions and the same state hash on every adapter, however many entries it
-//! applies at once and however often its process was restarted. Nothing here is async, reads a
-//! clock, draws randomness, or depends on the order of a hash map. The only I/O is reading values
-//! that a command's decision needs ([`ValueReader`]), and these reads must return the same bytes on
-//! every adapter.
+//! [`apply()`] takes one entry at its position and changes the [`MvccState`]. The same entries give
+//! the same state, the same revisions and the same state hash on every adapter, however many
+//! entries it applies at once and however often its process was restarted. Nothing here is async,
+//! reads a clock, draws randomness, or depends on the order of a hash map. The only I/O is reading
+//! values that a command's decision needs ([`ValueReader`]), and these reads must return the same
+//! bytes on every adapter.
 //!
 //! The state machine first decides all effects of a command, and only then changes the state. So a
 //! panic during the decision leaves the state intact, and the command is just refused with an
@@ -13,9 +13,9 @@
 //! in the same way.
 //!
 //! Reads are not answered here. A command's reply holds no values. It refers to versions of keys by
-//! their place ([`VersionPlace`]): their revision, and their number among the changes of that revision. The
-//! adapter that answers the client fetches these versions from its store. It must do so before
-//! garbage collection removes them ([`MvccState::forget`]).
+//! their place ([`VersionPlace`]): their revision, and their number among the changes of that
+//! revision. The adapter that answers the client fetches these versions from its store. It must do
+//! so before garbage collection removes them ([`MvccState::forget`]).
 
 mod alarms;
 mod apply;

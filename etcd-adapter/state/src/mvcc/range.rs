@@ -3,8 +3,8 @@
 //! A scan walks the index in steps, so that the caller can release the index lock between them.
 //! This is safe because later writes do not change the versions that are visible at the scan's
 //! revision. But a compaction may remove these versions meanwhile. So the caller checks twice that
-//! the revision is readable ([`super::MvccState::readable`]): before the first step, and after it has
-//! fetched the last value.
+//! the revision is readable ([`super::MvccState::readable`]): before the first step, and after it
+//! has fetched the last value.
 //!
 //! As in etcd, the limit is applied after sorting if the request has a sort order or a filter, and
 //! before sorting otherwise. `count` ignores both the limit and the filters.

@@ -1,8 +1,8 @@
 //! The replicated state from which commands are decided, and its read accessors.
 //!
 //! `compact_revision ≤ revision`, and every version of the index is at or below `revision`. Only
-//! [`apply`](super::apply()) changes the replicated state. [`MvccState::forget`] is garbage collection:
-//! it frees memory and affects no answer.
+//! [`apply`](super::apply()) changes the replicated state. [`MvccState::forget`] is garbage
+//! collection: it frees memory and affects no answer.
 
 use std::collections::BTreeMap;
 
@@ -255,8 +255,8 @@ impl MvccState {
         self.index.logical_bytes() + LEASE_BYTES * self.leases.len() as u64
     }
 
-    /// Whether the index still holds compacted versions. [`MvccState::logical_bytes`] will shrink when
-    /// the index forgets them.
+    /// Whether the index still holds compacted versions. [`MvccState::logical_bytes`] will shrink
+    /// when the index forgets them.
     pub fn will_shrink(&self) -> bool {
         self.compact_revision > 0 && !self.index.has_forgotten(self.compact_revision)
     }
@@ -280,8 +280,8 @@ impl MvccState {
         self.hash().wrapping_sub(self.sums.live)
     }
 
-    /// The sum of [`ContentHasher::of_row`](super::ContentHasher::of_row) over all rows that entries
-    /// have written, including compacted ones. Imported rows do not count.
+    /// The sum of [`ContentHasher::of_row`](super::ContentHasher::of_row) over all rows that
+    /// entries have written, including compacted ones. Imported rows do not count.
     pub fn events_hash(&self) -> u128 {
         self.sums.events
     }

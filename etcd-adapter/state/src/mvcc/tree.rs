@@ -149,8 +149,8 @@ impl<V: Countable> CountingTree<V> {
         walk(&self.root, Some(from), false, visitor);
     }
 
-    /// Like [`CountingTree::walk`], for live values only. It skips subtrees without live values, so deleted
-    /// keys cost almost nothing.
+    /// Like [`CountingTree::walk`], for live values only. It skips subtrees without live values, so
+    /// deleted keys cost almost nothing.
     pub fn walk_live<'a>(&'a self, from: &[u8], visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
         walk(&self.root, Some(from), true, visitor);
     }

@@ -1,10 +1,10 @@
 //! Works out the effects of puts, deletes and Txns. This reads the index but leaves it unchanged.
 //!
-//! A [`DraftChanges`] collects the changes of one command. Only later operations of the same Txn see these
-//! changes. As in etcd, everything that can refuse a Txn is checked against the state *before* the
-//! Txn: whether the leases of puts exist, whether the keys of puts with `ignore_value` exist, and
-//! whether the revisions of ranges are readable. The comparisons of nested Txns see that earlier
-//! state too.
+//! [`DraftChanges`] collects the changes of one command. Only later operations of the same Txn see
+//! these changes. As in etcd, everything that can refuse a Txn is checked against the state
+//! *before* the Txn: whether the leases of puts exist, whether the keys of puts with `ignore_value`
+//! exist, and whether the revisions of ranges are readable. The comparisons of nested Txns see that
+//! earlier state too.
 //!
 //! A key may change twice in one revision. etcd normally refuses a Txn that writes a key twice, but
 //! its check misses some cases with nested Txns.

@@ -3,9 +3,9 @@
 //!
 //! Only tools for operators and admission use this module. The effect of an entry never depends on
 //! what a value holds. Any client can write any bytes, so a value that cannot be read is
-//! [`ValueContent::Opaque`], and never an error. Time and memory are linear in the length of the value
-//! after decompression, which is bounded. The texts come from the value, so escape them before they
-//! reach a terminal.
+//! [`ValueContent::Opaque`], and never an error. Time and memory are linear in the length of the
+//! value after decompression, which is bounded. The texts come from the value, so escape them
+//! before they reach a terminal.
 
 pub mod compressed;
 #[cfg(feature = "testing")]

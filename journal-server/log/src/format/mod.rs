@@ -91,15 +91,7 @@ impl FrameKind {
     fn from_u8(byte: u8) -> Option<FrameKind> {
         use FrameKind::*;
         [
-            State,
-            Entries,
-            Vote,
-            Truncate,
-            Purge,
-            Version,
-            Snapshot,
-            Mark,
-            Seal,
+            State, Entries, Vote, Truncate, Purge, Version, Snapshot, Mark, Seal,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -115,10 +107,8 @@ impl FrameKind {
     /// and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
-        matches!(
-            self,
-            State | Vote | Truncate | Purge | Version | Snapshot
-        ) || (self == Mark && sub != SUB_BATCH_END)
+        matches!(self, State | Vote | Truncate | Purge | Version | Snapshot)
+            || (self == Mark && sub != SUB_BATCH_END)
     }
 }
 

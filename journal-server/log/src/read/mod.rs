@@ -206,9 +206,9 @@ fn read_disk(
     )
 }
 
-/// Reads the entries at `positions`, but only within one `SegmentStretch`: the part of a segment between
-/// two offsets of the index, which are about `step_bytes` apart. If there is damage after the first
-/// entry, stops before the damage. Returns true if `max_bytes` is reached.
+/// Reads the entries at `positions`, but only within one `SegmentStretch`: the part of a segment
+/// between two offsets of the index, which are about `step_bytes` apart. If there is damage after
+/// the first entry, stops before the damage. Returns true if `max_bytes` is reached.
 fn read_stretch(
     ids: &OwnerIds,
     step_bytes: u64,

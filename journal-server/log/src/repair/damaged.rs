@@ -440,7 +440,8 @@ impl DamagedLog {
         Ok(Some((first, last)))
     }
 
-    /// Returns the error with which [`DamagedLog::accept_loss`] would refuse, if any. Changes nothing.
+    /// Returns the error with which [`DamagedLog::accept_loss`] would refuse, if any. Changes
+    /// nothing.
     pub fn check_accept_loss(&self) -> Result<(), Error> {
         let Some(first) = self.holes.iter().map(|hole| hole.first).min() else {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Repair of holes that are found while the log is in use, by readers or by the scrubber. Once
 //! peers have supplied the lost entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the recovery code (`SegmentReplay`) reads the whole segment, and the result is
-//! compared with the current log. Damage is a hole only if it destroyed entries that the log still
-//! needs. Truncated and purged entries are not needed. The index directs readers past all other
-//! damage.
+//! To find all damage, the recovery code (`SegmentReplay`) reads the whole segment, and the result
+//! is compared with the current log. Damage is a hole only if it destroyed entries that the log
+//! still needs. Truncated and purged entries are not needed. The index directs readers past all
+//! other damage.
 
 pub(crate) mod damaged;
 pub(crate) mod rewrite;

@@ -59,7 +59,7 @@ pub(crate) struct QueuedLogState {
     pub vote: Option<Vote>,
     pub versions: StateVersions,
     /// Hints for the headers of the next frames. A hint is stored here if the queue is empty when
-    /// it arrives. Otherwise it waits in the queue, as an `WriterQueueItem::Hints`.
+    /// it arrives. Otherwise it waits in the queue, as a `WriterQueueItem::Hints`.
     pub hints: RaftHints,
     pub queue: VecDeque<WriterQueueItem>,
     /// Number of truncations, purges and snapshots in the queue. While it is 0, `settle_durable`
@@ -234,8 +234,8 @@ pub(crate) struct KeeperWakeup {
     /// and logs a line.
     pub retries: AtomicBool,
     /// True while write batches are too large for preallocation: see
-    /// `LogOptions::preallocate_batch_bytes`. Durability does not depend on this, because the writer
-    /// begins an empty file whenever no preallocated segment is ready.
+    /// `LogOptions::preallocate_batch_bytes`. Durability does not depend on this, because the
+    /// writer begins an empty file whenever no preallocated segment is ready.
     pub is_flooded: AtomicBool,
 }
 

@@ -47,7 +47,8 @@ const AVERAGED_BATCHES: u64 = 64;
 pub enum WriterStep {
     /// Perform this batch, then report with [`LogWriter::report_synced_or_failed`].
     Write(WriteBatch),
-    /// Nothing is queued. If that lasts, write the batch that [`LogWriter::prove_last_sync`] returns.
+    /// Nothing is queued. If that lasts, write the batch that [`LogWriter::prove_last_sync`]
+    /// returns.
     Idle,
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
@@ -437,8 +438,8 @@ impl LogWriter {
             && !preallocator.is_ready()
     }
 
-    /// How long to wait for new requests before `LogWriter::on_idle` runs, which writes a mark and frees
-    /// memory.
+    /// How long to wait for new requests before `LogWriter::on_idle` runs, which writes a mark and
+    /// frees memory.
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {
         let has_work = self.layout.is_mark_due || !self.shared.state.lock().ring.is_empty();
         has_work.then_some(IDLE_AFTER)

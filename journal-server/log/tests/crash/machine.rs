@@ -356,7 +356,9 @@ impl Machine {
             self.read_somewhere(rng)?;
         }
         let failed = result.is_err();
-        self.running().writer().report_synced_or_failed(batch, result);
+        self.running()
+            .writer()
+            .report_synced_or_failed(batch, result);
         self.note_answers()?;
         if failed {
             self.check_all_answered()?;

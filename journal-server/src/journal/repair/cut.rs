@@ -123,7 +123,8 @@ impl HoleFacts {
         answers.iter().filter_map(move |answer| {
             let state = answer.state.as_ref().ok()?;
             let vote = state.vote.filter(|vote| vote.term > bound)?;
-            (state.first <= self.first && self.proves_entry_missing(state)).then_some((answer.source.node, vote))
+            (state.first <= self.first && self.proves_entry_missing(state))
+                .then_some((answer.source.node, vote))
         })
     }
 

@@ -1,6 +1,6 @@
-//! [`RepairRegistry`] is the registry of all logs of this node, running or waiting for repair. It answers
-//! the repair requests of peers even while no group runs here, so two nodes that are damaged in
-//! different places can repair each other.
+//! [`RepairRegistry`] is the registry of all logs of this node, running or waiting for repair. It
+//! answers the repair requests of peers even while no group runs here, so two nodes that are
+//! damaged in different places can repair each other.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,8 @@
 //! The disk under a node: its free space, and its health, which is judged by the latency of its
 //! syncs.
 //!
-//! [`NodeDisk`] is the one handle for space and health. A leader consults it before admitting an entry,
-//! and a follower before accepting an entry. The logs' writers report every sync to it. The
+//! [`NodeDisk`] is the one handle for space and health. A leader consults it before admitting an
+//! entry, and a follower before accepting an entry. The logs' writers report every sync to it. The
 //! decision logic is in `space_level` and `slow`. This file takes the samples, publishes the
 //! results and updates the metrics. It does not move leaderships away from a slow disk. The
 //! maintenance loop, which watches [`NodeDisk::transfers`], does that.
@@ -84,8 +84,8 @@ struct Inner {
     estimate: Mutex<SpaceEstimate>,
     /// Bytes that ordinary entries must now leave free for checkpoints.
     kept_free: AtomicU64,
-    /// The amount that [`NodeDisk::keep_free_for`] computed last. It may exceed `kept_free`, because an
-    /// increase takes effect one call later.
+    /// The amount that [`NodeDisk::keep_free_for`] computed last. It may exceed `kept_free`,
+    /// because an increase takes effect one call later.
     kept_free_next: AtomicU64,
     health: AtomicU8,
     transfers: watch::Sender<u64>,

@@ -7,7 +7,7 @@
 //! | 1 s (`disk-slow`) | slow | The node transfers its leaderships to healthier nodes, at most once a minute. |
 //! | 10 s (ten times `disk-slow`), and has not returned | failed | The node exits with code 5. |
 //!
-//! This file only decides. `Disk::watch_health` logs and exits, and the task in `node/` that
+//! This file only decides. `NodeDisk::watch_health` logs and exits, and the task in `node/` that
 //! exchanges health reports with the peers transfers the leaderships.
 //!
 //! The inputs are the latency of each sync, the age of the oldest sync under way, and the disk

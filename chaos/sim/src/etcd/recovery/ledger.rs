@@ -43,9 +43,9 @@ const END: Position = Position(u64::MAX);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Excuse {
     /// The reader's journal comes from a restore that is later than the write's journal. The write
-    /// is beyond the source of that restore (`JournalDescription::filled_from`), and the restore reported
-    /// that such writes may be lost. If it counted them, the excuse holds for no more than that
-    /// number.
+    /// is beyond the source of that restore (`JournalDescription::filled_from`), and the restore
+    /// reported that such writes may be lost. If it counted them, the excuse holds for no more than
+    /// that number.
     RestoreReported,
     /// A recovery lies between the two journals, and the verdict in its report covers the write.
     /// Unless the fence lies, the adapter that acknowledged the write must have failed before that

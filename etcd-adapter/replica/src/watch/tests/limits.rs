@@ -100,7 +100,9 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     while world.reader.run_round().unwrap() != ReadRound::Idle {}
     world.put("b", Bytes::new());
     world.put("a/1", Bytes::new());
-    assert!(events_of(&session.take_items()).eq((0..400).map(|id| (id, VersionPlace::start_of(later)))));
+    assert!(
+        events_of(&session.take_items()).eq((0..400).map(|id| (id, VersionPlace::start_of(later))))
+    );
 }
 
 /// Each small delete makes an event with a large previous version, for a stream of its own that

@@ -119,8 +119,8 @@ impl SharedApiState {
             .is_some_and(|token| self.local_tokens.is_valid(token, revision()))
     }
 
-    /// Like [`SharedApiState::check_root`], but also accepts a local token, and does not wait for a journal
-    /// that is lost.
+    /// Like [`SharedApiState::check_root`], but also accepts a local token, and does not wait for a
+    /// journal that is lost.
     pub(crate) async fn check_root_locally(&self, client: &Credentials) -> Result<(), Status> {
         if self.is_local_root(client) {
             Ok(())

@@ -247,9 +247,9 @@ impl FaultDisk {
     /// Cuts the power, with a given loss.
     pub fn crash_with(&self, mut loss: PowerCutLoss, rng: &mut dyn RngCore) {
         let mut state = self.state.lock();
-        // With `PowerCutLoss::ordered`, everything after the first loss is lost too, so the order of this
-        // loop matters. `files` is sorted by file number, which is the order in which the files
-        // were created.
+        // With `PowerCutLoss::ordered`, everything after the first loss is lost too, so the order
+        // of this loop matters. `files` is sorted by file number, which is the order in which the
+        // files were created.
         for inode in state.files.values_mut() {
             inode.pages.crash(&mut loss, rng);
         }

@@ -1,4 +1,5 @@
-//! Applies readable frames to the replayed state of the log (`Registers`), the index and the holes.
+//! Applies readable frames to the replayed state of the log (`LogRegisters`), the index and the
+//! holes.
 
 use super::{GoodFrame, ReplayedTail, SegmentReplay};
 use crate::format::outline::{LogOutline, StateVersions};

@@ -1,6 +1,6 @@
-//! Crash recovery: replays the frames of all segments into the state of the log (`LogRegisters`) and
-//! the index, and finds the holes. A hole is a range of positions whose entries were synced, but
-//! cannot be read any more.
+//! Crash recovery: replays the frames of all segments into the state of the log (`LogRegisters`)
+//! and the index, and finds the holes. A hole is a range of positions whose entries were synced,
+//! but cannot be read any more.
 //!
 //! The frames around a hole describe it. Every frame header records the state before its frame: the
 //! last id, the chain, the vote, the purge mark, and how many truncations and versions its segment
@@ -424,14 +424,20 @@ impl SegmentReplay {
             };
             let unread = match found {
                 FrameRead::Entries(frame) if bad_bodies.is_empty() => {
-                    incarnation =
-                        self.apply_good_frame(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
+                    incarnation = self.apply_good_frame(
+                        &mut tail,
+                        frame.header.end(),
+                        GoodFrame::Entries(frame),
+                    )?;
                     continue;
                 }
                 FrameRead::Other(header, payload) => {
                     self.check_copy(&mut window, &header).map_err(reading)?;
-                    incarnation =
-                        self.apply_good_frame(&mut tail, header.end(), GoodFrame::Other(header, payload))?;
+                    incarnation = self.apply_good_frame(
+                        &mut tail,
+                        header.end(),
+                        GoodFrame::Other(header, payload),
+                    )?;
                     continue;
                 }
                 unread => unread,
@@ -445,7 +451,8 @@ impl SegmentReplay {
                     segment: begun.number,
                     offset: at,
                 });
-                incarnation = self.apply_good_frame(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
+                incarnation =
+                    self.apply_good_frame(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
                 continue;
             }
             let Classified { cause, next_header } = self
@@ -480,8 +487,11 @@ impl SegmentReplay {
                     self.compare_with_header(&mut tail, &frame.header)?;
                     self.report.damaged_frames += 1;
                     self.open_holes.push(OpenHole::bodies(&frame, &bad_bodies));
-                    incarnation =
-                        self.apply_good_frame(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
+                    incarnation = self.apply_good_frame(
+                        &mut tail,
+                        frame.header.end(),
+                        GoodFrame::Entries(frame),
+                    )?;
                 }
                 FrameRead::BadPayload(header) => {
                     self.compare_with_header(&mut tail, &header)?;
@@ -517,7 +527,12 @@ impl SegmentReplay {
     }
 
     /// Applies a good frame and returns its incarnation.
-    fn apply_good_frame(&mut self, tail: &mut ReplayedTail, end: u64, frame: GoodFrame) -> Result<u32, Error> {
+    fn apply_good_frame(
+        &mut self,
+        tail: &mut ReplayedTail,
+        end: u64,
+        frame: GoodFrame,
+    ) -> Result<u32, Error> {
         self.compare_with_header(tail, frame.header())?;
         if let GoodFrame::Entries(entries) = &frame {
             self.check_continues(tail, entries.header.first())?;
