@@ -42,6 +42,16 @@ pub(super) struct LeaderClaim<'a> {
     pub timeout: Duration,
 }
 
+/// The result of asking one voter.
+struct VoterAnswer {
+    id: u64,
+    /// Set if the voter was asked before.
+    backoff: Option<Backoff>,
+    /// The last entry that the voter had acknowledged when it was asked.
+    acknowledged: Option<journal_log::LogId>,
+    answer: Option<peer::ConfirmReply>,
+}
+
 impl LeaderClaim<'_> {
     /// Asks the group's other voters whether any of them has voted in a later term. `own_term`
     /// returns the term of this node's own vote, which counts like the votes of the others.
@@ -65,7 +75,13 @@ impl LeaderClaim<'_> {
             // acknowledged. Read the acknowledged position before the request is sent, because
             // entries that the voter acknowledges later may rightly be missing from the answer.
             let acknowledged = self.acknowledged.last_of(id, status.term);
-            (id, backoff, acknowledged, self.ask(id, status).await)
+            let answer = self.ask(id, status).await;
+            VoterAnswer {
+                id,
+                backoff,
+                acknowledged,
+                answer,
+            }
         };
         // Do not ask a quarantined voter. It has lost entries, so it may also have lost the record
         // of its vote for a later leader.
@@ -77,7 +93,13 @@ impl LeaderClaim<'_> {
             if awaited.is_empty() {
                 return Err(refusal::no_quorum());
             }
-            let Some((id, backoff, acknowledged, answer)) = answers.next().await else {
+            let Some(VoterAnswer {
+                id,
+                backoff,
+                acknowledged,
+                answer,
+            }) = answers.next().await
+            else {
                 return Err(refusal::no_quorum());
             };
             awaited.remove(&id);

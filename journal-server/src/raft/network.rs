@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use proto::Trouble;
 use proto::peer::{self, append_entries_reply, control_reply, control_request};
 use tokio::sync::{Semaphore, mpsc};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::acknowledged::AcknowledgedByFollowers;
 use super::feed::{PIPELINE, ReplicationFeed, SendWindow, never_abandoned, request_out};
@@ -107,6 +107,15 @@ pub struct Link {
     /// The last heartbeat has succeeded. So the follower has compared the branches, and has not
     /// restarted since.
     is_compared: bool,
+}
+
+/// What the results of one replication stream keep from one reply to the next.
+struct ReplyStreamState<'s> {
+    link: &'s mut Link,
+    replies: tonic::Streaming<peer::AppendEntriesReply>,
+    window: Arc<SendWindow>,
+    announcer: Arc<NoticeAnnouncer>,
+    given_up: Option<DropGuard>,
 }
 
 impl PeerLinkFactory {
@@ -413,49 +422,65 @@ impl Link {
         };
         self.check_opening(first_reply, before)?;
         window.free.add_permits(PIPELINE);
-        let state = (self, replies, window, announcer, Some(given_up));
-        let results = stream::unfold(
-            state,
-            move |(link, mut replies, window, announcer, given_up)| async move {
-                // `given_up` is `None` if the previous result was a failure. The stream of results
-                // then ends here.
-                let given_up = given_up?;
-                let result = loop {
-                    let waits = window.in_flight.load(Ordering::Relaxed) > 0;
-                    match tokio::time::timeout(LONG_DEADLINE, replies.message()).await {
-                        Ok(Ok(Some(reply))) => {
-                            if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_)))
-                            {
-                                announcer.on_full();
-                            }
-                            let has_readers = reply.has_readers;
-                            let result = link.reply_in(reply, before);
-                            if let Ok(Ok(matched)) = &result {
-                                announcer
-                                    .on_reply(matched.as_ref().map(types::segment_id), has_readers);
-                            }
-                            break result;
+        let state = ReplyStreamState {
+            link: self,
+            replies,
+            window,
+            announcer,
+            given_up: Some(given_up),
+        };
+        let results = stream::unfold(state, move |state| async move {
+            let ReplyStreamState {
+                link,
+                mut replies,
+                window,
+                announcer,
+                given_up,
+            } = state;
+            // `given_up` is `None` if the previous result was a failure. The stream of results
+            // then ends here.
+            let given_up = given_up?;
+            let result = loop {
+                let waits = window.in_flight.load(Ordering::Relaxed) > 0;
+                match tokio::time::timeout(LONG_DEADLINE, replies.message()).await {
+                    Ok(Ok(Some(reply))) => {
+                        if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_))) {
+                            announcer.on_full();
                         }
-                        Ok(Ok(None)) => return None,
-                        Ok(Err(status)) => break Err(broken(&status)),
-                        Err(_) if !waits => continue,
-                        Err(_) => {
-                            break Err(unreachable(
-                                "the follower did not answer the entries in time",
-                            ));
+                        let has_readers = reply.has_readers;
+                        let result = link.reply_in(reply, before);
+                        if let Ok(Ok(matched)) = &result {
+                            announcer
+                                .on_reply(matched.as_ref().map(types::segment_id), has_readers);
                         }
+                        break result;
                     }
-                };
-                window.in_flight.fetch_sub(1, Ordering::Relaxed);
-                let given_up = if matches!(result, Ok(Ok(_))) {
-                    window.free.add_permits(1);
-                    Some(given_up)
-                } else {
-                    None
-                };
-                Some((result, (link, replies, window, announcer, given_up)))
-            },
-        );
+                    Ok(Ok(None)) => return None,
+                    Ok(Err(status)) => break Err(broken(&status)),
+                    Err(_) if !waits => continue,
+                    Err(_) => {
+                        break Err(unreachable(
+                            "the follower did not answer the entries in time",
+                        ));
+                    }
+                }
+            };
+            window.in_flight.fetch_sub(1, Ordering::Relaxed);
+            let given_up = if matches!(result, Ok(Ok(_))) {
+                window.free.add_permits(1);
+                Some(given_up)
+            } else {
+                None
+            };
+            let state = ReplyStreamState {
+                link,
+                replies,
+                window,
+                announcer,
+                given_up,
+            };
+            Some((result, state))
+        });
         Ok(results.boxed())
     }
 

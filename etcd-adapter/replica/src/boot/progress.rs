@@ -77,43 +77,37 @@ impl BootProgress {
 impl BootStep {
     /// This step as a line of a progress bar.
     fn drawn(&self) -> progress_bar::ProgressLine {
-        let (step, done, total, took, unit) = match self {
-            BootStep::Finding => (
-                "finding the journal and the store",
-                0,
-                0,
-                Duration::ZERO,
-                ("", 1),
-            ),
+        let without_progress = |step| progress_bar::ProgressLine {
+            step,
+            done: 0,
+            total: 0,
+            took: Duration::ZERO,
+            unit: ("", 1),
+        };
+        match self {
+            BootStep::Finding => without_progress("finding the journal and the store"),
             BootStep::Waiting(_) | BootStep::Refused(_) | BootStep::Forked(_) => {
-                ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1))
+                without_progress("waiting for the journal")
             }
-            BootStep::CatchingUp => ("waiting for the node", 0, 0, Duration::ZERO, ("", 1)),
-            BootStep::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
-            BootStep::Loading(it) => (
-                "loading the checkpoint",
-                it.loaded(),
-                it.bytes,
-                it.took(),
-                ("MB", 1_000_000),
-            ),
+            BootStep::CatchingUp => without_progress("waiting for the node"),
+            BootStep::Reading(_) => without_progress("reading the store"),
+            BootStep::Loading(it) => progress_bar::ProgressLine {
+                step: "loading the checkpoint",
+                done: it.loaded(),
+                total: it.bytes,
+                took: it.took(),
+                unit: ("MB", 1_000_000),
+            },
             BootStep::Replaying(it) => {
                 let done = it.applied().0 - it.from.0;
-                (
-                    "replaying the journal",
+                progress_bar::ProgressLine {
+                    step: "replaying the journal",
                     done,
-                    done + it.left(),
-                    it.took(),
-                    ("entries", 1),
-                )
+                    total: done + it.left(),
+                    took: it.took(),
+                    unit: ("entries", 1),
+                }
             }
-        };
-        progress_bar::ProgressLine {
-            step,
-            done,
-            total,
-            took,
-            unit,
         }
     }
 

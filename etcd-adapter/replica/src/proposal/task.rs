@@ -683,26 +683,26 @@ impl ProposalTask {
         {
             body.commands.push(command);
             body.callers.push(caller);
-            waiters.push((bytes, waiter, user_permit, share_permit));
+            // The body needs the command and its caller only until it is encoded.
+            let rejoin = move |command, caller| PendingCommand {
+                command,
+                caller,
+                bytes,
+                waiter,
+                user_permit,
+                share_permit,
+            };
+            waiters.push((bytes, rejoin));
         }
         let payload = command::encode(&body);
         debug_assert!(
             command::decoded_len(&payload)
-                <= ENVELOPE_BYTES_MAX + waiters.iter().map(|(bytes, ..)| bytes).sum::<usize>(),
+                <= ENVELOPE_BYTES_MAX + waiters.iter().map(|(bytes, _)| bytes).sum::<usize>(),
             "the estimate of a command's size is never too low"
         );
         let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
         let batch = batch
-            .map(
-                |((command, caller), (bytes, waiter, user_permit, share_permit))| PendingCommand {
-                    command,
-                    caller,
-                    bytes,
-                    waiter,
-                    user_permit,
-                    share_permit,
-                },
-            )
+            .map(|((command, caller), (_, rejoin))| rejoin(command, caller))
             .collect();
         let entry = if urgent {
             Entry::urgent(payload)

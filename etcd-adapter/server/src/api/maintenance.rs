@@ -20,7 +20,7 @@ use super::{
 };
 use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
-use crate::nodes::JournalNodes;
+use crate::nodes::{JournalNodes, ShownLeader};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, CommandAnswer, KvHash, KvHasher, MvccState, Revision, VersionPlace};
 
@@ -35,6 +35,15 @@ const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 pub struct MaintenanceService(pub Arc<SharedApiState>);
+
+/// What `Status` shows of the replicated state.
+struct StatusOfState {
+    leader: ShownLeader,
+    size: i64,
+    /// The version of a downgrade that is under way.
+    target: Option<String>,
+    alarms: Vec<Alarm>,
+}
 
 impl MaintenanceService {
     fn header(&self) -> Option<ResponseHeader> {
@@ -274,17 +283,20 @@ impl Maintenance for MaintenanceService {
         }
         let own_alarm = shared.replica.own_alarm();
         let read = shared.replica.view.published(|state| {
-            let alarms: Vec<_> = state.alarms().chain(own_alarm).collect();
-            // Never 0, because etcdctl divides by it.
-            let size = state.logical_bytes().max(1) as i64;
-            (
-                shared.shown_leader(state),
-                size,
-                state.downgrade().map(str::to_owned),
-                alarms,
-            )
+            StatusOfState {
+                leader: shared.shown_leader(state),
+                // Never 0, because etcdctl divides by it.
+                size: state.logical_bytes().max(1) as i64,
+                target: state.downgrade().map(str::to_owned),
+                alarms: state.alarms().chain(own_alarm).collect(),
+            }
         });
-        let (leader, size, target, alarms) = read.await;
+        let StatusOfState {
+            leader,
+            size,
+            target,
+            alarms,
+        } = read.await;
         let has_leader = shared.replica.has_leader();
         let applied = shared.replica.view.applied();
         let tail = shared

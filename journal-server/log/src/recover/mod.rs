@@ -151,6 +151,14 @@ fn find(fs: &dyn Fs, dir: &Path, options: &LogOptions) -> Result<Vec<(u64, PathB
     Ok(numbered)
 }
 
+/// A segment's file, whose header is not checked yet.
+struct OpenedSegment {
+    number: u64,
+    path: PathBuf,
+    file: Arc<dyn File>,
+    file_bytes: u64,
+}
+
 /// Syncs all files that may hold unsynced bytes. Sorts the files into begun segments, which have a
 /// header, and the preallocated segment.
 fn begun(
@@ -169,7 +177,12 @@ fn begun(
         let file_bytes = file
             .len()
             .map_err(Error::io(format!("reading {}", path.display())))?;
-        opened.push((number, path, file, file_bytes));
+        opened.push(OpenedSegment {
+            number,
+            path,
+            file,
+            file_bytes,
+        });
     }
     // Find the last segment that has a header. The segments before it are sealed, and were synced
     // before that header was written. The segment with that header may hold unsynced bytes. So may
@@ -177,12 +190,18 @@ fn begun(
     // that segment, all later files and, as a precaution, the segment just before.
     let last_begun = opened
         .iter()
-        .rposition(|(_, _, file, bytes)| read_header(file, *bytes).is_ok());
+        .rposition(|it| read_header(&it.file, it.file_bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
     let mut begun: Vec<BegunSegment> = Vec::new();
     let mut unused = None;
     let mut is_bad = false;
-    for (i, (number, path, file, file_bytes)) in opened.into_iter().enumerate() {
+    for (i, segment) in opened.into_iter().enumerate() {
+        let OpenedSegment {
+            number,
+            path,
+            file,
+            file_bytes,
+        } = segment;
         let io = |what: &str| Error::io(format!("{what} {}", path.display()));
         let invalid = |why: String| Error::Invalid {
             path: path.clone(),
