@@ -146,6 +146,16 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the same call may succeed a little later. After `Unconfirmed`, repeat only a call
+    /// that does no harm if it happens twice.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Error::Unavailable(_) | Error::Unconfirmed(_) => true,
+            Error::Refused(refusal) => refusal.reason.is_transient(),
+            Error::Protocol(_) | Error::Shorter { .. } => false,
+        }
+    }
+
     /// Whether the call was refused with [`RefusalReason::Forked`].
     pub fn is_fork(&self) -> bool {
         matches!(self, Error::Refused(refusal) if refusal.reason == RefusalReason::Forked)

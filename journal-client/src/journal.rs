@@ -64,6 +64,9 @@ impl Entry {
 
 /// The reading half of a [`Journal`], whose guarantees hold here too. A journal that cannot be
 /// written, such as one in an archive, implements only this trait.
+///
+/// Only this project implements the traits of this crate. In tests, use
+/// [`MemoryJournal`](crate::MemoryJournal).
 #[async_trait]
 pub trait ReadJournal: Send + Sync + 'static {
     /// Streams the journal from `from` on, without end: first the existing entries, then each new

@@ -15,10 +15,12 @@ pub struct BranchMark {
 impl BranchMark {
     /// Number of terms that a log or a reader remembers. A reader or a node that has missed more
     /// elections than this cannot be compared.
+    #[doc(hidden)]
     pub const TERMS_MAX: usize = 64;
 
     /// Adds this mark to the last marks of the terms that a reader has read, which are in ascending
     /// order. Does nothing if the reader has been further.
+    #[doc(hidden)]
     pub fn add_to(self, marks: &mut Vec<BranchMark>) {
         if marks.last().is_some_and(|it| it.position >= self.position) {
             return;
@@ -30,6 +32,7 @@ impl BranchMark {
 
     /// Whether one leader has written the entries at both marks. The two branches are then equal
     /// up to the lower position.
+    #[doc(hidden)]
     pub fn has_term_of(&self, other: &BranchMark) -> bool {
         self.since == other.since && self.nonce == other.nonce && self.nonce != 0
     }
@@ -47,11 +50,13 @@ impl BranchMark {
     }
 
     /// Whether two nonces, or two checksums, are both known and are different.
+    #[doc(hidden)]
     pub fn differ(one: u32, other: u32) -> bool {
         one != other && one != 0 && other != 0
     }
 }
 
+#[doc(hidden)]
 impl From<wire::Mark> for BranchMark {
     fn from(
         wire::Mark {
@@ -70,6 +75,7 @@ impl From<wire::Mark> for BranchMark {
     }
 }
 
+#[doc(hidden)]
 impl From<BranchMark> for wire::Mark {
     fn from(
         BranchMark {

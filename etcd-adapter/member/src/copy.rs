@@ -142,15 +142,10 @@ async fn check_tail_until<F: Future<Output = Result<CheckedTail, Error>>>(
     deadline: Instant,
     check_tail: impl Fn() -> F,
 ) -> Result<(), Error> {
-    let may_pass = |error: &Error| match error {
-        Error::Unavailable(_) | Error::Unconfirmed(_) => true,
-        Error::Refused(refusal) => refusal.reason.is_transient(),
-        _ => false,
-    };
     let mut backoff = Backoff::CALL;
     loop {
         match check_tail().await {
-            Err(error) if may_pass(&error) && Instant::now() < deadline => {
+            Err(error) if error.is_transient() && Instant::now() < deadline => {
                 sleep(backoff.next_delay()).await;
             }
             checked => return checked.map(drop),

@@ -670,6 +670,7 @@ pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<Journal
     })
 }
 
+#[doc(hidden)]
 impl From<TrimPolicy> for wire::TrimPolicy {
     fn from(policy: TrimPolicy) -> wire::TrimPolicy {
         match policy {

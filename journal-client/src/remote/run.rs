@@ -8,6 +8,7 @@ use proto::journal as wire;
 use crate::error::TailError;
 use crate::journal::{EntryRun, TailEntry};
 
+#[doc(hidden)]
 impl From<EntryRun> for wire::TailRun {
     fn from(run: EntryRun) -> wire::TailRun {
         let mut writers: Vec<String> = Vec::new();

@@ -23,6 +23,7 @@ use crate::refusal::error_of_status;
 
 /// Which node a tail is read from.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum TailFrom {
     /// The leader.
     #[default]

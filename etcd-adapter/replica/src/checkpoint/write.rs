@@ -307,12 +307,7 @@ impl CheckpointTask {
             let Err(error) = self.journal.finish_checkpoint(id, checkpoint).await else {
                 return Ok(());
             };
-            let is_transient = match &error {
-                Error::Unavailable(_) | Error::Unconfirmed(_) => true,
-                Error::Refused(refusal) => refusal.reason.is_transient(),
-                _ => false,
-            };
-            if !is_transient || began.elapsed() > REGISTER_MAX {
+            if !error.is_transient() || began.elapsed() > REGISTER_MAX {
                 return Err(error);
             }
             tracing::debug!(%id, "registering the checkpoint again: {error}");
