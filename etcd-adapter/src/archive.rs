@@ -14,7 +14,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics;
 use etcd_recovery::recover::Recoverer;
 use etcd_recovery::rehearsal::verify_repeatedly;
-use etcd_recovery::restore::{PastJournal, env};
+use etcd_recovery::restore::{PointInTimeJournal, env};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::end::AdapterEndReason;
 use etcd_server::adapter::Adapter;
@@ -163,7 +163,8 @@ async fn serve(
     find_nodes(&mut journal, &[]).await;
     let work = work.begin()?;
     let from = source_of(&from, &journal)?;
-    let PastJournal { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
+    let PointInTimeJournal { journal, end, .. } =
+        open(&from, &when, || Ok(journal.journal()?)).await?;
     let config = Config::ephemeral(flags)?;
     let journal: Arc<dyn Journal> = Arc::new(JournalAsOf::new(journal, end.until).await?);
     let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
@@ -232,18 +233,18 @@ pub async fn open(
     from: &str,
     when: &MomentFlags,
     journal: impl Fn() -> anyhow::Result<JournalConfig>,
-) -> anyhow::Result<PastJournal> {
+) -> anyhow::Result<PointInTimeJournal> {
     let moment = when.at.unwrap_or(Moment::Newest);
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
         let journal = JournalConfig {
             name: name.parse()?,
             ..journal()?
         };
-        return PastJournal::of_journal(&connect(&journal)?, &journal.name, moment).await;
+        return PointInTimeJournal::of_journal(&connect(&journal)?, &journal.name, moment).await;
     }
     let name = journal().ok().map(|journal| journal.name);
     let name = name.as_ref().map(|name| name.as_str());
-    PastJournal::of_archive(
+    PointInTimeJournal::of_archive(
         &Archive::open(from)?,
         when.timeline.as_deref(),
         name,

@@ -15,9 +15,9 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{
     ClusterContent, DestinationJournal, ProgressLinePrinter, unless_stopped, until_stopped,
 };
-use etcd_replica::partitions::{TABLE_KEY, TableOrigin};
+use etcd_replica::partitions::{PartitionTableOrigin, TABLE_KEY};
 use etcd_replica::store::{RocksOptions, Store};
-use journal_client::{FillingKind, PublishedJournal};
+use journal_client::{FillingPublishOutcome, JournalFillingKind};
 use proto::tool::TOOL;
 
 use crate::flags::{JournalFlags, WorkDirFlags};
@@ -52,7 +52,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<()> {
     let journal = args.journal.journal()?;
     let name = &journal.name;
     let destination =
-        DestinationJournal::new(connect(&journal)?, name.clone(), FillingKind::Import);
+        DestinationJournal::new(connect(&journal)?, name.clone(), JournalFillingKind::Import);
     destination.check().await?;
     let work = args.work.begin()?;
     let mut content = unless_stopped(read(&args.source, args.wal_dir, work.path())).await?;
@@ -75,7 +75,7 @@ pub async fn run(mut args: Args) -> anyhow::Result<()> {
 pub async fn publish(
     destination: &DestinationJournal,
     content: &mut ClusterContent,
-) -> anyhow::Result<PublishedJournal> {
+) -> anyhow::Result<FillingPublishOutcome> {
     let mut line = ProgressLinePrinter::new("written", content.state().logical_bytes());
     let published = until_stopped(
         destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes)),
@@ -90,14 +90,14 @@ pub fn print_partitions(content: &ClusterContent) -> anyhow::Result<()> {
         return Ok(());
     };
     match &in_force.origin {
-        TableOrigin::BuiltIn => {
+        PartitionTableOrigin::BuiltIn => {
             println!("It holds a Kubernetes cluster, which gets the built-in partitions.")
         }
-        TableOrigin::Key(_) => println!(
+        PartitionTableOrigin::Key(_) => println!(
             "It has a partition table with {} partitions.",
             in_force.all().len()
         ),
-        TableOrigin::Invalid(why) => {
+        PartitionTableOrigin::Invalid(why) => {
             println!("Its key {TABLE_KEY} is ignored, for the built-in partitions: {why}.")
         }
     }

@@ -3,7 +3,7 @@
 use anyhow::bail;
 use http::Method;
 
-use crate::rescue::{AccessFlags, ENDPOINTS};
+use crate::rescue::{AdapterCredentialFlags, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -24,7 +24,7 @@ pub struct Args {
     )]
     endpoints: Vec<String>,
     #[command(flatten)]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 /// Asks one adapter after the other, until one has raised the level for all.

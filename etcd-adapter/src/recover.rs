@@ -13,8 +13,8 @@ use async_trait::async_trait;
 use etcd_member::place;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::recover::{
-    self, FenceTarget, Recoverer, RecoveryEvent, RecoveryHost, RecoveryMode, RecoveryOutcome,
-    SplitKinds,
+    self, FencedProcessKind, Recoverer, RecoveryEvent, RecoveryHost, RecoveryInvocationMode,
+    RecoveryOutcome, SplitKinds,
 };
 use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
@@ -33,7 +33,7 @@ use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::kinds;
 use crate::local::{NODES, find_nodes, installed, locate};
 use crate::places::connect;
-use crate::rescue::{AccessFlags, endpoints_of_shell};
+use crate::rescue::{AdapterCredentialFlags, endpoints_of_shell};
 use crate::split::journals;
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
@@ -101,7 +101,7 @@ pub struct RecoveryFlags {
     #[arg(long, value_name = "TIME", value_parser = duration)]
     max_loss: Option<Duration>,
     #[command(flatten)]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 /// Refuses the syntax of a shell, because `true && check` would otherwise say yes to everything.
@@ -135,9 +135,9 @@ pub async fn run(
     hints.extend(endpoints_of_shell());
     let mut recovery = Recovery {
         mode: if yes {
-            RecoveryMode::Act
+            RecoveryInvocationMode::Act
         } else {
-            RecoveryMode::Look
+            RecoveryInvocationMode::Look
         },
         gone,
         continues,
@@ -158,7 +158,7 @@ pub async fn run(
 
 /// One run of the command, which recovers the main journal and then each kind.
 struct Recovery {
-    mode: RecoveryMode,
+    mode: RecoveryInvocationMode,
     gone: Vec<String>,
     continues: Option<String>,
     /// Addresses at which adapters may listen.
@@ -365,12 +365,12 @@ impl RecoveryFlags {
         // An address without a scheme gets TLS if there is a --cacert. So no member list can make
         // this program send the password in plain text.
         let (_, dialer) = self.access.dialer("")?;
-        let site = Rc::new(Machine {
+        let host = Rc::new(Machine {
             fence: self.fence.clone(),
             work,
             is_archiver,
         });
-        let recoverer = Recoverer::new(connect(journal)?, journal.name.clone(), dialer, site);
+        let recoverer = Recoverer::new(connect(journal)?, journal.name.clone(), dialer, host);
         Ok(Recoverer {
             adapters,
             hints,
@@ -390,18 +390,23 @@ struct Machine {
 
 #[async_trait(?Send)]
 impl RecoveryHost for Machine {
-    async fn fence(&self, kind: FenceTarget, name: &str, address: &str) -> Result<(), String> {
+    async fn fence(
+        &self,
+        kind: FencedProcessKind,
+        name: &str,
+        address: &str,
+    ) -> Result<(), String> {
         let mut words = self.fence.as_deref().unwrap_or_default().split_whitespace();
         let program = match (words.next(), kind) {
             (None, _) if self.is_archiver => {
                 return Err(format!("there is no --fence: run `{TOOL} recover`"));
             }
             // The plan names the lost nodes, so `--yes` answers for them.
-            (None, FenceTarget::Node) => return Ok(()),
-            (None, FenceTarget::Adapter) => return Err("there is no --fence".into()),
+            (None, FencedProcessKind::Node) => return Ok(()),
+            (None, FencedProcessKind::Adapter) => return Err("there is no --fence".into()),
             // The image has no program `true`.
             (Some(program), _) if Path::new(program).ends_with("true") => {
-                return if kind == FenceTarget::Node {
+                return if kind == FencedProcessKind::Node {
                     Ok(())
                 } else {
                     Err("`true` answers only for nodes".into())

@@ -31,7 +31,7 @@ pub fn endpoints_of_shell() -> Vec<String> {
     mut_arg("cert", |flag| flag.env("ETCDCTL_CERT")),
     mut_arg("key", |flag| flag.env("ETCDCTL_KEY"))
 )]
-pub struct AccessFlags {
+pub struct AdapterCredentialFlags {
     #[command(flatten)]
     pub certificates: CertificateFlags,
     /// A user with the role root, if authentication is enabled and the certificate is not such a
@@ -55,7 +55,7 @@ pub fn names_adapter(from: &str) -> bool {
     })
 }
 
-impl AccessFlags {
+impl AdapterCredentialFlags {
     /// The address in a URL, and how to reach it.
     pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, AdapterDialer)> {
         let (address, tls) = self.certificates.address(url)?;

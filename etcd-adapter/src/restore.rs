@@ -16,7 +16,7 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{
     self, check_api_servers_stopped, env, members_to_keep, read_adapter, read_store,
 };
-use etcd_recovery::split::merge::{KindsLocation, MergeJob, check_archive_is_older};
+use etcd_recovery::split::merge::{KindsLocation, ObjectKindMergeJob, check_archive_is_older};
 use etcd_recovery::split::{ObjectKind, ShardedJournals, TemporaryState};
 use etcd_recovery::transfer::{
     ClusterContent, DestinationJournal, ProgressLinePrinter, unless_stopped, until_stopped,
@@ -27,9 +27,9 @@ use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::summary::{StoreSummary, reported_ms};
 use etcd_server::config::{ConfigLoadError, JournalConfig};
-use journal_client::{FillingKind, JournalDescription};
+use journal_client::{JournalDescription, JournalFillingKind};
 use proto::tool::TOOL;
-use proto::{JournalName, ListedName};
+use proto::{JournalName, ListedJournalName};
 
 use crate::archive::{MomentFlags, open};
 use crate::conclusion::CommandConclusion;
@@ -37,7 +37,7 @@ use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::import;
 use crate::local::{ANSWER_MAX, find_nodes};
 use crate::places::{JOURNAL_PREFIX, source_of};
-use crate::rescue::{AccessFlags, ENDPOINTS, endpoints_of_shell, names_adapter};
+use crate::rescue::{AdapterCredentialFlags, ENDPOINTS, endpoints_of_shell, names_adapter};
 use crate::split::journals;
 
 #[derive(clap::Args)]
@@ -113,7 +113,7 @@ pub struct Args {
     #[command(flatten)]
     journal: JournalFlags,
     #[command(flatten, next_help_heading = "To reach running adapters")]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 /// etcdctl's variable is a list, and any member can answer.
@@ -162,9 +162,9 @@ pub async fn run(mut args: Args) -> anyhow::Result<CommandConclusion> {
     let journal = args.journal.journal()?;
     let name = &journal.name;
     let filling = if args.replace {
-        FillingKind::Replacement
+        JournalFillingKind::Replacement
     } else {
-        FillingKind::Copy
+        JournalFillingKind::Copy
     };
     let journals = journals(&journal)?;
     let cluster = &journals.cluster;
@@ -356,7 +356,7 @@ impl Args {
 
     /// Reads the state to restore.
     async fn read_all(&self, form: Form) -> anyhow::Result<TemporaryState> {
-        let merge = MergeJob {
+        let merge = ObjectKindMergeJob {
             without: &self.without,
             work: &|| self.work.for_copy(),
             now_ms: now_ms(),
@@ -395,7 +395,7 @@ impl Args {
 
     async fn merge_kinds(
         &self,
-        merge: MergeJob<'_>,
+        merge: ObjectKindMergeJob<'_>,
         form: Form,
         main: &ClusterContent,
     ) -> anyhow::Result<TemporaryState> {
@@ -413,13 +413,13 @@ impl Args {
             .as_deref()
             .filter(|_| form == Form::Entries);
         // The running journals of the kinds do not continue a main journal that was replaced.
-        let Some(name) = name.filter(|name| !ListedName::parse(name).is_replaced()) else {
+        let Some(name) = name.filter(|name| !ListedJournalName::parse(name).is_replaced()) else {
             return merge.read(main, &given, KindsLocation::Nowhere).await;
         };
         let main_name: JournalName = name.parse()?;
         if !self.from.starts_with(JOURNAL_PREFIX) {
-            let beside = KindsLocation::Archive(&self.from, &main_name, moment);
-            return merge.read(main, &given, beside).await;
+            let kinds_location = KindsLocation::Archive(&self.from, &main_name, moment);
+            return merge.read(main, &given, kinds_location).await;
         }
         let journals = self.source_journals(main_name)?;
         merge
@@ -513,8 +513,10 @@ impl Args {
             );
             let mut add = |flag: &str, value: &str| command += &format!(" --{flag} {value}");
             let from = &self.from;
-            let source = from.strip_prefix(JOURNAL_PREFIX).map(ListedName::parse);
-            if form != Form::Entries || source.is_some_and(ListedName::is_replaced) {
+            let source = from
+                .strip_prefix(JOURNAL_PREFIX)
+                .map(ListedJournalName::parse);
+            if form != Form::Entries || source.is_some_and(ListedJournalName::is_replaced) {
                 add("from", &format!("SOURCE_OF_{}", kind.name().to_uppercase()));
             } else if source.is_some() {
                 add("from", &format!("{from}-{kind}"));

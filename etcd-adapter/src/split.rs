@@ -21,7 +21,7 @@ use crate::flags::{JournalFlags, WorkDirFlags};
 use crate::kinds;
 use crate::local::find_nodes;
 use crate::places::connect;
-use crate::rescue::{AccessFlags, ENDPOINTS};
+use crate::rescue::{AdapterCredentialFlags, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(
@@ -61,7 +61,7 @@ pub struct Args {
     #[command(flatten)]
     journal: JournalFlags,
     #[command(flatten, next_help_heading = "To reach running adapters")]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 /// The main journal of these flags, and the way to the journals of its kinds.

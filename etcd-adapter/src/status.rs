@@ -11,7 +11,7 @@ use etcd_replica::summary::address_of;
 use etcd_server::config::JournalConfig;
 use etcd_server::front::kinds::KindStatus;
 use etcd_server::front::pages::PROCESS_SILENT;
-use etcd_server::front::status::{AdapterReport, AdapterRow, AdapterState, SystemStatus};
+use etcd_server::front::status::{AdapterReadiness, AdapterReport, AdapterRow, SystemStatus};
 use etcd_server::front::usage::{UsagePage, WALK_MAX};
 use etcd_state::kind::ObjectKind;
 use futures::future::join_all;
@@ -27,7 +27,7 @@ use crate::flags::JournalFlags;
 use crate::kinds;
 use crate::local::{ANSWER_MAX, NODES, installed, local_page, locate, nodes_on};
 use crate::places::connect;
-use crate::rescue::{AccessFlags, ENDPOINTS};
+use crate::rescue::{AdapterCredentialFlags, ENDPOINTS};
 
 /// Limit on the adapters that are asked, because a member list may name any number.
 const ADAPTERS_MAX: usize = 256;
@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', env = ENDPOINTS)]
     endpoints: Vec<String>,
     #[command(flatten)]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
     #[command(flatten)]
     journal: JournalFlags,
 }
@@ -210,7 +210,7 @@ fn name_of(main: &str, kind: Option<ObjectKind>) -> String {
 /// Asks the given adapters of the main journal or of a kind, and then those that their answers
 /// list. A hint is only a guess, so its silence counts only if no adapter has answered.
 async fn ask_adapters(
-    access: &AccessFlags,
+    access: &AdapterCredentialFlags,
     cluster: &JournalConfig,
     kind: Option<ObjectKind>,
     endpoints: Vec<String>,
@@ -353,8 +353,8 @@ fn details(system: &SystemStatus, with_nodes: bool) -> Vec<String> {
 /// A member is ready only if both its adapter and its node are.
 fn member_row(adapter: &AdapterRow, node: &NodeView) -> Vec<String> {
     let state = match adapter.state {
-        AdapterState::Ready if !node.ready => AdapterState::Unready,
-        AdapterState::Unknown if !node.answers => AdapterState::Down,
+        AdapterReadiness::Ready if !node.ready => AdapterReadiness::Unready,
+        AdapterReadiness::Unknown if !node.answers => AdapterReadiness::Down,
         state => state,
     };
     let disk = node.disk.as_ref();
@@ -374,7 +374,7 @@ fn member_row(adapter: &AdapterRow, node: &NodeView) -> Vec<String> {
     row
 }
 
-fn state_text(state: AdapterState) -> String {
+fn state_text(state: AdapterReadiness) -> String {
     format!("{state:?}").to_lowercase()
 }
 
@@ -402,7 +402,7 @@ struct StateHash {
 
 /// The table of the state hashes of the adapters that have reported.
 async fn state_hashes(
-    access: &AccessFlags,
+    access: &AdapterCredentialFlags,
     reports: &BTreeMap<String, AdapterReport>,
 ) -> Vec<String> {
     let ask = async |url: &str| -> anyhow::Result<StateHash> {
@@ -431,7 +431,7 @@ async fn state_hashes(
     lines
 }
 
-async fn largest_kinds(access: &AccessFlags, url: &str) -> anyhow::Result<Vec<String>> {
+async fn largest_kinds(access: &AdapterCredentialFlags, url: &str) -> anyhow::Result<Vec<String>> {
     let token = access.log_in(access.channel(url)?).await?;
     let token = token.as_ref().map(|token| token.to_str()).transpose()?;
     let path = "/adapter/usage?prefix=/registry/";

@@ -9,8 +9,8 @@ use etcd_recovery::archive::moment::{Moment, RestoreEnd};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::until_stopped;
 use etcd_recovery::undelete::{
-    HistorySource, KeySelection, TargetAdapter, UndeleteJob, UndeleteMode, UndeleteOutcome,
-    UndeletePlan, history, is_same_cluster, printable,
+    HistorySource, KeySelection, TargetAdapter, UndeleteJob, UndeleteOutcome,
+    UndeleteOverwriteMode, UndeletePlan, history, is_same_cluster, printable,
 };
 use journal_client::{JournalIdentity, ReadJournal};
 use journal_server::view::format::plural;
@@ -265,11 +265,11 @@ impl Args {
         Ok(selection)
     }
 
-    fn mode(&self) -> UndeleteMode {
+    fn mode(&self) -> UndeleteOverwriteMode {
         if self.exact {
-            UndeleteMode::Exact
+            UndeleteOverwriteMode::Exact
         } else {
-            UndeleteMode::Missing {
+            UndeleteOverwriteMode::Missing {
                 is_unverified: self.unverified,
             }
         }
@@ -384,7 +384,8 @@ impl Args {
             let work = self.scope.work.begin()?;
             let env = env(work.path());
             let undelete =
-                UndeleteJob::at(&source, end, selection, UndeleteMode::Exact, &env).await?;
+                UndeleteJob::at(&source, end, selection, UndeleteOverwriteMode::Exact, &env)
+                    .await?;
             return Ok(Some(Chosen::of(undelete, &source, at, None)));
         }
         let until = match until {

@@ -11,7 +11,7 @@ use etcd_server::front::usage::{
 use http::Method;
 
 use crate::ask::each;
-use crate::rescue::{AccessFlags, ENDPOINTS};
+use crate::rescue::{AdapterCredentialFlags, ENDPOINTS};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -32,7 +32,7 @@ pub struct Args {
     )]
     endpoints: Vec<String>,
     #[command(flatten)]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 fn prefix(text: &str) -> Result<String, &'static str> {

@@ -39,7 +39,7 @@ pub struct RegisteredCheckpoint {
     /// pieces.
     pub end: Position,
     pub bytes: u64,
-    pub hash: ContentHash,
+    pub hash: CheckpointContentHash,
     /// When it was registered, in milliseconds since 1970, by the clock of a node. Ignored by
     /// `finish_checkpoint`.
     pub registered_ms: u64,
@@ -51,16 +51,16 @@ pub struct RegisteredCheckpoint {
 /// A hash of a checkpoint's content, as its writer defines it. Programs with the same state compute
 /// the same hash.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct ContentHash(pub u128);
+pub struct CheckpointContentHash(pub u128);
 
 /// 32 hex digits.
-impl fmt::Display for ContentHash {
+impl fmt::Display for CheckpointContentHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
 }
 
-impl fmt::Debug for ContentHash {
+impl fmt::Debug for CheckpointContentHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -99,7 +99,7 @@ impl RegisteredCheckpoint {
             position: Position(registered.position),
             end: Position(registered.end),
             bytes: registered.bytes,
-            hash: ContentHash(u128::from_be_bytes(hash)),
+            hash: CheckpointContentHash(u128::from_be_bytes(hash)),
             registered_ms: registered.registered_ms,
             tail_bytes: registered.tail_bytes,
         })

@@ -27,7 +27,7 @@ const READ_MAX: Duration = Duration::from_secs(30);
 
 /// Why the pieces of a checkpoint could not be written. The checkpoint must not be registered.
 #[derive(Debug, thiserror::Error)]
-pub enum PieceError {
+pub enum CheckpointWriteError {
     #[error("a piece was not appended: {0}")]
     Append(AppendError),
     #[error(transparent)]
@@ -88,7 +88,7 @@ impl CheckpointWriter {
     }
 
     /// Sends pieces, and does not wait for their answers.
-    pub async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), PieceError> {
+    pub async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), CheckpointWriteError> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             none => none.insert(self.journal.appender().await?),
@@ -101,7 +101,7 @@ impl CheckpointWriter {
     }
 
     /// Takes the answers that have come. Waits only if a stream has broken.
-    pub async fn take_answers(&mut self) -> Result<(), PieceError> {
+    pub async fn take_answers(&mut self) -> Result<(), CheckpointWriteError> {
         while let Some(outcome) = self
             .in_flight
             .front_mut()
@@ -113,7 +113,7 @@ impl CheckpointWriter {
     }
 
     /// Waits until the journal holds all pieces that were sent.
-    pub async fn flush(&mut self) -> Result<(), PieceError> {
+    pub async fn flush(&mut self) -> Result<(), CheckpointWriteError> {
         while let Some((_, ticket)) = self.in_flight.front_mut() {
             let outcome = ticket.await;
             self.on_answer(outcome).await?;
@@ -123,7 +123,7 @@ impl CheckpointWriter {
 
     /// Waits for all pieces, and checks that each is there once. Returns the position after the
     /// last one.
-    pub async fn finish(&mut self) -> Result<Position, PieceError> {
+    pub async fn finish(&mut self) -> Result<Position, CheckpointWriteError> {
         self.flush().await?;
         let Some((from, expected)) = self.doubted else {
             return Ok(self.end);
@@ -137,7 +137,7 @@ impl CheckpointWriter {
         if found == expected {
             Ok(self.end)
         } else {
-            Err(PieceError::Twice)
+            Err(CheckpointWriteError::Twice)
         }
     }
 
@@ -145,7 +145,7 @@ impl CheckpointWriter {
     async fn on_answer(
         &mut self,
         outcome: Result<Position, AppendError>,
-    ) -> Result<(), PieceError> {
+    ) -> Result<(), CheckpointWriteError> {
         let Some((piece, _)) = self.in_flight.pop_front() else {
             return Ok(());
         };
@@ -162,7 +162,7 @@ impl CheckpointWriter {
             AppendError::Unknown(_) => false,
         };
         if is_lasting || self.failures == ATTEMPTS {
-            return Err(PieceError::Append(error));
+            return Err(CheckpointWriteError::Append(error));
         }
         tracing::debug!("continuing a checkpoint on a new stream: {error}");
         let mut rest = VecDeque::from([piece]);
@@ -187,14 +187,17 @@ impl CheckpointWriter {
     }
 
     /// Removes from `rest` the pieces that the journal holds although they were not acknowledged.
-    async fn skip_arrived(&mut self, rest: &mut VecDeque<Bytes>) -> Result<(), PieceError> {
+    async fn skip_arrived(
+        &mut self,
+        rest: &mut VecDeque<Bytes>,
+    ) -> Result<(), CheckpointWriteError> {
         let journal = self.journal.clone();
         let now = journal.check_tail().await?;
         let from = self.end.max(now.start);
         self.doubted.get_or_insert((from, 0));
         let skip = |entry: TailEntry| {
             if rest.pop_front().as_ref() != Some(&entry.payload) {
-                return Err(PieceError::OutOfOrder);
+                return Err(CheckpointWriteError::OutOfOrder);
             }
             self.on_written(&entry.payload, entry.position);
             Ok(())
@@ -208,12 +211,14 @@ async fn read(
     journal: &dyn Journal,
     mut from: Position,
     to: Position,
-    mut visit: impl FnMut(TailEntry) -> Result<(), PieceError>,
-) -> Result<(), PieceError> {
+    mut visit: impl FnMut(TailEntry) -> Result<(), CheckpointWriteError>,
+) -> Result<(), CheckpointWriteError> {
     let mut runs = journal.tail(from).await?;
     while from < to {
         let run = timeout(READ_MAX, runs.next()).await.ok().flatten();
-        let run = run.ok_or(PieceError::Silent)?.map_err(PieceError::Read)?;
+        let run = run
+            .ok_or(CheckpointWriteError::Silent)?
+            .map_err(CheckpointWriteError::Read)?;
         from = run.to;
         run.entries
             .into_iter()
@@ -242,7 +247,7 @@ mod tests {
     async fn held(
         journal: &MemoryJournal,
         mut writer: CheckpointWriter,
-    ) -> Result<String, PieceError> {
+    ) -> Result<String, CheckpointWriteError> {
         let mut held = String::new();
         let add = |entry: TailEntry| {
             held += std::str::from_utf8(&entry.payload).unwrap();
@@ -257,7 +262,7 @@ mod tests {
     async fn written(
         fates: &[PlannedOutcome],
         late: Option<&'static str>,
-    ) -> Result<String, PieceError> {
+    ) -> Result<String, CheckpointWriteError> {
         let (journal, mut writer) = writer(fates);
         writer.send(vec!["a".into(), "b".into()]).await?;
         writer.flush().await?;
@@ -298,7 +303,9 @@ mod tests {
             match held(&journal, writer).await {
                 Ok(held) => assert_eq!(held, "abcd", "{fates:?}"),
                 // A piece was lost, and a later one of the same batch has arrived.
-                Err(PieceError::OutOfOrder) => assert!(fates.contains(&GONE), "{fates:?}"),
+                Err(CheckpointWriteError::OutOfOrder) => {
+                    assert!(fates.contains(&GONE), "{fates:?}")
+                }
                 Err(error) => panic!("{fates:?}: {error}"),
             }
         }
@@ -307,19 +314,22 @@ mod tests {
     #[tokio::test]
     async fn a_wrong_checkpoint_or_a_lasting_failure_is_an_error() {
         let error = async |fates: &[PlannedOutcome], late| written(fates, late).await.unwrap_err();
-        assert!(matches!(error(&[GONE], None).await, PieceError::OutOfOrder));
+        assert!(matches!(
+            error(&[GONE], None).await,
+            CheckpointWriteError::OutOfOrder
+        ));
         assert!(matches!(
             error(&[GONE, GONE], Some("a")).await,
-            PieceError::Twice
+            CheckpointWriteError::Twice
         ));
         assert!(matches!(
             error(&[GONE; 10], None).await,
-            PieceError::Append(AppendError::Unknown(_))
+            CheckpointWriteError::Append(AppendError::Unknown(_))
         ));
         let full = PlannedOutcome::Rejected(RefusalReason::OutOfSpace);
         assert!(matches!(
             error(&[full], None).await,
-            PieceError::Append(AppendError::Rejected(_))
+            CheckpointWriteError::Append(AppendError::Rejected(_))
         ));
     }
 }

@@ -15,7 +15,7 @@ use futures::future::{join_all, ready};
 use futures::{StreamExt, stream};
 use proto::{JournalId, Position};
 
-use crate::checkpoint::{ContentHash, RegisteredCheckpoint};
+use crate::checkpoint::{CheckpointContentHash, RegisteredCheckpoint};
 use crate::error::{AppendError, Error, RefusalReason, TailError};
 use crate::journal::{Entry, EntryRun, Journal, TailEntry, TailStream, TrimPolicy};
 pub use conditional::*;
@@ -109,14 +109,17 @@ where
 pub async fn an_empty_journal_has_nothing_to_read(journal: Arc<dyn Journal>) {
     let tail = journal.check_tail().await.expect("check_tail");
     assert!(tail.start <= tail.tail, "{tail:?}");
-    let mut reading = CheckedReader::open(&journal, tail.start).await;
+    let mut reading = ConformanceTailReader::open(&journal, tail.start).await;
     reading.expect_nothing_for_a_while().await;
 }
 
 pub async fn an_acknowledged_entry_is_read_at_its_position(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
     let position = append(&journal, "an entry").await;
-    let read = CheckedReader::open(&journal, start).await.take(1).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(1)
+        .await;
     assert_eq!(read, [(position, Bytes::from("an entry"))]);
 }
 
@@ -131,7 +134,7 @@ pub async fn payloads_come_back_byte_for_byte(journal: Arc<dyn Journal>) {
             .collect();
         written.push((append(&journal, payload.clone()).await, payload));
     }
-    let read = CheckedReader::open(&journal, start)
+    let read = ConformanceTailReader::open(&journal, start)
         .await
         .take(written.len())
         .await;
@@ -155,7 +158,10 @@ pub async fn concurrent_appends_are_all_there_once(journal: Arc<dyn Journal>) {
     });
     let positions: BTreeMap<Position, i32> = join_all(calls).await.into_iter().collect();
     assert_eq!(positions.len(), 200, "two entries have one position");
-    let read = CheckedReader::open(&journal, start).await.take(200).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(200)
+        .await;
     for (position, payload) in read {
         let number = positions
             .get(&position)
@@ -187,7 +193,7 @@ pub async fn an_appender_keeps_the_order_of_its_calls(journal: Arc<dyn Journal>)
         assert!(position > last, "{position} after {last}");
         last = position;
     }
-    let read = CheckedReader::open(&journal, start)
+    let read = ConformanceTailReader::open(&journal, start)
         .await
         .take(number)
         .await;
@@ -217,7 +223,11 @@ pub async fn appenders_do_not_disturb_each_other(journal: Arc<dyn Journal>) {
         });
     join_all(writers).await;
     let mut next = [0; 4];
-    for (_, payload) in CheckedReader::open(&journal, start).await.take(200).await {
+    for (_, payload) in ConformanceTailReader::open(&journal, start)
+        .await
+        .take(200)
+        .await
+    {
         let text = String::from_utf8(payload.to_vec()).expect("text was written");
         let (writer, number) = text.split_once(' ').expect("two numbers were written");
         let writer: usize = writer.parse().expect("a number was written");
@@ -242,7 +252,10 @@ pub async fn a_dropped_ticket_changes_nothing(journal: Arc<dyn Journal>) {
     with_timeout(ticket)
         .await
         .expect("the entry is acknowledged");
-    let read = CheckedReader::open(&journal, start).await.take(2).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(2)
+        .await;
     assert_eq!(read[0].1, "unwatched");
     assert_eq!(read[1].1, "watched");
 }
@@ -332,7 +345,7 @@ pub async fn reading_may_begin_anywhere(journal: Arc<dyn Journal>) {
             .filter(|(at, _)| at.0 >= from)
             .cloned()
             .collect();
-        let read = CheckedReader::open(&journal, Position(from))
+        let read = ConformanceTailReader::open(&journal, Position(from))
             .await
             .take(rest.len())
             .await;
@@ -342,16 +355,16 @@ pub async fn reading_may_begin_anywhere(journal: Arc<dyn Journal>) {
 
 pub async fn two_readers_read_the_same(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let mut first = CheckedReader::open(&journal, start).await;
+    let mut first = ConformanceTailReader::open(&journal, start).await;
     for number in 0..50 {
         append(&journal, format!("entry {number}")).await;
     }
-    let mut second = CheckedReader::open(&journal, start).await;
+    let mut second = ConformanceTailReader::open(&journal, start).await;
     assert_eq!(first.take(50).await, second.take(50).await);
 }
 
 pub async fn a_live_reader_gets_new_entries(journal: Arc<dyn Journal>) {
-    let mut reading = CheckedReader::open(&journal, start_of(&journal).await).await;
+    let mut reading = ConformanceTailReader::open(&journal, start_of(&journal).await).await;
     for number in 0..20 {
         let payload = Bytes::from(format!("entry {number}"));
         let position = append(&journal, payload.clone()).await;
@@ -365,7 +378,7 @@ pub async fn a_reader_above_the_tail_waits(journal: Arc<dyn Journal>) {
         .expect("check_tail")
         .tail;
     let from = Position(tail.0 + 3);
-    let mut reading = CheckedReader::open(&journal, from).await;
+    let mut reading = ConformanceTailReader::open(&journal, from).await;
     reading.expect_nothing_for_a_while().await;
     let first = loop {
         let position = append(&journal, "an entry").await;
@@ -378,7 +391,7 @@ pub async fn a_reader_above_the_tail_waits(journal: Arc<dyn Journal>) {
 
 pub async fn watermarks_rise_and_cover_what_was_read(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let mut reading = CheckedReader::open(&journal, start).await;
+    let mut reading = ConformanceTailReader::open(&journal, start).await;
     let mut highest = Position::NONE;
     for number in 0..10 {
         append(&journal, format!("entry {number}")).await;
@@ -412,9 +425,9 @@ pub async fn slow_readers_do_not_block_others(journal: Arc<dyn Journal>) {
     let payload = Bytes::from(vec![7; size]);
     let mut slow = Vec::new();
     for _ in 0..6 {
-        slow.push(CheckedReader::open(&journal, start).await);
+        slow.push(ConformanceTailReader::open(&journal, start).await);
     }
-    let mut quick = CheckedReader::open(&journal, start).await;
+    let mut quick = ConformanceTailReader::open(&journal, start).await;
     for _ in 0..80 {
         append(&journal, payload.clone()).await;
         quick.take(1).await;
@@ -426,12 +439,12 @@ pub async fn slow_readers_do_not_block_others(journal: Arc<dyn Journal>) {
 pub async fn a_dropped_reader_changes_nothing(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
     for _ in 0..10 {
-        let mut reading = CheckedReader::open(&journal, start).await;
+        let mut reading = ConformanceTailReader::open(&journal, start).await;
         append(&journal, "an entry").await;
         reading.take(1).await;
     }
     assert_eq!(
-        CheckedReader::open(&journal, start)
+        ConformanceTailReader::open(&journal, start)
             .await
             .take(10)
             .await
@@ -458,7 +471,10 @@ pub async fn trim_removes_only_the_entries_below(journal: Arc<dyn Journal>) {
         .await
         .expect("check_tail");
     assert!(tail.start >= before && tail.tail > written[9].0, "{tail:?}");
-    let read = CheckedReader::open(&journal, start).await.take(6).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(6)
+        .await;
     assert_eq!(read, written[4..], "entries above a trim are kept");
 }
 
@@ -491,7 +507,10 @@ pub async fn a_trim_above_the_tail_is_refused(journal: Arc<dyn Journal>) {
         matches!(&refused, Err(Error::Refused(refusal)) if refusal.reason == RefusalReason::Invalid),
         "{refused:?}"
     );
-    let read = CheckedReader::open(&journal, position).await.take(1).await;
+    let read = ConformanceTailReader::open(&journal, position)
+        .await
+        .take(1)
+        .await;
     assert_eq!(read[0].1, "an entry", "a refused trim did something");
 }
 
@@ -502,7 +521,7 @@ pub async fn a_journal_can_be_trimmed_completely(journal: Arc<dyn Journal>) {
         .expect("check_tail")
         .tail;
     let start = with_timeout(journal.trim(tail)).await.expect("trim");
-    let mut reading = CheckedReader::open(&journal, start).await;
+    let mut reading = ConformanceTailReader::open(&journal, start).await;
     let position = append(&journal, "another").await;
     assert!(position >= start);
     assert_eq!(reading.take(1).await, [(position, Bytes::from("another"))]);
@@ -531,7 +550,7 @@ pub async fn a_reader_below_start_gets_a_gap(journal: Arc<dyn Journal>) {
     );
     // The position that the gap names is readable.
     let fourth = append(&journal, "a fourth").await;
-    let read = CheckedReader::open(&journal, reported)
+    let read = ConformanceTailReader::open(&journal, reported)
         .await
         .take_until(fourth)
         .await;
@@ -561,7 +580,10 @@ pub async fn an_entry_that_is_too_large_is_rejected(journal: Arc<dyn Journal>) {
     let refused = with_timeout(journal.append(Entry::new(vec![1; max + 1]))).await;
     assert_rejected(&refused, RefusalReason::TooLarge);
     let position = append(&journal, vec![2; max]).await;
-    let read = CheckedReader::open(&journal, start).await.take(1).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(1)
+        .await;
     assert!(
         read[0].0 == position && read[0].1.len() == max,
         "the limit itself is allowed"
@@ -573,7 +595,10 @@ pub async fn a_wrong_checksum_is_rejected(journal: Arc<dyn Journal>) {
     let refused = with_timeout(journal.append(wrong_checksum())).await;
     assert_rejected(&refused, RefusalReason::BadChecksum);
     let position = append(&journal, "good").await;
-    let read = CheckedReader::open(&journal, start).await.take(1).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(1)
+        .await;
     assert_eq!(read, [(position, Bytes::from("good"))]);
 }
 
@@ -607,7 +632,7 @@ pub async fn an_appender_ends_at_its_first_rejection(journal: Arc<dyn Journal>) 
     let again = with_timeout(ticket)
         .await
         .expect("another appender takes entries");
-    let read = CheckedReader::open(&journal, start)
+    let read = ConformanceTailReader::open(&journal, start)
         .await
         .take_until(again)
         .await;
@@ -646,7 +671,10 @@ pub async fn urgent_entries_are_appended(journal: Arc<dyn Journal>) {
     let position = with_timeout(journal.append(Entry::urgent("now")))
         .await
         .expect("acknowledged");
-    let read = CheckedReader::open(&journal, start).await.take(1).await;
+    let read = ConformanceTailReader::open(&journal, start)
+        .await
+        .take(1)
+        .await;
     assert_eq!(read, [(position, Bytes::from("now"))]);
 }
 
@@ -712,16 +740,16 @@ fn assert_rejected(outcome: &Result<Position, AppendError>, reason: RefusalReaso
 }
 
 /// A reader that checks the guarantees of every tail stream.
-struct CheckedReader {
+struct ConformanceTailReader {
     runs: TailStream,
     next: Position,
     read: Vec<(Position, Bytes)>,
 }
 
-impl CheckedReader {
+impl ConformanceTailReader {
     async fn open(journal: &Arc<dyn Journal>, from: Position) -> Self {
         match with_timeout(journal.tail(from)).await {
-            Ok(runs) => CheckedReader {
+            Ok(runs) => ConformanceTailReader {
                 runs,
                 next: from,
                 read: Vec::new(),
@@ -847,7 +875,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             .await
             .expect("append")
             .next();
-        let hash = ContentHash(u128::MAX - number);
+        let hash = CheckpointContentHash(u128::MAX - number);
         let registered = RegisteredCheckpoint {
             position,
             end,
@@ -973,7 +1001,7 @@ pub async fn a_closed_journal_has_ended(
     })
     .await;
     if let Some((checkpoint, piece)) = checkpoint {
-        let read = CheckedReader::open(&journal.checkpoint(checkpoint), piece)
+        let read = ConformanceTailReader::open(&journal.checkpoint(checkpoint), piece)
             .await
             .take(1)
             .await;
@@ -996,7 +1024,7 @@ async fn write_checkpoint(journal: &Arc<dyn Journal>, position: Position) -> (Jo
         position,
         end: piece.next(),
         bytes: 5,
-        hash: ContentHash(1),
+        hash: CheckpointContentHash(1),
         registered_ms: 0,
         tail_bytes: 0,
     };

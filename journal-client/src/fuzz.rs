@@ -4,7 +4,7 @@
 use proto::Position;
 use proto::journal::{TailReply, tail_reply};
 
-use crate::remote::RunReader;
+use crate::remote::TailRunVerifier;
 
 /// Feeds a run from the server to a reader. The reader must either accept the whole run or fail,
 /// and must never accept the same run twice.
@@ -12,7 +12,7 @@ pub fn tail(reply: TailReply) {
     let Some(tail_reply::Kind::Run(run)) = reply.kind else {
         return;
     };
-    let mut reader = RunReader::new(Position(run.from));
+    let mut reader = TailRunVerifier::new(Position(run.from));
     if let Ok(taken) = reader.verify_next_run(run.clone()) {
         assert!(
             taken

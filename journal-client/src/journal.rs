@@ -31,12 +31,12 @@ pub struct Entry {
     /// Set for an entry that is copied from another journal. Only a
     /// [`FillingJournal`](crate::FillingJournal) accepts it.
     #[doc(hidden)]
-    pub origin: Option<Box<EntryOrigin>>,
+    pub origin: Option<Box<OriginalEntryStamp>>,
 }
 
 /// The time and the writer that a copied entry had in its first journal: see [`TailEntry`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EntryOrigin {
+pub struct OriginalEntryStamp {
     pub time_ms: u64,
     pub writer: Arc<str>,
 }

@@ -59,7 +59,7 @@ pub use proto::journal::Retention;
 pub use proto::{BranchMark, InvalidName, JournalId, JournalName, Lineage, Position};
 pub use remote::{
     AdminClient, BuildError, ClientSettings, Cluster, ClusterBuilder, JournalInfo, JournalStage,
-    RemoteJournal, TailFrom,
+    RemoteJournal, TailSourceNode,
 };
 #[doc(inline)]
 pub use tls::{TlsError, TlsFiles, TlsIdentity};
@@ -69,15 +69,16 @@ pub use transport::InvalidAddress;
 #[doc(hidden)]
 pub use self::{
     backoff::Backoff,
-    checkpoint::{Checkpoint, ContentHash, RegisteredCheckpoint},
-    checkpoint_writer::{CheckpointWriter, PieceError},
+    checkpoint::{Checkpoint, CheckpointContentHash, RegisteredCheckpoint},
+    checkpoint_writer::{CheckpointWriteError, CheckpointWriter},
     identity::FilledFrom,
-    journal::EntryOrigin,
+    journal::OriginalEntryStamp,
     memory::PlannedOutcome,
     remote::{
-        ArchiveReport, FillingJournal, FillingKind, JournalWithHistory, MembershipChange,
-        NewFillingJournal, NewJournal, NodeStatus, NodeSurvey, OwnNode, PublishedJournal,
-        RecordedChange, RetiredJournal, RetiredLogs, RunReader,
+        ArchiveReport, FillingJournal, FillingPublishOutcome, JournalFillingKind,
+        JournalWithHistory, MembershipChange, NewFillingJournal, NewJournal, NodeStatus,
+        NodeSurvey, OwnNode, RecordedMemberChange, RetiredJournal, RetiredLogReader,
+        TailRunVerifier,
     },
     transport::{Connector, TcpConnector},
 };

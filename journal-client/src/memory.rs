@@ -60,7 +60,7 @@ struct State {
     term: u64,
     generation: u64,
     policy: TrimPolicy,
-    fates: VecDeque<PlannedOutcome>,
+    planned: VecDeque<PlannedOutcome>,
     clock: Box<dyn Fn() -> u64 + Send>,
     /// As in [`JournalDescription::checkpoints`], each with the journal that holds its pieces.
     checkpoints: Vec<(Checkpoint, MemoryJournal)>,
@@ -91,7 +91,7 @@ impl MemoryJournal {
                     term: 1,
                     generation: 0,
                     policy: TrimPolicy::Free,
-                    fates: VecDeque::new(),
+                    planned: VecDeque::new(),
                     clock: Box::new(|| UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64),
                     checkpoints: Vec::new(),
                     last_checkpoint: 0,
@@ -105,8 +105,8 @@ impl MemoryJournal {
     /// Sets the outcome of the next entry. Repeated calls set the outcomes of the entries after it,
     /// in order.
     #[doc(hidden)]
-    pub fn next(&self, fate: PlannedOutcome) {
-        self.shared.state.lock().fates.push_back(fate);
+    pub fn next(&self, planned_outcome: PlannedOutcome) {
+        self.shared.state.lock().planned.push_back(planned_outcome);
     }
 
     /// The journal that holds the pieces of a checkpoint, so that a test can set their outcomes.
@@ -243,7 +243,7 @@ impl Shared {
                 "the payload does not match its checksum".into(),
             );
         }
-        match state.fates.pop_front() {
+        match state.planned.pop_front() {
             Some(PlannedOutcome::Rejected(reason)) => rejected(reason, "set by the test".into()),
             Some(PlannedOutcome::UnknownAndGone) => unknown(),
             Some(PlannedOutcome::UnknownAndThere) => {

@@ -30,8 +30,8 @@ use crate::LONG_DEADLINE;
 pub use crate::channel::Channel;
 use crate::resolver::HOSTS;
 use crate::tls::{
-    CertificateRole, CertificateStatus, PresentsCertificate, ReadAhead, Reloading, TlsError,
-    TlsFiles,
+    CertificateRole, CertificateStatus, PresentsCertificate, ReadAheadConnection, Reloading,
+    TlsError, TlsFiles,
 };
 
 /// TCP user timeout of a connection to a node: the connection is closed if the node's kernel
@@ -192,7 +192,7 @@ impl Connector for TcpConnector {
             let name = name.clone();
             async move {
                 tokio_rustls::TlsConnector::from(config.for_connection().await)
-                    .connect(name, ReadAhead::new(stream))
+                    .connect(name, ReadAheadConnection::new(stream))
                     .await
             }
         };

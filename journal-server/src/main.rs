@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use journal_log::disk::real::RealFs;
 use journal_server::config::{self, Config};
-use journal_server::process::address_override::AddressOverrides;
+use journal_server::process::address_override::AddressOverrideConnector;
 use journal_server::process::env::NodeEnv;
-use journal_server::process::fatal::{self, ExitReason, FatalError, FatalFailure};
+use journal_server::process::fatal::{self, ExitReason, FatalCause, FatalError};
 use journal_server::reload;
 use journal_server::server::NodeServer;
 use journal_service::command_line::print_completions;
@@ -120,12 +120,12 @@ fn code(exit: ExitReason) -> ExitCode {
 
 async fn run(config: Config) -> ExitReason {
     let started = async {
-        let start = |why: String| FatalFailure {
+        let start = |why: String| FatalCause {
             exit: ExitReason::Start,
             why,
         };
         let connector = reload::connector(&config);
-        let connector = connector.map_err(|error| FatalFailure {
+        let connector = connector.map_err(|error| FatalCause {
             exit: ExitReason::Config,
             why: error.to_string(),
         })?;
@@ -136,7 +136,7 @@ async fn run(config: Config) -> ExitReason {
         let fatal_error = FatalError::with_watchdog();
         let name = config.name.clone();
         let manager = ServiceManager(config.notify_socket.clone());
-        let connector = AddressOverrides::around(Arc::new(connector), config.dial.clone());
+        let connector = AddressOverrideConnector::around(Arc::new(connector), config.dial.clone());
         let server = NodeServer::start(
             config,
             NodeEnv::production(Arc::new(RealFs)),
@@ -160,7 +160,7 @@ async fn run(config: Config) -> ExitReason {
         {
             manager.stopping();
         }
-        Ok::<_, FatalFailure>(server)
+        Ok::<_, FatalCause>(server)
     };
     match started.await {
         Ok(server) => server.shutdown().await,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use journal_client::TcpConnector;
 use journal_client::tls::{
-    CertificateRole, PresentsCertificate, Reloading, TlsError, TlsFiles, TlsIdentity as Certificate,
+    CertificateRole, PresentsCertificate, Reloading, TlsError, TlsFiles, TlsIdentity,
 };
 use proto::Trouble;
 
@@ -59,7 +59,7 @@ pub fn connector(config: &Config) -> Result<TcpConnector, TlsError> {
 fn client_tls(config: &Config) -> Option<TlsFiles> {
     config.tls.as_ref().map(|tls| TlsFiles {
         ca: tls.ca.clone(),
-        identity: Some(Certificate {
+        identity: Some(TlsIdentity {
             cert: tls.cert.clone(),
             key: tls.key.clone(),
         }),

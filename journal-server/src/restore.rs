@@ -16,9 +16,9 @@ use anyhow::{Context, anyhow, bail, ensure};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
-    Appender, Cluster, Entry, EntryOrigin, EntryRun, Error, FilledFrom, FillingJournal,
-    FillingKind, Journal, JournalIdentity, JournalInfo, NewFillingJournal, ReadJournal,
-    RefusalReason, RemoteJournal, Retention, RetiredJournal, TailEntry, TrimPolicy,
+    Appender, Cluster, Entry, EntryRun, Error, FilledFrom, FillingJournal, Journal,
+    JournalFillingKind, JournalIdentity, JournalInfo, NewFillingJournal, OriginalEntryStamp,
+    ReadJournal, RefusalReason, RemoteJournal, Retention, RetiredJournal, TailEntry, TrimPolicy,
 };
 use journal_log::disk::Fs;
 use journal_service::values::size_text;
@@ -181,9 +181,9 @@ pub async fn restore(
     // Readers of the source may follow a journal of its name, but must not take a copy beside it
     // for their own.
     let kind = if name.as_str() == source.name {
-        FillingKind::Replacement
+        JournalFillingKind::Replacement
     } else {
-        FillingKind::Copy
+        JournalFillingKind::Copy
     };
     let admin = cluster.admin();
     let holder = admin
@@ -198,7 +198,7 @@ pub async fn restore(
             );
         }
         ensure!(
-            kind == FillingKind::Replacement,
+            kind == JournalFillingKind::Replacement,
             "the journal {name} exists already: restore under another name, or `{JOURNAL_TOOL} delete {name}`"
         );
         ensure!(
@@ -313,7 +313,7 @@ async fn append_in_place(appender: &dyn Appender, entries: &[TailEntry]) -> anyh
         payload: entry.payload.clone(),
         crc: entry.crc,
         urgent: false,
-        origin: Some(Box::new(EntryOrigin {
+        origin: Some(Box::new(OriginalEntryStamp {
             time_ms: entry.time_ms,
             writer: entry.writer.clone(),
         })),

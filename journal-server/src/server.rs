@@ -28,12 +28,12 @@ use crate::api::pages::NodePages;
 use crate::api::readers::TailReaders;
 use crate::api::rules::AccessRules;
 use crate::api::{
-    CatalogueService, ClusterService, JournalService, PeerService, RetiredDirectories,
+    CatalogueService, ClusterService, JournalService, PeerService, RetiredDataDirectories,
     RetirementService, ServiceContext, ServiceGate, add_standard_services,
 };
 use crate::config::{Config, StartMode};
 use crate::identity::{DirLock, NodeFile, NodeIdentity};
-use crate::journal::repair::registry::RepairRegistry;
+use crate::journal::repair::registry::RepairLogRegistry;
 use crate::journal::{
     GroupLimits, NODE_INFLIGHT_BYTES, RINGS_MAX, ScrubPace, SharedGroupResources,
 };
@@ -41,10 +41,10 @@ use crate::node::catalogue::RaftGroups;
 use crate::node::forming::ClusterFormer;
 use crate::node::retirement::NodeRetirement;
 use crate::node::{self, LocalNode};
-use crate::process::disk::history::HistoryFiles;
+use crate::process::disk::history::RetainedHistoryFiles;
 use crate::process::disk::{self, NodeDisk};
 use crate::process::env::{BlockingMode, Listener, NodeEnv};
-use crate::process::fatal::{ExitReason, FatalError, FatalFailure};
+use crate::process::fatal::{ExitReason, FatalCause, FatalError};
 use crate::process::health::HealthRegistry;
 use crate::process::offload::BlockingOffload;
 use crate::raft::{MESSAGE_BYTES_MAX, PeerConnections, PeerDialer, RaftTiming, SenderIdentity};
@@ -70,15 +70,15 @@ pub struct NodeServer {
     _lock: Option<DirLock>,
 }
 
-fn failure(exit: ExitReason, why: impl std::fmt::Display) -> FatalFailure {
-    FatalFailure {
+fn failure(exit: ExitReason, why: impl std::fmt::Display) -> FatalCause {
+    FatalCause {
         exit,
         why: why.to_string(),
     }
 }
 
 /// The failure of a node that cannot use its data directory.
-fn unusable(error: impl Into<anyhow::Error>) -> FatalFailure {
+fn unusable(error: impl Into<anyhow::Error>) -> FatalCause {
     let error = error.into();
     failure(ExitReason::of(&error), error)
 }
@@ -86,7 +86,7 @@ fn unusable(error: impl Into<anyhow::Error>) -> FatalFailure {
 /// Refuses the data directory of another node. A copy would run with that node's id, and the node
 /// of this name would never be replaced. A managed node may change its name, because its program
 /// may name it after its address.
-fn check_owner(file: &NodeFile, config: &Config) -> Result<(), FatalFailure> {
+fn check_owner(file: &NodeFile, config: &Config) -> Result<(), FatalCause> {
     let Some(listed) = file.own() else {
         return Ok(());
     };
@@ -125,7 +125,7 @@ impl NodeServer {
         env: NodeEnv,
         connector: Arc<dyn Connector>,
         fatal_error: FatalError,
-    ) -> BoxFuture<'static, Result<NodeServer, FatalFailure>> {
+    ) -> BoxFuture<'static, Result<NodeServer, FatalCause>> {
         Box::pin(NodeServer::assemble(config, env, connector, fatal_error))
     }
 
@@ -134,7 +134,7 @@ impl NodeServer {
         env: NodeEnv,
         connector: Arc<dyn Connector>,
         fatal_error: FatalError,
-    ) -> Result<NodeServer, FatalFailure> {
+    ) -> Result<NodeServer, FatalCause> {
         let DataDir {
             lock,
             identity,
@@ -176,7 +176,7 @@ impl NodeServer {
         );
         let (publish_context, context) = watch::channel(None);
         let (publish_groups, groups) = watch::channel(None);
-        let repairs = Arc::new(RepairRegistry::default());
+        let repairs = Arc::new(RepairLogRegistry::default());
         let node = LocalNode::new(
             &config,
             &advertise,
@@ -287,13 +287,13 @@ struct DataDir {
     /// `None` in the simulation.
     lock: Option<DirLock>,
     identity: NodeIdentity,
-    retired: Arc<RetiredDirectories>,
+    retired: Arc<RetiredDataDirectories>,
     disk: NodeDisk,
 }
 
 impl DataDir {
     /// Locks the directory, and checks that this node may run it.
-    async fn open(config: &Config, env: &NodeEnv) -> Result<DataDir, FatalFailure> {
+    async fn open(config: &Config, env: &NodeEnv) -> Result<DataDir, FatalCause> {
         let data_dir = &config.data_dir;
         let lock = match env.blocking_mode {
             BlockingMode::Threads => {
@@ -314,7 +314,7 @@ impl DataDir {
                 .map_err(unusable)?
         };
         check_owner(&identity.file(), config)?;
-        let retired = RetiredDirectories::find(env.clone(), data_dir)
+        let retired = RetiredDataDirectories::find(env.clone(), data_dir)
             .await
             .map_err(unusable)?;
         // A node that has retired waits to be added, as with `--join`.
@@ -325,7 +325,8 @@ impl DataDir {
             let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
             return Err(failure(ExitReason::Config, why));
         }
-        let history = HistoryFiles::new(env, data_dir, identity.node_id().0, config.history);
+        let history =
+            RetainedHistoryFiles::new(env, data_dir, identity.node_id().0, config.history);
         let disk = NodeDisk::open(env.fs.clone(), config, history).map_err(unusable)?;
         Ok(DataDir {
             lock,
@@ -346,7 +347,7 @@ struct Sockets {
 }
 
 impl Sockets {
-    async fn bind(config: &Config, env: &NodeEnv) -> Result<Sockets, FatalFailure> {
+    async fn bind(config: &Config, env: &NodeEnv) -> Result<Sockets, FatalCause> {
         let mut listeners = Vec::new();
         for address in &config.listen {
             listeners.push(listen(env, *address).await?);
@@ -369,7 +370,7 @@ impl Sockets {
     }
 }
 
-async fn listen(env: &NodeEnv, address: SocketAddr) -> Result<Box<dyn Listener>, FatalFailure> {
+async fn listen(env: &NodeEnv, address: SocketAddr) -> Result<Box<dyn Listener>, FatalCause> {
     env.net.listen(address).await.map_err(|error| {
         let why = format!("cannot listen on {address}: {error}");
         failure(ExitReason::Start, why)
@@ -404,7 +405,7 @@ struct Parts {
     dial: Arc<dyn PeerDialer>,
     rules: AccessRules,
     health: HealthRegistry,
-    repairs: Arc<RepairRegistry>,
+    repairs: Arc<RepairLogRegistry>,
     node: Arc<LocalNode>,
     retirement: Arc<NodeRetirement>,
     fatal_error: FatalError,
@@ -414,7 +415,7 @@ struct Parts {
 
 impl Parts {
     /// The node's gRPC services.
-    fn routes(&self, gate: &ServiceGate, retired: Arc<RetiredDirectories>) -> Routes {
+    fn routes(&self, gate: &ServiceGate, retired: Arc<RetiredDataDirectories>) -> Routes {
         let journal = JournalServer::new(JournalService(gate.clone()))
             .max_decoding_message_size(self.config.limits.message_bytes())
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -492,7 +493,7 @@ impl Parts {
     fn start_background_tasks(
         &self,
         forming: ClusterFormer,
-        retired: Arc<RetiredDirectories>,
+        retired: Arc<RetiredDataDirectories>,
         tls: Option<Certificates>,
     ) {
         let Parts {
@@ -702,8 +703,8 @@ impl journal_log::SyncWatch for NodeDisk {
 
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
         // The timer lets the health check detect a write batch that hangs. Unlike in `begins`,
-        // nothing calls `done` on it, because `done` would record the duration of the whole batch
-        // as that of a sync.
+        // nothing calls `finish` on it, because `finish` would record the duration of the whole
+        // batch as that of a sync.
         Box::new(self.sync_begins())
     }
 }

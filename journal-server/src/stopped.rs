@@ -70,18 +70,18 @@ impl From<state::BadState> for UnreadableData {
 }
 
 /// The data directory of a stopped node.
-pub struct StoppedNode {
+pub struct StoppedNodeDirectory {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     pub ids: OwnerIds,
 }
 
-impl StoppedNode {
+impl StoppedNodeDirectory {
     /// Also returns the catalogue as of the last entry that the node has.
     pub fn with_catalogue(
         fs: Arc<dyn Fs>,
         dir: &Path,
-    ) -> Result<(StoppedNode, Catalogue), UnreadableData> {
+    ) -> Result<(StoppedNodeDirectory, Catalogue), UnreadableData> {
         let path = dir.join("node");
         let file = NodeFile::load(&*fs, &path);
         let file =
@@ -96,7 +96,7 @@ impl StoppedNode {
             node: file.node_id.0,
             group: 0,
         };
-        let node = StoppedNode {
+        let node = StoppedNodeDirectory {
             fs,
             dir: dir.to_owned(),
             ids,

@@ -19,7 +19,7 @@ mod types;
 
 pub use history::HistoryReach;
 pub use journal::NodeKind;
-pub use listed_name::ListedName;
+pub use listed_name::ListedJournalName;
 pub use mark::BranchMark;
 pub use status::MemberRole;
 pub use trouble::Trouble;

@@ -12,7 +12,7 @@ const CLOSED: &str = ".closed-";
 
 /// A listed name, taken apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ListedName<'a> {
+pub struct ListedJournalName<'a> {
     /// The name without its suffix. It is only the beginning of a long name.
     pub stem: &'a str,
     stage: Stage,
@@ -20,7 +20,7 @@ pub struct ListedName<'a> {
     may_be_cut: bool,
 }
 
-impl<'a> ListedName<'a> {
+impl<'a> ListedJournalName<'a> {
     /// The listed name of a filling for the journal `name`.
     pub fn of_filling(name: &str, id: JournalId) -> String {
         with_suffix(name, FILLING, id)
@@ -31,19 +31,19 @@ impl<'a> ListedName<'a> {
         with_suffix(name, CLOSED, id)
     }
 
-    pub fn parse(listed: &'a str) -> ListedName<'a> {
+    pub fn parse(listed: &'a str) -> ListedJournalName<'a> {
         let without_id = listed.trim_end_matches(|c: char| c.is_ascii_digit());
         let has_id = without_id.len() < listed.len();
         for (suffix, stage) in [(FILLING, Stage::Filling), (CLOSED, Stage::Replaced)] {
             if has_id && let Some(stem) = without_id.strip_suffix(suffix) {
-                return ListedName {
+                return ListedJournalName {
                     stem,
                     stage,
                     may_be_cut: listed.len() >= JournalName::BYTES_MAX,
                 };
             }
         }
-        ListedName {
+        ListedJournalName {
             stem: listed,
             stage: Stage::Published,
             may_be_cut: false,
@@ -78,9 +78,9 @@ mod tests {
 
     #[test]
     fn only_a_suffix_with_an_id_marks_a_replaced_journal() {
-        assert!(ListedName::parse("a.closed-5").is_replaced());
+        assert!(ListedJournalName::parse("a.closed-5").is_replaced());
         for name in ["a.closed-", "closed-5", "a.closed-shop", "a.closed-5.b"] {
-            let listed = ListedName::parse(name);
+            let listed = ListedJournalName::parse(name);
             assert!(!listed.is_replaced(), "{name}");
             assert_eq!(listed.stem, name);
         }
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_filling_does_not_belong_to_a_longer_name() {
-        let listed = ListedName::parse("kubernetes.filling-7");
+        let listed = ListedJournalName::parse("kubernetes.filling-7");
         assert!(listed.is_filling());
         assert!(listed.belongs_to("kubernetes"));
         assert!(!listed.belongs_to("kubernetes-pods"));
@@ -97,8 +97,8 @@ mod tests {
     #[test]
     fn a_cut_name_belongs_to_the_whole_name() {
         let long = "a".repeat(JournalName::BYTES_MAX);
-        let listed = ListedName::of_filling(&long, JournalId(7));
+        let listed = ListedJournalName::of_filling(&long, JournalId(7));
         assert_eq!(listed.len(), JournalName::BYTES_MAX);
-        assert!(ListedName::parse(&listed).belongs_to(&long));
+        assert!(ListedJournalName::parse(&listed).belongs_to(&long));
     }
 }

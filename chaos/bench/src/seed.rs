@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use etcd_file::{DatabaseWriter, RunningChecksum};
-use etcd_state::mvcc::{MvccState, Row, Version, VersionPlace, etcd_row};
+use etcd_state::mvcc::{MvccState, Row, Version, VersionId, etcd_row};
 use local_cluster::{Deployment, Running, Server};
 
 /// The smallest and the largest value, in bytes. Pods have these sizes.
@@ -100,7 +100,7 @@ fn versions(bytes: u64) -> Vec<Version> {
         // An empty cluster has revision 1.
         let revision = versions.len() as i64 + 2;
         let version = Version {
-            at: VersionPlace::start_of(revision),
+            at: VersionId::start_of(revision),
             create: revision,
             version: 1,
             lease: 0,

@@ -57,5 +57,5 @@ pub use log::Log;
 pub use open::{OpenedLog, open};
 pub use types::{
     DoneCallback, EntryKind, EntryStamp, Error, Hole, LogEntry, LogId, LogOptions, OwnerIds,
-    RingBudget, StateVersion, SyncWatch, Vote, WriterTable, chain_next,
+    ReplicatedStateVersion, RingBudget, SyncWatch, Vote, WriterNameTable, chain_next,
 };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TailFrom};
+use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TailSourceNode};
 use journal_log::{EntryKind, Error as LogError};
 use local_cluster::check::history::{Append, EntryId, History, Outcome};
 use local_cluster::check::traffic::{Load, Traffic, outcome_of};
@@ -251,9 +251,9 @@ fn readers(
     journals: &[Arc<RemoteJournal>],
     stop: &CancellationToken,
 ) -> Vec<JoinHandle<Position>> {
-    let from = |host: usize| TailFrom::Node(world.nodes[host].host.address());
+    let from = |host: usize| TailSourceNode::Node(world.nodes[host].host.address());
     let plans = [
-        ("r-nearest", 0, TailFrom::Nearest),
+        ("r-nearest", 0, TailSourceNode::Nearest),
         ("r-n1", 0, from(0)),
         ("r-n3", 1, from(2)),
     ];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{RemoteJournal, TailError, TailFrom};
+use journal_client::{RemoteJournal, TailError, TailSourceNode};
 use proto::Position;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use super::trace::Trace;
 pub struct Reader {
     pub name: String,
     pub journal: Arc<RemoteJournal>,
-    pub from: TailFrom,
+    pub from: TailSourceNode,
     pub invariants: Invariants,
     pub trace: Trace,
 }

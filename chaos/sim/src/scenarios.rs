@@ -10,8 +10,8 @@ use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::Leadership;
 use journal_server::process::fatal::ExitReason;
-use journal_server::raft::outcomes::AppendOutcomes;
-use journal_server::raft::{EntryPayloadData, ProposedEntry, RaftRole};
+use journal_server::raft::outcomes::AppendOutcomeQueue;
+use journal_server::raft::{EntryContent, ProposedEntry, RaftRole};
 use journal_server::state::{ControlCommand, LEVEL};
 use local_cluster::check::history::Outcome;
 use prost::Message;
@@ -1025,10 +1025,10 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
         }
         .encode_to_vec(),
     );
-    let outcomes = Arc::new(AppendOutcomes::default());
+    let outcomes = Arc::new(AppendOutcomeQueue::default());
     let entry = ProposedEntry {
         slot: outcomes.allocate_slot(0, Arc::new(())),
-        data: EntryPayloadData {
+        data: EntryContent {
             kind: EntryKind::Control,
             crc: crc32fast::hash(&body),
             stamp: EntryStamp::default(),

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt};
-use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailFrom};
+use journal_client::{Entry, Journal, OwnNode, ReadJournal, RemoteJournal, TailSourceNode};
 use journal_log::{EntryKind, EntryStamp};
 use journal_server::journal::{RaftGroup, TailEnd};
-use journal_server::raft::outcomes::AppendOutcomes;
-use journal_server::raft::{EntryPayloadData, ProposedEntry};
+use journal_server::raft::outcomes::AppendOutcomeQueue;
+use journal_server::raft::{EntryContent, ProposedEntry};
 use local_cluster::check::history::{EntryId, Outcome};
 use proto::Position;
 use rand::Rng;
@@ -422,17 +422,17 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
 
 async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
-    let own = TailFrom::Own(OwnNode {
+    let own = TailSourceNode::Own(OwnNode {
         address: f.address(),
         busy_bytes_per_second: 1,
     });
     for host in [l, f, g] {
-        count_round_trips(cluster, host, TailFrom::Nearest, 1.35).await?;
+        count_round_trips(cluster, host, TailSourceNode::Nearest, 1.35).await?;
     }
     count_round_trips(cluster, f, own.clone(), 1.35).await?;
     // The leader's stream and answers take over.
     cluster.world.node(f).set_speed(disk(ms(300)));
-    count_round_trips(cluster, f, TailFrom::Nearest, 2.35).await?;
+    count_round_trips(cluster, f, TailSourceNode::Nearest, 2.35).await?;
     // A reader stays with its own node while that lags by less than 100 ms, which is a round trip.
     count_round_trips(cluster, f, own, 3.35).await
 }
@@ -443,7 +443,7 @@ async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
 async fn count_round_trips(
     cluster: &TestCluster,
     host: Host,
-    from: TailFrom,
+    from: TailSourceNode,
     most: f64,
 ) -> anyhow::Result<()> {
     let (journal, mut runs) = client_beside(cluster, host, from).await?;
@@ -497,7 +497,7 @@ async fn count_round_trips(
 
 async fn leader_out_of_reach(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, _] = roles(cluster)?;
-    let (journal, _runs) = client_beside(cluster, f, TailFrom::Nearest).await?;
+    let (journal, _runs) = client_beside(cluster, f, TailSourceNode::Nearest).await?;
     journal.check_tail().await?;
     cut(cluster, beside(f), l, true);
     ensure!(
@@ -523,7 +523,7 @@ fn beside(host: Host) -> Host {
 async fn client_beside(
     cluster: &TestCluster,
     host: Host,
-    from: TailFrom,
+    from: TailSourceNode,
 ) -> anyhow::Result<(RemoteJournal, journal_client::TailStream)> {
     let journal = cluster
         .world
@@ -559,7 +559,7 @@ async fn propose(
         .log()
         .last()
         .map_or(0, |last| last.position + 1);
-    let outcomes = Arc::new(AppendOutcomes::default());
+    let outcomes = Arc::new(AppendOutcomeQueue::default());
     let entry = |number| {
         let body = EntryId {
             appender: PROBE,
@@ -568,7 +568,7 @@ async fn propose(
         .payload(bytes);
         ProposedEntry {
             slot: outcomes.allocate_slot(0, Arc::new(())),
-            data: EntryPayloadData {
+            data: EntryContent {
                 kind: EntryKind::Entry,
                 crc: crc32fast::hash(&body),
                 stamp: EntryStamp::default(),

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::{
-    KnownRows, RocksOptions, Store, StoreBatch, StoreOrigin, SweepDepth, row_bytes,
+    IndexedRows, RocksOptions, Store, StoreBatch, StoreJournalPosition, SweepDepth, row_bytes,
 };
-use etcd_state::mvcc::{MvccState, Revision, Row, VersionPlace};
+use etcd_state::mvcc::{MvccState, Revision, Row, VersionId};
 use local_cluster::{Client, Deployment, Options, eventually, let_pass};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
@@ -226,11 +226,10 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
 /// An index that has forgotten every fourth revision.
 struct ThreeOfFour;
 
-impl KnownRows for ThreeOfFour {
-    fn each(&self, visitor: &mut dyn FnMut(VersionPlace, u64)) {
+impl IndexedRows for ThreeOfFour {
+    fn each(&self, visitor: &mut dyn FnMut(VersionId, u64)) {
         let known = (1..=REVISIONS).filter(|revision| revision % 4 > 0);
-        known
-            .for_each(|revision| visitor(VersionPlace::start_of(revision), row_bytes(1, 20 << 10)));
+        known.for_each(|revision| visitor(VersionId::start_of(revision), row_bytes(1, 20 << 10)));
     }
 }
 
@@ -248,7 +247,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
     store.attach(Arc::new(ThreeOfFour));
-    let origin = StoreOrigin {
+    let origin = StoreJournalPosition {
         journal: 1,
         entry: proto::Position(1),
         checksum: 0,
@@ -259,7 +258,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     let state = MvccState::new(1);
     let value = bytes::Bytes::from(noise(20 << 10));
     for main in 1..=REVISIONS {
-        let at = VersionPlace::start_of(main);
+        let at = VersionId::start_of(main);
         let key = "k".as_bytes().into();
         let mut batch = StoreBatch::default();
         batch.add(

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use journal_client::{
-    ClientSettings, ContentHash, Entry, Journal, MembershipChange, ReadJournal,
-    RegisteredCheckpoint, RemoteJournal, TailFrom, TrimPolicy,
+    CheckpointContentHash, ClientSettings, Entry, Journal, MembershipChange, ReadJournal,
+    RegisteredCheckpoint, RemoteJournal, TailSourceNode, TrimPolicy,
 };
 use local_cluster::check::traffic::read_to;
 use local_cluster::{Cluster, Node, Options, PATIENCE, eventually};
@@ -39,7 +39,7 @@ pub async fn checkpoint(journal: &RemoteJournal, state: &str) -> Written {
         .await
         .unwrap()
         .next();
-    let hash = ContentHash(position.0.into());
+    let hash = CheckpointContentHash(position.0.into());
     let registered = RegisteredCheckpoint {
         position,
         end,
@@ -215,7 +215,7 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     for written in [third, fourth] {
         let pieces = alone.journal_with_id(written.id);
         let tail = pieces
-            .tail_at(Position(1), TailFrom::Node(endpoint.clone()))
+            .tail_at(Position(1), TailSourceNode::Node(endpoint.clone()))
             .await
             .unwrap();
         let entries = read_to(tail, written.end).await.unwrap();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Error, FillingKind, Journal, MembershipChange, NewFillingJournal, ReadJournal,
-    RefusalReason, TailError, TailFrom, TrimPolicy, conformance,
+    AppendError, Error, Journal, JournalFillingKind, MembershipChange, NewFillingJournal,
+    ReadJournal, RefusalReason, TailError, TailSourceNode, TrimPolicy, conformance,
 };
 use local_cluster::{Cluster, Options, PATIENCE, eventually};
 use proto::{JournalId, Position};
@@ -21,7 +21,7 @@ pub fn replacement(name: &str) -> NewFillingJournal {
         policy: TrimPolicy::Free,
         first: Position(1),
         parent: None,
-        kind: FillingKind::Replacement,
+        kind: JournalFillingKind::Replacement,
         source: None,
         source_position: Position::NONE,
         generation_above: 0,
@@ -136,7 +136,7 @@ async fn assert_closed(cluster: &Cluster, id: JournalId, start: Position, end: P
     );
     for node in cluster.nodes().iter().filter(|node| node.runs()) {
         let tail = journal
-            .tail_at(start, TailFrom::Node(node.endpoint().to_string()))
+            .tail_at(start, TailSourceNode::Node(node.endpoint().to_string()))
             .await
             .unwrap();
         let mut runs = tokio::time::timeout(PATIENCE, tail.collect::<Vec<_>>())

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use journal_client::{
-    AppendError, ContentHash, Entry, Journal, ReadJournal, RefusalReason, RegisteredCheckpoint,
-    TrimPolicy,
+    AppendError, CheckpointContentHash, Entry, Journal, ReadJournal, RefusalReason,
+    RegisteredCheckpoint, TrimPolicy,
 };
 use local_cluster::{Deployment, Options, eventually, let_pass};
 use proto::Position;
@@ -166,7 +166,7 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
             .unwrap()
             .next();
     }
-    let hash = ContentHash(1);
+    let hash = CheckpointContentHash(1);
     let registered = RegisteredCheckpoint {
         position: last,
         end,

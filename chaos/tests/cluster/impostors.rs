@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use journal_client::tls::{ServerTlsFiles, TlsIdentity, TlsOptions};
+use journal_client::tls::{ServerTlsFiles, ServerTlsOptions, TlsIdentity};
 use local_cluster::{Cluster, Node, Options, PATIENCE, eventually, run, sibling_program};
 use tokio::net::TcpListener;
 
@@ -55,7 +55,7 @@ async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
     let tls = ServerTlsFiles {
         identity,
         clients: None,
-        options: TlsOptions::default(),
+        options: ServerTlsOptions::default(),
     };
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls.server_config(&[b"h2"]).unwrap()));
     let listener = TcpListener::bind(third.endpoint()).await.unwrap();

@@ -1,6 +1,6 @@
 //! A suspended process, whose sockets stay open.
 
-use journal_client::{ClientSettings, ReadJournal, TailFrom, TrimPolicy};
+use journal_client::{ClientSettings, ReadJournal, TailSourceNode, TrimPolicy};
 use local_cluster::{Cluster, Options};
 use proto::{JournalId, Position};
 
@@ -36,7 +36,7 @@ async fn a_client_that_asks_a_paused_node_first_is_served() {
     cluster.node(paused).pause();
     let journal = client.journal(&name).await.unwrap();
     append(&journal, "an entry").await.unwrap();
-    let from_paused = TailFrom::Node(endpoint(0));
+    let from_paused = TailSourceNode::Node(endpoint(0));
     drop(journal.tail_at(Position(1), from_paused).await.unwrap());
     journal.check_tail().await.unwrap();
     client.admin().delete(&name).await.unwrap();

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use journal_client::{Entry, EntryOrigin, Journal, ReadJournal, TrimPolicy};
+use journal_client::{Entry, Journal, OriginalEntryStamp, ReadJournal, TrimPolicy};
 use local_cluster::check::traffic::read_all;
 use local_cluster::{
     CertificateFiles, Cluster, Deployment, Options, Timers, certificate_files, eventually, run,
@@ -296,7 +296,7 @@ async fn a_read_begins_at_the_tail_or_a_time_and_has_a_limit() {
     let journal = client.journal_with_id(filling.journal().id());
     let mut positions = Vec::new();
     for hour in 1..=3_u64 {
-        let origin = EntryOrigin {
+        let origin = OriginalEntryStamp {
             time_ms: hour * 3_600_000,
             writer: "earlier".into(),
         };

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{ClientSettings, Error, MembershipChange, ReadJournal, TailFrom, TrimPolicy};
+use journal_client::{
+    ClientSettings, Error, MembershipChange, ReadJournal, TailSourceNode, TrimPolicy,
+};
 use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options, PATIENCE, eventually};
 use proto::{JournalId, JournalName, NodeId};
@@ -25,7 +27,7 @@ async fn a_removed_node_reports_it_and_redirects_clients() {
     let from = test.journal.check_tail().await.unwrap().tail;
     let mut tail = test
         .journal
-        .tail_at(from, TailFrom::Node(address.clone()))
+        .tail_at(from, TailSourceNode::Node(address.clone()))
         .await
         .unwrap();
     remove(&test.cluster, gone).await;

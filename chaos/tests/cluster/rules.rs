@@ -10,8 +10,9 @@ use journal_client::refusal::error_of_status;
 use journal_client::tls::TlsIdentity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
-    AppendError, Entry, EntryOrigin, Error, Journal, MembershipChange, NewJournal, ReadJournal,
-    Refusal, RefusalReason, RemoteJournal, TailError, TcpConnector, TlsFiles, TrimPolicy,
+    AppendError, Entry, Error, Journal, MembershipChange, NewJournal, OriginalEntryStamp,
+    ReadJournal, Refusal, RefusalReason, RemoteJournal, TailError, TcpConnector, TlsFiles,
+    TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::PeerHandshake;
@@ -290,7 +291,7 @@ async fn the_rules_of_a_name_apply_to_fillings_and_closed_journals(cluster: &Clu
     let old = filling.closes().unwrap().clone();
     let by = |who: &str, id| client(cluster, who).journal_with_id(id);
     let copied = Entry {
-        origin: Some(Box::new(EntryOrigin {
+        origin: Some(Box::new(OriginalEntryStamp {
             time_ms: 1,
             writer: "earlier".into(),
         })),

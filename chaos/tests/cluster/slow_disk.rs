@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
-use journal_client::{Journal, ReadJournal, Refusal, RefusalReason, TailFrom, TcpConnector};
+use journal_client::{Journal, ReadJournal, Refusal, RefusalReason, TailSourceNode, TcpConnector};
 use local_cluster::{Cluster, Options, SlowDiskLibrary, Timers, eventually, let_pass};
 use proto::Position;
 use proto::journal::CheckTailRequest;
@@ -95,7 +95,7 @@ async fn the_leader_is_confirmed_while_tail_checks_wait_for_followers() {
     let journal = cluster.journal("syncing").await.unwrap();
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     let (_, follower) = cluster.others(leader).next().unwrap();
-    let from_follower = TailFrom::Node(follower.endpoint().to_string());
+    let from_follower = TailSourceNode::Node(follower.endpoint().to_string());
     let mut tail = journal.tail_at(Position(1), from_follower).await.unwrap();
     let first = append(&journal, "first").await.unwrap();
     while tail.next().await.unwrap().unwrap().to <= first {}

@@ -1,7 +1,7 @@
 //! A node that is behind gets requests about a journal that it does not know yet.
 
 use futures::StreamExt;
-use journal_client::{Error, RefusalReason, TailFrom, TrimPolicy};
+use journal_client::{Error, RefusalReason, TailSourceNode, TrimPolicy};
 use local_cluster::{Cluster, Options, Timers};
 use proto::{JournalId, JournalName, Position};
 
@@ -51,7 +51,7 @@ async fn a_stale_node_does_not_report_a_new_journal_as_missing() {
         client_of(endpoints.clone(), Timers::Calm.client_settings()).journal_with_id(young.id);
     let position = append(&journal, "an entry").await.unwrap();
     let mut tail = journal
-        .tail_at(Position(1), TailFrom::Node(endpoints[stale].clone()))
+        .tail_at(Position(1), TailSourceNode::Node(endpoints[stale].clone()))
         .await
         .unwrap();
     while tail.next().await.unwrap().unwrap().to <= position {}

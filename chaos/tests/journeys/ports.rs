@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::failover::served;
-use etcd_server::tunnel::{GREETING, Tunnel, TunnelRequest};
+use etcd_server::tunnel::{FailoverTunnel, GREETING, StandbyTunnelRequest};
 use futures::future::join_all;
-use journal_client::tls::{CertificateRole, ServerTlsFiles, TlsIdentity, TlsOptions};
+use journal_client::tls::{CertificateRole, ServerTlsFiles, ServerTlsOptions, TlsIdentity};
 use journal_client::transport::{ChannelOptions, Io, channel};
 use journal_client::{Cluster, Connector, Entry, Journal, ReadJournal, TlsFiles, TrimPolicy};
 use local_cluster::installed::Shell;
@@ -359,9 +359,11 @@ impl Shape {
             }
         }
 
-        let request = TunnelRequest::by("other", served::read(&self.path(self.store)).unwrap().0);
-        let tunnel =
-            async { Tunnel::open(speaking(&GREETING).connect(address).await?, request).await };
+        let request =
+            StandbyTunnelRequest::by("other", served::read(&self.path(self.store)).unwrap().0);
+        let tunnel = async {
+            FailoverTunnel::open(speaking(&GREETING).connect(address).await?, request).await
+        };
         can.push(("act as any user", tunnel.await.is_ok()));
         can.into_iter()
             .filter_map(|(ability, works)| works.then_some(ability))
@@ -385,7 +387,7 @@ impl Shape {
             let tls = ServerTlsFiles {
                 identity: self.identity(stem),
                 clients: None,
-                options: TlsOptions::default(),
+                options: ServerTlsOptions::default(),
             };
             let acceptor =
                 tokio_rustls::TlsAcceptor::from(Arc::new(tls.server_config(&[]).unwrap()));

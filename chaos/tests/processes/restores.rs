@@ -11,7 +11,7 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{env, restore};
 use etcd_recovery::transfer::DestinationJournal;
 use futures::{StreamExt, stream};
-use journal_client::{FillingKind, ReadJournal};
+use journal_client::{JournalFillingKind, ReadJournal};
 use local_cluster::{Deployment, Options, Process, Running, eventually, run, sibling_program};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
@@ -85,7 +85,7 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
         let destination = DestinationJournal::new(
             cluster.client().unwrap(),
             name.clone(),
-            FillingKind::Replacement,
+            JournalFillingKind::Replacement,
         );
         let mut lines = Vec::new();
         let filling = async {

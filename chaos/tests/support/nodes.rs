@@ -6,8 +6,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use journal_client::transport::{Connector, Io};
 use journal_client::{
-    AdminClient, ClientSettings, Journal, ReadJournal, RecordedChange, RemoteJournal, TailFrom,
-    TcpConnector,
+    AdminClient, ClientSettings, Journal, ReadJournal, RecordedMemberChange, RemoteJournal,
+    TailSourceNode, TcpConnector,
 };
 use local_cluster::check::history::History;
 use local_cluster::check::traffic::{Load, Traffic, read_all, read_to};
@@ -121,7 +121,7 @@ impl ClusterTest {
         .unwrap();
         let journal = client.journal_with_id(self.journal.id());
         let on_node = journal
-            .tail_at(tail.start, TailFrom::Node(address))
+            .tail_at(tail.start, TailSourceNode::Node(address))
             .await
             .unwrap();
         let on_node = read_to(on_node, tail.tail).await.unwrap();
@@ -179,7 +179,7 @@ pub async fn start_with_proxies(name: &str, timers: Timers) -> (Cluster, RemoteJ
 }
 
 /// Waits until a membership change is complete.
-pub async fn wait_for_change(admin: &AdminClient, change: &RecordedChange) {
+pub async fn wait_for_change(admin: &AdminClient, change: &RecordedMemberChange) {
     let done = async || matches!(admin.remaining(change).await, Ok(None));
     eventually(&change.message, done).await.unwrap();
 }

@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use bytes::Bytes;
-use etcd_state::mvcc::VersionPlace;
+use etcd_state::mvcc::VersionId;
 
 use crate::{DatabaseReader, EtcdFileError, LiveDatabase, UnappliedWalTail, wal};
 
@@ -31,7 +31,7 @@ fn database(bytes: &[u8]) -> Result<(), EtcdFileError> {
 fn live(bytes: Bytes) -> Result<(), EtcdFileError> {
     let file = LiveDatabase::opened_by(move || Ok(Cursor::new(bytes.clone())));
     file.head()?;
-    file.rows(VersionPlace::start_of(3))?;
+    file.rows(VersionId::start_of(3))?;
     file.leases().map(drop)
 }
 

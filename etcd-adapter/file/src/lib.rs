@@ -29,7 +29,7 @@ use bytes::Bytes;
 use prost::Message;
 
 pub use checksum::{CRC_METADATA, RunningChecksum};
-pub use live::{DatabaseRecords, HistoryEnd, LiveDatabase, RowChunk};
+pub use live::{DatabaseMetadata, HistoryEnd, LiveDatabase, RowChunk};
 pub use reader::{DatabaseReader, LastCompaction};
 pub use stamp::SnapshotStamp;
 pub use wal::{LogEnd, UnappliedWalTail};

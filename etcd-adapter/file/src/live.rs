@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::PathBuf;
 
-use etcd_state::mvcc::{Alarm, AuthState, Member, Revision, Row, VersionPlace, etcd_row};
+use etcd_state::mvcc::{Alarm, AuthState, Member, Revision, Row, VersionId, etcd_row};
 
 use crate::bolt::{BoltDatabase, BucketItem, LiveTransaction};
 use crate::buckets::{KEY, LEASE};
@@ -50,7 +50,7 @@ pub struct HistoryEnd {
 
 /// All that a database holds beside rows and leases.
 #[derive(Debug)]
-pub struct DatabaseRecords {
+pub struct DatabaseMetadata {
     pub auth: AuthState,
     pub alarms: Vec<Alarm>,
     pub members: Vec<Member>,
@@ -79,7 +79,7 @@ impl<F: Read + Seek> LiveDatabase<F> {
     }
 
     /// The first rows at or after a place.
-    pub fn rows(&self, from: VersionPlace) -> Result<RowChunk, EtcdFileError> {
+    pub fn rows(&self, from: VersionId) -> Result<RowChunk, EtcdFileError> {
         let mut key = Vec::new();
         etcd_row::put_key(&mut key, from, false);
         let found = self.items(KEY, &key)?;
@@ -116,10 +116,10 @@ impl<F: Read + Seek> LiveDatabase<F> {
     }
 
     /// Also fails if a newer etcd has written the database.
-    pub fn records(&self) -> Result<DatabaseRecords, EtcdFileError> {
+    pub fn records(&self) -> Result<DatabaseMetadata, EtcdFileError> {
         self.read_whole(|database| {
             reader::check_storage_version(database)?;
-            Ok(DatabaseRecords {
+            Ok(DatabaseMetadata {
                 auth: reader::auth(database)?,
                 alarms: reader::alarms(database)?,
                 members: reader::members(database)?,
@@ -235,7 +235,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use bytes::Bytes;
-    use etcd_state::mvcc::{ImportedState, StateRestorer, Version};
+    use etcd_state::mvcc::{ImportedStateMetadata, StateRestorer, Version};
 
     use super::*;
     use crate::bolt::PAGE_BYTES;
@@ -246,7 +246,7 @@ mod tests {
         let row = |number: u32| {
             let main = Revision::from(2 + number / 3);
             Row {
-                at: VersionPlace {
+                at: VersionId {
                     main,
                     sub: number % 3,
                 },
@@ -261,7 +261,7 @@ mod tests {
     }
 
     fn database(rows: &[Row], leases: Vec<(i64, i64)>) -> Bytes {
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision: rows.last().map_or(1, |row| row.at.main),
             compact_revision: -1,
             leases,
@@ -336,9 +336,7 @@ mod tests {
         }
         let head = file.head().unwrap();
         assert_eq!(head.last_row.as_ref(), all.last());
-        let beyond = file
-            .rows(VersionPlace::start_of(head.revision + 1))
-            .unwrap();
+        let beyond = file.rows(VersionId::start_of(head.revision + 1)).unwrap();
         assert!(beyond.rows.is_empty() && beyond.is_last);
     }
 
@@ -369,7 +367,7 @@ mod tests {
                 position: 0,
             };
             let file = LiveDatabase::opened_by(move || Ok(file.clone()));
-            let RowChunk { rows, is_last, .. } = file.rows(VersionPlace::default()).unwrap();
+            let RowChunk { rows, is_last, .. } = file.rows(VersionId::default()).unwrap();
             if is_last {
                 assert!(rows == old || rows == new, "{reads}: {rows:?}");
             } else {

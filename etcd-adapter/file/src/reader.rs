@@ -18,7 +18,7 @@ use std::path::Path;
 use bytes::Bytes;
 use etcd_state::command::{AlarmKind, PasswordHash, convert};
 use etcd_state::mvcc::{
-    self, Alarm, AuthState, ImportedState, Key, Member, Revision, Row, VersionPlace,
+    self, Alarm, AuthState, ImportedStateMetadata, Key, Member, Revision, Row, VersionId,
 };
 use proto::etcd::{AlarmMember, AlarmType};
 use proto::mvccpb::KeyValue;
@@ -50,14 +50,14 @@ pub struct LastCompaction {
 /// A database that is being read.
 pub struct DatabaseReader<F> {
     /// All of the state except its rows.
-    pub imported: ImportedState,
+    pub imported: ImportedStateMetadata,
     /// The source of the file, if an adapter wrote it and no etcd has changed a key since.
     pub stamp: Option<SnapshotStamp>,
     /// The Raft index of the last log entry that etcd applied to this database.
     pub index: u64,
     database: BoltDatabase<F>,
     rows: BucketCursor,
-    last: VersionPlace,
+    last: VersionId,
 }
 
 impl DatabaseReader<File> {
@@ -99,7 +99,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
             .transpose()?;
         let revision = last.map_or(1, |(at, _)| at.main).max(compact_revision);
         let rows = database.bucket(KEY)?.ok_or(EtcdFileError::NoDatabase)?;
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision,
             compact_revision,
             leases,
@@ -115,7 +115,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
             index,
             database,
             rows,
-            last: VersionPlace::default(),
+            last: VersionId::default(),
         })
     }
 
@@ -294,18 +294,18 @@ fn check_version(version: &[u8]) -> Result<(), EtcdFileError> {
 
 /// Decodes a key of the bucket `key`, which holds the rows. Returns the row's place (main and sub
 /// revision), and whether the row is a tombstone.
-fn place(key: &[u8]) -> Option<(VersionPlace, bool)> {
+fn place(key: &[u8]) -> Option<(VersionId, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let main = Revision::from_be_bytes(*main);
-    let at = VersionPlace {
+    let at = VersionId {
         main,
         sub: u64::from_be_bytes(*sub).try_into().ok()?,
     };
     (main >= 0 && (mark.is_empty() || mark == b"t")).then_some((at, !mark.is_empty()))
 }
 
-fn row(at: VersionPlace, is_tombstone: bool, value: Bytes) -> Option<Row> {
+fn row(at: VersionId, is_tombstone: bool, value: Bytes) -> Option<Row> {
     let KeyValue {
         key,
         create_revision: create,
@@ -406,7 +406,7 @@ mod tests {
     use crate::DatabaseWriter;
     use crate::bolt::{self, BucketItems};
 
-    fn read(file: &[u8]) -> Result<ImportedState, EtcdFileError> {
+    fn read(file: &[u8]) -> Result<ImportedStateMetadata, EtcdFileError> {
         DatabaseReader::new(Cursor::new(file)).map(|reader| reader.imported)
     }
 
@@ -566,7 +566,7 @@ mod tests {
         ];
         let users = users.map(|(name, user)| (name.to_owned(), user));
         let auth = AuthState::new(true, 7, users, [("r".to_owned(), role)]);
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision: 1,
             compact_revision: -1,
             leases: Vec::new(),

@@ -1,14 +1,14 @@
 //! Writes a state as an etcd database, in one pass over its rows and without a second copy of them.
 
 use etcd_state::command::convert;
-use etcd_state::mvcc::{Member, MvccState, Row, VersionPlace, etcd_row};
+use etcd_state::mvcc::{Member, MvccState, Row, VersionId, etcd_row};
 use prost::Message;
 use proto::authpb::UserAddOptions;
 use proto::etcd::AlarmMember;
 use serde_json::json;
 
 pub use crate::bolt::LayoutMismatch;
-use crate::bolt::{self, BucketItems, BucketLayout, BucketWriter};
+use crate::bolt::{self, BucketItems, BucketPageLayout, BucketWriter};
 use crate::buckets::*;
 use crate::{RunningChecksum, SnapshotStamp};
 
@@ -40,7 +40,7 @@ impl DatabaseWriter {
         mut hash: RunningChecksum,
         out: &mut Vec<u8>,
     ) -> DatabaseWriter {
-        let layout = BucketLayout::of(lengths);
+        let layout = BucketPageLayout::of(lengths);
         let mut next = bolt::FIRST + layout.pages();
         let mut end = Vec::new();
         let mut buckets = vec![(KEY.to_vec(), layout.bucket(bolt::FIRST))];
@@ -143,7 +143,7 @@ fn others(
         let mut revision = Vec::new();
         etcd_row::put_key(
             &mut revision,
-            VersionPlace::start_of(state.compact_revision()),
+            VersionId::start_of(state.compact_revision()),
             false,
         );
         meta.extend([

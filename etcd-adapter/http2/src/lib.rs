@@ -28,7 +28,7 @@ mod wakes;
 mod wire;
 
 use bytes::Bytes;
-use etcd_memory::ResponseMemory;
+use etcd_memory::HeldResponseMemory;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
@@ -40,7 +40,7 @@ pub use wire::PREFACE;
 /// A response of one message, and the memory that it holds until it is sent.
 pub struct UnaryResponse {
     pub message: Bytes,
-    pub held: Option<ResponseMemory>,
+    pub held: Option<HeldResponseMemory>,
 }
 
 impl From<Bytes> for UnaryResponse {
@@ -92,7 +92,7 @@ pub trait RequestHandler: Send + Unpin + 'static {
 
     /// Answers all other requests. The request carries its
     /// [`RequestCharge`](etcd_memory::RequestCharge) as an HTTP extension, and the handler must
-    /// charge what it keeps of the body. The response carries its [`ResponseMemory`] in the same
-    /// way.
+    /// charge what it keeps of the body. The response carries its [`HeldResponseMemory`] in the
+    /// same way.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;
 }

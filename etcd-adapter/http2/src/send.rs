@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etcd_memory::answers::PAYER;
-use etcd_memory::{ConnectionAccount, RequestCharge, ResponseMemory};
+use etcd_memory::{ConnectionAccount, HeldResponseMemory, RequestCharge};
 use h2::Reason;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Body as _;
@@ -83,7 +83,7 @@ impl<C> Http2Stream<C> {
 
     /// Holds the memory of the response. `eviction` is woken if the response must be dropped
     /// because other responses need its memory.
-    fn hold(&mut self, memory: Option<ResponseMemory>, eviction: &Arc<WakeFlag>) {
+    fn hold(&mut self, memory: Option<HeldResponseMemory>, eviction: &Arc<WakeFlag>) {
         if let Some(memory) = memory {
             memory.sending().on_lost(eviction.clone().into());
             self.held = Some(memory);
@@ -94,7 +94,10 @@ impl<C> Http2Stream<C> {
     /// the data, plus the stream itself. Returns 0 if the separate memory budget for responses
     /// already counts the data.
     pub fn unsent(&self) -> usize {
-        let is_counted = self.held.as_ref().is_some_and(ResponseMemory::is_counted);
+        let is_counted = self
+            .held
+            .as_ref()
+            .is_some_and(HeldResponseMemory::is_counted);
         if self.pending.is_empty() || is_counted {
             0
         } else {
@@ -106,8 +109,8 @@ impl<C> Http2Stream<C> {
     /// the connection stops polling all its calls. A client may put off reading a watch until
     /// another call is answered. If the watch's unread bytes stopped the polling, that answer would
     /// never come. So a gRPC stream counts as 0 if the client is still sending on it, or if it has
-    /// a [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts as one frame
-    /// at most.
+    /// a [`HeldResponseMemory`], as a watch does. Any other streamed gRPC response counts as one
+    /// frame at most.
     pub fn parked(&self) -> usize {
         match &self.phase {
             _ if self.is_page => self.unsent(),

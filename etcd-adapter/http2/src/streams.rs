@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
-use etcd_memory::{RequestCharge, ResponseMemory};
+use etcd_memory::{HeldResponseMemory, RequestCharge};
 use futures::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream};
@@ -52,7 +52,7 @@ pub struct Http2Stream<C> {
     /// Whether some of the response's data was sent. Headers alone do not count.
     pub answered: bool,
     /// The memory of the response.
-    pub held: Option<ResponseMemory>,
+    pub held: Option<HeldResponseMemory>,
     /// Whether the stream is in the session's queue of streams that can send.
     pub is_sendable: bool,
     /// Whether the method is HEAD, so that the response must have no body.

@@ -2,8 +2,8 @@
 //!
 //! `h2` reads and writes a [`Pipe`] in memory instead of the socket. On a socket, it would read for
 //! as long as the client sends, and keep all requests that it finds. It would also make a system
-//! call for each response of more than a kilobyte. Here it gets one batch of [`InputFrames`] at a
-//! time, and its output is collected, so it never holds a queue of frames.
+//! call for each response of more than a kilobyte. Here it gets one batch of [`InputFrameBatch`] at
+//! a time, and its output is collected, so it never holds a queue of frames.
 
 use std::io;
 use std::pin::Pin;
@@ -34,8 +34,8 @@ const LIST_BYTES_MAX: u32 = 128 << 10;
 /// Size in bytes of the header of a frame: three bytes of length, the type, the flags, and four
 /// bytes of stream id.
 pub const HEADER_BYTES: usize = 9;
-/// An [`InputFrames`] takes no further frame once it has this many bytes. That limits it to about a
-/// hundred frames.
+/// An [`InputFrameBatch`] takes no further frame once it has this many bytes. That limits it to
+/// about a hundred frames.
 const INPUT_BYTES: usize = 1 << 10;
 
 const HEADERS: u8 = 1;
@@ -46,7 +46,7 @@ const CONTINUATION: u8 = 9;
 const ACK: u8 = 1;
 
 /// The frames that `h2` gets in one step. They begin at most one request.
-pub struct InputFrames<'a> {
+pub struct InputFrameBatch<'a> {
     /// The kind of the first frame. All further frames are of [`LimitedFrameKind::Other`].
     pub kind: LimitedFrameKind,
     pub bytes: &'a [u8],
@@ -65,9 +65,9 @@ pub enum LimitedFrameKind {
     Other,
 }
 
-impl InputFrames<'_> {
+impl InputFrameBatch<'_> {
     /// The next input at the beginning of `bytes`. `None` if no frame is complete.
-    pub fn next(bytes: &[u8]) -> Option<InputFrames<'_>> {
+    pub fn next(bytes: &[u8]) -> Option<InputFrameBatch<'_>> {
         let (kind, mut length) = first_frame(bytes)?;
         while matches!(kind, LimitedFrameKind::Headers | LimitedFrameKind::Other)
             && length < INPUT_BYTES
@@ -75,7 +75,7 @@ impl InputFrames<'_> {
         {
             length += more;
         }
-        Some(InputFrames {
+        Some(InputFrameBatch {
             kind,
             bytes: &bytes[..length],
         })
@@ -103,7 +103,7 @@ fn first_frame(bytes: &[u8]) -> Option<(LimitedFrameKind, usize)> {
 }
 
 /// The server's end of a connection.
-pub struct Http2Wire {
+pub struct Http2Codec {
     /// `None` once the connection has ended.
     connection: Option<Connection<Pipe, Bytes>>,
     pipe: Pipe,
@@ -113,9 +113,9 @@ pub struct Http2Wire {
     unanswered: usize,
 }
 
-impl Http2Wire {
+impl Http2Codec {
     /// Writes our settings to `out`. The caller must have read the client's preface.
-    pub fn new(concurrent_max: Option<u32>, out: &mut Vec<u8>) -> Http2Wire {
+    pub fn new(concurrent_max: Option<u32>, out: &mut Vec<u8>) -> Http2Codec {
         let mut builder = Builder::new();
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         builder.max_header_list_size(LIST_BYTES_MAX);
@@ -137,7 +137,7 @@ impl Http2Wire {
             .and_then(Result::ok);
         out.append(&mut pipe.0.lock().output);
         let pings = connection.as_mut().and_then(Connection::ping_pong);
-        let mut wire = Http2Wire {
+        let mut wire = Http2Codec {
             connection,
             pipe,
             pings,
@@ -153,8 +153,8 @@ impl Http2Wire {
         self.connection.is_none()
     }
 
-    /// Lets `h2` handle the bytes of one [`InputFrames`], and appends all frames that it can send
-    /// to `out`. Returns the request that the input begins.
+    /// Lets `h2` handle the bytes of one [`InputFrameBatch`], and appends all frames that it can
+    /// send to `out`. Returns the request that the input begins.
     pub fn exchange(
         &mut self,
         input: &[u8],

@@ -21,10 +21,10 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::ArchiverMetrics;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::work::WorkDir;
-use etcd_server::config::EntrySource;
+use etcd_server::config::JournalBackendConfig;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
-use etcd_server::supervisor::restart::{NextStart, SupervisedChild, keep_running};
+use etcd_server::supervisor::restart::{RestartDecision, SupervisedChild, keep_running};
 use journal_client::{ArchiveReport, Backoff, Cluster};
 use tokio::process::Command;
 use tokio::signal::unix::Signal;
@@ -35,7 +35,7 @@ use super::children::{ChildHandle, ChildRole, commands, wait_or_stop};
 use super::directory::MemberDirectory;
 use super::metrics;
 use super::peers::{NodeConnector, PLAIN, PeerConnector, own_cluster};
-use super::ports::MemberPorts;
+use super::ports::MemberPortListeners;
 use super::settings::MemberSettings;
 use super::switch::space;
 
@@ -50,12 +50,12 @@ const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 /// The supervisor's handle of the archiver.
 pub struct ArchiverHandle {
     settings: Arc<MemberSettings>,
-    ports: Arc<MemberPorts>,
+    ports: Arc<MemberPortListeners>,
     handle: ChildHandle,
 }
 
 impl ArchiverHandle {
-    pub fn new(settings: Arc<MemberSettings>, ports: Arc<MemberPorts>) -> ArchiverHandle {
+    pub fn new(settings: Arc<MemberSettings>, ports: Arc<MemberPortListeners>) -> ArchiverHandle {
         ArchiverHandle {
             settings,
             ports,
@@ -93,19 +93,19 @@ impl ArchiverHandle {
 /// The processes of the archiver, for the restart loop.
 struct ArchiverProcesses {
     command: Box<dyn Fn() -> Command + Send + Sync>,
-    ports: Arc<MemberPorts>,
+    ports: Arc<MemberPortListeners>,
     stops: mpsc::Receiver<()>,
 }
 
 impl SupervisedChild for ArchiverProcesses {
     type Error = anyhow::Error;
 
-    async fn run_process(&mut self) -> anyhow::Result<NextStart<String>> {
+    async fn run_process(&mut self) -> anyhow::Result<RestartDecision<String>> {
         Ok(
             match run_archiver((self.command)(), &self.ports, &mut self.stops).await {
-                Ok(None) => NextStart::Stop,
-                Ok(Some(status)) => NextStart::After(status.to_string()),
-                Err(error) => NextStart::After(error.to_string()),
+                Ok(None) => RestartDecision::Stop,
+                Ok(Some(status)) => RestartDecision::After(status.to_string()),
+                Err(error) => RestartDecision::After(error.to_string()),
             },
         )
     }
@@ -118,7 +118,7 @@ impl SupervisedChild for ArchiverProcesses {
 /// Returns `None` if the process was asked to stop.
 async fn run_archiver(
     mut command: Command,
-    ports: &MemberPorts,
+    ports: &MemberPortListeners,
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
     let (ours, theirs) = UnixStream::pair()?;
@@ -153,7 +153,7 @@ pub async fn work(
 ) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin())?;
     let (scrapes, _) = passed::receive(io::stdin())?;
-    let EntrySource::Cluster(journal) = &settings.config.source else {
+    let JournalBackendConfig::Cluster(journal) = &settings.config.source else {
         anyhow::bail!("a member has no ephemeral journal")
     };
     let directory = MemberDirectory::of(&settings);
@@ -185,7 +185,7 @@ pub async fn work(
         ..copier.with_interval(settings.archive_every)
     };
     tokio::spawn(serve_metrics(
-        passed::SocketReceiver::new(scrapes)?,
+        passed::PassedSocketReceiver::new(scrapes)?,
         copier.metrics.clone(),
     ));
 
@@ -211,7 +211,7 @@ pub async fn work(
     tokio::task::spawn_blocking(archive).await?
 }
 
-async fn serve_metrics(scrapes: passed::SocketReceiver, shown: Arc<ArchiverMetrics>) {
+async fn serve_metrics(scrapes: passed::PassedSocketReceiver, shown: Arc<ArchiverMetrics>) {
     loop {
         match scrapes.next().await {
             Ok((stream, _)) => metrics::answer(stream, shown.page()),

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::context::MemberContext;
 use super::directory::{MemberOrigin, MemberOriginRecord, NodePlan};
-use super::settings::{Engine, MemberSettings, address_of};
+use super::settings::{MemberSettings, ServingEngine, address_of};
 use super::stock;
 
 /// Pause between two rounds of questions to the other members.
@@ -54,7 +54,7 @@ enum Seen {
 
 /// Decides how an empty directory begins. For the journal, writes the record. For stock etcd,
 /// changes nothing.
-pub async fn decide(member: &MemberContext) -> anyhow::Result<Engine> {
+pub async fn decide(member: &MemberContext) -> anyhow::Result<ServingEngine> {
     let MemberContext {
         settings,
         directory,
@@ -68,20 +68,20 @@ pub async fn decide(member: &MemberContext) -> anyhow::Result<Engine> {
         directory.node.display(),
         directory.member.join("member.json").display()
     );
-    if settings.engine == Some(Engine::Etcd) && !is_existing(settings)? {
+    if settings.engine == Some(ServingEngine::Etcd) && !is_existing(settings)? {
         // The others may still run on the journal. Stock etcd decides about flags that only it
         // knows, as for discovery.
         if let Ok(initial) = Initial::of(settings) {
             look_past_other_token(member, &initial).await?;
         }
-        return Ok(Engine::Etcd);
+        return Ok(ServingEngine::Etcd);
     }
     let initial = Initial::of(settings)?;
     let has_node = settings.journal_endpoints.is_empty();
     let mut has_logged = false;
     while settings.journal_endpoints.is_empty() {
         match look_past_other_token(member, &initial).await? {
-            Seen::StockEtcd => return Ok(Engine::Etcd),
+            Seen::StockEtcd => return Ok(ServingEngine::Etcd),
             Seen::Nothing if !initial.is_new => {}
             _ => break,
         }
@@ -102,7 +102,7 @@ pub async fn decide(member: &MemberContext) -> anyhow::Result<Engine> {
         was_forced: settings.force_new_cluster,
         ..record
     })?;
-    Ok(Engine::Journal)
+    Ok(ServingEngine::Journal)
 }
 
 /// Continues a directory whose record says `Forming`, until the journal exists. If the other
@@ -121,7 +121,7 @@ pub async fn form(member: &MemberContext, mut record: MemberOriginRecord) -> any
     {
         // The node keeps its id, because another node may have recorded it already.
         match Initial::of(settings) {
-            Ok(initial) if initial.is_new && settings.engine != Some(Engine::Etcd) => {
+            Ok(initial) if initial.is_new && settings.engine != Some(ServingEngine::Etcd) => {
                 let peers = initial.others.iter().map(|url| url.text.clone()).collect();
                 record = MemberOriginRecord {
                     was_forced: settings.force_new_cluster,

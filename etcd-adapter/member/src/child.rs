@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_replica::config::request_bytes_max;
 use etcd_replica::end::AdapterEndReason;
-use etcd_replica::env::{AdapterEnv, KeepPeerUrls, OpenStore};
+use etcd_replica::env::{AdapterEnv, OpenStore, PeerUrlsRecorder};
 use etcd_replica::process::store_space;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
@@ -25,7 +25,7 @@ use etcd_server::supervisor;
 use journal_log::disk::real::RealFs;
 use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, StartMode};
 use journal_server::process::env::{AcceptedConnection, BoxedIo, Listener, Net, NodeEnv};
-use journal_server::process::fatal::{self, ExitReason, FatalError, FatalFailure};
+use journal_server::process::fatal::{self, ExitReason, FatalCause, FatalError};
 use journal_server::process::metrics::{handle, render};
 use journal_server::server::NodeServer;
 use parking_lot::Mutex;
@@ -141,7 +141,7 @@ async fn run_adapter(
         address: settings.address.clone(),
         directory: directory.clone(),
     });
-    let keep_peer_urls: Option<KeepPeerUrls> = Some(Arc::new(move |urls, has_users| {
+    let keep_peer_urls: Option<PeerUrlsRecorder> = Some(Arc::new(move |urls, has_users| {
         if let Err(error) = directory
             .keep_peer_tls(&urls)
             .and_then(|()| directory.keep_has_users(has_users))
@@ -259,7 +259,7 @@ async fn run_node(settings: MemberSettings, plan: NodePlan, supervisor: u32) -> 
             tracing::info!("the node has stopped");
             Ok(())
         }
-        exit => Err(FatalFailure {
+        exit => Err(FatalCause {
             exit,
             why: "a fatal error, see above".into(),
         }
@@ -285,7 +285,7 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
     tracing::error!("the node exits with an error: {error:#}");
     ExitCode::from(
         error
-            .downcast_ref::<FatalFailure>()
+            .downcast_ref::<FatalCause>()
             .map_or(ExitReason::Start, |failure| failure.exit) as u8,
     )
 }
@@ -348,7 +348,7 @@ impl std::fmt::Debug for PeerPort {
 #[async_trait]
 impl Net for PeerPort {
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-        let queue = passed::SocketReceiver::new(io::stdin().as_fd().try_clone_to_owned()?)?;
+        let queue = passed::PassedSocketReceiver::new(io::stdin().as_fd().try_clone_to_owned()?)?;
         let (sender, connections) = mpsc::channel(WAITING_MAX);
         tokio::spawn(admit(queue, self.0.clone(), sender));
         Ok(Box::new(Admitted {
@@ -365,7 +365,7 @@ impl Net for PeerPort {
 }
 
 async fn admit(
-    queue: passed::SocketReceiver,
+    queue: passed::PassedSocketReceiver,
     peers: Arc<PeerConnector>,
     admitted: mpsc::Sender<AcceptedConnection>,
 ) {

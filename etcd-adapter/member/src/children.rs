@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_server::config::{self, Config, EntrySource, OwnNodeConfig};
-use etcd_server::supervisor::restart::{NextStart, SupervisedChild, keep_running};
+use etcd_server::config::{self, Config, JournalBackendConfig, OwnNodeConfig};
+use etcd_server::supervisor::restart::{RestartDecision, SupervisedChild, keep_running};
 use etcd_server::supervisor::{
-    self, DataSize, LaunchCommand, MemberHooks, MemberLaunch, SupervisorError,
+    self, DataSize, LaunchCommand, MemberLaunch, MemberSupervisorChannels, SupervisorError,
 };
 use journal_client::Backoff;
 use journal_server::process::fatal::ExitReason;
@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::directory::{MemberDirectory, NodePlan};
-use super::ports::MemberPorts;
+use super::ports::MemberPortListeners;
 use super::settings::{GivenFlags, MemberSettings};
 
 /// The variable in which a child gets its [`ChildAssignment`], as JSON.
@@ -96,7 +96,7 @@ impl AdapterPlan {
             .iter()
             .filter_map(|url| config::url(url).ok())
             .collect();
-        if let EntrySource::Cluster(journal) = &mut config.source {
+        if let JournalBackendConfig::Cluster(journal) = &mut config.source {
             journal.endpoints.clone_from(&self.endpoints);
         }
         config
@@ -211,12 +211,12 @@ impl ChildHandle {
 /// The member's node.
 pub struct NodeHandle {
     settings: Arc<MemberSettings>,
-    ports: Arc<MemberPorts>,
+    ports: Arc<MemberPortListeners>,
     handle: ChildHandle,
 }
 
 impl NodeHandle {
-    pub fn new(settings: Arc<MemberSettings>, ports: Arc<MemberPorts>) -> NodeHandle {
+    pub fn new(settings: Arc<MemberSettings>, ports: Arc<MemberPortListeners>) -> NodeHandle {
         NodeHandle {
             settings,
             ports,
@@ -254,7 +254,7 @@ impl NodeHandle {
 /// The processes of the node, for the restart loop.
 struct NodeProcesses {
     command: Box<dyn Fn() -> Command + Send + Sync>,
-    ports: Arc<MemberPorts>,
+    ports: Arc<MemberPortListeners>,
     stops: mpsc::Receiver<()>,
     /// Processes in a row that have refused their settings or their directory.
     refusals: u32,
@@ -263,13 +263,13 @@ struct NodeProcesses {
 impl SupervisedChild for NodeProcesses {
     type Error = anyhow::Error;
 
-    async fn run_process(&mut self) -> anyhow::Result<NextStart<String>> {
+    async fn run_process(&mut self) -> anyhow::Result<RestartDecision<String>> {
         let began = Instant::now();
         self.ports.node_runs.send_replace(true);
         let ended = run_node((self.command)(), &self.ports, &mut self.stops).await;
         self.ports.node_runs.send_replace(false);
         let Some(ended) = ended.transpose() else {
-            return Ok(NextStart::Stop);
+            return Ok(RestartDecision::Stop);
         };
         if began.elapsed() >= Backoff::RESTART.longest() {
             self.refusals = 0;
@@ -284,7 +284,7 @@ impl SupervisedChild for NodeProcesses {
             self.refusals < REFUSALS_MAX,
             "the node cannot start ({why}): see its error above"
         );
-        Ok(NextStart::After(why))
+        Ok(RestartDecision::After(why))
     }
 
     async fn pause(&mut self, pause: Duration) -> bool {
@@ -295,7 +295,7 @@ impl SupervisedChild for NodeProcesses {
 /// Runs one node process. Returns `None` if it was asked to stop.
 async fn run_node(
     mut command: Command,
-    ports: &MemberPorts,
+    ports: &MemberPortListeners,
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
     command
@@ -337,7 +337,7 @@ pub async fn wait_or_stop(
 /// The member's adapter, with the supervisor's failover.
 pub struct AdapterHandle {
     settings: Arc<MemberSettings>,
-    ports: Arc<MemberPorts>,
+    ports: Arc<MemberPortListeners>,
     notes: watch::Receiver<String>,
     /// Whether authentication is enabled, as the adapter last reported.
     pub has_users: watch::Sender<bool>,
@@ -351,7 +351,7 @@ pub struct AdapterHandle {
 impl AdapterHandle {
     pub fn new(
         settings: Arc<MemberSettings>,
-        ports: Arc<MemberPorts>,
+        ports: Arc<MemberPortListeners>,
         notes: watch::Receiver<String>,
         stop_member: CancellationToken,
     ) -> AdapterHandle {
@@ -386,7 +386,7 @@ impl AdapterHandle {
         let config = plan.config(&self.settings);
         let stop_member = self.stop_member.clone();
         let dir = MemberDirectory::of(&self.settings).member;
-        let hooks = MemberHooks {
+        let hooks = MemberSupervisorChannels {
             notes: self.notes.clone(),
             is_ready: ports.adapter_serves.clone(),
             has_users: self.has_users.clone(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use etcd_server::config::{AddressExposure, EntrySource, Url};
+use etcd_server::config::{AddressExposure, JournalBackendConfig, Url};
 use etcd_server::front::self_signed;
 use journal_client::Cluster;
 use parking_lot::Mutex;
@@ -23,8 +23,8 @@ use super::children::{AdapterHandle, AdapterPlan, NodeHandle};
 use super::directory::MemberDirectory;
 use super::own_url;
 use super::peers::{NodeConnector, PeerConnector};
-use super::ports::MemberPorts;
-use super::settings::{Engine, MemberSettings};
+use super::ports::MemberPortListeners;
+use super::settings::{MemberSettings, ServingEngine};
 
 /// The process that has filled the store in a switch.
 #[async_trait]
@@ -43,7 +43,7 @@ pub struct MemberContext {
     pub program: PathBuf,
     pub directory: MemberDirectory,
     pub peers: Arc<PeerConnector>,
-    pub ports: Arc<MemberPorts>,
+    pub ports: Arc<MemberPortListeners>,
     pub node: NodeHandle,
     pub adapter: AdapterHandle,
     pub archiver: ArchiverHandle,
@@ -63,7 +63,7 @@ pub struct MemberContext {
 /// The content of the notes. An empty text says nothing.
 #[derive(Default)]
 struct Status {
-    engine: Option<Engine>,
+    engine: Option<ServingEngine>,
     /// What a switch does, or waits for.
     switch: String,
     /// The rest of `ETCD_SWITCH_AFTER`.
@@ -85,7 +85,7 @@ impl MemberContext {
         let settings = Arc::new(own_url::complete(settings, &directory)?);
         self_signed::ensure(&settings.config)?;
         let peers = PeerConnector::new(&settings)?;
-        let ports = MemberPorts::open(&settings, peers.clone()).await?;
+        let ports = MemberPortListeners::open(&settings, peers.clone()).await?;
         let is_open = |url: &&Url| !settings.config.peers.authenticates(url);
         for url in settings
             .listen_peer
@@ -139,13 +139,13 @@ impl MemberContext {
     /// The name of the adapters' journal.
     pub fn journal_name(&self) -> anyhow::Result<JournalName> {
         match &self.settings.config.source {
-            EntrySource::Cluster(journal) => Ok(journal.name.clone()),
-            EntrySource::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
+            JournalBackendConfig::Cluster(journal) => Ok(journal.name.clone()),
+            JournalBackendConfig::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
         }
     }
 
     /// Says in the log and in `/readyz?verbose` which engine runs from now on.
-    pub fn set_engine(&self, engine: Engine) {
+    pub fn set_engine(&self, engine: ServingEngine) {
         if self.status.lock().engine != Some(engine) {
             tracing::info!(%engine, "this member runs on the engine {engine}");
         }

@@ -14,10 +14,10 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_recovery::recover::{GivenCopy, Recoverer, RecoveryMode};
+use etcd_recovery::recover::{GivenCopy, Recoverer, RecoveryInvocationMode};
 use etcd_replica::boot;
 use etcd_replica::env::AdapterEnv;
-use etcd_replica::record::{AdapterRecord, JournalForked};
+use etcd_replica::record::{JournalForked, LocalJournalRecord};
 use futures::StreamExt;
 use journal_client::{
     Backoff, CheckedTail, Cluster, Error, JournalStage, ReadJournal, RefusalReason,
@@ -30,7 +30,7 @@ use super::begin::wait_for_cluster;
 use super::context::MemberContext;
 use super::force::recoverer;
 use super::peers::nodes_in;
-use super::stock::StockPageServer;
+use super::stock::StockMetricsPageServer;
 
 /// Longest wait for the node, after which the adapter starts all the same, because it can hand out
 /// its store. If it then records a fork, the next start waits for the node's cluster without a
@@ -63,7 +63,7 @@ async fn recover_if_behind(member: &MemberContext) -> anyhow::Result<()> {
     if !is_single(member)? {
         return Ok(());
     }
-    let _pages = StockPageServer::open(member)?;
+    let _pages = StockMetricsPageServer::open(member)?;
     let finding = find_fork(member, &record, last);
     let found = if record.fork.is_some() {
         finding.await?
@@ -92,7 +92,7 @@ async fn recover_if_behind(member: &MemberContext) -> anyhow::Result<()> {
         must_reach,
         ..recoverer(member, cluster, log)?
     }
-    .run(RecoveryMode::Force)
+    .run(RecoveryInvocationMode::Force)
     .await?;
     Ok(())
 }
@@ -110,7 +110,7 @@ fn is_single(member: &MemberContext) -> anyhow::Result<bool> {
 /// Compares the adapter's `last` mark with the journal, unless that journal was replaced.
 async fn find_fork(
     member: &MemberContext,
-    record: &AdapterRecord,
+    record: &LocalJournalRecord,
     last: BranchMark,
 ) -> anyhow::Result<Option<(Cluster, JournalForked)>> {
     let cluster = wait_for_cluster(member).await?;

@@ -16,11 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
-use etcd_recovery::archive::branches::{OpenTimeline, branches};
+use etcd_recovery::archive::branches::{UnendedTimeline, branches};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::recover::{
-    FenceTarget, GivenCopy, Recoverer, RecoveryEvent, RecoveryHost, RecoveryMode, WorkSpace,
+    FencedProcessKind, GivenCopy, Recoverer, RecoveryEvent, RecoveryHost, RecoveryInvocationMode,
+    WorkSpace,
 };
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::remote::AdapterDialer;
@@ -239,13 +240,13 @@ async fn fill(member: &MemberContext, old: &Path) -> anyhow::Result<()> {
         archive,
         ..recoverer
     }
-    .run(RecoveryMode::Force)
+    .run(RecoveryInvocationMode::Force)
     .await?;
     Ok(())
 }
 
-/// A recovery for [`RecoveryMode::Force`] in the cluster of this member's node. `log` gets its
-/// lines.
+/// A recovery for [`RecoveryInvocationMode::Force`] in the cluster of this member's node. `log`
+/// gets its lines.
 pub fn recoverer(
     member: &MemberContext,
     cluster: Cluster,
@@ -257,12 +258,12 @@ pub fn recoverer(
         user: None,
     };
     let dir = member.directory.member.clone();
-    let site = Rc::new(Alone { dir, log });
+    let host = Rc::new(Alone { dir, log });
     Ok(Recoverer::new(
         cluster,
         member.journal_name()?,
         dialer,
-        site,
+        host,
     ))
 }
 
@@ -280,7 +281,7 @@ async fn own_archive(
     let name = member.journal_name()?;
     let listing = branches(&archive, Some(name.as_str()), Moment::Newest);
     let branches = timeout(ARCHIVE_MAX, listing).await.context("no answer")??;
-    let is_own = |it: &OpenTimeline| {
+    let is_own = |it: &UnendedTimeline| {
         given
             .iter()
             .any(|copy| copy.journal() == it.timeline.identity())
@@ -302,7 +303,7 @@ struct Alone {
 #[async_trait(?Send)]
 impl RecoveryHost for Alone {
     /// The operator has given up all other members, or there are none.
-    async fn fence(&self, _: FenceTarget, _: &str, _: &str) -> Result<(), String> {
+    async fn fence(&self, _: FencedProcessKind, _: &str, _: &str) -> Result<(), String> {
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use super::context::MemberContext;
 use super::copy::continue_from_copy;
 use super::directory::{MemberOrigin, MemberOriginRecord};
 use super::peers::nodes_in;
-use super::settings::{Engine, address_of};
+use super::settings::{ServingEngine, address_of};
 use super::shell;
 
 /// Interval between two checks that the guard file is there.
@@ -46,7 +46,7 @@ pub async fn serve(member: &MemberContext, mut record: MemberOriginRecord) -> an
     if let Err(error) = shell::record(&member.settings, directory) {
         tracing::warn!("cannot record the settings for the commands: {error:#}");
     }
-    member.set_engine(Engine::Journal);
+    member.set_engine(ServingEngine::Journal);
     let serving = async {
         if let Some(plan) = record.node.clone() {
             node.start(&plan)?;

@@ -45,9 +45,9 @@ use error::{MemberError, code_of};
 use etcd_server::program;
 use etcd_server::program::USAGE;
 pub use metrics::ARCHIVER_PATH;
-use settings::{Engine, GivenFlags, MemberSettings};
+use settings::{GivenFlags, MemberSettings, ServingEngine};
 pub use shell::is_named;
-use stock::{StockPageServer, StockProcess};
+use stock::{StockMetricsPageServer, StockProcess};
 
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let environment = environment();
@@ -181,19 +181,19 @@ async fn run_engines(member: &Arc<MemberContext>) -> Result<(), MemberError> {
         }
         match member.directory.state()? {
             DirectoryState::Empty => {
-                let pages = StockPageServer::open(member)?;
+                let pages = StockMetricsPageServer::open(member)?;
                 if stop
                     .run_until_cancelled(begin::decide(member))
                     .await
                     .transpose()?
-                    == Some(Engine::Etcd)
+                    == Some(ServingEngine::Etcd)
                 {
                     drop(pages);
                     run_etcd(member).await?;
                 }
             }
             DirectoryState::Etcd
-                if member.settings.engine == Some(Engine::Journal)
+                if member.settings.engine == Some(ServingEngine::Journal)
                     && stock::beside(stock::PROGRAM).is_none() =>
             {
                 stop.run_until_cancelled(switch::take_over(member))
@@ -209,7 +209,7 @@ async fn run_engines(member: &Arc<MemberContext>) -> Result<(), MemberError> {
                 )));
             }
             DirectoryState::Journal(record) if record.origin == MemberOrigin::Forming => {
-                let _pages = StockPageServer::open(member)?;
+                let _pages = StockMetricsPageServer::open(member)?;
                 stop.run_until_cancelled(begin::form(member, record))
                     .await
                     .transpose()?;
@@ -220,7 +220,7 @@ async fn run_engines(member: &Arc<MemberContext>) -> Result<(), MemberError> {
                     ..
                 },
             ) => {
-                let _pages = StockPageServer::open(member)?;
+                let _pages = StockMetricsPageServer::open(member)?;
                 stop.run_until_cancelled(force::finish(member, record.clone(), kept))
                     .await
                     .transpose()?;

@@ -13,7 +13,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::env::ReadMetrics;
+use etcd_replica::env::MetricsPageReader;
 use etcd_server::front::connection::AcceptedStream;
 use etcd_server::front::passed;
 use futures::FutureExt;
@@ -35,7 +35,7 @@ const PAGE_BYTES_MAX: u64 = 64 << 20;
 const END: &str = "# EOF\n";
 
 /// Reads the metrics of the process that receives from `queue`.
-pub fn reader(queue: OwnedFd) -> ReadMetrics {
+pub fn reader(queue: OwnedFd) -> MetricsPageReader {
     let queue = Arc::new(queue);
     Arc::new(move || read(queue.clone()).boxed())
 }
@@ -73,7 +73,7 @@ mod tests {
     async fn only_a_whole_page_is_served() {
         let (to_process, of_process) = passed::queue().unwrap();
         let read = reader(to_process);
-        let queue = passed::SocketReceiver::new(of_process).unwrap();
+        let queue = passed::PassedSocketReceiver::new(of_process).unwrap();
         let whole = async { answer(queue.next().await.unwrap().0, "a 1\nb 1\n".into()) };
         assert!(
             tokio::join!(read(), whole)

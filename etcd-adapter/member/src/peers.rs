@@ -15,8 +15,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use etcd_replica::env::OwnClusterIdSource;
-use etcd_server::config::{self, SocketPlace, Url};
+use etcd_replica::env::OwnClusterIdGetter;
+use etcd_server::config::{self, SocketAddress, Url};
 use etcd_server::front::connection::{
     AcceptedStream, ConnectionSecurity, ReloadingServerTls, admitted, certificates,
 };
@@ -25,7 +25,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use journal_client::resolver::{CachingResolver, HOSTS};
 use journal_client::tls::{
-    ReadAhead, Reloading, ServerTlsFiles, TlsIdentity, is_valid_for, log_refused,
+    ReadAheadConnection, Reloading, ServerTlsFiles, TlsIdentity, is_valid_for, log_refused,
 };
 use journal_client::transport::Io;
 use journal_client::{Connector, LONG_DEADLINE, TcpConnector};
@@ -239,8 +239,10 @@ impl PeerConnector {
         };
         let secure = |stream: Box<dyn Io>| self.secure(stream, url, protocol);
         match &url.place {
-            SocketPlace::Tcp(address) => tcp.connect_with(address, |it| secure(Box::new(it))).await,
-            SocketPlace::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+            SocketAddress::Tcp(address) => {
+                tcp.connect_with(address, |it| secure(Box::new(it))).await
+            }
+            SocketAddress::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
         }
     }
 
@@ -265,7 +267,7 @@ impl PeerConnector {
         config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
         Ok(Box::new(
             tokio_rustls::TlsConnector::from(Arc::new(config))
-                .connect(host, ReadAhead::new(stream))
+                .connect(host, ReadAheadConnection::new(stream))
                 .await?,
         ))
     }
@@ -340,9 +342,9 @@ impl Connector for NodeConnector {
 /// forced into a cluster of its own offers a replacement of the journal at an address that the
 /// others know. They must not follow it, because they may still be a majority, with writes that it
 /// lacks.
-pub fn own_cluster(settings: &MemberSettings) -> Option<OwnClusterIdSource> {
+pub fn own_cluster(settings: &MemberSettings) -> Option<OwnClusterIdGetter> {
     let directory = MemberDirectory::of(settings);
-    let id: OwnClusterIdSource =
+    let id: OwnClusterIdGetter =
         Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
     settings.journal_endpoints.is_empty().then_some(id)
 }

@@ -37,7 +37,7 @@ const PEEK_BYTES: usize = 5 + (16 << 10);
 /// Connections that may wait for stock etcd.
 const WAITING_MAX: usize = 64;
 
-pub struct MemberPorts {
+pub struct MemberPortListeners {
     pub clients: Vec<Arc<ClientListener>>,
     pub metrics: Vec<Arc<ClientListener>>,
     /// The adapter's ends of the queues of tunnels, one for each peer URL at which failover is
@@ -68,12 +68,12 @@ enum Protocol {
     Etcd,
 }
 
-impl MemberPorts {
+impl MemberPortListeners {
     /// Binds all listeners, and starts to route the peer port.
     pub async fn open(
         settings: &MemberSettings,
         peers: Arc<PeerConnector>,
-    ) -> anyhow::Result<Arc<MemberPorts>> {
+    ) -> anyhow::Result<Arc<MemberPortListeners>> {
         let config = &settings.config;
         let of_peers = open(&settings.listen_peer, ListenerRole::Peers).await?;
         let mut tunnels = Vec::new();
@@ -89,8 +89,8 @@ impl MemberPorts {
         }
         let (to_node, of_node) = passed::queue()?;
         let (to_archiver, of_archiver) = passed::queue()?;
-        let unserved = passed::SocketReceiver::new(of_node.try_clone()?)?;
-        let ports = Arc::new(MemberPorts {
+        let unserved = passed::PassedSocketReceiver::new(of_node.try_clone()?)?;
+        let ports = Arc::new(MemberPortListeners {
             clients: open(&config.listen_client, ListenerRole::Clients).await?,
             metrics: open(&config.listen_metrics, ListenerRole::Metrics).await?,
             tunnels,
@@ -189,7 +189,7 @@ async fn open(urls: &[Url], role: ListenerRole) -> anyhow::Result<Vec<Arc<Client
 
 /// Closes the connections to the node while no node process runs, so that their callers turn to
 /// another node at once.
-async fn close_unserved(queue: passed::SocketReceiver, mut node_runs: watch::Receiver<bool>) {
+async fn close_unserved(queue: passed::PassedSocketReceiver, mut node_runs: watch::Receiver<bool>) {
     loop {
         let runs = *node_runs.borrow_and_update();
         tokio::select! {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use etcd_replica::process::store_space::FileSystemSharing;
 use etcd_server::config::{
-    self, Config, ConfigLoadError, ETCD_FLAGS, EntrySource, FLAGS, SocketPlace, Url,
+    self, Config, ConfigLoadError, ETCD_FLAGS, FLAGS, JournalBackendConfig, SocketAddress, Url,
 };
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
@@ -125,17 +125,17 @@ All other flags of etcd are accepted. docs/reference/compatibility.md says which
 
 /// The program that keeps the data and serves the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Engine {
+pub enum ServingEngine {
     Journal,
     /// Stock etcd.
     Etcd,
 }
 
-impl std::fmt::Display for Engine {
+impl std::fmt::Display for ServingEngine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Engine::Journal => "journal",
-            Engine::Etcd => "etcd",
+            ServingEngine::Journal => "journal",
+            ServingEngine::Etcd => "etcd",
         })
     }
 }
@@ -161,7 +161,7 @@ pub struct MemberSettings {
     /// Whether a peer's certificate must be valid for the address that the peer connects from.
     pub checks_peer_address: bool,
     /// The engine that the operator has asked for. With `None`, the data keeps its engine.
-    pub engine: Option<Engine>,
+    pub engine: Option<ServingEngine>,
     pub switch_after: Duration,
     pub switch_pause_max: Duration,
     pub journal_endpoints: Vec<String>,
@@ -365,7 +365,7 @@ impl MemberSettings {
         let mut config = Config::load(given.adapter_flags(&address), BTreeMap::new())?;
         let data_dir = config.data_dir.clone();
         let store_dir = given.text("store-dir").map(PathBuf::from);
-        if let EntrySource::Cluster(journal) = &mut config.source {
+        if let JournalBackendConfig::Cluster(journal) = &mut config.source {
             // The member makes the connections, with the peer settings, so no advice may name the
             // adapter's TLS flags.
             journal.allow_plaintext = true;
@@ -409,8 +409,8 @@ impl MemberSettings {
                 && !is_on("experimental-peer-skip-client-san-verification")?,
             engine: match given.text("engine") {
                 None => None,
-                Some("journal") => Some(Engine::Journal),
-                Some("etcd") => Some(Engine::Etcd),
+                Some("journal") => Some(ServingEngine::Journal),
+                Some("etcd") => Some(ServingEngine::Etcd),
                 Some(_) => return Err(invalid("engine", "write journal or etcd".into())),
             },
             switch_after: time("switch-after", "5m")?,
@@ -436,8 +436,8 @@ impl MemberSettings {
 /// `host:port`.
 pub fn address_of(url: &Url) -> Result<String, String> {
     let address = match &url.place {
-        SocketPlace::Tcp(address) => address.clone(),
-        SocketPlace::Unix(path) => path.display().to_string(),
+        SocketAddress::Tcp(address) => address.clone(),
+        SocketAddress::Unix(path) => path.display().to_string(),
     };
     check_address(&address)
         .map(|()| address)
@@ -564,7 +564,7 @@ pub mod tests {
         );
         assert_eq!(
             (settings.engine, settings.config.data_dir),
-            (Some(Engine::Etcd), "/run/store".into())
+            (Some(ServingEngine::Etcd), "/run/store".into())
         );
     }
 

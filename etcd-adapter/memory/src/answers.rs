@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
 
-use super::MemoryClaim;
+use super::ResponseMemoryClaim;
 use super::count::AtomicCount;
 use super::sending::SendProgress;
 
@@ -89,7 +89,7 @@ pub fn with_current_payer<F: Future>(future: F) -> TaskLocalFuture<MemoryPayer, 
 
 /// The part of the memory budget for responses. Cheap to clone.
 #[derive(Clone)]
-pub struct AnswerMemory(Arc<Inner>);
+pub struct ResponseMemoryBudget(Arc<Inner>);
 
 struct Inner {
     state: Mutex<State>,
@@ -160,8 +160,8 @@ fn lane_of(bytes: usize) -> usize {
     usize::from(bytes > SMALL_BYTES)
 }
 
-impl AnswerMemory {
-    pub fn new(bytes_max: usize) -> AnswerMemory {
+impl ResponseMemoryBudget {
+    pub fn new(bytes_max: usize) -> ResponseMemoryBudget {
         let answer_max = ALONE_BYTES.min(bytes_max.saturating_mul(ALONE_TIMES));
         let small = bytes_max / SMALL_SHARE;
         let lanes = [Lane::new(small), Lane::new(bytes_max - small)];
@@ -171,7 +171,7 @@ impl AnswerMemory {
             next: 0,
             last_overdue_check: None,
         };
-        AnswerMemory(Arc::new(Inner {
+        ResponseMemoryBudget(Arc::new(Inner {
             state: Mutex::new(state),
             answer_max,
             lost: AtomicCount::default(),
@@ -215,13 +215,13 @@ impl AnswerMemory {
     }
 
     /// A claim for a response that is about to be built.
-    pub fn claim(&self) -> MemoryClaim {
-        MemoryClaim::new(Some(self.clone()), None)
+    pub fn claim(&self) -> ResponseMemoryClaim {
+        ResponseMemoryClaim::new(Some(self.clone()), None)
     }
 
     /// A claim for one piece of a streamed response.
-    pub fn claim_of(&self, sending: &Arc<SendProgress>) -> MemoryClaim {
-        MemoryClaim::new(Some(self.clone()), Some(sending.clone()))
+    pub fn claim_of(&self, sending: &Arc<SendProgress>) -> ResponseMemoryClaim {
+        ResponseMemoryClaim::new(Some(self.clone()), Some(sending.clone()))
     }
 
     pub(super) fn ticket(&self) -> u64 {
@@ -391,7 +391,7 @@ impl AnswerMemory {
 
 /// Memory of one response. Released on drop.
 pub(super) struct ResponseShare {
-    answers: AnswerMemory,
+    answers: ResponseMemoryBudget,
     number: u64,
     bytes: usize,
     lane: usize,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::{AnswerMemory, CHECK_EVERY, MemoryPayer, PAYER, ResponseShare};
-use super::sending::{ResponseMemory, SendProgress};
+use super::answers::{CHECK_EVERY, MemoryPayer, PAYER, ResponseMemoryBudget, ResponseShare};
+use super::sending::{HeldResponseMemory, SendProgress};
 
 /// Bytes up to which a response needs no claim, because it fits into one HTTP/2 frame.
 pub const TINY_BYTES: usize = 16 << 10;
@@ -23,10 +23,10 @@ pub enum NoMemory {
 /// A response's claim to memory while it is being built.
 ///
 /// The code that builds a response requests memory before each part. After a refusal it stops
-/// building, but still calls [`MemoryClaim::grow`] for each remaining part, so that the total size
-/// is known. Then it waits for that total, and builds the response again.
-pub struct MemoryClaim {
-    answers: Option<AnswerMemory>,
+/// building, but still calls [`ResponseMemoryClaim::grow`] for each remaining part, so that the
+/// total size is known. Then it waits for that total, and builds the response again.
+pub struct ResponseMemoryClaim {
+    answers: Option<ResponseMemoryBudget>,
     /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`].
     /// A piece of a streamed response uses the tracker of its stream instead.
     sending: Option<Arc<SendProgress>>,
@@ -35,12 +35,12 @@ pub struct MemoryClaim {
     refused: bool,
 }
 
-impl MemoryClaim {
+impl ResponseMemoryClaim {
     pub(super) fn new(
-        answers: Option<AnswerMemory>,
+        answers: Option<ResponseMemoryBudget>,
         sending: Option<Arc<SendProgress>>,
-    ) -> MemoryClaim {
-        MemoryClaim {
+    ) -> ResponseMemoryClaim {
+        ResponseMemoryClaim {
             answers,
             sending,
             bytes: 0,
@@ -50,8 +50,8 @@ impl MemoryClaim {
     }
 
     /// A claim that is never refused, for responses that go to no client or are always small.
-    pub fn unbounded() -> MemoryClaim {
-        MemoryClaim::new(None, None)
+    pub fn unbounded() -> ResponseMemoryClaim {
+        ResponseMemoryClaim::new(None, None)
     }
 
     /// Asks for this many more bytes. Returns false if there is no memory. The caller must then not
@@ -131,17 +131,17 @@ impl MemoryClaim {
 
     /// Finishes the claim of a complete response. Shrinks the reservation to at most `bytes`. The
     /// response holds that memory until it is sent.
-    pub fn finish(mut self, bytes: usize) -> Option<ResponseMemory> {
+    pub fn finish(mut self, bytes: usize) -> Option<HeldResponseMemory> {
         let mut share = self.share.take()?;
         share.shrink(bytes);
         let sending = self.sending.take()?;
-        Some(ResponseMemory::new(sending, share))
+        Some(HeldResponseMemory::new(sending, share))
     }
 }
 
 /// Removes the response from the queue on drop, also when the call is cancelled, so that the next
 /// response gets its turn.
-struct QueueGuard<'a>(&'a AnswerMemory, u64, Option<&'a MemoryPayer>);
+struct QueueGuard<'a>(&'a ResponseMemoryBudget, u64, Option<&'a MemoryPayer>);
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
@@ -159,7 +159,7 @@ mod tests {
     const KIB: usize = 1 << 10;
     const MIB: usize = 1 << 20;
 
-    fn held(budget: &AnswerMemory, bytes: usize) -> ResponseMemory {
+    fn held(budget: &ResponseMemoryBudget, bytes: usize) -> HeldResponseMemory {
         let mut claim = budget.claim();
         assert!(claim.grow(bytes));
         claim.finish(bytes).unwrap()
@@ -168,9 +168,9 @@ mod tests {
     /// Like `held`, for a response of this connection. `None` if there is no memory.
     fn held_of(
         payer: &MemoryPayer,
-        answers: &AnswerMemory,
+        answers: &ResponseMemoryBudget,
         bytes: usize,
-    ) -> Option<ResponseMemory> {
+    ) -> Option<HeldResponseMemory> {
         let mut claim = answers.claim();
         PAYER
             .sync_scope(payer.clone(), || claim.grow(bytes))
@@ -183,7 +183,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_answers_wait_in_order_and_small_ones_do_not_wait() {
-        let budget = AnswerMemory::new(4 * MIB);
+        let budget = ResponseMemoryBudget::new(4 * MIB);
         let first = held(&budget, 2 * MIB);
         let mut large = budget.claim();
         assert!(!large.grow(MIB) || !large.grow(MIB));
@@ -207,7 +207,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_waiter_that_gives_up_lets_others_pass() {
-        let budget = AnswerMemory::new(4 * MIB);
+        let budget = ResponseMemoryBudget::new(4 * MIB);
         let first = held(&budget, 2 * MIB);
         let mut long = budget.claim();
         assert!(!long.grow(15 * MIB));
@@ -234,7 +234,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_far_above_the_budget_is_refused_at_once() {
-        let budget = AnswerMemory::new(4 * MIB);
+        let budget = ResponseMemoryBudget::new(4 * MIB);
         let mut claim = budget.claim();
         assert!(claim.grow(15 * MIB) && !claim.grow(15 * MIB));
         assert_eq!(budget.held(), 0);
@@ -251,7 +251,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_answer_is_dropped_once_others_wait() {
-        let budget = AnswerMemory::new(4 * MIB);
+        let budget = ResponseMemoryBudget::new(4 * MIB);
         let idle = held(&budget, MIB);
         let quick = held(&budget, MIB);
         tokio::time::sleep(10 * READ_TIMEOUT).await;
@@ -269,7 +269,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_waiter_that_is_not_polled_does_not_block_others() {
-        let budget = AnswerMemory::new(4 * MIB);
+        let budget = ResponseMemoryBudget::new(4 * MIB);
         let first = held(&budget, 3 * MIB);
         let mut absent = budget.claim();
         let mut other = budget.claim();
@@ -287,7 +287,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unread_answers_block_only_their_own_connection() {
-        let answers = AnswerMemory::new(40 * MIB);
+        let answers = ResponseMemoryBudget::new(40 * MIB);
         let greedy = MemoryPayer::default();
         let other = MemoryPayer::default();
         let mut unread: Vec<_> = std::iter::from_fn(|| held_of(&greedy, &answers, MIB)).collect();
@@ -314,7 +314,7 @@ mod tests {
     /// make so many calls that its connection always holds some responses.
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_goes_before_later_ones_of_its_connection() {
-        let answers = AnswerMemory::new(40 * MIB);
+        let answers = ResponseMemoryBudget::new(40 * MIB);
         let busy = MemoryPayer::default();
         let other = MemoryPayer::default();
         let hold = |payer: &MemoryPayer, bytes: usize| held_of(payer, &answers, bytes);
@@ -334,7 +334,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_wait_for_the_fair_share_drops_only_own_unread_answers() {
-        let answers = AnswerMemory::new(40 * MIB);
+        let answers = ResponseMemoryBudget::new(40 * MIB);
         let busy = MemoryPayer::default();
         let other = MemoryPayer::default();
         let own = held_of(&busy, &answers, 12 * MIB).unwrap();

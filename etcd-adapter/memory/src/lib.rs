@@ -6,14 +6,14 @@
 //! - **Connections** (a quarter): requests, open calls, and data that a connection buffers. A
 //!   request counts at its inflated and decoded size until its call ends, or until its stream has
 //!   handled it. Large messages wait for a reservation in half of this part, see [`requests`].
-//!   Small responses and non-gRPC responses count until they are sent. Each connection has an
+//!   Small responses and non-gRPC responses count until they are sent. Each connection has a
 //!   [`ConnectionAccount`] with a fair share, see [`MemoryPool::share`]. While a connection exceeds
 //!   its share, its new requests are refused. Strangers cannot reduce the share of a user to
-//!   nothing, see [`ConnectionRank`].
+//!   nothing, see [`ConnectionUserClass`].
 //! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a
-//!   [`MemoryClaim`] before it is built, and waits if none is free. A [`ResponseMemory`] then holds
-//!   the reservation until the client has read the response, or until the unread response is
-//!   dropped to free memory for waiting responses. See [`answers`].
+//!   [`ResponseMemoryClaim`] before it is built, and waits if none is free. A
+//!   [`HeldResponseMemory`] then holds the reservation until the client has read the response, or
+//!   until the unread response is dropped to free memory for waiting responses. See [`answers`].
 //! - **Watches** (a quarter): events that watch streams still hold. An event counts once, however
 //!   many streams hold it. Above the limit, the streams that are furthest behind drop their queued
 //!   events, and read them again from the store. The state of each watcher also counts. Watchers
@@ -40,26 +40,27 @@ mod tenant;
 
 use std::sync::Arc;
 
-use answers::AnswerMemory;
-pub use claim::{MemoryClaim, NoMemory, TINY_BYTES};
+use answers::ResponseMemoryBudget;
+pub use claim::{NoMemory, ResponseMemoryClaim, TINY_BYTES};
 pub use count::AtomicCount;
-pub use pool::{ConnectionAccount, MemoryPool, PoolShare};
+pub use pool::{ConnectionAccount, MemoryPool, PoolCharge};
 pub use requests::{
-    ChargedBytes, ConnectionCharges, ConnectionRank, FairShareHold, NoRequestMemory, RequestCharge,
+    ChargedBytes, ConnectionCharges, ConnectionUserClass, FairShareHold, NoRequestMemory,
+    RequestCharge,
 };
-use requests::{RemoteAddress, RequestMemory};
-pub use sending::{READ_TIMEOUT, ResponseMemory, SendProgress};
+use requests::{LargeRequestMemoryPool, RemoteAddress};
+pub use sending::{HeldResponseMemory, READ_TIMEOUT, SendProgress};
 pub use tenant::{TenantMemory, TenantRegistry};
 
 /// The memory budget of all clients together. Cheap to clone.
 #[derive(Clone)]
 pub struct MemoryBudget {
     pub connections: Arc<MemoryPool>,
-    requests: RequestMemory,
+    requests: LargeRequestMemoryPool,
     /// See [`RequestCharge::keep_trusted`]. With the budget of a machine of 1 GiB, it holds 10,000
     /// streams.
     pub streams: Arc<MemoryPool>,
-    pub answers: AnswerMemory,
+    pub answers: ResponseMemoryBudget,
     pub watches: Arc<MemoryPool>,
     /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted
     /// by this one alone. This pool counts no events, so a client can still create a watcher while
@@ -72,7 +73,7 @@ pub struct MemoryBudget {
     /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits
     /// them as `requests` admits messages. Its own pool is not reported, because the copies count
     /// as memory of their connections.
-    pub watch_copies: RequestMemory,
+    pub watch_copies: LargeRequestMemoryPool,
     pub tenants: Arc<TenantRegistry>,
 }
 
@@ -83,14 +84,14 @@ impl MemoryBudget {
         let watches = MemoryPool::new(quarter);
         MemoryBudget {
             tenants: Arc::new(TenantRegistry::new(&connections, &watches)),
-            requests: RequestMemory::new(connections.clone()),
+            requests: LargeRequestMemoryPool::new(connections.clone()),
             connections,
             streams: MemoryPool::new(3 * quarter),
-            answers: AnswerMemory::new(bytes_max - 2 * quarter),
+            answers: ResponseMemoryBudget::new(bytes_max - 2 * quarter),
             watches,
             watchers: MemoryPool::new(quarter / 2),
             root_watchers: MemoryPool::new(quarter / 4),
-            watch_copies: RequestMemory::new(MemoryPool::new(quarter)),
+            watch_copies: LargeRequestMemoryPool::new(MemoryPool::new(quarter)),
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::answers::MemoryPayer;
 use super::count::AtomicCount;
-use super::requests::{ConnectionCharges, RequestMemory};
+use super::requests::{ConnectionCharges, LargeRequestMemoryPool};
 
 /// An account updates its pool only when its usage has changed by this many bytes, so that
 /// connections do not contend for the pool's counter on each call. This is also the amount that
@@ -57,10 +57,10 @@ impl MemoryPool {
             .fetch_add(bytes.wrapping_sub(counted), Ordering::Relaxed);
     }
 
-    /// Counts these bytes in the pool until the returned [`PoolShare`] is dropped.
-    pub fn count(self: &Arc<Self>, bytes: usize) -> PoolShare {
+    /// Counts these bytes in the pool until the returned [`PoolCharge`] is dropped.
+    pub fn count(self: &Arc<Self>, bytes: usize) -> PoolCharge {
         self.held.fetch_add(bytes, Ordering::Relaxed);
-        PoolShare {
+        PoolCharge {
             pool: self.clone(),
             bytes: AtomicUsize::new(bytes),
         }
@@ -68,12 +68,12 @@ impl MemoryPool {
 }
 
 /// Bytes that are counted in a pool until this is dropped.
-pub struct PoolShare {
+pub struct PoolCharge {
     pool: Arc<MemoryPool>,
     bytes: AtomicUsize,
 }
 
-impl PoolShare {
+impl PoolCharge {
     pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -89,12 +89,12 @@ impl PoolShare {
     }
 
     /// Takes over the bytes of another share of the same pool.
-    pub fn absorb(&mut self, mut other: PoolShare) {
+    pub fn absorb(&mut self, mut other: PoolCharge) {
         *self.bytes.get_mut() += std::mem::take(other.bytes.get_mut());
     }
 }
 
-impl Drop for PoolShare {
+impl Drop for PoolCharge {
     fn drop(&mut self) {
         self.pool
             .held
@@ -116,7 +116,7 @@ impl ConnectionAccount {
     /// An account whose large messages share their memory with no other connection. For tests; an
     /// adapter uses [`MemoryBudget::account`](super::MemoryBudget::account).
     pub fn new(pool: Arc<MemoryPool>) -> ConnectionAccount {
-        ConnectionAccount::with(RequestMemory::new(pool).charges(None))
+        ConnectionAccount::with(LargeRequestMemoryPool::new(pool).charges(None))
     }
 
     pub(super) fn with(charges: ConnectionCharges) -> ConnectionAccount {

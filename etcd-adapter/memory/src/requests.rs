@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::answers::CHECK_EVERY;
-use super::{MemoryPool, PoolShare, TenantMemory};
+use super::{MemoryPool, PoolCharge, TenantMemory};
 
 /// Bytes of a message that are read without a reservation. A longer message asks for one only after
 /// this many bytes have arrived, so that announcing a length reserves nothing. Half of an HTTP/2
@@ -75,7 +75,7 @@ impl From<NoRequestMemory> for Status {
 /// pool with the idle streams of many connections. So the connections of each rank also count in a
 /// pool of their own, which has half the size, and get their share from whichever pool gives more.
 /// One tenant can fill only a part of the tenants' pool.
-pub enum ConnectionRank {
+pub enum ConnectionUserClass {
     Tenant(Arc<TenantMemory>),
     Root,
 }
@@ -84,9 +84,9 @@ pub enum ConnectionRank {
 /// in that pool, but is admitted by this half alone, so that large messages pass even if headers
 /// and open streams fill the pool.
 #[derive(Clone)]
-pub struct RequestMemory {
+pub struct LargeRequestMemoryPool {
     pool: Arc<MemoryPool>,
-    /// The pool of [`ConnectionRank::Root`].
+    /// The pool of [`ConnectionUserClass::Root`].
     of_root: Arc<MemoryPool>,
     state: Arc<Mutex<State>>,
 }
@@ -96,7 +96,7 @@ type Place = (RemoteAddress, usize, u64);
 
 struct State {
     bytes_max: usize,
-    held: PoolShare,
+    held: PoolCharge,
     /// The reservations, by ticket.
     holders: BTreeMap<u64, Holder>,
     queue: BTreeMap<Place, Arc<Signal>>,
@@ -159,8 +159,8 @@ impl State {
     }
 }
 
-impl RequestMemory {
-    pub fn new(pool: Arc<MemoryPool>) -> RequestMemory {
+impl LargeRequestMemoryPool {
+    pub fn new(pool: Arc<MemoryPool>) -> LargeRequestMemoryPool {
         let state = State {
             bytes_max: pool.bytes_max() / 2,
             held: pool.count(0),
@@ -171,7 +171,7 @@ impl RequestMemory {
             refusal_logged: None,
         };
         let of_root = MemoryPool::new(pool.bytes_max() / 2);
-        RequestMemory {
+        LargeRequestMemoryPool {
             pool,
             of_root,
             state: Arc::new(Mutex::new(state)),
@@ -240,7 +240,7 @@ impl RequestMemory {
 pub struct ConnectionCharges(Arc<Connection>);
 
 struct Connection {
-    memory: RequestMemory,
+    memory: LargeRequestMemoryPool,
     address: RemoteAddress,
     /// Bytes in the holds of [`RequestCharge::buffer`]. Counted apart from `kept`, so that a
     /// connection with many open streams can still send messages.
@@ -251,7 +251,7 @@ struct Connection {
     /// is set.
     counted: Mutex<usize>,
     /// The pool of this rank counts `counted`, too.
-    rank: OnceLock<ConnectionRank>,
+    rank: OnceLock<ConnectionUserClass>,
 }
 
 impl Connection {
@@ -262,8 +262,8 @@ impl Connection {
     /// The connection's fair share.
     fn share(&self) -> usize {
         let of_rank = match self.rank.get() {
-            Some(ConnectionRank::Tenant(tenant)) => tenant.share(),
-            Some(ConnectionRank::Root) => self.memory.of_root.share(),
+            Some(ConnectionUserClass::Tenant(tenant)) => tenant.share(),
+            Some(ConnectionUserClass::Root) => self.memory.of_root.share(),
             None => 0,
         };
         self.memory.pool.share().max(of_rank)
@@ -279,8 +279,8 @@ impl Connection {
 
     fn replace_in_rank(&self, before: usize, bytes: usize) {
         match self.rank.get() {
-            Some(ConnectionRank::Tenant(tenant)) => tenant.replace(before, bytes),
-            Some(ConnectionRank::Root) => self.memory.of_root.replace(before, bytes),
+            Some(ConnectionUserClass::Tenant(tenant)) => tenant.replace(before, bytes),
+            Some(ConnectionUserClass::Root) => self.memory.of_root.replace(before, bytes),
             None => {}
         }
     }
@@ -288,7 +288,7 @@ impl Connection {
 
 impl fmt::Debug for ConnectionCharges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Charges").finish_non_exhaustive()
+        f.debug_struct("ConnectionCharges").finish_non_exhaustive()
     }
 }
 
@@ -311,7 +311,7 @@ impl ConnectionCharges {
     }
 
     /// Gives the connection this rank, unless it has one.
-    pub fn set_rank(&self, rank: ConnectionRank) {
+    pub fn set_rank(&self, rank: ConnectionUserClass) {
         let counted = self.0.counted.lock();
         if self.0.rank.set(rank).is_ok() {
             self.0.replace_in_rank(0, *counted);
@@ -360,7 +360,7 @@ struct Call {
     place: Mutex<Option<Place>>,
     kept: Mutex<FairShareHold>,
     /// Set if the call counts in the pool for the streams of trusted clients.
-    trusted: OnceLock<PoolShare>,
+    trusted: OnceLock<PoolCharge>,
 }
 
 impl RequestCharge {
@@ -368,7 +368,7 @@ impl RequestCharge {
     /// limited.
     pub fn of(extensions: &http::Extensions) -> RequestCharge {
         let unbounded = || {
-            RequestMemory::new(MemoryPool::new(usize::MAX))
+            LargeRequestMemoryPool::new(MemoryPool::new(usize::MAX))
                 .charges(None)
                 .begin(Waker::noop().clone())
         };
@@ -489,7 +489,7 @@ impl RequestCharge {
     }
 
     /// The memory that [`RequestCharge::keep_trusted`] has counted apart from the connection.
-    pub fn trusted(&self) -> Option<&PoolShare> {
+    pub fn trusted(&self) -> Option<&PoolCharge> {
         self.0.trusted.get()
     }
 
@@ -599,7 +599,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn call(memory: &RequestMemory, address: &str) -> RequestCharge {
+    fn call(memory: &LargeRequestMemoryPool, address: &str) -> RequestCharge {
         memory
             .charges(Some(address.into()))
             .begin(Waker::noop().clone())
@@ -607,7 +607,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn addresses_take_turns_and_small_messages_go_first() {
-        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
+        let memory = LargeRequestMemoryPool::new(MemoryPool::new(8 * MIB));
         let first = call(&memory, "a");
         first.reserve(4 * MIB).await;
         let order = Mutex::new(Vec::new());
@@ -629,7 +629,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn overdue_calls_are_evicted_only_while_others_wait() {
-        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
+        let memory = LargeRequestMemoryPool::new(MemoryPool::new(8 * MIB));
         let [stalled, running, waiting] = ["a", "b", "c"].map(|address| call(&memory, address));
         stalled.reserve(2 * MIB).await;
         tokio::time::sleep(10 * ARRIVAL_CHECKS * CHECK_EVERY).await;
@@ -655,7 +655,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_is_not_evicted_while_it_progresses_or_its_thread_stalls() {
-        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
+        let memory = LargeRequestMemoryPool::new(MemoryPool::new(8 * MIB));
         let [slow, waiting] = ["a", "b"].map(|address| call(&memory, address));
         slow.reserve(4 * MIB).await;
         assert!(waiting.reserve(MIB).now_or_never().is_none());
@@ -675,7 +675,7 @@ mod tests {
 
     #[test]
     fn one_call_at_a_time_may_grow_beyond_the_limit() {
-        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
+        let memory = LargeRequestMemoryPool::new(MemoryPool::new(8 * MIB));
         let [one, other] = ["a", "b"].map(|address| call(&memory, address));
         assert!(
             [&one, &other]
@@ -692,7 +692,7 @@ mod tests {
 
     #[test]
     fn waiting_calls_take_no_memory_from_large_messages() {
-        let memory = RequestMemory::new(MemoryPool::new(8 * MIB));
+        let memory = LargeRequestMemoryPool::new(MemoryPool::new(8 * MIB));
         let mut waiting = Vec::new();
         while !memory.pool.is_full() {
             let charges = memory.charges(None);

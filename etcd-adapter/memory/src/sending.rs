@@ -95,23 +95,23 @@ impl SendProgress {
 
 /// The memory of a response until its client has read it. Clones share the same memory.
 #[derive(Clone)]
-pub struct ResponseMemory {
+pub struct HeldResponseMemory {
     sending: Arc<SendProgress>,
     /// Released with the last clone.
     _share: Option<Arc<ResponseShare>>,
     counted: bool,
 }
 
-impl ResponseMemory {
+impl HeldResponseMemory {
     /// For a complete response. From here on, the client's read rate is checked.
-    pub(super) fn new(sending: Arc<SendProgress>, share: ResponseShare) -> ResponseMemory {
+    pub(super) fn new(sending: Arc<SendProgress>, share: ResponseShare) -> HeldResponseMemory {
         sending
             .rate
             .store(share.bytes() as u64 / WHOLE_WITHIN_S, Ordering::Relaxed);
         let mut until = sending.until.lock();
         *until = (*until).max(Some(Instant::now() + READ_TIMEOUT));
         drop(until);
-        ResponseMemory {
+        HeldResponseMemory {
             sending,
             _share: Some(Arc::new(share)),
             counted: true,
@@ -119,8 +119,8 @@ impl ResponseMemory {
     }
 
     /// For a streamed response whose pieces hold their own memory.
-    pub fn by_pieces(sending: &Arc<SendProgress>) -> ResponseMemory {
-        ResponseMemory {
+    pub fn by_pieces(sending: &Arc<SendProgress>) -> HeldResponseMemory {
+        HeldResponseMemory {
             sending: sending.clone(),
             _share: None,
             counted: true,
@@ -129,10 +129,10 @@ impl ResponseMemory {
 
     /// For a streamed response, such as a watch, whose pieces count against the response budget
     /// only until their sending begins. From then on, a piece counts as memory of the connection.
-    pub fn uncounted(sending: &Arc<SendProgress>) -> ResponseMemory {
-        ResponseMemory {
+    pub fn uncounted(sending: &Arc<SendProgress>) -> HeldResponseMemory {
+        HeldResponseMemory {
             counted: false,
-            ..ResponseMemory::by_pieces(sending)
+            ..HeldResponseMemory::by_pieces(sending)
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use etcd_state::command::{DecodeError, decode};
 use futures::StreamExt;
 use journal_client::{JournalDescription, ReadJournal, TrimPolicy};
-use proto::ListedName;
+use proto::ListedJournalName;
 use proto::tool::JOURNAL_TOOL;
 
 /// Number of entries among which one must be an adapter's. One entry would not do, because a stray
@@ -87,7 +87,7 @@ pub fn other_journal<'a>(
     let Some(listed) = recorded else {
         return related.first().copied();
     };
-    let parsed = ListedName::parse(listed);
+    let parsed = ListedJournalName::parse(listed);
     // An unfinished filling is no copy of the journal whose name it was to get.
     if parsed.is_filling() {
         return (listed != name).then_some(listed);

@@ -15,7 +15,7 @@ use journal_service::metrics::{MetricsPage, ProcessMetrics};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use crate::archive::restorable::LastRestorableMoment;
+use crate::archive::restorable::RestorableMomentTracker;
 use crate::blocked::BlockedCause;
 
 proto::declare_metrics! {
@@ -38,7 +38,7 @@ proto::declare_metrics! {
 /// process. The other fields are counters.
 #[derive(Debug, Default)]
 pub struct ArchiverMetrics {
-    pub restorable: Mutex<LastRestorableMoment>,
+    pub restorable: Mutex<RestorableMomentTracker>,
     pub last_checkpoint: AtomicU64,
     pub last_verified: AtomicU64,
     /// 1 or 0.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_replica::boot::replay::{ReplayFindings, replay_once};
 use etcd_replica::config::ReplicaConfig;
-use etcd_replica::divergence::history::DisputeEvidence;
+use etcd_replica::divergence::history::ReplayEvidenceTally;
 use etcd_replica::env::AdapterEnv;
 use journal_client::{JournalDescription, ReadJournal};
 use proto::Position;
@@ -189,11 +189,11 @@ async fn replay(
 /// A restore accepts a dispute that has ended, because it needs only the last state. A release must
 /// not cause one at all, because its clients would have seen the other states.
 pub fn judge(
-    DisputeEvidence {
+    ReplayEvidenceTally {
         agreed,
         differed,
         first_dispute,
-    }: DisputeEvidence,
+    }: ReplayEvidenceTally,
 ) -> anyhow::Result<()> {
     if let Some(dispute) = first_dispute {
         bail!("{dispute}");
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn only_agreeing_reports_without_any_dispute_say_yes() {
         let is_yes = |agreed, differed, first_dispute| {
-            judge(DisputeEvidence {
+            judge(ReplayEvidenceTally {
                 agreed,
                 differed,
                 first_dispute,

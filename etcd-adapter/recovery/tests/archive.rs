@@ -22,7 +22,7 @@ use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use etcd_state::command::{EntryBody, decode, encode};
 use futures::StreamExt;
-use journal_client::{ContentHash, Entry, Journal, ReadJournal, RegisteredCheckpoint};
+use journal_client::{CheckpointContentHash, Entry, Journal, ReadJournal, RegisteredCheckpoint};
 use local_cluster::PATIENCE;
 use proto::Position;
 use tokio::time::timeout;
@@ -206,7 +206,7 @@ async fn a_trial_restore_fails_if_a_content_hash_differs() {
         .register(
             timeline,
             RegisteredCheckpoint {
-                hash: ContentHash(newest.hash.0 ^ 1),
+                hash: CheckpointContentHash(newest.hash.0 ^ 1),
                 ..newest
             },
         )

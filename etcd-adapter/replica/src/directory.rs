@@ -11,7 +11,7 @@ use journal_client::JournalIdentity;
 use crate::env::DataDirectory;
 use crate::failover::served;
 use crate::name::DirectoryIdentity;
-use crate::record::AdapterRecord;
+use crate::record::LocalJournalRecord;
 use crate::store::{RocksOptions, Store, StoreError};
 
 /// The file that reserves space for a restart. `process/store_space.rs` manages it.
@@ -90,25 +90,25 @@ impl DataDirectory for StoreDirectory {
         }
     }
 
-    fn record(&self) -> io::Result<Option<AdapterRecord>> {
+    fn record(&self) -> io::Result<Option<LocalJournalRecord>> {
         match (read_record(&self.data)?, &self.record_dir) {
             (None, Some(dir)) => read_record(dir),
             (record, _) => Ok(record),
         }
     }
 
-    fn keep_record(&self, record: &AdapterRecord) -> io::Result<()> {
+    fn keep_record(&self, record: &LocalJournalRecord) -> io::Result<()> {
         // The copy on the disk is written first, so that it is never the older one. It is read only
         // after the store is lost, so it says nothing about the store. An unchanged record is not
         // written again, because a full disk must not keep an adapter from starting.
-        let keep = |dir: &Path, record: &AdapterRecord| match read_record(dir) {
+        let keep = |dir: &Path, record: &LocalJournalRecord| match read_record(dir) {
             Ok(Some(kept)) if kept == *record => Ok(()),
             _ => std::fs::create_dir_all(dir).and_then(|()| write_record(dir, record)),
         };
         if let Some(dir) = &self.record_dir {
             let kept = keep(
                 dir,
-                &AdapterRecord {
+                &LocalJournalRecord {
                     is_ahead: false,
                     ..record.clone()
                 },
@@ -135,7 +135,7 @@ impl DataDirectory for StoreDirectory {
         served::marks(&self.data, journal)
     }
 
-    fn set_aside(&self, record: &AdapterRecord) -> io::Result<String> {
+    fn set_aside(&self, record: &LocalJournalRecord) -> io::Result<String> {
         let name = format!("{KEPT}{:016x}", record.identity.key);
         let mut kept = StoreDirectory::below(&self.data.join(&name));
         // An earlier store of the same journal is kept too, because it may hold more than this one.
@@ -181,9 +181,9 @@ impl DataDirectory for StoreDirectory {
     }
 }
 
-fn read_record(dir: &Path) -> io::Result<Option<AdapterRecord>> {
+fn read_record(dir: &Path) -> io::Result<Option<LocalJournalRecord>> {
     let file = dir.join(RECORD);
-    match std::fs::read(&file).and_then(|bytes| AdapterRecord::decode(&bytes)) {
+    match std::fs::read(&file).and_then(|bytes| LocalJournalRecord::decode(&bytes)) {
         Ok(record) => Ok(Some(record)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io::Error::new(
@@ -193,7 +193,7 @@ fn read_record(dir: &Path) -> io::Result<Option<AdapterRecord>> {
     }
 }
 
-fn write_record(dir: &Path, record: &AdapterRecord) -> io::Result<()> {
+fn write_record(dir: &Path, record: &LocalJournalRecord) -> io::Result<()> {
     // Synced, because the directory may be on a disk, where a power failure could leave an empty
     // file.
     let new = dir.join(NEW_RECORD);

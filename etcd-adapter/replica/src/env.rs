@@ -17,9 +17,9 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::name::DirectoryIdentity;
-use crate::process::liveness::LivenessMonitor;
-use crate::record::AdapterRecord;
-use crate::store::{MemoryEngine, Store, StoreError, StoreOrigin};
+use crate::process::liveness::ProcessLivenessMonitor;
+use crate::record::LocalJournalRecord;
+use crate::store::{MemoryEngine, Store, StoreError, StoreJournalPosition};
 
 /// The environment of an adapter. Where a field is `None`, the adapter behaves as in production.
 #[derive(Clone, Default)]
@@ -27,12 +27,12 @@ pub struct AdapterEnv {
     /// How nodes are reached, instead of TCP.
     pub connector: Option<Arc<dyn Connector>>,
     /// Confines the adapter to the journals of one cluster.
-    pub own_cluster: Option<OwnClusterIdSource>,
+    pub own_cluster: Option<OwnClusterIdGetter>,
     /// The metrics of a member's other processes, by the path of their page.
-    pub other_metrics: BTreeMap<&'static str, ReadMetrics>,
+    pub other_metrics: BTreeMap<&'static str, MetricsPageReader>,
     /// Gets the peer URLs of all members, and whether authentication is enabled, again and again,
     /// if the adapter has a node. It may block.
-    pub keep_peer_urls: Option<KeepPeerUrls>,
+    pub keep_peer_urls: Option<PeerUrlsRecorder>,
     /// Wraps the adapter's journal.
     pub wrap_journal: Option<WrapJournal>,
     /// Where the store is, instead of the data directory.
@@ -46,29 +46,29 @@ pub struct AdapterEnv {
     /// on it.
     pub wall_clock: WallClock,
     pub blocking_mode: BlockingMode,
-    pub replays: ReplayCounter,
+    pub replays: DivergenceReplayCounter,
     pub hashes: HashesAtPositions,
     pub observer: Option<Arc<dyn ChangeObserver>>,
     /// Reports to the supervisor that this process makes progress.
-    pub liveness: LivenessMonitor,
+    pub liveness: ProcessLivenessMonitor,
 }
 
 /// An open store in the data directory, with the state that it holds.
 pub struct OpenStore {
     pub store: Store,
-    pub origin: StoreOrigin,
+    pub origin: StoreJournalPosition,
     pub state: MvccState,
 }
 
 /// Returns the id of the cluster that a member's node belongs to, once it belongs to one.
-pub type OwnClusterIdSource = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+pub type OwnClusterIdGetter = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Returns the metrics page of another process.
-pub type ReadMetrics = Arc<dyn Fn() -> BoxFuture<'static, io::Result<String>> + Send + Sync>;
+pub type MetricsPageReader = Arc<dyn Fn() -> BoxFuture<'static, io::Result<String>> + Send + Sync>;
 
 /// Records what a member needs to know for its connections with peers before it can read the
 /// journal.
-pub type KeepPeerUrls = Arc<dyn Fn(Vec<String>, bool) + Send + Sync>;
+pub type PeerUrlsRecorder = Arc<dyn Fn(Vec<String>, bool) + Send + Sync>;
 
 /// Wraps a journal in another one.
 pub type WrapJournal = Arc<dyn Fn(Arc<dyn Journal>) -> Arc<dyn Journal> + Send + Sync>;
@@ -90,11 +90,11 @@ pub trait DataDirectory: Send + Sync {
     }
     /// The record of the journal that the adapter has run on. The default implementation saves
     /// none.
-    fn record(&self) -> io::Result<Option<AdapterRecord>> {
+    fn record(&self) -> io::Result<Option<LocalJournalRecord>> {
         Ok(None)
     }
     /// Replaces the record atomically.
-    fn keep_record(&self, _: &AdapterRecord) -> io::Result<()> {
+    fn keep_record(&self, _: &LocalJournalRecord) -> io::Result<()> {
         Ok(())
     }
     /// The furthest mark up to which the adapter has applied the journal with this key.
@@ -114,7 +114,7 @@ pub trait DataDirectory: Send + Sync {
     }
     /// Moves the store, which must be closed, into a data directory of its own with this record.
     /// Returns the place of that directory.
-    fn set_aside(&self, _: &AdapterRecord) -> io::Result<String> {
+    fn set_aside(&self, _: &LocalJournalRecord) -> io::Result<String> {
         Err(io::ErrorKind::Unsupported.into())
     }
     /// The places of the stores that were set aside.
@@ -139,7 +139,7 @@ pub struct InMemoryDirectory {
     store: Mutex<Arc<MemoryEngine>>,
     new: Mutex<Arc<MemoryEngine>>,
     identity: Mutex<Option<DirectoryIdentity>>,
-    record: Mutex<Option<AdapterRecord>>,
+    record: Mutex<Option<LocalJournalRecord>>,
     /// The key of a journal, and the marks of its terms.
     marks: Mutex<(u64, Vec<BranchMark>)>,
     /// The stores that were set aside, each with its place.
@@ -208,11 +208,11 @@ impl DataDirectory for InMemoryDirectory {
         Ok(*self.identity.lock().get_or_insert(drawn))
     }
 
-    fn record(&self) -> io::Result<Option<AdapterRecord>> {
+    fn record(&self) -> io::Result<Option<LocalJournalRecord>> {
         Ok(self.record.lock().clone())
     }
 
-    fn keep_record(&self, record: &AdapterRecord) -> io::Result<()> {
+    fn keep_record(&self, record: &LocalJournalRecord) -> io::Result<()> {
         *self.record.lock() = Some(record.clone());
         Ok(())
     }
@@ -230,7 +230,7 @@ impl DataDirectory for InMemoryDirectory {
         mark.add_to(&mut kept.1);
     }
 
-    fn set_aside(&self, record: &AdapterRecord) -> io::Result<String> {
+    fn set_aside(&self, record: &LocalJournalRecord) -> io::Result<String> {
         let store = std::mem::take(&mut *self.store.lock());
         let directory = InMemoryDirectory {
             record: Mutex::new(Some(record.clone())),
@@ -299,9 +299,9 @@ impl Default for RandomSource {
 /// adapter anew within the same process. The count survives a replay, because it is part of
 /// [`AdapterEnv`].
 #[derive(Clone, Debug, Default)]
-pub struct ReplayCounter(Arc<AtomicU32>);
+pub struct DivergenceReplayCounter(Arc<AtomicU32>);
 
-impl ReplayCounter {
+impl DivergenceReplayCounter {
     /// Counts another replay and returns true, or returns false if the count has reached `most`.
     pub fn begin(&self, most: u32) -> bool {
         let another = |replays: u32| (replays < most).then_some(replays + 1);

@@ -55,7 +55,7 @@ use parking_lot::Mutex;
 use proto::{BranchMark, Position};
 
 use crate::config::ReplicaConfig;
-use crate::failover::served::ForwardedPosition;
+use crate::failover::served::StandbyServedPosition;
 use crate::process::liveness::ApplyWorkTracker;
 use crate::process::store_space::{FileSystemSpace, StoreSpace};
 use crate::summary::{StoreSummary, departed_adapters, known_adapters, reported_ms};
@@ -64,10 +64,10 @@ use env::{BlockingMode, DataDirectory};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
-use linearizable::ReadConfirmation;
+use linearizable::ReadConfirmer;
 use partitions::{PartitionsHandle, QuotaAdmission};
 use proposal::Proposer;
-use record::AdapterRecord;
+use record::LocalJournalRecord;
 use snapshot::SnapshotRegistry;
 use view::{ReadError, ReadView};
 use watch::WatchHub;
@@ -99,7 +99,7 @@ pub struct Replica {
     pub proposer: Proposer,
     pub partitions: PartitionsHandle,
     pub quotas: QuotaAdmission,
-    pub reads: ReadConfirmation,
+    pub reads: ReadConfirmer,
     pub hub: WatchHub,
     pub snapshots: SnapshotRegistry,
     pub checkpoints: Arc<Mutex<checkpoint::CheckpointCounters>>,
@@ -110,12 +110,12 @@ pub struct Replica {
     /// Disk space of the store, if the store has a directory.
     store_space: Option<StoreSpace>,
     /// `None` if the store has no directory, in which case no client is ever forwarded.
-    forwarded: Option<ForwardedPosition>,
+    forwarded: Option<StandbyServedPosition>,
     /// Whether this adapter's status reports say that it is ready.
     reports_ready: Arc<AtomicBool>,
     /// The store was opened without a journal, only to be handed out. Its state never changes.
     pub is_offline: bool,
-    record: AdapterRecord,
+    record: LocalJournalRecord,
     data_directory: Arc<dyn DataDirectory>,
     /// The served position of earlier processes, where it may be beyond this store. `None` if it is
     /// unknown.
@@ -176,7 +176,7 @@ impl Replica {
         let forwarded = self
             .forwarded
             .as_ref()
-            .map_or(Position::NONE, ForwardedPosition::get);
+            .map_or(Position::NONE, StandbyServedPosition::get);
         let (known, mut departed, time_ms) = self.view.with_state(|state| {
             (
                 known_adapters(state),
@@ -187,7 +187,7 @@ impl Replica {
         if self.is_offline {
             departed.clear();
         }
-        let AdapterRecord {
+        let LocalJournalRecord {
             name: journal_name,
             cluster_id,
             identity,
@@ -195,8 +195,8 @@ impl Replica {
         } = self.record.clone();
         let marks = self.data_directory.marks(identity.key);
         let nodes = match &self.config.source {
-            config::EntrySource::Cluster(journal) => journal.endpoints.clone(),
-            config::EntrySource::Ephemeral => Vec::new(),
+            config::JournalBackendConfig::Cluster(journal) => journal.endpoints.clone(),
+            config::JournalBackendConfig::Ephemeral => Vec::new(),
         };
         Ok(StoreSummary {
             name: self.config.name.clone(),
@@ -213,7 +213,7 @@ impl Replica {
                 .served_before
                 .map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
-            is_ephemeral: matches!(self.config.source, config::EntrySource::Ephemeral),
+            is_ephemeral: matches!(self.config.source, config::JournalBackendConfig::Ephemeral),
             watchers: self.hub.kubernetes_watchers(),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
@@ -271,7 +271,7 @@ impl Replica {
     }
 
     /// The quota as etcd reports it, beside the total size. For partitions, see
-    /// [`partitions::TableInForce::reported_quota`].
+    /// [`partitions::PartitionTableInForce::reported_quota`].
     pub fn reported_quota(&self) -> i64 {
         let Some(in_force) = self.partitions.in_force() else {
             return self.config.limits.reported_quota();

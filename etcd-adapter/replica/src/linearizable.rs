@@ -36,7 +36,7 @@ const IDLE_EVERY: Duration = Duration::from_secs(1);
 /// Pause after a request that failed.
 const RETRY: Duration = Duration::from_millis(50);
 /// If two answers of the journal are further apart than this, the time between them counts as an
-/// outage. The lag ([`ReadConfirmation::behind_for`]) then starts again from zero.
+/// outage. The lag ([`ReadConfirmer::behind_for`]) then starts again from zero.
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Time after which a read that waits for an entry sends a request of its own.
 const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -50,7 +50,7 @@ const WAITING_MAX: usize = 100_000;
 
 /// Why a read cannot be answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnconfirmedRead {
+pub enum ReadConfirmationError {
     Timeout,
     TooMany,
     Stopped,
@@ -68,7 +68,7 @@ pub struct JournalAnswer {
 
 /// Confirms reads. Cheap to clone.
 #[derive(Clone)]
-pub struct ReadConfirmation {
+pub struct ReadConfirmer {
     shared: Arc<Shared>,
     proposer: Proposer,
 }
@@ -111,14 +111,14 @@ impl State {
     }
 }
 
-impl ReadConfirmation {
+impl ReadConfirmer {
     /// `answer` is what the journal answered a moment ago.
     pub fn new(
         proposer: Proposer,
         applied: Position,
         answer: journal_client::CheckedTail,
         timeout: Duration,
-    ) -> ReadConfirmation {
+    ) -> ReadConfirmer {
         let state = State {
             waiting: Vec::new(),
             requested: Vec::new(),
@@ -134,7 +134,7 @@ impl ReadConfirmation {
             stopped: false,
             failed_over: false,
         };
-        ReadConfirmation {
+        ReadConfirmer {
             shared: Arc::new(Shared {
                 state: Mutex::new(state),
                 wake: Notify::new(),
@@ -146,7 +146,7 @@ impl ReadConfirmation {
 
     /// Returns once this adapter has applied every write that was acknowledged before the call, and
     /// reads can see it.
-    pub async fn confirm(&self) -> Result<(), UnconfirmedRead> {
+    pub async fn confirm(&self) -> Result<(), ReadConfirmationError> {
         let deadline = Instant::now() + self.shared.timeout;
         if let Some(arrived) = self.proposer.confirm_read()
             && let Ok(Ok(())) = timeout(ENTRY_WAIT_MAX, arrived).await
@@ -157,22 +157,24 @@ impl ReadConfirmation {
         {
             let mut state = self.shared.state.lock();
             if state.stopped {
-                return Err(UnconfirmedRead::Stopped);
+                return Err(ReadConfirmationError::Stopped);
             }
             if state.failed_over {
-                return Err(UnconfirmedRead::FailedOver);
+                return Err(ReadConfirmationError::FailedOver);
             }
             if state.waiting.len() >= WAITING_MAX {
-                return Err(UnconfirmedRead::TooMany);
+                return Err(ReadConfirmationError::TooMany);
             }
             state.waiting.push(answer);
         }
         self.shared.wake.notify_one();
         match timeout_at(deadline, confirmed).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) if self.shared.state.lock().failed_over => Err(UnconfirmedRead::FailedOver),
-            Ok(Err(_)) => Err(UnconfirmedRead::Stopped),
-            Err(_) => Err(UnconfirmedRead::Timeout),
+            Ok(Err(_)) if self.shared.state.lock().failed_over => {
+                Err(ReadConfirmationError::FailedOver)
+            }
+            Ok(Err(_)) => Err(ReadConfirmationError::Stopped),
+            Err(_) => Err(ReadConfirmationError::Timeout),
         }
     }
 
@@ -394,20 +396,21 @@ mod tests {
     use journal_client::{CheckedTail, MemoryJournal, ReadJournal};
 
     use super::*;
-    use crate::proposal::ProposalTask;
+    use crate::proposal::ProposalSendingLoop;
 
     const TIMEOUT: Duration = Duration::from_secs(7);
 
     #[tokio::test(start_paused = true)]
     async fn a_rising_tail_does_not_make_an_adapter_stale() {
-        let (proposer, _) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("following")));
+        let (proposer, _) =
+            ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("following")));
         let answer = |tail| CheckedTail {
             start: Position(1),
             tail: Position(tail),
             term: 1,
         };
-        let reads = ReadConfirmation::new(proposer, Position(1), answer(1), TIMEOUT);
-        let behind = |reads: &ReadConfirmation| reads.behind_for().unwrap_or_default();
+        let reads = ReadConfirmer::new(proposer, Position(1), answer(1), TIMEOUT);
+        let behind = |reads: &ReadConfirmer| reads.behind_for().unwrap_or_default();
         for tail in 1..100 {
             // The next tail is always reported before the last one is applied.
             reads.on_tail(answer(tail * 10), Vec::new());
@@ -432,9 +435,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_read_that_arrives_during_a_request_causes_only_one_more() {
         let journal = Arc::new(MemoryJournal::new("reading"));
-        let (proposer, _proposals) = ProposalTask::for_tests(journal.clone());
+        let (proposer, _proposals) = ProposalSendingLoop::for_tests(journal.clone());
         let answer = journal.check_tail().await.unwrap();
-        let reads = ReadConfirmation::new(proposer, answer.tail, answer, TIMEOUT);
+        let reads = ReadConfirmer::new(proposer, answer.tail, answer, TIMEOUT);
         let metrics = Arc::new(AdapterMetrics::default());
         let mut read = std::pin::pin!(reads.confirm());
         // Nothing waits for the read's wake-up, as during a request.
@@ -451,13 +454,13 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_reads_are_dropped_while_apply_stalls() {
-        let (proposer, _) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("reading")));
+        let (proposer, _) = ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("reading")));
         let answer = CheckedTail {
             start: Position(1),
             tail: Position(9),
             term: 1,
         };
-        let reads = ReadConfirmation::new(proposer, Position(1), answer, TIMEOUT);
+        let reads = ReadConfirmer::new(proposer, Position(1), answer, TIMEOUT);
         for _ in 0..100 {
             let (reader, gone) = oneshot::channel();
             drop(gone);

@@ -128,7 +128,7 @@ mod tests {
     use journal_client::{Entry, MemoryJournal, ReadJournal};
 
     use super::*;
-    use etcd_state::command::{EntryBody, Hello, StatusReport};
+    use etcd_state::command::{EntryBody, Hello, JournaledStatusReport};
 
     /// Writes a status report every second. If `is_live`, the reports name the current tail.
     /// Otherwise they name an old position, like the delayed entries of a dead process.
@@ -139,7 +139,7 @@ mod tests {
             } else {
                 Position(1)
             };
-            let status_report = StatusReport {
+            let status_report = JournaledStatusReport {
                 applied,
                 hash: 0,
                 revision: 1,

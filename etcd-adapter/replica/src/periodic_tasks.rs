@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::Journal;
-use journal_service::level::LevelSupport;
+use journal_service::level::LevelSupportTimer;
 use proto::Trouble;
 use tokio::time::Instant;
 
@@ -94,7 +94,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
 /// Raises the feature level once all members have supported a higher one for a day. Only the
 /// adapter that leads proposes it.
 pub async fn raise_level(replica: Arc<Replica>) {
-    let mut support = LevelSupport::default();
+    let mut support = LevelSupportTimer::default();
     loop {
         tokio::time::sleep(TICK).await;
         let (in_force, common) = replica

@@ -11,7 +11,7 @@ use proto::{JournalId, Lineage};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AdapterRecord {
+pub struct LocalJournalRecord {
     /// The journal's name when the record was written. By it, a restore or a recovery tells the
     /// stores of two journals apart.
     pub name: String,
@@ -65,9 +65,9 @@ struct File {
     fork: Option<String>,
 }
 
-impl AdapterRecord {
-    pub fn of(description: &JournalDescription) -> AdapterRecord {
-        AdapterRecord {
+impl LocalJournalRecord {
+    pub fn of(description: &JournalDescription) -> LocalJournalRecord {
+        LocalJournalRecord {
             name: description.name.clone(),
             cluster_id: description.cluster_id.clone(),
             id: description.id,
@@ -77,8 +77,8 @@ impl AdapterRecord {
         }
     }
 
-    pub fn with_fork(self, fork: JournalForked) -> AdapterRecord {
-        AdapterRecord {
+    pub fn with_fork(self, fork: JournalForked) -> LocalJournalRecord {
+        LocalJournalRecord {
             is_ahead: true,
             fork: Some(fork),
             ..self
@@ -119,7 +119,7 @@ impl AdapterRecord {
         Ok(serde_json::to_vec(&file)?)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> io::Result<AdapterRecord> {
+    pub(crate) fn decode(bytes: &[u8]) -> io::Result<LocalJournalRecord> {
         let File {
             journal,
             cluster_id,
@@ -135,7 +135,7 @@ impl AdapterRecord {
             lineage: Lineage(lineage),
             generation,
         };
-        Ok(AdapterRecord {
+        Ok(LocalJournalRecord {
             name: journal,
             cluster_id,
             id: JournalId(id),

@@ -25,7 +25,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::process::liveness;
 use crate::store::{EngineSnapshot, StoreError};
 use crate::view::ReadView;
-use etcd_state::mvcc::{Key, Revision, Row, VersionPlace, etcd_row};
+use etcd_state::mvcc::{Key, Revision, Row, VersionId, etcd_row};
 
 /// Number of keys that a walk visits each time it locks the index.
 const STEP_KEYS: usize = 1000;
@@ -215,16 +215,16 @@ impl Drop for Registration {
 
 /// A version that belongs to a snapshot. Small, because there are millions of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SnapshotVersion {
+pub struct KeyVersionInSnapshot {
     main: Revision,
     sub: u32,
     /// The row's length in etcd's encoding ([`etcd_row::length`]).
     length: u32,
 }
 
-impl SnapshotVersion {
-    fn at(self) -> VersionPlace {
-        VersionPlace {
+impl KeyVersionInSnapshot {
+    fn at(self) -> VersionId {
+        VersionId {
             main: self.main,
             sub: self.sub,
         }
@@ -242,7 +242,7 @@ pub struct Snapshot {
     pub records_hash: u128,
     content: Content,
     /// The versions that belong to the snapshot.
-    places: Vec<SnapshotVersion>,
+    places: Vec<KeyVersionInSnapshot>,
     /// Whether `places` is sorted yet.
     is_sorted: bool,
     /// How many of `places` have been read.
@@ -256,7 +256,7 @@ impl Snapshot {
     /// revision up to the snapshot's revision. A content hash covers the same versions.
     async fn list(&mut self) {
         let floor = self.compact_revision;
-        let bound = VersionPlace::end_of(self.revision);
+        let bound = VersionId::end_of(self.revision);
         // Reserved exactly, because a growing list could take twice the memory.
         self.places
             .reserve_exact(self.view.with_state(|state| state.index().versions()) as usize);
@@ -267,9 +267,9 @@ impl Snapshot {
                 state
                     .index()
                     .content(&from, floor, bound, STEP_KEYS, &mut |key, version| {
-                        let VersionPlace { main, sub } = version.at;
+                        let VersionId { main, sub } = version.at;
                         let length = etcd_row::length(key, version) as u32;
-                        places.push(SnapshotVersion { main, sub, length });
+                        places.push(KeyVersionInSnapshot { main, sub, length });
                     })
             });
             liveness::advanced();
@@ -342,7 +342,7 @@ impl Snapshot {
 
 #[cfg(test)]
 mod tests {
-    use etcd_state::mvcc::{ImportedState, MvccState, StateRestorer};
+    use etcd_state::mvcc::{ImportedStateMetadata, MvccState, StateRestorer};
     use parking_lot::RwLock;
 
     use super::*;
@@ -352,7 +352,7 @@ mod tests {
     #[test]
     fn versions_are_sorted_when_they_are_read() {
         let row = |main, key: &str| {
-            let at = VersionPlace::start_of(main);
+            let at = VersionId::start_of(main);
             let key = key.as_bytes().into();
             let value = Bytes::from_static(b"v");
             Row {
@@ -366,7 +366,7 @@ mod tests {
         };
         let rows = vec![row(2, "b"), row(3, "a")];
         let auth = MvccState::new(1).auth().clone();
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision: 3,
             compact_revision: -1,
             leases: Vec::new(),

@@ -23,24 +23,26 @@ use super::checkpoint::due::{CheckpointSchedule, ENTRIES_PER_SECOND};
 use super::checkpoint::write::CheckpointTask;
 use super::env::{AdapterEnv, BlockingMode, WorkerThread};
 use super::lease_clock::LeaseClock;
-use super::linearizable::ReadConfirmation;
+use super::linearizable::ReadConfirmer;
 use super::name::{self, DirectoryIdentity};
-use super::partitions::{PartitionRefresher, PartitionsHandle, QuotaAdmission, TableDefaults};
+use super::partitions::{
+    PartitionQuotaDefaults, PartitionRefresher, PartitionsHandle, QuotaAdmission,
+};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, forget_departed, raise_level,
     run_lease_clock, trim_applied, watch_journal, watch_quota, watch_store_space,
 };
-use super::proposal::{ProposalTask, SelfDescription};
+use super::proposal::{ProposalSendingLoop, SelfDescription};
 use super::view::ReadView;
 use super::watch::{CatchUpReader, WatchHub};
 use super::{Replica, boot};
-use crate::config::{EntrySource, ReplicaConfig};
+use crate::config::{JournalBackendConfig, ReplicaConfig};
 use crate::end::AdapterEndReason;
 use crate::failover::served;
 use crate::metrics::AdapterMetrics;
 use crate::process::tasks::TaskSet;
-use crate::record::AdapterRecord;
-use etcd_state::command::{HelloNode, StatusReport};
+use crate::record::LocalJournalRecord;
+use etcd_state::command::{HelloNode, JournaledStatusReport};
 use etcd_state::mvcc::{Member, MvccState};
 
 /// Timeout at startup for appending the status report which announces that this adapter is serving.
@@ -102,7 +104,7 @@ impl PreparedReplica {
             stop,
             ..
         } = process;
-        if let EntrySource::Cluster(_) = config.source {
+        if let JournalBackendConfig::Cluster(_) = config.source {
             boot::check_policy(&description)?;
         }
         let background = BackgroundTasks {
@@ -131,7 +133,7 @@ impl PreparedReplica {
             .store_space
             .as_ref()
             .and_then(|store_space| store_space.total().ok());
-        let defaults = TableDefaults {
+        let defaults = PartitionQuotaDefaults {
             quota: config.limits.quota_bytes,
             file_system_bytes,
         };
@@ -301,7 +303,7 @@ impl Replica {
         current: Position,
         partitions: PartitionsHandle,
         process: ProcessResources<'_>,
-    ) -> (Replica, ProposalTask) {
+    ) -> (Replica, ProposalSendingLoop) {
         let ProcessResources {
             config,
             env,
@@ -343,7 +345,7 @@ impl Replica {
                     flushed,
                     ..
                 } = *apply_status.lock();
-                StatusReport {
+                JournaledStatusReport {
                     applied,
                     hash,
                     revision: view.revision(),
@@ -358,7 +360,7 @@ impl Replica {
         let random = env.random.clone();
         let nonce = move || random.next();
         let request_memory_bytes = memory.connections.bytes_max();
-        let (proposer, mut proposals) = ProposalTask::new(
+        let (proposer, mut proposals) = ProposalSendingLoop::new(
             journal.clone(),
             self_description,
             current,
@@ -385,7 +387,7 @@ impl Replica {
             journal_key: boot::journal_key(description),
             cluster_id: *cluster_id,
             member_id: OnceLock::new(),
-            reads: ReadConfirmation::new(proposer.clone(), view.applied(), *tail, timeout),
+            reads: ReadConfirmer::new(proposer.clone(), view.applied(), *tail, timeout),
             hub: WatchHub::new(view.clone(), memory.watches.clone()),
             view,
             proposer,
@@ -404,7 +406,7 @@ impl Replica {
                 .map(|served| served.forwarded()),
             reports_ready,
             is_offline: false,
-            record: AdapterRecord::of(description),
+            record: LocalJournalRecord::of(description),
             data_directory: boot::data_directory(config, env),
             // The replay has passed everything that was committed before this start.
             served_before: Some(Position::NONE),
@@ -507,7 +509,7 @@ impl BackgroundTasks {
         &mut self,
         replica: &Replica,
         replayed: ReplayedReplica,
-        proposals: ProposalTask,
+        proposals: ProposalSendingLoop,
         process: ProcessResources<'_>,
     ) {
         let ProcessResources {

@@ -45,7 +45,7 @@ pub struct StoreSummary {
     pub fork: Option<String>,
     /// Identify the branch that the adapter has applied: the last mark of each term, in ascending
     /// order.
-    pub marks: Vec<SummaryMark>,
+    pub marks: Vec<BranchMarkJson>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
     /// See [`departed_adapters`]. Only an adapter that has followed the journal since its start
@@ -60,16 +60,16 @@ pub struct StoreSummary {
 
 /// A [`BranchMark`] as JSON: its position, the start of its term, and that term's nonce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SummaryMark(pub u64, pub u64, pub u32);
+pub struct BranchMarkJson(pub u64, pub u64, pub u32);
 
-impl From<BranchMark> for SummaryMark {
-    fn from(mark: BranchMark) -> SummaryMark {
-        SummaryMark(mark.position.0, mark.since.0, mark.nonce)
+impl From<BranchMark> for BranchMarkJson {
+    fn from(mark: BranchMark) -> BranchMarkJson {
+        BranchMarkJson(mark.position.0, mark.since.0, mark.nonce)
     }
 }
 
-impl From<SummaryMark> for BranchMark {
-    fn from(SummaryMark(position, since, nonce): SummaryMark) -> BranchMark {
+impl From<BranchMarkJson> for BranchMark {
+    fn from(BranchMarkJson(position, since, nonce): BranchMarkJson) -> BranchMark {
         BranchMark {
             position: Position(position),
             since: Position(since),

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::MemoryClaim;
+use etcd_memory::ResponseMemoryClaim;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use journal_client::assert_promise;
@@ -32,7 +32,7 @@ use crate::store::{Store, StoreError};
 use etcd_state::command::{AlarmKind, Compare, Op, Range, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{
     CommandRefusal, ComparisonScan, FoundKey, MvccState, RangeResult, RangeScan, Revision, Row,
-    RowRef, ValueLost, ValueReader, VersionPlace,
+    RowRef, ValueLost, ValueReader, VersionId,
 };
 
 /// Maximum number of keys that one step of a read visits while it holds the index lock. Small,
@@ -97,7 +97,7 @@ pub struct RangePage {
 
 /// The answer to a Txn that has reads only.
 #[derive(Debug)]
-pub struct TxnRead {
+pub struct ReadOnlyTxnAnswer {
     /// The revision at which all parts were read.
     pub revision: Revision,
     pub succeeded: bool,
@@ -391,7 +391,7 @@ impl ReadView {
     pub async fn range(
         &self,
         request: &Range,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<RangePage, ReadError> {
         loop {
             claim.restart();
@@ -416,12 +416,12 @@ impl ReadView {
         request: &Range,
         revision: Revision,
         published: Revision,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<RangePage, ReadError> {
         self.check(revision, published)?;
         let page = async {
             let selection = self
-                .select(request.clone(), VersionPlace::end_of(revision), claim)
+                .select(request.clone(), VersionId::end_of(revision), claim)
                 .await?;
             let kvs = self
                 .fetch(&selection.found, request.keys_only, claim)
@@ -437,7 +437,7 @@ impl ReadView {
         // The read fails only if its versions may be deleted by now, which happens long after the
         // compaction itself. If the read failed as soon as its revision was compacted, a client
         // that compacts all the time would keep every long read from finishing.
-        match self.unless_swept(VersionPlace::end_of(revision), page.await) {
+        match self.unless_swept(VersionId::end_of(revision), page.await) {
             Err(ReadError::Late) => Err(CommandRefusal::Compacted.into()),
             page => page,
         }
@@ -448,8 +448,8 @@ impl ReadView {
     pub async fn range_in_txn(
         &self,
         request: Range,
-        bound: VersionPlace,
-        claim: &mut MemoryClaim,
+        bound: VersionId,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<RangePage, ReadError> {
         let keys_only = request.keys_only;
         let page = async {
@@ -470,10 +470,10 @@ impl ReadView {
     /// explains that error.
     pub(super) fn unless_swept<T>(
         &self,
-        bound: VersionPlace,
+        bound: VersionId,
         read: Result<T, ReadError>,
     ) -> Result<T, ReadError> {
-        if VersionPlace::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
+        if VersionId::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
             Err(ReadError::Late)
         } else {
             self.record_failure(read)
@@ -482,14 +482,18 @@ impl ReadView {
 
     /// Answers a read-only Txn, all of it at one revision. If `claim` is refused the memory for the
     /// response, the pages lack their keys.
-    pub async fn txn(&self, txn: &Txn, claim: &mut MemoryClaim) -> Result<TxnRead, ReadError> {
+    pub async fn txn(
+        &self,
+        txn: &Txn,
+        claim: &mut ResponseMemoryClaim,
+    ) -> Result<ReadOnlyTxnAnswer, ReadError> {
         loop {
             claim.restart();
             let revision = self.revision();
             // If versions that the read needs were deleted meanwhile, retry at the current
             // revision.
             match self.unless_swept(
-                VersionPlace::end_of(revision),
+                VersionId::end_of(revision),
                 self.txn_at(txn, revision, claim).await,
             ) {
                 Err(ReadError::Late) => {}
@@ -502,10 +506,10 @@ impl ReadView {
         &self,
         txn: &Txn,
         revision: Revision,
-        claim: &mut MemoryClaim,
-    ) -> Result<TxnRead, ReadError> {
+        claim: &mut ResponseMemoryClaim,
+    ) -> Result<ReadOnlyTxnAnswer, ReadError> {
         self.0.state.read().check_budget(None, txn)?;
-        let now = VersionPlace::end_of(revision);
+        let now = VersionId::end_of(revision);
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded = self.comparison_holds(compare, now).await?;
@@ -535,7 +539,7 @@ impl ReadView {
             let mut pages = Vec::new();
             for range in ranges() {
                 let bound = if range.revision > 0 {
-                    VersionPlace::end_of(range.revision)
+                    VersionId::end_of(range.revision)
                 } else {
                     now
                 };
@@ -555,9 +559,9 @@ impl ReadView {
             .filter(|requested| *requested > 0)
             .min()
             .unwrap_or(revision);
-        match self.unless_swept(VersionPlace::end_of(oldest), pages.await) {
+        match self.unless_swept(VersionId::end_of(oldest), pages.await) {
             Err(ReadError::Late) if oldest < revision => Err(CommandRefusal::Compacted.into()),
-            pages => Ok(TxnRead {
+            pages => Ok(ReadOnlyTxnAnswer {
                 revision,
                 succeeded,
                 pages: pages?,
@@ -569,7 +573,7 @@ impl ReadView {
     async fn comparison_holds(
         &self,
         compare: &Compare,
-        bound: VersionPlace,
+        bound: VersionId,
     ) -> Result<bool, ReadError> {
         let mut comparison = ComparisonScan::new(compare, bound);
         loop {
@@ -591,9 +595,9 @@ impl ReadView {
     /// Reads the versions that the write at `revision` replaced, for `prev_kv` in its response.
     pub async fn replaced(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         revision: Revision,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
         // Return before the `unless_swept` check below, which assumes that the write created
         // `revision`. A write that replaced nothing may have created no revision.
@@ -624,7 +628,7 @@ impl ReadView {
                 .store
                 .visit(part, &mut visitor)
                 .map_err(ReadError::from);
-            self.unless_swept(VersionPlace::end_of(revision - 1), read)?;
+            self.unless_swept(VersionId::end_of(revision - 1), read)?;
             if part.len() == FETCH_ROWS {
                 yield_to_others().await;
             }
@@ -646,8 +650,8 @@ impl ReadView {
     async fn select(
         &self,
         request: Range,
-        bound: VersionPlace,
-        claim: &mut MemoryClaim,
+        bound: VersionId,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<RangeResult, ReadError> {
         // Only a request with an explicit revision can have a cached count, because clients ask for
         // further pages at the revision of the first page.
@@ -700,7 +704,7 @@ impl ReadView {
         &self,
         found: &[FoundKey],
         keys_only: bool,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
         let value = |found: &FoundKey| {
             if keys_only {
@@ -807,7 +811,7 @@ fn part_len(found: &[FoundKey]) -> usize {
 /// Reads the keys and values of a part into one buffer, because a page has thousands of them, and
 /// allocating each separately would cost more than copying it.
 fn read_part(store: &Store, part: &[FoundKey]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
-    let places: Vec<VersionPlace> = part.iter().map(|found| found.version.at).collect();
+    let places: Vec<VersionId> = part.iter().map(|found| found.version.at).collect();
     let mut kvs: Vec<_> = places
         .iter()
         .map(|at| mvccpb::KeyValue {
@@ -846,7 +850,7 @@ fn read_part(store: &Store, part: &[FoundKey]) -> Result<Vec<mvccpb::KeyValue>, 
 struct ValuesRead(Cell<Vec<Bytes>>);
 
 impl ValueReader for ValuesRead {
-    fn values(&self, _places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, _places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         Ok(self.0.take())
     }
 }
@@ -882,13 +886,13 @@ fn key_only(found: &FoundKey) -> mvccpb::KeyValue {
 mod tests {
     use super::*;
     use crate::store::{MemoryEngine, RocksOptions};
-    use etcd_state::mvcc::{ImportedState, StateRestorer, Version};
+    use etcd_state::mvcc::{ImportedStateMetadata, StateRestorer, Version};
 
     #[tokio::test]
     async fn a_long_read_is_the_same_with_and_without_free_threads() {
         const KEYS: i64 = 5 * FETCH_ROWS as i64 + 1;
         let row = |n: i64| {
-            let at = VersionPlace::start_of(n + 2);
+            let at = VersionId::start_of(n + 2);
             let key = format!("k{:05}", n * 97 % KEYS);
             Row {
                 at,
@@ -901,7 +905,7 @@ mod tests {
         };
         let mut rows = (0..KEYS).map(row).collect::<Vec<_>>();
         let auth = MvccState::new(1).auth().clone();
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision: KEYS + 1,
             compact_revision: -1,
             leases: vec![],
@@ -923,7 +927,7 @@ mod tests {
         };
         let permits = view.0.fetchers.available_permits();
         assert!(
-            view.range(&all, &mut MemoryClaim::unbounded())
+            view.range(&all, &mut ResponseMemoryClaim::unbounded())
                 .await
                 .unwrap()
                 .kvs
@@ -935,7 +939,7 @@ mod tests {
             "a permit was not returned"
         );
         assert!(
-            view.range(&all, &mut MemoryClaim::unbounded())
+            view.range(&all, &mut ResponseMemoryClaim::unbounded())
                 .await
                 .unwrap()
                 .kvs
@@ -962,7 +966,7 @@ mod tests {
         let state = Arc::new(RwLock::new(MvccState::new(1)));
         let view = ReadView::new(state, Store::memory(Arc::new(MemoryEngine::new())));
         let version = Version {
-            at: VersionPlace::end_of(1),
+            at: VersionId::end_of(1),
             create: 1,
             version: 1,
             lease: 0,

@@ -13,7 +13,7 @@ use etcd_replica::end::{AdapterEndReason, CannotContinue};
 use etcd_replica::env::AdapterEnv;
 use etcd_replica::metrics::AdapterMetrics;
 use etcd_replica::process::tasks::TaskSet;
-use etcd_replica::record::AdapterRecord;
+use etcd_replica::record::LocalJournalRecord;
 use etcd_replica::{BackgroundTasks, ProcessResources, StartedReplica, boot};
 use futures::future::BoxFuture;
 use journal_client::{Journal, JournalDescription};
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{GrpcServices, SharedApiState};
-use crate::config::{AddressExposure, Config, EntrySource, Url};
+use crate::config::{AddressExposure, Config, JournalBackendConfig, Url};
 use crate::drain::Drain;
 use crate::front::capacity;
 use crate::front::connection::{ClientFrontend, certificates};
@@ -35,8 +35,8 @@ use crate::front::listen::{ClientListener, ListenerRole, ServingThreads};
 use crate::front::offline::OfflineServer;
 use crate::front::pages::AdapterPages;
 use crate::front::self_signed;
-use crate::front::standby_service::{StandbyService, TunnelPages};
-use crate::nodes::{JournalNodes, start_replica};
+use crate::front::standby_service::{ForwardedClientService, TunnelHealthSource};
+use crate::nodes::{JournalNodeManager, start_replica};
 use etcd_state::command::Command;
 
 /// At shutdown, connections get this long to finish their calls. Then the background tasks get this
@@ -223,9 +223,9 @@ impl Adapter {
         let drain = Arc::new(Mutex::new(not_accepting));
         for listener in peer_listeners {
             let front = ClientFrontend {
-                pages: AdapterPages::new(Arc::new(TunnelPages(config.name.clone()))),
+                pages: AdapterPages::new(Arc::new(TunnelHealthSource(config.name.clone()))),
                 tls: peer_tls.clone().filter(|_| listener.url.tls),
-                standby_service: Some(StandbyService::new(
+                standby_service: Some(ForwardedClientService::new(
                     shared.replica.journal_key,
                     shared.clone(),
                     drain.clone(),
@@ -437,8 +437,8 @@ impl Adapter {
 /// What the health pages show before the replica has started.
 fn initial_health(config: &Config, env: &AdapterEnv) -> HealthResponder {
     let journal = match &config.source {
-        EntrySource::Cluster(journal) => journal.name.to_string(),
-        EntrySource::Ephemeral => String::new(),
+        JournalBackendConfig::Cluster(journal) => journal.name.to_string(),
+        JournalBackendConfig::Ephemeral => String::new(),
     };
     HealthResponder {
         name: config.name.clone(),
@@ -552,7 +552,7 @@ async fn begin(
     // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in
     // memory. No other adapter reads that journal, so this adapter may trim the entries that it has
     // applied.
-    let is_alone = journal.is_none() && matches!(config.source, EntrySource::Ephemeral);
+    let is_alone = journal.is_none() && matches!(config.source, JournalBackendConfig::Ephemeral);
     let replica_config = config.replica();
     let finder = match journal {
         Some(journal) => JournalFinder::Given(journal),
@@ -580,14 +580,14 @@ async fn begin(
             description,
             cluster,
         } = wait_for_journal(&finder, refused.take(), config, process, health, listeners).await?;
-        let record = AdapterRecord::of(&description);
+        let record = LocalJournalRecord::of(&description);
         let tried = description.clone();
         let wrapped = env
             .wrap_journal
             .as_ref()
             .map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
         let nodes = cluster.map(|cluster| {
-            Arc::new(JournalNodes::new(
+            Arc::new(JournalNodeManager::new(
                 cluster,
                 journal.clone(),
                 tried.id,

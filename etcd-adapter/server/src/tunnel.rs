@@ -1,9 +1,9 @@
 //! Both ends of the tunnel through which a standby adapter on another machine serves a client
 //! during a failover.
 //!
-//! A tunnel ([`Tunnel`]) carries one client, from the supervisor that accepted the client to the
-//! peer port of the standby adapter. The supervisor opens the tunnel before it accepts a client, so
-//! that every accepted client can be served. The protocol:
+//! A tunnel ([`FailoverTunnel`]) carries one client, from the supervisor that accepted the client
+//! to the peer port of the standby adapter. The supervisor opens the tunnel before it accepts a
+//! client, so that every accepted client can be served. The protocol:
 //!
 //! 1. The supervisor names the journal and its adapter's mark, and the standby adapter answers
 //!    whether it serves clients of that branch now. If it does, it adds its applied position.
@@ -39,9 +39,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::drain::{Drain, SPREAD};
 
-/// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows. With TLS,
-/// these bytes are also the name of the protocol (ALPN), by which a member's peer port tells a
-/// tunnel from a call to its node.
+/// The first bytes of a tunnel, with the protocol's version. A [`StandbyTunnelRequest`] follows.
+/// With TLS, these bytes are also the name of the protocol (ALPN), by which a member's peer port
+/// tells a tunnel from a call to its node.
 pub const GREETING: [u8; 8] = *b"etcd-fw1";
 /// Maximum length of a piece, in bytes.
 const PIECE_BYTES: usize = 32 << 10;
@@ -66,7 +66,7 @@ const RECALL_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(10));
 /// The message with which a supervisor asks a standby adapter to serve the supervisor's clients. It
 /// identifies the journal and the supervisor's own adapter, each by a hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TunnelRequest {
+pub struct StandbyTunnelRequest {
     pub journal: u64,
     /// The hashed name of the adapter that cannot serve its clients now.
     pub adapter: u64,
@@ -75,10 +75,10 @@ pub struct TunnelRequest {
     pub mark: BranchMark,
 }
 
-impl TunnelRequest {
+impl StandbyTunnelRequest {
     /// A request on behalf of the adapter `name`, for clients of `journal`.
-    pub fn by(name: &str, journal: u64) -> TunnelRequest {
-        TunnelRequest {
+    pub fn by(name: &str, journal: u64) -> StandbyTunnelRequest {
+        StandbyTunnelRequest {
             journal,
             adapter: xxh3_64(name.as_bytes()),
             mark: BranchMark::default(),
@@ -127,15 +127,18 @@ impl StandbyAnswer {
 }
 
 /// The supervisor's end of a tunnel that has no client yet.
-pub struct Tunnel {
+pub struct FailoverTunnel {
     io: Box<dyn Io>,
     /// The standby adapter's applied position when it answered.
     pub applied: Position,
 }
 
-impl Tunnel {
+impl FailoverTunnel {
     /// Opens a tunnel, if the adapter at the other end serves these clients now.
-    pub async fn open(mut io: Box<dyn Io>, request: TunnelRequest) -> io::Result<Tunnel> {
+    pub async fn open(
+        mut io: Box<dyn Io>,
+        request: StandbyTunnelRequest,
+    ) -> io::Result<FailoverTunnel> {
         let answered = async {
             let greeting = [
                 GREETING,
@@ -160,7 +163,7 @@ impl Tunnel {
         let applied = timeout(ANSWER_MAX, answered)
             .await
             .map_err(|_| io::ErrorKind::TimedOut)??;
-        Ok(Tunnel {
+        Ok(FailoverTunnel {
             io,
             applied: Position(applied),
         })
@@ -179,7 +182,7 @@ impl Tunnel {
     /// the client is recalled, and has `RECALL_MAX` to finish its calls.
     pub async fn forward(
         self,
-        client: ForwardedClient,
+        client: ConnectionToForward,
         served: impl Fn() -> Position,
         advance: impl Fn(Position) -> io::Result<()>,
         recall: &CancellationToken,
@@ -252,7 +255,7 @@ impl Tunnel {
 }
 
 /// A client that is to be forwarded.
-pub struct ForwardedClient {
+pub struct ConnectionToForward {
     pub io: Box<dyn Io>,
     /// The common name of its certificate.
     pub name: Option<Arc<str>>,
@@ -271,9 +274,9 @@ impl SeenPosition {
 }
 
 /// The adapter that serves forwarded clients.
-pub trait TunnelHost {
+pub trait TunnelServingAdapter {
     /// Whether this adapter serves these clients now.
-    fn answer(&self, request: TunnelRequest) -> StandbyAnswer;
+    fn answer(&self, request: StandbyTunnelRequest) -> StandbyAnswer;
     /// Reads show at least the entries below this position.
     fn applied(&self) -> Position;
     /// Reads have shown at most the entries below this position.
@@ -283,7 +286,7 @@ pub trait TunnelHost {
 /// Accepts a tunnel. Returns the client's connection once a client has connected and `host` has
 /// caught up to that client's served position. `drain` begins when the supervisor recalls the
 /// client.
-pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: TunnelHost>(
+pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: TunnelServingAdapter>(
     io: I,
     host: H,
     drain: Drain,
@@ -292,7 +295,7 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: TunnelHost>(
     let mut greeting = [0; 8];
     let greeted = async {
         io.read_exact(&mut greeting).await?;
-        Ok::<_, io::Error>(TunnelRequest {
+        Ok::<_, io::Error>(StandbyTunnelRequest {
             journal: io.read_u64().await?,
             adapter: io.read_u64().await?,
             mark: BranchMark {
@@ -440,7 +443,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H> ForwardedConnection<I, H> {
     }
 }
 
-impl<I: AsyncRead + AsyncWrite + Unpin, H: TunnelHost + Unpin> AsyncWrite
+impl<I: AsyncRead + AsyncWrite + Unpin, H: TunnelServingAdapter + Unpin> AsyncWrite
     for ForwardedConnection<I, H>
 {
     fn poll_write(
@@ -485,9 +488,9 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
-    use etcd_replica::failover::served::{self, PositionWriter, ServedPosition};
+    use etcd_replica::failover::served::{self, ServedPositionWriter, ServedPositionWriterRole};
 
-    const REQUEST: TunnelRequest = TunnelRequest {
+    const REQUEST: StandbyTunnelRequest = StandbyTunnelRequest {
         journal: 7,
         adapter: 1,
         mark: BranchMark {
@@ -508,8 +511,8 @@ mod tests {
         }
     }
 
-    fn client(io: tokio::io::DuplexStream) -> ForwardedClient {
-        ForwardedClient {
+    fn client(io: tokio::io::DuplexStream) -> ConnectionToForward {
+        ConnectionToForward {
             io: Box::new(io),
             name: Some("one".into()),
             has_tls: true,
@@ -520,8 +523,8 @@ mod tests {
         Ok(())
     }
 
-    impl TunnelHost for At {
-        fn answer(&self, request: TunnelRequest) -> StandbyAnswer {
+    impl TunnelServingAdapter for At {
+        fn answer(&self, request: StandbyTunnelRequest) -> StandbyAnswer {
             match (request == REQUEST, self.applied()) {
                 (false, _) => StandbyAnswer::OtherJournal,
                 (true, Position(0)) => StandbyAnswer::NotReady,
@@ -546,7 +549,7 @@ mod tests {
         let recall = CancellationToken::new();
         let recalled = recall.clone();
         let supervisor = tokio::spawn(async move {
-            let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+            let tunnel = FailoverTunnel::open(Box::new(near), REQUEST).await.unwrap();
             tunnel
                 .forward(client(ours), || Position(5), ignore, &recalled)
                 .await
@@ -583,7 +586,7 @@ mod tests {
         let (near, far) = duplex(1000);
         let (_client, ours) = duplex(1000);
         tokio::spawn(async move {
-            let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+            let tunnel = FailoverTunnel::open(Box::new(near), REQUEST).await.unwrap();
             let recall = CancellationToken::new();
             recall.cancel();
             tunnel
@@ -603,7 +606,7 @@ mod tests {
         let (near, far) = duplex(1000);
         let (_client, ours) = duplex(1000);
         tokio::spawn(async move {
-            let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+            let tunnel = FailoverTunnel::open(Box::new(near), REQUEST).await.unwrap();
             assert_eq!(tunnel.applied, Position(5));
             tunnel
                 .forward(
@@ -634,7 +637,7 @@ mod tests {
         let own = At::new(5);
         let draining = own.clone();
         tokio::spawn(async move {
-            let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+            let tunnel = FailoverTunnel::open(Box::new(near), REQUEST).await.unwrap();
             tunnel
                 .forward(
                     client(ours),
@@ -658,12 +661,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reads_never_go_back_over_two_failovers() {
         let dir = tempfile::tempdir().unwrap();
-        ServedPosition::open(dir.path(), REQUEST.journal, PositionWriter::Adapter)
-            .unwrap()
-            .advance(Position(850))
-            .unwrap();
-        let elsewhere =
-            ServedPosition::open(dir.path(), REQUEST.journal, PositionWriter::Supervisor).unwrap();
+        ServedPositionWriter::open(
+            dir.path(),
+            REQUEST.journal,
+            ServedPositionWriterRole::Adapter,
+        )
+        .unwrap()
+        .advance(Position(850))
+        .unwrap();
+        let elsewhere = ServedPositionWriter::open(
+            dir.path(),
+            REQUEST.journal,
+            ServedPositionWriterRole::Supervisor,
+        )
+        .unwrap();
         let elsewhere = Arc::new(parking_lot::Mutex::new(elsewhere));
         let begin = |host: &At| {
             let (near, far) = duplex(1000);
@@ -671,7 +682,7 @@ mod tests {
             let (_, served) = served::read(dir.path()).unwrap();
             let elsewhere = elsewhere.clone();
             tokio::spawn(async move {
-                let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+                let tunnel = FailoverTunnel::open(Box::new(near), REQUEST).await.unwrap();
                 let advance = |position| elsewhere.lock().advance(position);
                 tunnel
                     .forward(client(ours), || served, advance, &CancellationToken::new())
@@ -699,7 +710,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unready_or_foreign_adapter_accepts_no_tunnel() {
-        let other_journal = TunnelRequest {
+        let other_journal = StandbyTunnelRequest {
             journal: 8,
             ..REQUEST
         };
@@ -709,7 +720,8 @@ mod tests {
         ] {
             let (near, far) = duplex(1000);
             let received = receive(far, At::new(applied), Drain::default());
-            let (opened, received) = tokio::join!(Tunnel::open(Box::new(near), request), received);
+            let (opened, received) =
+                tokio::join!(FailoverTunnel::open(Box::new(near), request), received);
             assert_eq!(opened.err().unwrap().to_string(), answer.to_string());
             assert!(received.is_err());
         }

@@ -3,14 +3,14 @@
 
 use anyhow::{Context, bail};
 use etcd_recovery::undelete::{PlannedWrite, TargetAdapter};
-use etcd_replica::partitions::{KUBERNETES_KEY, PartitionTable, SizeTier, TABLE_KEY};
+use etcd_replica::partitions::{ClusterSizeTier, KUBERNETES_KEY, PartitionTable, TABLE_KEY};
 use etcd_server::front::capacity::CapacityPage;
 use etcd_state::kind::ObjectKind;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{MemberListRequest, MemberListResponse, RangeRequest};
 
-use crate::rescue::{AccessFlags, ENDPOINTS, call, request};
+use crate::rescue::{AdapterCredentialFlags, ENDPOINTS, call, request};
 
 #[derive(clap::Args)]
 pub struct AdapterConnectionFlags {
@@ -24,26 +24,26 @@ pub struct AdapterConnectionFlags {
     )]
     pub endpoints: Vec<String>,
     #[command(flatten)]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 /// A connection to one adapter, and a login that all adapters accept.
 pub struct AdapterClient<'a> {
-    access: &'a AccessFlags,
+    access: &'a AdapterCredentialFlags,
     pub target: TargetAdapter,
 }
 
 /// The table's key, as it was read.
-pub struct StoredTable {
+pub struct StoredPartitionTable {
     pub text: String,
     /// 0 if the key does not exist.
     pub revision: i64,
     pub is_kubernetes: bool,
 }
 
-impl StoredTable {
+impl StoredPartitionTable {
     /// An invalid table has no tier, because adapters ignore all of it.
-    pub fn tier(&self) -> Option<&'static SizeTier> {
+    pub fn tier(&self) -> Option<&'static ClusterSizeTier> {
         PartitionTable::parse(self.text.as_bytes()).ok()?.tier
     }
 
@@ -64,7 +64,7 @@ impl StoredTable {
 
 impl AdapterConnectionFlags {
     /// Connects to the first endpoint that answers, and reads the table.
-    pub async fn open(&self) -> anyhow::Result<(AdapterClient<'_>, StoredTable)> {
+    pub async fn open(&self) -> anyhow::Result<(AdapterClient<'_>, StoredPartitionTable)> {
         let mut failures = Vec::new();
         for endpoint in &self.endpoints {
             let opened = async {
@@ -108,7 +108,7 @@ impl AdapterClient<'_> {
         call(ClusterClient::new(self.target.channel.clone()).member_list(list)).await
     }
 
-    async fn read(&self) -> anyhow::Result<StoredTable> {
+    async fn read(&self) -> anyhow::Result<StoredPartitionTable> {
         let mut kv = KvClient::new(self.target.channel.clone());
         let get = |key: &'static str| {
             request(
@@ -139,7 +139,7 @@ impl AdapterClient<'_> {
             }
         };
         let text = String::from_utf8_lossy(&table.value).into_owned();
-        Ok(StoredTable {
+        Ok(StoredPartitionTable {
             text,
             revision: table.mod_revision,
             is_kubernetes,
@@ -148,7 +148,7 @@ impl AdapterClient<'_> {
 
     /// Replaces the table if it is still `stored` (compare-and-swap), and says so. An empty text
     /// deletes the key.
-    pub async fn write(&self, stored: &StoredTable, text: &str) -> anyhow::Result<()> {
+    pub async fn write(&self, stored: &StoredPartitionTable, text: &str) -> anyhow::Result<()> {
         PartitionTable::parse(text.as_bytes())?;
         if stored.text == text && (stored.revision == 0) == text.is_empty() {
             println!("The table is like this already.");

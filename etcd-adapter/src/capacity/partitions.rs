@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use proto::tool::TOOL;
 use tokio::time::{Instant, sleep};
 
-use super::client::{AdapterClient, AdapterConnectionFlags, StoredTable};
+use super::client::{AdapterClient, AdapterConnectionFlags, StoredPartitionTable};
 use super::{text, tier};
 
 /// Interval between the two samples from which rates are computed.
@@ -169,7 +169,11 @@ pub async fn run(
     }
 }
 
-async fn change(client: &AdapterClient<'_>, stored: &StoredTable, new: &str) -> anyhow::Result<()> {
+async fn change(
+    client: &AdapterClient<'_>,
+    stored: &StoredPartitionTable,
+    new: &str,
+) -> anyhow::Result<()> {
     let table = PartitionTable::parse(new.as_bytes())?;
     // An empty table turns partitions off. That must not be the effect of an empty file or a broken
     // pipe.

@@ -1,7 +1,7 @@
 //! Edits of a partition table's text. Each changes only its own lines, so that the operator's
 //! comments stay.
 
-use etcd_replica::partitions::SizeTier;
+use etcd_replica::partitions::ClusterSizeTier;
 
 /// The start of the comment that says which revision of the table a text was made from.
 const REVISION: &str = "# Made from revision ";
@@ -19,7 +19,7 @@ pub fn split_revision(text: &str) -> (Option<i64>, String) {
     )
 }
 
-pub fn with_tier(text: &str, tier: Option<&SizeTier>) -> String {
+pub fn with_tier(text: &str, tier: Option<&ClusterSizeTier>) -> String {
     let line = tier.map(|tier| format!("tier {}", tier.name));
     let others = text
         .lines()
@@ -80,7 +80,7 @@ mod tests {
         let others = "# ours\na 1MiB /a/\n# old\n  /b/\nc default /c/ # theirs\n";
         assert_eq!(with_tier(TEXT, None), others);
         assert_eq!(
-            with_tier(TEXT, SizeTier::named("small")),
+            with_tier(TEXT, ClusterSizeTier::named("small")),
             format!("tier small\n{others}")
         );
     }

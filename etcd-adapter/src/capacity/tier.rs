@@ -3,7 +3,7 @@
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::partitions::needs::{self, size, tier_named};
-use etcd_replica::partitions::{PartitionTable, SizeTier, TIERS, TierUsage};
+use etcd_replica::partitions::{ClusterSizeTier, PartitionTable, SizeTierUsage, TIERS};
 use etcd_server::front::capacity::CapacityPage;
 use futures::future::join_all;
 use proto::etcd::Member;
@@ -34,7 +34,7 @@ pub struct Args {
 
 #[derive(Clone, Copy)]
 enum Choice {
-    Tier(&'static SizeTier),
+    Tier(&'static ClusterSizeTier),
     NoTier,
 }
 
@@ -122,7 +122,7 @@ async fn list(connection: &AdapterConnectionFlags) -> anyhow::Result<()> {
             .capacity(address)
             .await
             .with_context(|| address.clone())?;
-        let TierUsage {
+        let SizeTierUsage {
             bytes,
             objects,
             writes_per_second,
@@ -147,7 +147,7 @@ async fn list(connection: &AdapterConnectionFlags) -> anyhow::Result<()> {
                 "-".into(),
             ],
         );
-        match adapter.tier.as_deref().and_then(SizeTier::named) {
+        match adapter.tier.as_deref().and_then(ClusterSizeTier::named) {
             None => println!("No tier is set."),
             Some(tier) => {
                 let ratios = tier
@@ -182,7 +182,7 @@ fn churn(bytes_per_second: f64) -> String {
 }
 
 async fn set(
-    tier: &'static SizeTier,
+    tier: &'static ClusterSizeTier,
     skip: &[String],
     connection: &AdapterConnectionFlags,
 ) -> anyhow::Result<()> {
@@ -289,7 +289,7 @@ async fn ask(
 }
 
 /// Why a tier does not fit an adapter: it is below the present use, or above the adapter's machine.
-fn misfits(tier: &SizeTier, adapter: &CapacityPage) -> Vec<String> {
+fn misfits(tier: &ClusterSizeTier, adapter: &CapacityPage) -> Vec<String> {
     let over = tier
         .ratios(&adapter.usage)
         .into_iter()
@@ -315,9 +315,9 @@ mod tests {
     #[test]
     fn a_tier_fits_between_the_use_and_the_machine() {
         let tier = &TIERS[0];
-        let usage = TierUsage {
+        let usage = SizeTierUsage {
             bytes: tier.bytes,
-            ..TierUsage::default()
+            ..SizeTierUsage::default()
         };
         let adapter = CapacityPage {
             usage,
@@ -336,7 +336,7 @@ mod tests {
             .len(),
             1
         );
-        let usage = TierUsage {
+        let usage = SizeTierUsage {
             objects: 2 * tier.objects,
             ..usage
         };

@@ -21,7 +21,7 @@ use self::requests::ProbeRequests;
 use self::sample::ProcessSample;
 use crate::ask::CertificateFlags;
 use crate::conclusion::CommandConclusion;
-use crate::rescue::AccessFlags;
+use crate::rescue::AdapterCredentialFlags;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -58,7 +58,7 @@ pub struct Args {
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    access: AccessFlags,
+    access: AdapterCredentialFlags,
 }
 
 pub async fn run(

@@ -12,7 +12,7 @@ use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use tokio::time::timeout;
 
-use crate::rescue::{AccessFlags, call, request};
+use crate::rescue::{AdapterCredentialFlags, call, request};
 
 /// The prefix of the key that is written. A random number follows, because two canaries may be
 /// compared at once.
@@ -23,14 +23,14 @@ const VALUE_BYTES: usize = 4 << 10;
 const ROUND_MAX: Duration = Duration::from_secs(20);
 
 pub struct ProbeRequests<'a> {
-    access: &'a AccessFlags,
+    access: &'a AdapterCredentialFlags,
     url: String,
     /// All rounds use one key, so that a round deletes what a failed round has left.
     key: Bytes,
 }
 
 impl<'a> ProbeRequests<'a> {
-    pub fn new(access: &'a AccessFlags, url: String) -> ProbeRequests<'a> {
+    pub fn new(access: &'a AdapterCredentialFlags, url: String) -> ProbeRequests<'a> {
         ProbeRequests {
             access,
             url,

@@ -3,7 +3,7 @@
 //!
 //! The stream begins with the records, in any order: leases, members and the other parts of the
 //! state that have no revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by
-//! main and sub revision ([`VersionPlace`]). The stream is compressed with zstd and cut into pieces
+//! main and sub revision ([`VersionId`]). The stream is compressed with zstd and cut into pieces
 //! at any byte, so a row may be larger than a piece. The last piece is the [`CheckpointManifest`],
 //! with the counts and hashes that a reader verifies.
 //!
@@ -27,7 +27,7 @@ use zstd::stream::raw::{Decoder as Decompressor, InBuffer, Operation, OutBuffer}
 use zstd::stream::write::Encoder as Compressor;
 
 use crate::command::wire::{FieldReader, MalformedBytes, put_bytes, put_int, put_uint};
-use crate::mvcc::{Key, MetaKey, Revision, Row, VersionPlace};
+use crate::mvcc::{Key, MetaKey, Revision, Row, VersionId};
 
 /// The largest piece, in bytes.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -265,7 +265,7 @@ pub struct CheckpointDecoder {
     stream: Decompressor<'static>,
     /// Decompressed bytes that are not a whole item yet.
     rest: Vec<u8>,
-    last: VersionPlace,
+    last: VersionId,
     records: u64,
     rows: u64,
     bytes: u64,
@@ -278,7 +278,7 @@ impl CheckpointDecoder {
         Ok(CheckpointDecoder {
             stream,
             rest: Vec::new(),
-            last: VersionPlace::default(),
+            last: VersionId::default(),
             records: 0,
             rows: 0,
             bytes: 0,
@@ -370,7 +370,7 @@ impl CheckpointDecoder {
                     .main
                     .checked_add(above)
                     .ok_or(MalformedBytes::Number)?;
-                let at = VersionPlace {
+                let at = VersionId {
                     main,
                     sub: reader.u32()?,
                 };
@@ -446,7 +446,7 @@ mod tests {
             any::<i64>(),
         )
             .prop_map(|(above, key, value, create, version, lease)| {
-                let at = VersionPlace::default();
+                let at = VersionId::default();
                 let row = Row {
                     at,
                     key: Key::from(key),
@@ -509,9 +509,9 @@ mod tests {
             checksum: u32, state_hash: u128,
         ) {
             let records = leases.into_iter().map(|(id, value)| CheckpointItem::Record(MetaKey::Lease(id), value.into()));
-            let mut at = VersionPlace::default();
+            let mut at = VersionId::default();
             let rows = rows.into_iter().map(|(above, row)| {
-                at = VersionPlace { main: at.main + i64::from(above % 3), sub: at.sub + above % 1000 + 1 };
+                at = VersionId { main: at.main + i64::from(above % 3), sub: at.sub + above % 1000 + 1 };
                 CheckpointItem::Row(Row { at, ..row })
             });
             let items: Vec<CheckpointItem> = records.chain(rows).collect();
@@ -539,7 +539,7 @@ mod tests {
                 .slice((main as usize - 1) * PIECE_BYTES..)
                 .slice(..PIECE_BYTES);
             CheckpointItem::Row(Row {
-                at: VersionPlace::start_of(main),
+                at: VersionId::start_of(main),
                 key,
                 value,
                 create: 1,
@@ -561,7 +561,7 @@ mod tests {
     /// level on.
     #[test]
     fn a_checkpoint_of_level_1_keeps_its_bytes() {
-        let at = VersionPlace { main: 5, sub: 1 };
+        let at = VersionId { main: 5, sub: 1 };
         let key = Key::from(&b"k"[..]);
         let row = Row {
             at,
@@ -571,7 +571,7 @@ mod tests {
             version: 2,
             lease: 4,
         };
-        let at = VersionPlace { main: 7, sub: 0 };
+        let at = VersionId { main: 7, sub: 0 };
         let deletion = Row {
             at,
             value: Bytes::new(),
@@ -627,7 +627,7 @@ mod tests {
     /// A journal may limit its entries to less than the default piece size.
     #[test]
     fn pieces_respect_a_smaller_size_limit() {
-        let at = VersionPlace::start_of(1);
+        let at = VersionId::start_of(1);
         let row = Row {
             at,
             key: Key::from(&b"k"[..]),

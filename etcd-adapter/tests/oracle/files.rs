@@ -11,7 +11,7 @@ use bytes::Bytes;
 use etcd_file::{DatabaseReader, EtcdFileError, UnappliedWalTail};
 use etcd_state::command::{self, EntryBody, Hello};
 use etcd_state::mvcc::{
-    KvHasher, MvccState, Row, StateRestorer, ValueLost, ValueReader, VersionPlace, apply,
+    KvHasher, MvccState, Row, StateRestorer, ValueLost, ValueReader, VersionId, apply,
 };
 use local_cluster::members::{Member, Program, Stock, stock};
 use local_cluster::{Channel, Deployment, Server, eventually, peer};
@@ -436,10 +436,10 @@ struct Content {
 }
 
 #[derive(Default)]
-struct Rows(BTreeMap<VersionPlace, Row>);
+struct Rows(BTreeMap<VersionId, Row>);
 
 impl ValueReader for Rows {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         Ok(places.iter().map(|at| self.0[at].value.clone()).collect())
     }
 }

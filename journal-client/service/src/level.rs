@@ -17,14 +17,14 @@ const STEP_MAX: Duration = Duration::from_secs(5);
 
 /// For how long all members have supported a level.
 #[derive(Debug, Default)]
-pub struct LevelSupport {
+pub struct LevelSupportTimer {
     level: u32,
     lasted: Duration,
     /// The time of the previous check, if all members were present at it.
     checked: Option<Instant>,
 }
 
-impl LevelSupport {
+impl LevelSupportTimer {
     /// Takes the highest level that all members support, or `None` if a member is down. Returns
     /// that level once it has lasted for `wait`. Call it about once a second.
     ///
@@ -52,7 +52,7 @@ mod tests {
     /// Checks once a second through phases of a common level and a length. Returns the second at
     /// which level 2 is due.
     fn due_at(phases: &[(Option<u32>, u64)]) -> Option<u64> {
-        let mut support = LevelSupport::default();
+        let mut support = LevelSupportTimer::default();
         let began = Instant::now();
         let checks = phases
             .iter()
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_pause_of_the_process_does_not_count() {
-        let mut support = LevelSupport::default();
+        let mut support = LevelSupportTimer::default();
         let began = Instant::now();
         support.check(Some(2), began, WAIT);
         assert_eq!(support.check(Some(2), began + 2 * WAIT, WAIT), None);

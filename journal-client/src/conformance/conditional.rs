@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use proto::Position;
 
-use super::{CheckedReader, append, assert_rejected, start_of, with_timeout};
+use super::{ConformanceTailReader, append, assert_rejected, start_of, with_timeout};
 use crate::error::{AppendError, RefusalReason};
 use crate::journal::{Appender, Entry, Journal};
 
@@ -25,7 +25,7 @@ pub async fn one_of_many_appenders_at_a_position_wins(journal: Arc<dyn Journal>)
         at = position.next();
     }
     winners.push(append(&journal, "the end").await);
-    let read = CheckedReader::open(&journal, start)
+    let read = ConformanceTailReader::open(&journal, start)
         .await
         .take(winners.len())
         .await;
@@ -71,7 +71,10 @@ pub async fn a_conditional_appender_ends_at_an_entry_of_another_writer(journal: 
     let successor = append_at(&journal, takeover.next())
         .await
         .expect("the successor appends");
-    let read = CheckedReader::open(&journal, last).await.take(3).await;
+    let read = ConformanceTailReader::open(&journal, last)
+        .await
+        .take(3)
+        .await;
     assert_eq!(
         read.into_iter()
             .map(|(position, _)| position)

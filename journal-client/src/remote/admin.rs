@@ -154,7 +154,7 @@ pub enum MembershipChange {
 /// A membership change that the catalogue has recorded. The cluster executes it without further
 /// calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordedChange {
+pub struct RecordedMemberChange {
     /// The node that is added, removed or changed.
     pub node: NodeId,
     position: u64,
@@ -397,7 +397,10 @@ impl AdminClient {
 
     /// Requests a membership change. [`AdminClient::remaining`] reports its progress.
     #[doc(hidden)]
-    pub async fn change_members(&self, change: MembershipChange) -> Result<RecordedChange, Error> {
+    pub async fn change_members(
+        &self,
+        change: MembershipChange,
+    ) -> Result<RecordedMemberChange, Error> {
         let request = wire::ChangeMembersRequest {
             change: Some(change.into()),
         };
@@ -412,7 +415,7 @@ impl AdminClient {
                 "the node's reply has no position for the change".into(),
             ));
         }
-        Ok(RecordedChange {
+        Ok(RecordedMemberChange {
             node: NodeId(reply.node_id),
             position: reply.position,
             message: reply.message,
@@ -424,7 +427,7 @@ impl AdminClient {
     /// that records the change. And the node must be a member or lead the catalogue, because only
     /// such nodes still receive the catalogue's updates.
     #[doc(hidden)]
-    pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
+    pub async fn remaining(&self, change: &RecordedMemberChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
         remaining_of(change, &answers).ok_or_else(|| {
@@ -605,8 +608,8 @@ fn to_node(to: Option<NodeId>) -> u64 {
 
 /// The remaining steps of a change, according to these nodes. Returns `Some(None)` if the change is
 /// over, and `None` if no node's answer counts (see [`AdminClient::remaining`]).
-fn remaining_of(change: &RecordedChange, answers: &[&NodeStatus]) -> Option<Option<String>> {
-    let RecordedChange { node, position, .. } = *change;
+fn remaining_of(change: &RecordedMemberChange, answers: &[&NodeStatus]) -> Option<Option<String>> {
+    let RecordedMemberChange { node, position, .. } = *change;
     let informed = |status: &NodeStatus| {
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
@@ -732,8 +735,8 @@ mod tests {
         }
     }
 
-    fn at(position: u64) -> RecordedChange {
-        RecordedChange {
+    fn at(position: u64) -> RecordedMemberChange {
+        RecordedMemberChange {
             node: NodeId(3),
             position,
             message: String::new(),

@@ -9,7 +9,9 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::leader::{FailedAttempt, LeaderTracker};
-use super::queue::{AfterStream, AppendQueue, DriverStep, QueueOwner, StreamEnd};
+use super::queue::{
+    AfterAppendStream, AppendQueue, AppendQueueDriverStep, AppendStreamEnd, AppenderKind,
+};
 use super::stream::{self, OpenAppendStream};
 use crate::backoff::Backoff;
 use crate::error::{AppendError, Error, Refusal, RefusalReason};
@@ -36,7 +38,7 @@ impl SharedAppender {
     /// Must be called within a runtime.
     pub fn start(leader: Arc<LeaderTracker>, bounds: AppenderBounds) -> Self {
         let queue = AppendQueue::new(
-            QueueOwner::Shared,
+            AppenderKind::Shared,
             leader.id,
             bounds.message,
             bounds.unanswered,
@@ -59,7 +61,7 @@ impl Drop for SharedAppender {
 async fn drive_shared(guard: DriverGuard, leader: Arc<LeaderTracker>) {
     let queue = &guard.0;
     let mut backoff = Backoff::LEADER;
-    while queue.next_driver_step().await == DriverStep::Stream {
+    while queue.next_driver_step().await == AppendQueueDriverStep::Stream {
         match open_for_waiting_entries(queue, &leader).await {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
@@ -140,7 +142,7 @@ struct DriverGuard(Arc<AppendQueue>);
 
 impl Drop for DriverGuard {
     fn drop(&mut self) {
-        self.0.finish(StreamEnd::Lost(
+        self.0.finish(AppendStreamEnd::Lost(
             "the appender's runtime was shut down".into(),
         ));
         self.0.end(Refusal::new(
@@ -167,7 +169,7 @@ impl OwnAppender {
         at: Option<Position>,
     ) -> Result<Self, Error> {
         let queue = AppendQueue::new(
-            QueueOwner::Own,
+            AppenderKind::Own,
             leader.id,
             bounds.message,
             bounds.unanswered,
@@ -216,8 +218,8 @@ async fn drive_own(
 ) {
     let queue = &guard.0;
     let mut stream = first;
-    while stream.run().await == AfterStream::Another
-        && queue.next_driver_step().await == DriverStep::Stream
+    while stream.run().await == AfterAppendStream::Another
+        && queue.next_driver_step().await == AppendQueueDriverStep::Stream
     {
         // No entry has an open outcome here, so the appender has no entry after its last
         // acknowledged one.

@@ -29,7 +29,7 @@ const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The leader is asked, too, if the near node has not answered within this many round trips.
 const NEAR_ROUND_TRIPS: u32 = 3;
 
-pub(super) struct TailChecker {
+pub(super) struct LinearizableTailFetcher {
     leader: Arc<LeaderTracker>,
     near: SharedNearNode,
     callers: Mutex<Callers>,
@@ -61,7 +61,7 @@ struct Caller {
 /// before its first poll. The guard then fails the waiting callers, and lets the next caller start
 /// a new task.
 struct TaskGuard {
-    check: Arc<TailChecker>,
+    check: Arc<LinearizableTailFetcher>,
     finished: bool,
 }
 
@@ -73,9 +73,9 @@ impl Drop for TaskGuard {
     }
 }
 
-impl TailChecker {
+impl LinearizableTailFetcher {
     pub fn new(leader: Arc<LeaderTracker>, near: SharedNearNode) -> Arc<Self> {
-        Arc::new(TailChecker {
+        Arc::new(LinearizableTailFetcher {
             leader,
             near,
             callers: Mutex::default(),

@@ -23,7 +23,7 @@ pub struct NewFillingJournal {
     pub first: Position,
     /// See [`NewJournal::parent`].
     pub parent: Option<JournalId>,
-    pub kind: FillingKind,
+    pub kind: JournalFillingKind,
     /// The journal that the content comes from, if it is known.
     pub source: Option<JournalIdentity>,
     /// The content has everything that `source` has below this position.
@@ -35,7 +35,7 @@ pub struct NewFillingJournal {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FillingKind {
+pub enum JournalFillingKind {
     /// The content has never been in a journal: a new lineage, and generation 0.
     Import,
     /// A restore next to its source: a new lineage, so that no reader of the source follows it.
@@ -57,7 +57,7 @@ pub struct FillingJournal {
 
 /// The result of [`FillingJournal::publish`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PublishedJournal {
+pub struct FillingPublishOutcome {
     pub description: JournalDescription,
     /// The journal that had the name: under its new name, and with its final tail.
     pub closed: Option<JournalDescription>,
@@ -67,8 +67,10 @@ impl NewFillingJournal {
     /// `holder` is the journal that has the name now.
     fn to_wire(&self, holder: Option<&JournalInfo>) -> wire::BeginFillingRequest {
         let lineage = match self.kind {
-            FillingKind::Import | FillingKind::Copy | FillingKind::Successor => None,
-            FillingKind::Replacement => self
+            JournalFillingKind::Import
+            | JournalFillingKind::Copy
+            | JournalFillingKind::Successor => None,
+            JournalFillingKind::Replacement => self
                 .source
                 .map(|it| it.lineage)
                 .or(holder.map(|it| it.lineage)),
@@ -81,8 +83,10 @@ impl NewFillingJournal {
             .max(holder.map(|it| it.generation))
             .unwrap_or(0);
         let generation = match self.kind {
-            FillingKind::Import => 0,
-            FillingKind::Copy | FillingKind::Replacement | FillingKind::Successor => self
+            JournalFillingKind::Import => 0,
+            JournalFillingKind::Copy
+            | JournalFillingKind::Replacement
+            | JournalFillingKind::Successor => self
                 .now_ms
                 .max(known.max(self.generation_above).saturating_add(1)),
         };
@@ -135,7 +139,10 @@ impl AdminClient {
         let holder = holder(&journals, &new.name);
         let closes = match holder {
             Some(holder)
-                if matches!(new.kind, FillingKind::Replacement | FillingKind::Successor) =>
+                if matches!(
+                    new.kind,
+                    JournalFillingKind::Replacement | JournalFillingKind::Successor
+                ) =>
             {
                 Some(describe(&cluster.journal_with_id(holder.id)).await?)
             }
@@ -194,7 +201,7 @@ impl FillingJournal {
     /// Closes the journal that has the name, and gives the name to this one. Refused if the name
     /// has changed hands since the filling began. After [`Error::Unconfirmed`], the other journal
     /// may be closed and this one may be published.
-    pub async fn publish(self) -> Result<PublishedJournal, Error> {
+    pub async fn publish(self) -> Result<FillingPublishOutcome, Error> {
         self.publish_with(None).await
     }
 
@@ -204,7 +211,7 @@ impl FillingJournal {
     pub async fn publish_superseding(
         self,
         superseded: wire::Superseded,
-    ) -> Result<PublishedJournal, Error> {
+    ) -> Result<FillingPublishOutcome, Error> {
         if let Some(holder) = &self.closes {
             return Err(Refusal::new(
                 RefusalReason::Exists,
@@ -220,7 +227,7 @@ impl FillingJournal {
     pub async fn publish_with(
         self,
         superseded: Option<wire::Superseded>,
-    ) -> Result<PublishedJournal, Error> {
+    ) -> Result<FillingPublishOutcome, Error> {
         // Closing cannot be undone, so everything that can be checked is checked first.
         let tail = self.journal.check_tail().await?;
         let description = JournalDescription {
@@ -273,7 +280,7 @@ impl FillingJournal {
                 async move { catalogue.publish(request).await }
             });
         let wire::PublishReply { journal, replaced } = reply.await.map_err(unconfirmed)?;
-        Ok(PublishedJournal {
+        Ok(FillingPublishOutcome {
             description: JournalDescription {
                 name: journal_info(journal)?.name,
                 ..description
@@ -350,7 +357,7 @@ fn unconfirmed(error: Error) -> Error {
 mod tests {
     use super::*;
 
-    fn new(kind: FillingKind, source: Option<(u64, u64)>) -> NewFillingJournal {
+    fn new(kind: JournalFillingKind, source: Option<(u64, u64)>) -> NewFillingJournal {
         NewFillingJournal {
             name: "a".parse().unwrap(),
             policy: TrimPolicy::Free,
@@ -382,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_filling_gets_its_lineage_and_a_higher_generation() {
-        use FillingKind::{Copy, Import, Replacement, Successor};
+        use JournalFillingKind::{Copy, Import, Replacement, Successor};
         let table = [
             (new(Import, None), None, (0, 0, vec![])),
             (new(Copy, Some((1, 0))), None, (0, 1000, vec![])),

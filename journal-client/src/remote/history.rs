@@ -15,7 +15,7 @@ use proto::{BranchMark, HistoryReach, JournalId, Position};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::leader::{LeaderTracker, answer_of, within};
-use super::{RemoteJournal, RunReader};
+use super::{RemoteJournal, TailRunVerifier};
 use crate::LONG_DEADLINE;
 use crate::checkpoint::{Checkpoint, RegisteredCheckpoint};
 use crate::error::{Error, RefusalReason, TailError};
@@ -184,7 +184,7 @@ impl Holders {
         let Some(tail_reply::Kind::Run(run)) = reply.kind else {
             return Ok(None);
         };
-        let run = RunReader::new(positions.start).verify_next_run(run);
+        let run = TailRunVerifier::new(positions.start).verify_next_run(run);
         let run = run.map_err(|broken| Error::Protocol(broken.to_string()))?;
         if run.to == run.from || run.to > positions.end {
             let why = format!("a run of the history ends at {}", run.to);

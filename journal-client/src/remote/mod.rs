@@ -38,21 +38,21 @@ use proto::{BranchMark, JournalId, JournalName, Position};
 use admin::journal_info;
 pub use admin::{
     AdminClient, ArchiveReport, JournalInfo, JournalStage, MembershipChange, NewJournal,
-    NodeStatus, RecordedChange,
+    NodeStatus, RecordedMemberChange,
 };
 use appender::{AppenderBounds, OwnAppender, SharedAppender};
 pub use builder::{BuildError, ClusterBuilder};
-use check_tail::TailChecker;
+use check_tail::LinearizableTailFetcher;
 use describe::first_to_describe;
-pub use filling::{FillingJournal, FillingKind, NewFillingJournal, PublishedJournal};
+pub use filling::{FillingJournal, FillingPublishOutcome, JournalFillingKind, NewFillingJournal};
 pub use history::JournalWithHistory;
 use leader::LeaderTracker;
 use nodes::NodeConnections;
 pub use own::OwnNode;
-pub use retired::{RetiredJournal, RetiredLogs};
-pub use run::RunReader;
+pub use retired::{RetiredJournal, RetiredLogReader};
+pub use run::TailRunVerifier;
 pub use survey::NodeSurvey;
-pub use tail::TailFrom;
+pub use tail::TailSourceNode;
 
 use crate::backoff::Backoff;
 use crate::checkpoint::{Checkpoint, RegisteredCheckpoint};
@@ -76,7 +76,7 @@ pub struct ClientSettings {
     /// Like `attempt_timeout`, for calls that change the cluster.
     pub admin_timeout: Duration,
     /// The node from which tail streams read.
-    pub tail_from: TailFrom,
+    pub tail_from: TailSourceNode,
     /// Waiting entries are packed into messages of about this many bytes.
     pub message_bytes_max: usize,
     /// Limit on the bytes of unanswered entries in one appender. At this limit, callers wait
@@ -92,7 +92,7 @@ impl Default for ClientSettings {
             leader_timeout: Duration::from_secs(5),
             attempt_timeout: Duration::from_secs(1),
             admin_timeout: Duration::from_secs(10),
-            tail_from: TailFrom::default(),
+            tail_from: TailSourceNode::default(),
             message_bytes_max: 256 << 10,
             unanswered_bytes_max: 16 << 20,
             channel: ChannelOptions::default(),
@@ -237,7 +237,7 @@ impl Cluster {
         let near = near::SharedNearNode::default();
         RemoteJournal {
             shared: SharedAppender::start(leader.clone(), bounds),
-            check_tail: TailChecker::new(leader.clone(), near.clone()),
+            check_tail: LinearizableTailFetcher::new(leader.clone(), near.clone()),
             near,
             leader,
             settings,
@@ -255,7 +255,7 @@ impl Cluster {
 pub struct RemoteJournal {
     leader: Arc<LeaderTracker>,
     shared: SharedAppender,
-    check_tail: Arc<TailChecker>,
+    check_tail: Arc<LinearizableTailFetcher>,
     near: near::SharedNearNode,
     settings: ClientSettings,
     bounds: AppenderBounds,
@@ -285,11 +285,17 @@ impl RemoteJournal {
     /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of
     /// [`ClientSettings::tail_from`].
     #[doc(hidden)]
-    pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
+    pub async fn tail_at(
+        &self,
+        from: Position,
+        prefer: TailSourceNode,
+    ) -> Result<TailStream, Error> {
         let leader = self.leader.clone();
         match prefer {
-            TailFrom::Nearest => near::tail(leader, self.near.clone(), None, from).await,
-            TailFrom::Own(node) => near::tail(leader, self.near.clone(), Some(node), from).await,
+            TailSourceNode::Nearest => near::tail(leader, self.near.clone(), None, from).await,
+            TailSourceNode::Own(node) => {
+                near::tail(leader, self.near.clone(), Some(node), from).await
+            }
             prefer => tail::tail(leader, prefer, from).await,
         }
     }

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::leader::LeaderTracker;
 use super::own::{LeaderOffload, OwnNode};
-use super::run::RunReader;
-use super::tail::{self, TailFrom};
+use super::run::TailRunVerifier;
+use super::tail::{self, TailSourceNode};
 use crate::error::{Error, TailError};
 use crate::journal::{EntryRun, TailStream};
 
@@ -58,13 +58,13 @@ pub(super) async fn tail(
     from: Position,
 ) -> Result<TailStream, Error> {
     let both = Both {
-        from_leader: tail::tail(leader.clone(), TailFrom::Leader, from).await?,
+        from_leader: tail::tail(leader.clone(), TailSourceNode::Leader, from).await?,
         from_near: stream::pending().boxed(),
         address: None,
         changes: near.subscribe(),
         measuring: None,
         offload: own.map(|node| LeaderOffload::new(node, Instant::now())),
-        reader: RunReader::new(from),
+        reader: TailRunVerifier::new(from),
         leader,
         near,
     };
@@ -90,7 +90,7 @@ struct Both {
     /// The node that `from_near` reads.
     address: Option<String>,
     /// What the caller has received.
-    reader: RunReader,
+    reader: TailRunVerifier,
 }
 
 impl Both {
@@ -194,7 +194,7 @@ impl Both {
 }
 
 /// The part of the run that the caller has not received yet.
-fn unseen_part(reader: &mut RunReader, mut run: EntryRun) -> Option<EntryRun> {
+fn unseen_part(reader: &mut TailRunVerifier, mut run: EntryRun) -> Option<EntryRun> {
     crate::assert_promise!(
         run.from <= reader.next,
         "each stream begins at or before the caller's position, and has no gaps"
@@ -206,7 +206,7 @@ fn unseen_part(reader: &mut RunReader, mut run: EntryRun) -> Option<EntryRun> {
     run.from = reader.next;
     run.watermark = run.watermark.max(reader.watermark);
     run.term = run.term.max(reader.term);
-    *reader = RunReader {
+    *reader = TailRunVerifier {
         next: run.to,
         watermark: run.watermark,
         term: run.term,
@@ -234,7 +234,7 @@ fn runs_of(
             .await
             .ok()?;
         leader.metrics.tails.increment(1);
-        Some(replies.scan(RunReader::new(from), move |reader, reply| {
+        Some(replies.scan(TailRunVerifier::new(from), move |reader, reply| {
             let report = |broken: &TailError| {
                 tracing::error!(node = %address, "invalid tail response, trying another node: {broken}");
             };
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn each_position_of_two_streams_is_delivered_once() {
-        let mut reader = RunReader::new(Position(1));
+        let mut reader = TailRunVerifier::new(Position(1));
         let arrived = [run(1, 3), run(1, 2), run(2, 6), run(3, 6), run(6, 7)];
         let delivered: Vec<_> = arrived
             .into_iter()

@@ -40,7 +40,7 @@ const RECOUNTED_MAX: usize = 32;
 
 /// Who owns the entries, which decides whether rejected entries are sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum QueueOwner {
+pub(super) enum AppenderKind {
     /// One caller's entries, in order. An entry is sent again only if the leader rejected it
     /// because leadership moved, and also rejected all entries after it. The first entry that fails
     /// in any other way ends the appender.
@@ -53,7 +53,7 @@ pub(super) enum QueueOwner {
 
 /// How one append stream ended.
 #[derive(Debug)]
-pub(super) enum StreamEnd {
+pub(super) enum AppendStreamEnd {
     /// The server ended the stream with a refusal, so all entries that are still unanswered count
     /// as rejected.
     Refused(Refusal),
@@ -78,13 +78,13 @@ pub(super) enum ProtocolViolation {
 
 /// Whether the appender can continue with another stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterStream {
+pub(super) enum AfterAppendStream {
     Another,
     Nothing,
 }
 
 pub(super) struct AppendQueue {
-    kind: QueueOwner,
+    kind: AppenderKind,
     journal: JournalId,
     message_bytes_max: usize,
     /// One permit per byte. An entry holds its permits from being queued until it is answered.
@@ -115,7 +115,7 @@ struct State {
     /// The reason for which new entries are refused, once the appender has ended.
     ended: Option<Refusal>,
     /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the
-    /// queue will not send it again. An appender of `QueueOwner::Own` must end then, because
+    /// queue will not send it again. An appender of `AppenderKind::Own` must end then, because
     /// continuing would skip that entry.
     broken: bool,
     /// Whether the first entry rejected on this stream was urgent. [`applies_to_later_entry`] needs
@@ -169,7 +169,7 @@ fn cost(entry: &Entry) -> usize {
 
 impl AppendQueue {
     pub fn new(
-        kind: QueueOwner,
+        kind: AppenderKind,
         journal: JournalId,
         message_bytes_max: usize,
         budget_bytes: usize,
@@ -298,7 +298,7 @@ impl AppendQueue {
         let mut state = self.state.lock();
         assert!(state.sent.is_empty(), "the last stream was not finished");
         debug_assert!(
-            self.kind == QueueOwner::Shared || !state.broken,
+            self.kind == AppenderKind::Shared || !state.broken,
             "another stream would skip an entry that has failed"
         );
         state.assert_invariants();
@@ -439,14 +439,14 @@ impl AppendQueue {
 
     /// Ends the current stream: answers the entries left unanswered, and returns whether the
     /// appender can continue with another stream.
-    pub fn finish(&self, end: StreamEnd) -> AfterStream {
+    pub fn finish(&self, end: AppendStreamEnd) -> AfterAppendStream {
         let mut state = self.state.lock();
         let unanswered: Vec<Pending> = state.sent.drain(..).collect();
         state.sent_bytes = 0;
         state.messages.clear();
         let mut answers = match end {
-            StreamEnd::Refused(why) => state.reject(self.kind, unanswered, why),
-            StreamEnd::Lost(why) => {
+            AppendStreamEnd::Refused(why) => state.reject(self.kind, unanswered, why),
+            AppendStreamEnd::Lost(why) => {
                 state.broken |= !unanswered.is_empty();
                 unknown(unanswered, why)
             }
@@ -455,16 +455,16 @@ impl AppendQueue {
         state.stream += 1;
         let request_waker = state.request_waker.take();
         let next = match self.kind {
-            QueueOwner::Shared => {
+            AppenderKind::Shared => {
                 let returned = std::mem::take(&mut state.returned);
                 state.waiting.put_before(returned);
-                AfterStream::Another
+                AfterAppendStream::Another
             }
-            QueueOwner::Own if state.broken => {
+            AppenderKind::Own if state.broken => {
                 answers.extend(state.end(stream_ended()));
-                AfterStream::Nothing
+                AfterAppendStream::Nothing
             }
-            QueueOwner::Own => AfterStream::Another,
+            AppenderKind::Own => AfterAppendStream::Another,
         };
         drop(state);
         self.answer(answers);
@@ -476,15 +476,15 @@ impl AppendQueue {
 
     /// Waits until there are entries that need a stream, or until the appender is closed or has
     /// ended.
-    pub async fn next_driver_step(&self) -> DriverStep {
+    pub async fn next_driver_step(&self) -> AppendQueueDriverStep {
         loop {
             {
                 let state = self.state.lock();
                 if !state.waiting.is_empty() || !state.returned.is_empty() {
-                    return DriverStep::Stream;
+                    return AppendQueueDriverStep::Stream;
                 }
                 if state.closed || state.ended.is_some() {
-                    return DriverStep::Nothing;
+                    return AppendQueueDriverStep::Nothing;
                 }
             }
             self.wanted.notified().await;
@@ -553,7 +553,7 @@ impl AppendQueue {
 
 /// What the driver of a queue should do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DriverStep {
+pub(super) enum AppendQueueDriverStep {
     Stream,
     Nothing,
 }
@@ -664,7 +664,7 @@ impl State {
         let mut bytes = 0;
         let may_take = self.phase != Phase::Idle && !self.is_held();
         while may_take && let Some(first) = self.waiting.first() {
-            if queue.kind == QueueOwner::Shared && first.answer.is_closed() {
+            if queue.kind == AppenderKind::Shared && first.answer.is_closed() {
                 let first = self.waiting.pop_front().expect("the queue is not empty");
                 answers.push((first, AppendError::Unknown(String::new())));
                 continue;
@@ -679,7 +679,7 @@ impl State {
                 let first = self.waiting.pop_front().expect("the queue is not empty");
                 let why = too_large(first.entry.payload.len(), entry_bytes_max);
                 answers.push((first, AppendError::Rejected(why)));
-                if queue.kind == QueueOwner::Own {
+                if queue.kind == AppenderKind::Own {
                     self.broken = true;
                     self.phase = Phase::Leaving;
                     return Poll::Ready(None);
@@ -749,11 +749,11 @@ impl State {
 
     /// Moves the rejected entries that will be sent again to `returned`. Returns the errors for the
     /// other entries.
-    fn reject(&mut self, kind: QueueOwner, entries: Vec<Pending>, why: Refusal) -> Answers {
+    fn reject(&mut self, kind: AppenderKind, entries: Vec<Pending>, why: Refusal) -> Answers {
         if why.reason.is_node_specific() {
             let resend = match kind {
-                QueueOwner::Own => why.reason == RefusalReason::Moved,
-                QueueOwner::Shared => true,
+                AppenderKind::Own => why.reason == RefusalReason::Moved,
+                AppenderKind::Shared => true,
             };
             if resend {
                 self.returned.extend(entries);
@@ -771,7 +771,7 @@ impl State {
             if is_first || applies_to_later_entry(why.reason, first_is_urgent, pending.entry.urgent)
             {
                 answers.push((pending, AppendError::Rejected(why.clone())));
-            } else if kind == QueueOwner::Shared {
+            } else if kind == AppenderKind::Shared {
                 self.returned.push_back(pending);
             } else {
                 answers.push((pending, AppendError::Rejected(stream_ended())));

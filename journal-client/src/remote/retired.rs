@@ -10,7 +10,7 @@ use proto::journal::{self as wire, tail_reply};
 use proto::{BranchMark, JournalId, JournalName, Position};
 
 use super::admin::RepeatPolicy;
-use super::{AdminClient, ClientSettings, RunReader, description};
+use super::{AdminClient, ClientSettings, TailRunVerifier, description};
 use crate::error::{Error, TailError};
 use crate::journal::{CheckedTail, EntryRun, JournalDescription, ReadJournal, TailStream};
 
@@ -96,7 +96,7 @@ impl AdminClient {
 
 /// The logs of one data directory.
 #[async_trait]
-pub trait RetiredLogs: Send + Sync {
+pub trait RetiredLogReader: Send + Sync {
     /// The next run of a journal or a checkpoint.
     async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error>;
 }
@@ -108,7 +108,7 @@ struct OnNode {
 }
 
 #[async_trait]
-impl RetiredLogs for OnNode {
+impl RetiredLogReader for OnNode {
     async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error> {
         let read = |address: &str| {
             let mut node = self.admin.nodes.retirement(address)?;
@@ -129,7 +129,7 @@ impl RetiredLogs for OnNode {
 /// that were not known to be committed, because the lost nodes may have acknowledged them.
 #[derive(Clone)]
 pub struct RetiredJournal {
-    logs: Arc<dyn RetiredLogs>,
+    logs: Arc<dyn RetiredLogReader>,
     description: JournalDescription,
     committed: Position,
     marks: Vec<BranchMark>,
@@ -141,7 +141,7 @@ pub struct RetiredJournal {
 impl RetiredJournal {
     pub fn new(
         reply: wire::DescribeRetiredReply,
-        logs: Arc<dyn RetiredLogs>,
+        logs: Arc<dyn RetiredLogReader>,
     ) -> Result<RetiredJournal, Error> {
         let described = reply.description.unwrap_or_default();
         Ok(RetiredJournal {
@@ -191,7 +191,7 @@ impl RetiredJournal {
         self.retention
     }
 
-    async fn read(&self, reader: &mut RunReader) -> Result<EntryRun, TailError> {
+    async fn read(&self, reader: &mut TailRunVerifier) -> Result<EntryRun, TailError> {
         let from = reader.next.0;
         match self.logs.read(self.description.id.0, from).await?.kind {
             Some(tail_reply::Kind::Run(run)) if run.to > from => reader.verify_next_run(run),
@@ -210,7 +210,7 @@ impl RetiredJournal {
 impl ReadJournal for RetiredJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let runs = stream::try_unfold(
-            (self.clone(), RunReader::new(from)),
+            (self.clone(), TailRunVerifier::new(from)),
             |(journal, mut reader)| async move {
                 if reader.next >= journal.description.tail {
                     // Readers expect a tail stream to wait after the last entry.

@@ -50,16 +50,16 @@ impl From<EntryRun> for wire::TailRun {
 
 /// The state of a reader, which determines how the next run must begin.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RunReader {
+pub struct TailRunVerifier {
     /// The next run begins here.
     pub next: Position,
     pub watermark: Position,
     pub term: u64,
 }
 
-impl RunReader {
+impl TailRunVerifier {
     pub fn new(from: Position) -> Self {
-        RunReader {
+        TailRunVerifier {
             next: from,
             watermark: Position::NONE,
             term: 0,
@@ -208,7 +208,7 @@ mod tests {
     }
 
     fn read(runs: &[wire::TailRun]) -> Result<Vec<EntryRun>, TailError> {
-        let mut reader = RunReader::new(Position(runs[0].from));
+        let mut reader = TailRunVerifier::new(Position(runs[0].from));
         runs.iter()
             .map(|run| reader.verify_next_run(run.clone()))
             .collect()
@@ -234,7 +234,7 @@ mod tests {
             prop_assume!(runs[lost].from < runs[lost].to && lost + 1 < runs.len());
             let mut fewer = runs.clone();
             fewer.remove(lost);
-            let mut reader = RunReader::new(Position(runs[0].from));
+            let mut reader = TailRunVerifier::new(Position(runs[0].from));
             let outcome: Result<Vec<_>, _> = fewer.into_iter().map(|run| reader.verify_next_run(run)).collect();
             let is_broken = matches!(outcome, Err(TailError::Broken { .. }));
             prop_assert!(is_broken);
@@ -296,7 +296,7 @@ mod tests {
             writers: vec!["a".into(), "b".into()],
             ..Default::default()
         };
-        let read = |writer| RunReader::new(Position(1)).verify_next_run(run(writer));
+        let read = |writer| TailRunVerifier::new(Position(1)).verify_next_run(run(writer));
         let named = [0, 1, 2].map(|writer| read(writer).unwrap().entries[0].writer.to_string());
         assert_eq!(named, ["", "a", "b"]);
         assert!(
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn watermarks_of_empty_runs_never_go_back() {
-        let mut reader = RunReader::new(Position(7));
+        let mut reader = TailRunVerifier::new(Position(7));
         let empty = |watermark| wire::TailRun {
             from: 7,
             to: 7,

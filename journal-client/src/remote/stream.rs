@@ -14,7 +14,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Streaming;
 
 use super::leader::{FailedAttempt, LeaderTracker, SILENT};
-use super::queue::{AfterStream, AppendQueue, AppendRequests, ProtocolViolation, StreamEnd};
+use super::queue::{
+    AfterAppendStream, AppendQueue, AppendRequests, AppendStreamEnd, ProtocolViolation,
+};
 use crate::error::{Error, Refusal, RefusalReason};
 use crate::refusal::error_of_status;
 
@@ -121,12 +123,12 @@ impl OpenAppendStream {
     }
 
     /// Forwards answers to the queue until the client or the server ends the stream.
-    pub async fn run(mut self) -> AfterStream {
+    pub async fn run(mut self) -> AfterAppendStream {
         let end = self.read().await;
         let metrics = &self.leader.metrics;
         let unanswered = self.queue.in_flight().0 as u64;
         match &end {
-            StreamEnd::Refused(refusal) => {
+            AppendStreamEnd::Refused(refusal) => {
                 metrics.rejected.increment(unanswered);
                 // Forget the leader only if the refusal concerns the node, such as `NotLeader`. If
                 // it concerns the entry, such as `TooLarge`, the node is still the leader.
@@ -134,7 +136,7 @@ impl OpenAppendStream {
                     self.leader.refused(&self.address, refusal);
                 }
             }
-            StreamEnd::Lost(why) => {
+            AppendStreamEnd::Lost(why) => {
                 metrics.unknown.increment(unanswered);
                 metrics.streams_lost.increment(1);
                 tracing::debug!(node = %self.address, term = self.term, why, "append stream lost");
@@ -149,7 +151,7 @@ impl OpenAppendStream {
         next
     }
 
-    async fn read(&mut self) -> StreamEnd {
+    async fn read(&mut self) -> AppendStreamEnd {
         let leader = self.leader.clone();
         let newer = leader.newer_than(self.term).fuse();
         tokio::pin!(newer);
@@ -171,13 +173,13 @@ impl OpenAppendStream {
             last_rejection = rejection(&reply);  silent_since =  None;
                                     if let Err(violation) = self.on_reply(reply) {
                                         tracing::error!(node = %self.address, %violation, "append protocol violated");
-                                        return StreamEnd::Lost(format!("{} violates the protocol: {violation}", self.address));
+                                        return AppendStreamEnd::Lost(format!("{} violates the protocol: {violation}", self.address));
                                     }
                                     self.leader.metrics.unanswered_bytes.set(self.queue.in_flight().1 as f64);
                                 }
                                 Ok(None) => return match last_rejection {
-                                    Some(refusal) => StreamEnd::Refused(refusal),
-                                    None => StreamEnd::Lost(format!("{} ended the append stream", self.address)),
+                                    Some(refusal) => AppendStreamEnd::Refused(refusal),
+                                    None => AppendStreamEnd::Lost(format!("{} ended the append stream", self.address)),
                                 },
                                 // Even if the gRPC status carries a refusal, it does not show which entries the
                                 // node had accepted. So the stream counts as lost, which makes the outcome of
@@ -185,7 +187,7 @@ impl OpenAppendStream {
                                 Err(status) => {
                                     let address = &self.address;
                                     let why = status.message();
-                                    return StreamEnd::Lost(format!("the append stream to {address} broke: {why}"));
+                                    return AppendStreamEnd::Lost(format!("the append stream to {address} broke: {why}"));
                                 }
                             },
                             () = &mut newer => {
@@ -199,14 +201,14 @@ impl OpenAppendStream {
                                 check.as_mut().reset(next);
                             }
                             () = &mut leave_timeout => {
-                                return StreamEnd::Lost(format!(
+                                return AppendStreamEnd::Lost(format!(
                                     "{}, leader of term {}, did not answer after a newer leader was elected",
                                     self.address, self.term,
                                 ));
                             }
                         }
             if self.leader.newest_term() > self.term && !self.queue.unanswered() {
-                return StreamEnd::Lost(format!(
+                return AppendStreamEnd::Lost(format!(
                     "{} is no longer the leader of term {}",
                     self.address, self.term
                 ));

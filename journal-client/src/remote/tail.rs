@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use super::leader::{FailedAttempt, LeaderTracker, answer_of, no_answer};
 use super::own::OwnNode;
-use super::run::RunReader;
+use super::run::TailRunVerifier;
 use crate::backoff::Backoff;
 use crate::error::{Error, RefusalReason, TailError};
 use crate::journal::{EntryRun, TailStream};
@@ -24,7 +24,7 @@ use crate::refusal::error_of_status;
 /// Which node a tail is read from.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub enum TailFrom {
+pub enum TailSourceNode {
     /// The leader.
     #[default]
     Leader,
@@ -49,7 +49,7 @@ const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// `leader_timeout`.
 pub(super) async fn tail(
     leader: Arc<LeaderTracker>,
-    prefer: TailFrom,
+    prefer: TailSourceNode,
     from: Position,
 ) -> Result<TailStream, Error> {
     let mut tail = RemoteTail::new(leader, prefer, from);
@@ -72,13 +72,13 @@ pub(super) async fn tail(
 
 /// Continues a tail at the leader. Like any open tail, it waits as long as no node serves it.
 pub(super) fn resume(leader: Arc<LeaderTracker>, from: Position) -> TailStream {
-    RemoteTail::new(leader, TailFrom::Leader, from).into_stream()
+    RemoteTail::new(leader, TailSourceNode::Leader, from).into_stream()
 }
 
 struct RemoteTail {
     leader: Arc<LeaderTracker>,
-    prefer: TailFrom,
-    reader: RunReader,
+    prefer: TailSourceNode,
+    reader: TailRunVerifier,
     source: Option<Source>,
     /// The node that failed last.
     avoid: Option<String>,
@@ -133,11 +133,11 @@ enum Event {
 }
 
 impl RemoteTail {
-    fn new(leader: Arc<LeaderTracker>, prefer: TailFrom, from: Position) -> RemoteTail {
+    fn new(leader: Arc<LeaderTracker>, prefer: TailSourceNode, from: Position) -> RemoteTail {
         RemoteTail {
             leader,
             prefer,
-            reader: RunReader::new(from),
+            reader: TailRunVerifier::new(from),
             source: None,
             avoid: None,
             next_in_turn: 0,
@@ -264,7 +264,7 @@ impl RemoteTail {
         match opened {
             Ok(replies) => {
                 self.leader.metrics.tails.increment(1);
-                let follows_leader = self.prefer == TailFrom::Leader;
+                let follows_leader = self.prefer == TailSourceNode::Leader;
                 let elsewhere = self.leader.known().as_ref() != Some(&address);
                 self.source = Some(Source {
                     replies,
@@ -284,7 +284,7 @@ impl RemoteTail {
                     Error::Refused(refusal) => refusal.reason == RefusalReason::WrongCluster,
                     Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => false,
                 };
-                if self.prefer == TailFrom::Leader && not_the_leader {
+                if self.prefer == TailSourceNode::Leader && not_the_leader {
                     self.leader.failed(&address);
                 }
                 self.avoid = Some(address);
@@ -297,15 +297,15 @@ impl RemoteTail {
     async fn choose(&mut self) -> Chosen {
         let usable = |address: &String| self.avoid.as_ref() != Some(address);
         match &self.prefer {
-            TailFrom::Leader | TailFrom::Nearest | TailFrom::Own(_) => {
+            TailSourceNode::Leader | TailSourceNode::Nearest | TailSourceNode::Own(_) => {
                 if let Ok(address) = self.leader.find().await
                     && usable(&address)
                 {
                     return Chosen::Leader(address);
                 }
             }
-            TailFrom::Node(address) if usable(address) => return self.as_chosen(address),
-            TailFrom::Node(_) => {}
+            TailSourceNode::Node(address) if usable(address) => return self.as_chosen(address),
+            TailSourceNode::Node(_) => {}
         }
         let addresses = self.leader.nodes.addresses();
         let others: Vec<_> = addresses.iter().filter(|address| usable(address)).collect();
@@ -359,7 +359,7 @@ impl Source {
     async fn next(
         &mut self,
         leader: &Arc<LeaderTracker>,
-        reader: &mut RunReader,
+        reader: &mut TailRunVerifier,
         stall_timeout: &mut Duration,
     ) -> Event {
         loop {
@@ -408,7 +408,7 @@ impl Source {
         &mut self,
         reply: Result<Option<wire::TailReply>, tonic::Status>,
         leader: &LeaderTracker,
-        reader: &mut RunReader,
+        reader: &mut TailRunVerifier,
     ) -> Event {
         let reply = match reply {
             Ok(Some(reply)) => reply,

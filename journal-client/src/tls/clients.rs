@@ -20,7 +20,7 @@ use super::{TlsError, TlsIdentity, read_certificates, signatures};
 
 /// What a server requires of a client's certificate.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ClientRequirements {
+pub struct ClientCertRequirements {
     /// Certificates (PEM) of the authorities that must have issued the client's certificate.
     pub ca: PathBuf,
     /// A file with the revocation lists of those authorities. It holds one or more lists in PEM, or
@@ -38,10 +38,10 @@ pub struct ClientRequirements {
     pub role: Option<CertificateRole>,
 }
 
-impl ClientRequirements {
+impl ClientCertRequirements {
     /// Admits every client with a certificate of these authorities.
-    pub fn of(ca: PathBuf) -> ClientRequirements {
-        ClientRequirements {
+    pub fn of(ca: PathBuf) -> ClientCertRequirements {
+        ClientCertRequirements {
             ca,
             revoked: None,
             names: Vec::new(),
@@ -87,18 +87,18 @@ fn is_for_servers(der: &[u8]) -> bool {
         .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
-/// Checks the other end's certificate against everything that [`ClientRequirements`] requires.
+/// Checks the other end's certificate against everything that [`ClientCertRequirements`] requires.
 #[derive(Debug)]
 pub(super) struct CertificateVerifier {
     pub trust: TrustedAuthorities,
-    clients: ClientRequirements,
+    clients: ClientCertRequirements,
     /// The names in this end's certificate.
     own: Vec<String>,
 }
 
 impl CertificateVerifier {
     pub fn new(
-        clients: &ClientRequirements,
+        clients: &ClientCertRequirements,
         own: Option<&TlsIdentity>,
     ) -> Result<CertificateVerifier, TlsError> {
         let trust = TrustedAuthorities::read(&clients.ca, clients.revoked.as_deref())?;
@@ -118,7 +118,7 @@ impl CertificateVerifier {
     }
 
     pub fn check_names(&self, other: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let ClientRequirements {
+        let ClientCertRequirements {
             names,
             common_names,
             role,
@@ -208,9 +208,9 @@ mod tests {
                 .signed_by(&KeyPair::generate().unwrap(), &issuer)
                 .unwrap();
             let verifier = CertificateVerifier::new(
-                &ClientRequirements {
+                &ClientCertRequirements {
                     servers_only,
-                    ..ClientRequirements::of(ca.clone())
+                    ..ClientCertRequirements::of(ca.clone())
                 },
                 None,
             )

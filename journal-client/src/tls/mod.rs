@@ -34,9 +34,9 @@ use x509_parser::certificate::{Validity, X509Certificate};
 use x509_parser::prelude::{FromDer, X509Version};
 
 use clients::CertificateVerifier;
-pub use clients::{ClientRequirements, common_name, is_valid_for};
+pub use clients::{ClientCertRequirements, common_name, is_valid_for};
 pub use handshakes::PendingHandshakes;
-pub use read_ahead::ReadAhead;
+pub use read_ahead::ReadAheadConnection;
 pub use refused::log_refused;
 pub use roles::{CertificateRole, matches, names};
 pub use signatures::signing_key;
@@ -104,9 +104,9 @@ impl TlsFiles {
 
     /// The configuration for connecting to a server with this role.
     pub fn client_config(&self, role: CertificateRole) -> Result<ClientConfig, TlsError> {
-        let servers = ClientRequirements {
+        let servers = ClientCertRequirements {
             role: Some(role),
-            ..ClientRequirements::of(self.ca.clone())
+            ..ClientCertRequirements::of(self.ca.clone())
         };
         client_config(Some(&servers), self.identity.as_ref())
     }
@@ -128,8 +128,8 @@ impl TlsFiles {
         }
         let front = ServerTlsFiles {
             identity,
-            clients: Some(ClientRequirements::of(self.ca.clone())),
-            options: TlsOptions::default(),
+            clients: Some(ClientCertRequirements::of(self.ca.clone())),
+            options: ServerTlsOptions::default(),
         };
         front.server_config(alpn)
     }
@@ -156,8 +156,8 @@ impl CertificateSource for TlsFiles {
 pub struct ServerTlsFiles {
     pub identity: TlsIdentity,
     /// Which clients are admitted. `None`: clients are not asked for a certificate.
-    pub clients: Option<ClientRequirements>,
-    pub options: TlsOptions,
+    pub clients: Option<ClientCertRequirements>,
+    pub options: ServerTlsOptions,
 }
 
 impl ServerTlsFiles {
@@ -191,7 +191,7 @@ impl ServerTlsFiles {
 }
 
 fn client_config(
-    servers: Option<&ClientRequirements>,
+    servers: Option<&ClientCertRequirements>,
     identity: Option<&TlsIdentity>,
 ) -> Result<ClientConfig, TlsError> {
     let verifier = servers
@@ -213,22 +213,22 @@ fn client_config(
 /// TLS versions and cipher suites of a server. The default is everything that rustls supports,
 /// because rustls supports nothing outdated.
 #[derive(Debug, Clone, PartialEq)]
-pub struct TlsOptions {
+pub struct ServerTlsOptions {
     pub versions: Vec<&'static SupportedProtocolVersion>,
     /// The allowed cipher suites. Of these, the server picks the one that the client prefers.
     pub suites: Vec<SupportedCipherSuite>,
 }
 
-impl Default for TlsOptions {
+impl Default for ServerTlsOptions {
     fn default() -> Self {
-        TlsOptions {
+        ServerTlsOptions {
             versions: rustls::ALL_VERSIONS.to_vec(),
             suites: rustls::crypto::ring::ALL_CIPHER_SUITES.to_vec(),
         }
     }
 }
 
-impl TlsOptions {
+impl ServerTlsOptions {
     fn server(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, TlsError> {
         let provider = CryptoProvider {
             cipher_suites: self.suites.clone(),
@@ -248,7 +248,7 @@ impl CertificateSource for ServerTlsFiles {
     fn files(&self) -> Vec<&Path> {
         let own = [self.identity.cert.as_path(), self.identity.key.as_path()];
         own.into_iter()
-            .chain(self.clients.iter().flat_map(ClientRequirements::files))
+            .chain(self.clients.iter().flat_map(ClientCertRequirements::files))
             .collect()
     }
 }

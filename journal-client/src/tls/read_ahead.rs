@@ -14,19 +14,19 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection that reads ahead of a caller whose buffer has proved too small.
 #[derive(Debug)]
-pub struct ReadAhead<I> {
+pub struct ReadAheadConnection<I> {
     io: I,
     /// Exists from a read that has filled the caller's buffer, until nothing is left to read.
     ahead: Option<BytesMut>,
 }
 
-impl<I> ReadAhead<I> {
+impl<I> ReadAheadConnection<I> {
     pub fn new(io: I) -> Self {
-        ReadAhead { io, ahead: None }
+        ReadAheadConnection { io, ahead: None }
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for ReadAhead<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for ReadAheadConnection<I> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -51,7 +51,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for ReadAhead<I> {
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for ReadAhead<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for ReadAheadConnection<I> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -93,7 +93,7 @@ mod tests {
         let message: Vec<u8> = (0..50_000u32).flat_map(u32::to_le_bytes).collect();
         let (mut sender, receiver) = tokio::io::duplex(message.len());
         sender.write_all(&message).await.unwrap();
-        let mut receiver = ReadAhead::new(receiver);
+        let mut receiver = ReadAheadConnection::new(receiver);
         let mut received = vec![0; message.len()];
         let mut most_ahead = 0;
         for part in received.chunks_mut(4000) {

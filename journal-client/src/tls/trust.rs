@@ -53,7 +53,7 @@ pub(super) struct TrustedAuthorities {
 
 impl fmt::Debug for TrustedAuthorities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Trust")
+        f.debug_struct("TrustedAuthorities")
             .field("subjects", &self.subjects)
             .finish_non_exhaustive()
     }

@@ -108,7 +108,7 @@ async fn a_newer_term_ends_streams_to_the_old_leader() {
     let mut tail = journal
         .tail_at(
             proto::Position(2),
-            journal_client::TailFrom::Node(world.address(2)),
+            journal_client::TailSourceNode::Node(world.address(2)),
         )
         .await
         .unwrap();

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use journal_client::{
-    ClientSettings, Journal, OwnNode, ReadJournal, RemoteJournal, TailError, TailFrom, TailStream,
+    ClientSettings, Journal, OwnNode, ReadJournal, RemoteJournal, TailError, TailSourceNode,
+    TailStream,
 };
 use proto::Position;
 use proto::journal as wire;
@@ -176,7 +177,7 @@ async fn only_readers_that_prefer_the_leader_follow_it() {
     let mut next = Position(2);
     let mut next_fixed = Position(2);
     let mut tail = journal.tail(next).await.unwrap();
-    let fixed = TailFrom::Node(world.address(2));
+    let fixed = TailSourceNode::Node(world.address(2));
     let mut tail_fixed = journal.tail_at(next, fixed).await.unwrap();
     take(&mut tail, &mut next, 1).await;
     take(&mut tail_fixed, &mut next_fixed, 1).await;
@@ -203,7 +204,7 @@ async fn a_tail_can_be_read_from_the_nearest_node() {
     fill(&world, 2).await;
     world.kill(0);
     let settings = ClientSettings {
-        tail_from: TailFrom::Nearest,
+        tail_from: TailSourceNode::Nearest,
         ..test_settings()
     };
     let mut next = Position(2);
@@ -223,7 +224,7 @@ impl BesideNode {
     async fn new() -> BesideNode {
         let world = World::new(3);
         let journal = world.journal();
-        let own = TailFrom::Own(OwnNode {
+        let own = TailSourceNode::Own(OwnNode {
             address: world.address(2),
             busy_bytes_per_second: 1000,
         });
@@ -295,7 +296,7 @@ async fn a_silent_node_is_left_when_others_have_more() {
     fill(&world, 2).await;
     world.script(2, |script| script.tails.push_back(OnTail::Silence));
     let journal = world.journal();
-    let silent = TailFrom::Node(world.address(2));
+    let silent = TailSourceNode::Node(world.address(2));
     let mut next = Position(2);
     let mut tail = journal.tail_at(next, silent).await.unwrap();
     journal.check_tail().await.unwrap();
@@ -316,7 +317,7 @@ async fn a_client_that_only_reads_detects_a_cut_off_node() {
     let mut next = Position(2);
     let mut tail = world
         .journal()
-        .tail_at(next, TailFrom::Node(world.address(2)))
+        .tail_at(next, TailSourceNode::Node(world.address(2)))
         .await
         .unwrap();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Error, Journal, ReadJournal, RefusalReason, TailFrom, TrimPolicy};
+use journal_client::{Error, Journal, ReadJournal, RefusalReason, TailSourceNode, TrimPolicy};
 use proto::Position;
 use tokio::time::{Instant, sleep};
 
@@ -107,7 +107,7 @@ async fn a_frozen_follower_delays_a_call_by_one_attempt() {
     let journal = cluster.journal(&name).await.unwrap();
     world.freeze(0);
     let begun = Instant::now();
-    let frozen = TailFrom::Node(world.address(0));
+    let frozen = TailSourceNode::Node(world.address(0));
     drop(journal.tail_at(Position(1), frozen).await.unwrap());
     cluster.latest(&name, None).await.unwrap();
     cluster.admin().delete(&name).await.unwrap();

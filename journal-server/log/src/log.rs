@@ -22,14 +22,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::types::{
-    DoneCallback, Error, Hole, LogEntry, LogId, SegmentFile, StateVersion, Vote, id_or_none,
-    next_position,
+    DoneCallback, Error, Hole, LogEntry, LogId, ReplicatedStateVersion, SegmentFileInfo, Vote,
+    id_or_none, next_position,
 };
 use crate::format::RaftHints;
-use crate::format::outline::{LogOutline, StateVersions};
+use crate::format::outline::{LogIdOutline, ReplicatedStateVersions};
 use crate::read;
 use crate::read::scrub::Scrubber;
-use crate::shared::{LogShared, QueuedLogState, WriterQueueItem, failed_error};
+use crate::shared::{LockedLogState, LogShared, WriterQueueItem, failed_error};
 
 /// Maximum number of chain checksums from other nodes that a log remembers. A few are enough,
 /// because each node reports only the checksum at its own purge mark.
@@ -194,7 +194,7 @@ impl Log {
 
     /// Stores a version of the state. This call takes no `done` callback, because a lost version
     /// can be computed again by applying entries.
-    pub fn save_version(&self, version: StateVersion) {
+    pub fn save_version(&self, version: ReplicatedStateVersion) {
         self.enqueue(|shared, state| {
             let weight = version.bytes.len();
             shared.queued_bytes.fetch_add(weight, Ordering::Relaxed);
@@ -206,7 +206,12 @@ impl Log {
     /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is
     /// `chain`. If the log contains exactly that id, the entries after it are kept; otherwise all
     /// entries are removed.
-    pub fn install_snapshot(&self, version: StateVersion, chain: u64, done: DoneCallback) {
+    pub fn install_snapshot(
+        &self,
+        version: ReplicatedStateVersion,
+        chain: u64,
+        done: DoneCallback,
+    ) {
         let shared = self.shared.clone();
         self.enqueue_answered(done, move |state, done| {
             let at = version.at;
@@ -220,7 +225,7 @@ impl Log {
                 shared.forget_holes(|hole| hole.last <= at.position);
             } else {
                 state.outline.reset(Some(at));
-                state.versions = StateVersions::new(vec![version.clone()]);
+                state.versions = ReplicatedStateVersions::new(vec![version.clone()]);
                 state.ring.clear();
                 state.durable = None;
                 shared.forget_holes(|_| true);
@@ -279,7 +284,7 @@ impl Log {
 
     /// The versions of the replicated state, oldest first. If the first one is at or below the
     /// purge mark, it serves as Raft's snapshot.
-    pub fn versions(&self) -> Vec<StateVersion> {
+    pub fn versions(&self) -> Vec<ReplicatedStateVersion> {
         self.shared.state.lock().versions.as_slice().to_vec()
     }
 
@@ -371,7 +376,7 @@ impl Log {
 
     /// The segments that hold synced entries, oldest first. Their files may be moved away only once
     /// the log is closed, and only if it is never opened again.
-    pub fn segment_files(&self) -> Vec<SegmentFile> {
+    pub fn segment_files(&self) -> Vec<SegmentFileInfo> {
         let index = self.shared.index.read();
         let files = index.segments().filter_map(|it| index.file_of(it));
         files.collect()
@@ -490,7 +495,7 @@ impl Log {
     fn enqueue_answered(
         &self,
         done: DoneCallback,
-        make: impl FnOnce(&mut QueuedLogState, DoneCallback) -> WriterQueueItem,
+        make: impl FnOnce(&mut LockedLogState, DoneCallback) -> WriterQueueItem,
     ) {
         let refused = {
             let mut state = self.shared.state.lock();
@@ -515,7 +520,7 @@ impl Log {
     /// caller: the log stops with a fatal error, because a guess could lose entries.
     fn enqueue(
         &self,
-        make: impl FnOnce(&LogShared, &mut QueuedLogState) -> Result<Option<WriterQueueItem>, String>,
+        make: impl FnOnce(&LogShared, &mut LockedLogState) -> Result<Option<WriterQueueItem>, String>,
     ) {
         let result = {
             let mut state = self.shared.state.lock();
@@ -540,7 +545,7 @@ impl Log {
     }
 }
 
-impl LogOutline {
+impl LogIdOutline {
     /// Adds appended entries, or returns an error if they do not continue the log.
     fn add_entries(&mut self, first: LogId, entries: &[LogEntry]) -> io::Result<()> {
         let mut trial_last = self.last();

@@ -70,6 +70,6 @@ impl LogMetrics {
 
 impl std::fmt::Debug for LogMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Metrics")
+        f.write_str("LogMetrics")
     }
 }

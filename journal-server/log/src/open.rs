@@ -14,18 +14,18 @@ use crate::format::SUB_INCARNATION;
 use crate::log::Log;
 use crate::metrics::LogMetrics;
 use crate::read::chain_at;
-use crate::recover::continuation::{LogLocation, WriterContinuation};
-use crate::recover::replay::SegmentReplay;
+use crate::recover::continuation::{LogOpenContext, WriterContinuation};
+use crate::recover::replay::SegmentReplayer;
 use crate::recover::{LogRecoveryReport, recover};
 use crate::repair::damaged::DamagedLog;
 use crate::shared::preallocated::PreallocatedSegment;
 use crate::shared::ring::EntryRing;
-use crate::shared::{KeeperWakeup, LogShared, QueuedLogState};
+use crate::shared::{KeeperWakeup, LockedLogState, LogShared};
 use crate::types::{Error, LogOptions, OwnerIds};
 use crate::write::LogWriter;
 use crate::write::keeper::SegmentKeeper;
-use crate::write::layout::FrameLayout;
-use crate::write::ops::DiskOps;
+use crate::write::layout::FrameLayoutPlanner;
+use crate::write::ops::DiskOpBatch;
 
 /// An opened journal: ready, or damaged and in need of repair from its peers.
 #[expect(clippy::large_enum_variant, reason = "a journal is opened once")]
@@ -47,7 +47,7 @@ pub fn open(
     ids: OwnerIds,
     options: LogOptions,
 ) -> Result<OpenedLog, Error> {
-    open_at(LogLocation {
+    open_at(LogOpenContext {
         fs,
         dir: dir.to_owned(),
         ids,
@@ -56,7 +56,7 @@ pub fn open(
     })
 }
 
-fn open_at(location: LogLocation) -> Result<OpenedLog, Error> {
+fn open_at(location: LogOpenContext) -> Result<OpenedLog, Error> {
     let (replay, unused) = recover(&location)?;
     if !replay.open_holes.is_empty() || replay.state_lost {
         return Ok(OpenedLog::Damaged(DamagedLog::new(
@@ -75,8 +75,8 @@ impl DamagedLog {
 
 /// Writes the start of a new incarnation to disk, and builds the log.
 fn start(
-    location: LogLocation,
-    mut replay: SegmentReplay,
+    location: LogOpenContext,
+    mut replay: SegmentReplayer,
     unused: Option<(u64, PreallocatedSegment)>,
 ) -> Result<OpenedLog, Error> {
     let recovered: Arc<OnceLock<Weak<LogShared>>> = Arc::default();
@@ -96,13 +96,14 @@ fn start(
     // begun, and already starts with such a frame.) The frame records the recovered state, so the
     // next recovery cannot bring back what this recovery has dropped. The frame also proves that
     // all earlier frames were synced.
-    let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
-        if opened {
-            Ok(())
-        } else {
-            layout.state(ops, SUB_INCARNATION)
-        }
-    };
+    let begin_incarnation =
+        |layout: &mut FrameLayoutPlanner, ops: &mut DiskOpBatch, opened: bool| {
+            if opened {
+                Ok(())
+            } else {
+                layout.state(ops, SUB_INCARNATION)
+            }
+        };
     continuation
         .write(begin_incarnation)
         .map_err(location.writing())?;
@@ -119,7 +120,7 @@ fn start(
 
     let registers = &layout.registers;
     let last = registers.outline.last();
-    let state = QueuedLogState {
+    let state = LockedLogState {
         outline: registers.outline.clone(),
         vote: registers.vote,
         versions: registers.versions.clone(),

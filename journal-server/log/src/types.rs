@@ -119,9 +119,9 @@ impl EntryStamp {
 /// The distinct writers (client names) of a list of entries. Each entry refers to its writer by a
 /// small number: 0 means no writer, and `n` means the name at index `n - 1`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WriterTable(Vec<Arc<str>>);
+pub struct WriterNameTable(Vec<Arc<str>>);
 
-impl WriterTable {
+impl WriterNameTable {
     pub fn number_of(&mut self, writer: &Arc<str>) -> u32 {
         if writer.is_empty() {
             return 0;
@@ -152,9 +152,9 @@ impl WriterTable {
     }
 }
 
-impl<T: Into<Arc<str>>> FromIterator<T> for WriterTable {
-    fn from_iter<I: IntoIterator<Item = T>>(names: I) -> WriterTable {
-        WriterTable(names.into_iter().map(Into::into).collect())
+impl<T: Into<Arc<str>>> FromIterator<T> for WriterNameTable {
+    fn from_iter<I: IntoIterator<Item = T>>(names: I) -> WriterNameTable {
+        WriterNameTable(names.into_iter().map(Into::into).collect())
     }
 }
 
@@ -223,7 +223,7 @@ pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
 /// One version of the replicated state and membership, in force from `at` on. The log does not
 /// interpret the bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StateVersion {
+pub struct ReplicatedStateVersion {
     pub at: LogId,
     pub bytes: Bytes,
 }
@@ -272,7 +272,7 @@ pub struct LogOptions {
     /// Observes every write batch, and every sync that the writer waits for.
     pub sync_watch: Option<Arc<dyn SyncWatch>>,
     /// Is offered each segment that the log is about to delete.
-    pub purged_segments: Option<Arc<dyn PurgedSegments>>,
+    pub purged_segments: Option<Arc<dyn PurgedSegmentTaker>>,
     /// The value of the label `journal` in the log's metrics; `None` uses the group id. Short-lived
     /// logs share one value, because the metrics recorder keeps every label value for ever.
     pub metrics_label: Option<&'static str>,
@@ -355,7 +355,7 @@ pub trait SyncWatch: fmt::Debug + Send + Sync {
 
 /// A segment's file, with all that is needed to read it apart from its log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SegmentFile {
+pub struct SegmentFileInfo {
     pub path: PathBuf,
     /// The positions that the log took from this segment. The file may hold later ones, but a
     /// truncation in a later segment has removed those.
@@ -365,10 +365,10 @@ pub struct SegmentFile {
 }
 
 /// May keep the segments that a log no longer needs.
-pub trait PurgedSegments: fmt::Debug + Send + Sync {
+pub trait PurgedSegmentTaker: fmt::Debug + Send + Sync {
     /// Called on the keeper's thread, for a segment whose entries are all durably purged, and
     /// therefore committed. The log deletes the file unless this call moves it away.
-    fn offer(&self, segment: &SegmentFile);
+    fn offer(&self, segment: &SegmentFileInfo);
 }
 
 impl Default for LogOptions {

@@ -15,11 +15,12 @@ pub enum Guard {
     NoticeNeedsCurrentMembers,
     /// `is_majority` asks for a majority of both the old and the new voters.
     EveryConfiguration,
-    /// `NoticeDelivery` waits until the follower has synced the entry.
+    /// `NoticeCommitEvaluator` waits until the follower has synced the entry.
     FollowerHasSynced,
-    /// `NoticeDelivery` uses the follower's reply to this leader, and not the end of its log.
+    /// `NoticeCommitEvaluator` uses the follower's reply to this leader, and not the end of its
+    /// log.
     FollowerHasMatched,
-    /// `NoticeDelivery::update` delivers only up to an entry of the leader's term.
+    /// `NoticeCommitEvaluator::update` delivers only up to an entry of the leader's term.
     DeliveryIsOfTerm,
     /// `NoticeAnnouncer::drop` keeps the announcement of a broken stream.
     BrokenStreamCounts,

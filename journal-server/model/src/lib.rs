@@ -342,7 +342,7 @@ impl Journal {
         Some(())
     }
 
-    /// The follower's side of `notices.rs`: `NoticeDelivery`.
+    /// The follower's side of `notices.rs`: `NoticeCommitEvaluator`.
     fn deliver_notices(&self, s: &mut State, term: u8) {
         let t = *s.term(term);
         for follower in self.nodes().filter(|node| t.notice[*node] > 0) {

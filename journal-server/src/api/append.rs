@@ -12,7 +12,7 @@ use tonic::{Status, Streaming};
 use super::denied;
 use crate::api::clients::{CallCharges, MemoryCharge};
 use crate::api::rules::StreamPermission;
-use crate::journal::{AppendStream, OfferedEntry, RaftGroup};
+use crate::journal::{AppendStream, ClientEntry, RaftGroup};
 use crate::process::metrics;
 use crate::raft::outcomes::OutcomeRun;
 use crate::refusal::{Refusal, RefusalReason};
@@ -175,7 +175,7 @@ impl Session {
             let stamp = entry
                 .origin
                 .map(|origin| Box::new(EntryStamp::new(origin.time_ms, origin.writer.into())));
-            OfferedEntry {
+            ClientEntry {
                 payload: entry.payload,
                 crc: entry.crc,
                 urgent: entry.urgent,

@@ -23,7 +23,7 @@ use crate::node::LocalNode;
 use crate::node::catalogue::RaftGroups;
 use crate::node::checkpoints::{TrimDecision, allowed_trim};
 use crate::node::peer_disks::SILENCE;
-use crate::raft::{CommandError, RaftRole};
+use crate::raft::{RaftCommandError, RaftRole};
 use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{Catalogue, CommandOutcome, ControlCommand, GroupMember, MemberChange};
 
@@ -173,7 +173,7 @@ impl cluster_server::Cluster for ClusterService {
                     position: id,
                 }))
             }
-            other => Err(status_of(CommandError::Unknown(format!(
+            other => Err(status_of(RaftCommandError::Unknown(format!(
                 "unexpected result of the change: {other:?}"
             )))),
         }

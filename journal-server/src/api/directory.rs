@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use journal_client::refusal::error_of_status;
-use journal_client::{Error, RetiredJournal, RetiredLogs};
+use journal_client::{Error, RetiredJournal, RetiredLogReader};
 use journal_log::disk::Fs;
 use journal_log::{Log, LogEntry};
 use parking_lot::Mutex;
@@ -25,7 +25,9 @@ use crate::node::catalogue::RaftGroups;
 use crate::raft::terms;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, Catalogue, GroupState, NameStage};
-use crate::stopped::{StoppedNode, UnreadableData, WINDOW_BYTES, committed_of, end_of, state_of};
+use crate::stopped::{
+    StoppedNodeDirectory, UnreadableData, WINDOW_BYTES, committed_of, end_of, state_of,
+};
 
 /// Opens a journal in the data directory of a stopped node. With `locks`, no node can start there
 /// until the journal is dropped. This call and all reads block.
@@ -36,7 +38,7 @@ pub fn stopped_journal(
     locks: bool,
 ) -> anyhow::Result<RetiredJournal> {
     let failed = |status: Status| anyhow::anyhow!("{}", status.message());
-    let mut directory = OpenDataDirectory::stopped(fs, dir, locks).map_err(failed)?;
+    let mut directory = DataDirectoryReader::stopped(fs, dir, locks).map_err(failed)?;
     let described = directory
         .describe(name.as_str(), |_| true)
         .map_err(failed)?;
@@ -46,10 +48,10 @@ pub fn stopped_journal(
     )?)
 }
 
-struct Local(Mutex<OpenDataDirectory>);
+struct Local(Mutex<DataDirectoryReader>);
 
 #[tonic::async_trait]
-impl RetiredLogs for Local {
+impl RetiredLogReader for Local {
     async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error> {
         self.0
             .lock()
@@ -59,7 +61,7 @@ impl RetiredLogs for Local {
 }
 
 /// An open data directory. All its methods block.
-pub(super) struct OpenDataDirectory {
+pub(super) struct DataDirectoryReader {
     pub catalogue: Catalogue,
     cluster: ClusterId,
     logs: Logs,
@@ -69,32 +71,37 @@ enum Logs {
     Running(Arc<RaftGroups>),
     /// The lock keeps a node, `journal restore` and `journal repair` out.
     Stopped {
-        node: StoppedNode,
+        node: StoppedNodeDirectory,
         open: BTreeMap<u64, Log>,
         _lock: Option<DirLock>,
     },
 }
 
-impl OpenDataDirectory {
-    pub fn running(groups: Arc<RaftGroups>) -> OpenDataDirectory {
+impl DataDirectoryReader {
+    pub fn running(groups: Arc<RaftGroups>) -> DataDirectoryReader {
         let catalogue = groups.with_catalogue(Catalogue::clone);
         let cluster = ClusterId(groups.shared().cluster());
-        OpenDataDirectory {
+        DataDirectoryReader {
             catalogue,
             cluster,
             logs: Logs::Running(groups),
         }
     }
 
-    pub fn stopped(fs: Arc<dyn Fs>, path: &Path, locks: bool) -> Result<OpenDataDirectory, Status> {
+    pub fn stopped(
+        fs: Arc<dyn Fs>,
+        path: &Path,
+        locks: bool,
+    ) -> Result<DataDirectoryReader, Status> {
         // Check first, because taking the lock would create a directory that an operator has just
         // deleted.
         fs.list(path).map_err(|error| unreadable(error.into()))?;
         let lock = locks.then(|| DirLock::acquire(path)).transpose();
         let _lock = lock.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (node, catalogue) = StoppedNode::with_catalogue(fs, path).map_err(unreadable)?;
+        let (node, catalogue) =
+            StoppedNodeDirectory::with_catalogue(fs, path).map_err(unreadable)?;
         let cluster = ClusterId(node.ids.cluster);
-        Ok(OpenDataDirectory {
+        Ok(DataDirectoryReader {
             catalogue,
             cluster,
             logs: Logs::Stopped {

@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use journal_client::LONG_DEADLINE;
-use journal_client::tls::{PendingHandshakes, ReadAhead, Reloading, log_refused};
+use journal_client::tls::{PendingHandshakes, ReadAheadConnection, Reloading, log_refused};
 use journal_client::transport::FRAME_BYTES;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
@@ -320,7 +320,7 @@ async fn handshake(
     io: BoxedIo,
 ) -> Result<(BoxedIo, CallerIdentity), BoxError> {
     let config = tls.for_connection().await;
-    let accept = tokio_rustls::TlsAcceptor::from(config).accept(ReadAhead::new(io));
+    let accept = tokio_rustls::TlsAcceptor::from(config).accept(ReadAheadConnection::new(io));
     let stream = tokio::time::timeout(LONG_DEADLINE, accept).await??;
     let caller = {
         let (_, connection) = stream.get_ref();

@@ -12,13 +12,13 @@ use super::{
     ServiceContext, ServiceGate, append, caller, checkpoints, denied, journal_info, status_of,
 };
 use crate::api::clients::{BudgetKind, CallCharges, ClientAccount, MemoryCharge};
-use crate::api::readers::TailReader;
+use crate::api::readers::TailReaderRegistration;
 use crate::api::rules::{AccessAction, StreamPermission};
 use crate::journal::{CommittedRun, RaftGroup, TailCursor, TailEnd};
 use crate::raft::{ConfirmedTail, writers_out};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{JournalRecord, TrimPolicy};
-use journal_log::{LogEntry, WriterTable};
+use journal_log::{LogEntry, WriterNameTable};
 
 #[derive(Clone)]
 pub struct JournalService(pub ServiceGate);
@@ -254,7 +254,7 @@ fn describe(context: &ServiceContext, group: &Arc<RaftGroup>) -> wire::DescribeR
 
 /// One tail stream.
 struct Reading {
-    reader: TailReader,
+    reader: TailReaderRegistration,
     cursor: TailCursor,
     permission: StreamPermission,
     context: ServiceGate,
@@ -346,7 +346,7 @@ fn reply(kind: tail_reply::Kind) -> wire::TailReply {
 }
 
 pub(super) fn run_out(run: CommittedRun) -> wire::TailRun {
-    let mut writers = WriterTable::default();
+    let mut writers = WriterNameTable::default();
     let entry = |entry: LogEntry| wire::TailEntry {
         position: entry.id.position,
         payload: entry.body,

@@ -26,7 +26,7 @@ pub use cluster::ClusterService;
 pub use directory::stopped_journal;
 pub use journal::JournalService;
 pub use peer::PeerService;
-pub use retirement::{RetiredDirectories, RetirementService};
+pub use retirement::{RetiredDataDirectories, RetirementService};
 pub use standard::add_standard_services;
 
 use std::collections::BTreeMap;
@@ -47,10 +47,10 @@ use crate::identity::handshake;
 use crate::journal::RaftGroup;
 use crate::node::catalogue::RaftGroups;
 use crate::process::metrics;
-use crate::raft::CommandError;
+use crate::raft::RaftCommandError;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
-    CatalogueCheckpoint, JournalRecord, NameStage, RegisteredCheckpoint, TrimPolicy, stem,
+    CheckpointCatalogueRecord, JournalRecord, NameStage, RegisteredCheckpoint, TrimPolicy, stem,
 };
 
 /// Replaces the reason of a trouble for a caller that may not see all journals, because a reason
@@ -279,10 +279,10 @@ impl ServiceContext {
     }
 }
 
-fn status_of(error: CommandError) -> Status {
+fn status_of(error: RaftCommandError) -> Status {
     match error {
-        CommandError::Refused(refusal) => refusal.into(),
-        CommandError::Unknown(why) => Status::unknown(why),
+        RaftCommandError::Refused(refusal) => refusal.into(),
+        RaftCommandError::Unknown(why) => Status::unknown(why),
     }
 }
 
@@ -323,14 +323,14 @@ fn journal_info(id: u64, record: Option<&JournalRecord>) -> wire::JournalInfo {
 
 /// The checkpoints of a journal, with their sizes on this node's disk.
 fn checkpoints(groups: &RaftGroups, journal: &RaftGroup) -> Vec<wire::Checkpoint> {
-    let checkpoints: Vec<(u64, CatalogueCheckpoint)> = groups.with_catalogue(|catalogue| {
+    let checkpoints: Vec<(u64, CheckpointCatalogueRecord)> = groups.with_catalogue(|catalogue| {
         catalogue
             .checkpoints(journal.id())
             .map(|(id, checkpoint)| (id, checkpoint.clone()))
             .collect()
     });
     let log = journal.replica().log();
-    let checkpoint = |(id, it): (u64, CatalogueCheckpoint)| wire::Checkpoint {
+    let checkpoint = |(id, it): (u64, CheckpointCatalogueRecord)| wire::Checkpoint {
         disk_bytes: groups
             .get(id)
             .map_or(0, |group| group.replica().log().written_bytes()),
@@ -342,7 +342,7 @@ fn checkpoints(groups: &RaftGroups, journal: &RaftGroup) -> Vec<wire::Checkpoint
 /// `log` is that of the journal that the checkpoint belongs to.
 fn checkpoint_out(
     id: u64,
-    checkpoint: &CatalogueCheckpoint,
+    checkpoint: &CheckpointCatalogueRecord,
     log: &journal_log::Log,
 ) -> wire::Checkpoint {
     let registered = |it: RegisteredCheckpoint| wire::RegisteredCheckpoint {

@@ -17,15 +17,15 @@ use crate::api::rules::AccessRules;
 use crate::identity::NodeIdentity;
 use crate::identity::handshake::PeerHandshake;
 use crate::journal::NodeAdmission;
-use crate::journal::repair::registry::{RepairAnswer, RepairRegistry};
+use crate::journal::repair::registry::{RepairAnswer, RepairLogRegistry};
 use crate::node::LocalNode;
 use crate::node::retirement::NodeRetirement;
 use crate::process::disk::DiskHealth;
 use crate::process::offload::BlockingOffload;
-use crate::raft::{MalformedMessage, RequestError, log_entry_out, writers_out};
+use crate::raft::{MalformedMessage, PeerRequestError, log_entry_out, writers_out};
 use crate::refusal::{Refusal, RefusalReason};
 use crate::state;
-use journal_log::WriterTable;
+use journal_log::WriterNameTable;
 
 /// Limits the bytes of entries in one answer to a repair request, including the overhead of each
 /// entry. The purpose is to keep the answer within `FIELDS_MAX` protobuf fields, because the
@@ -45,7 +45,7 @@ pub struct PeerService {
     pub identity: NodeIdentity,
     pub rules: AccessRules,
     pub node: Arc<LocalNode>,
-    pub repairs: Arc<RepairRegistry>,
+    pub repairs: Arc<RepairLogRegistry>,
     pub retirement: Arc<NodeRetirement>,
     pub offload: BlockingOffload,
 }
@@ -110,7 +110,8 @@ impl peer_server::Peer for PeerService {
                     Some(kind) => service.control_one(&context, from, kind).await,
                     None => Err(MalformedMessage("the request is empty".to_owned()).into()),
                 };
-                let failed = |error: RequestError| control_reply::Kind::Failed(error.to_string());
+                let failed =
+                    |error: PeerRequestError| control_reply::Kind::Failed(error.to_string());
                 let kind = Some(kind.unwrap_or_else(failed));
                 Ok::<_, Status>(wire::ControlReply {
                     number: request.number,
@@ -210,7 +211,7 @@ impl PeerService {
         context: &ServiceContext,
         from: NodeId,
         kind: control_request::Kind,
-    ) -> Result<control_reply::Kind, RequestError> {
+    ) -> Result<control_reply::Kind, PeerRequestError> {
         let replica = |group| context.groups.get(group).map(|it| it.replica().clone());
         let forks = context.groups.shared().peers.forks();
         Ok(match kind {
@@ -295,7 +296,7 @@ where
 }
 
 fn answer_out(answer: RepairAnswer) -> wire::FetchReply {
-    let mut writers = WriterTable::default();
+    let mut writers = WriterNameTable::default();
     let entries = answer
         .entries
         .into_iter()

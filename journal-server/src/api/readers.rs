@@ -13,13 +13,13 @@ pub struct TailReaders(Arc<Mutex<BTreeMap<u64, wire::Reader>>>);
 
 /// One tail stream. Removed from the list when this is dropped.
 #[derive(Debug)]
-pub struct TailReader {
+pub struct TailReaderRegistration {
     readers: TailReaders,
     number: u64,
 }
 
 impl TailReaders {
-    pub fn begin(&self, journal_id: u64, name: &str, next: u64) -> TailReader {
+    pub fn begin(&self, journal_id: u64, name: &str, next: u64) -> TailReaderRegistration {
         let mut readers = self.0.lock();
         let number = readers.last_key_value().map_or(0, |(last, _)| last + 1);
         readers.insert(
@@ -30,7 +30,7 @@ impl TailReaders {
                 next,
             },
         );
-        TailReader {
+        TailReaderRegistration {
             readers: self.clone(),
             number,
         }
@@ -41,7 +41,7 @@ impl TailReaders {
     }
 }
 
-impl TailReader {
+impl TailReaderRegistration {
     /// Records that all entries below `next` were sent to the reader.
     pub fn sent(&self, next: u64) {
         if let Some(reader) = self.readers.0.lock().get_mut(&self.number) {
@@ -50,7 +50,7 @@ impl TailReader {
     }
 }
 
-impl Drop for TailReader {
+impl Drop for TailReaderRegistration {
     fn drop(&mut self) {
         self.readers.0.lock().remove(&self.number);
     }

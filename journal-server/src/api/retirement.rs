@@ -14,7 +14,7 @@ use proto::journal::{self as wire, retirement_server};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::directory::OpenDataDirectory;
+use super::directory::DataDirectoryReader;
 use super::{caller, denied};
 use crate::api::clients::{BudgetKind, CallCharges, ClientAccount};
 use crate::api::rules::{AccessAction, AccessRules};
@@ -31,7 +31,7 @@ const IDLE: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct RetirementService {
     pub retirement: Arc<NodeRetirement>,
-    pub logs: Arc<RetiredDirectories>,
+    pub logs: Arc<RetiredDataDirectories>,
     pub rules: AccessRules,
 }
 
@@ -48,7 +48,7 @@ impl RetirementService {
     async fn with<T: Send + 'static>(
         &self,
         name: String,
-        work: impl FnOnce(&mut OpenDataDirectory) -> Result<T, Status> + Send + 'static,
+        work: impl FnOnce(&mut DataDirectoryReader) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let is_own = self
             .retirement
@@ -64,7 +64,7 @@ impl RetirementService {
             .ok_or_else(|| Refusal::new(RefusalReason::Invalid, "its logs are not open"))?;
         self.logs
             .env
-            .blocking(move || work(&mut OpenDataDirectory::running(groups)))
+            .blocking(move || work(&mut DataDirectoryReader::running(groups)))
             .await
     }
 }
@@ -117,7 +117,7 @@ impl retirement_server::Retirement for RetirementService {
         rules
             .decide(&caller, AccessAction::Read, &name)
             .map_err(denied)?;
-        let describe = move |open: &mut OpenDataDirectory| {
+        let describe = move |open: &mut DataDirectoryReader| {
             open.describe(&name, |other| {
                 rules.decide(&caller, AccessAction::Read, other).is_ok()
             })
@@ -145,7 +145,7 @@ impl retirement_server::Retirement for RetirementService {
         if let Some(client) = extensions.get::<Arc<ClientAccount>>().cloned() {
             charges.add(client.charge(BudgetKind::Reads, WINDOW_BYTES).await);
         }
-        let read = move |open: &mut OpenDataDirectory| {
+        let read = move |open: &mut DataDirectoryReader| {
             let name = open
                 .catalogue
                 .name_for_rules(journal_id)
@@ -162,18 +162,21 @@ impl retirement_server::Retirement for RetirementService {
 }
 
 /// The retired directories of this node.
-pub struct RetiredDirectories {
+pub struct RetiredDataDirectories {
     env: NodeEnv,
     data_dir: PathBuf,
     listed: parking_lot::Mutex<Vec<wire::RetiredDirectory>>,
     /// By name. Locked during each use, because opening a log writes to it, and so must not happen
     /// twice at once.
-    open: Arc<tokio::sync::Mutex<BTreeMap<String, (OpenDataDirectory, Instant)>>>,
+    open: Arc<tokio::sync::Mutex<BTreeMap<String, (DataDirectoryReader, Instant)>>>,
 }
 
-impl RetiredDirectories {
-    pub async fn find(env: NodeEnv, data_dir: &Path) -> std::io::Result<Arc<RetiredDirectories>> {
-        let logs = RetiredDirectories {
+impl RetiredDataDirectories {
+    pub async fn find(
+        env: NodeEnv,
+        data_dir: &Path,
+    ) -> std::io::Result<Arc<RetiredDataDirectories>> {
+        let logs = RetiredDataDirectories {
             env,
             data_dir: data_dir.to_owned(),
             listed: Default::default(),
@@ -212,7 +215,7 @@ impl RetiredDirectories {
         &self,
         name: String,
         is_own: bool,
-        work: impl FnOnce(&mut OpenDataDirectory) -> Result<T, Status> + Send + 'static,
+        work: impl FnOnce(&mut DataDirectoryReader) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         // This also keeps a name such as `..` from reaching the logs of the running node.
         if !is_own && !self.listed().iter().any(|directory| directory.name == name) {
@@ -235,7 +238,7 @@ impl RetiredDirectories {
             let (directory, used) = match open.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert((
-                    OpenDataDirectory::stopped(fs, &path, locks)?,
+                    DataDirectoryReader::stopped(fs, &path, locks)?,
                     Instant::now(),
                 )),
             };

@@ -56,7 +56,7 @@ pub fn first(list: &InitialCluster) -> &str {
 
 /// A node's answer to a probe, the request for its identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProbeAnswer {
+pub struct IdentityProbeAnswer {
     pub node_id: NodeId,
     pub name: String,
     pub kind: NodeKind,
@@ -98,7 +98,7 @@ pub struct FormingState {
     kind: NodeKind,
     list: InitialCluster,
     hash: u64,
-    answers: BTreeMap<String, Result<ProbeAnswer, String>>,
+    answers: BTreeMap<String, Result<IdentityProbeAnswer, String>>,
     settled: BTreeSet<NodeId>,
 }
 
@@ -123,7 +123,7 @@ impl FormingState {
     }
 
     /// Records a node's answer, or why there is none.
-    pub fn on_answer(&mut self, name: &str, answer: Result<ProbeAnswer, String>) {
+    pub fn on_answer(&mut self, name: &str, answer: Result<IdentityProbeAnswer, String>) {
         self.answers.insert(name.to_owned(), answer);
     }
 
@@ -192,7 +192,12 @@ impl FormingState {
         }
     }
 
-    fn objection_to(&self, name: &str, address: &str, probed: &ProbeAnswer) -> Option<String> {
+    fn objection_to(
+        &self,
+        name: &str,
+        address: &str,
+        probed: &IdentityProbeAnswer,
+    ) -> Option<String> {
         if let Some(cluster) = probed.cluster {
             return Some(format!(
                 "{name} ({address}) belongs to cluster {cluster} already, and this data directory is new. If this \
@@ -410,7 +415,7 @@ mod tests {
 
         fn probe(&mut self, from: &str, to: &str, lost: bool) {
             let there = &self.nodes[to].file;
-            let probed = ProbeAnswer {
+            let probed = IdentityProbeAnswer {
                 node_id: there.node_id,
                 name: to.into(),
                 kind: NodeKind::Separate,
@@ -633,17 +638,17 @@ mod tests {
         let list = list(&["a", "b", "c"]);
         let hash = list_hash(&list);
         let file = NodeFile::new(NodeId(1));
-        let valid_answer = |id: u64, name: &str| ProbeAnswer {
+        let valid_answer = |id: u64, name: &str| IdentityProbeAnswer {
             node_id: NodeId(id),
             name: name.into(),
             kind: NodeKind::Separate,
             cluster: None,
             list_hash: hash,
         };
-        let table: Vec<(Result<ProbeAnswer, String>, &str)> = vec![
+        let table: Vec<(Result<IdentityProbeAnswer, String>, &str)> = vec![
             (Err("refused".into()), "c (c:1) does not answer: refused"),
             (
-                Ok(ProbeAnswer {
+                Ok(IdentityProbeAnswer {
                     cluster: Some(ClusterId(7)),
                     ..valid_answer(3, "c")
                 }),
@@ -654,7 +659,7 @@ mod tests {
                 "c:1 should be c, but calls itself x",
             ),
             (
-                Ok(ProbeAnswer {
+                Ok(IdentityProbeAnswer {
                     list_hash: hash ^ 1,
                     ..valid_answer(3, "c")
                 }),

@@ -47,7 +47,7 @@ impl FromStr for ClusterId {
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityError {
+pub enum DataDirectoryError {
     #[error("cannot use {path}: {error}")]
     Unusable {
         /// The data directory, or the file or directory in it.
@@ -82,8 +82,8 @@ pub enum IdentityError {
     },
 }
 
-fn unusable(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    move |error| IdentityError::Unusable {
+fn unusable(path: &Path) -> impl FnOnce(io::Error) -> DataDirectoryError {
+    move |error| DataDirectoryError::Unusable {
         path: path.to_owned(),
         error,
     }
@@ -96,7 +96,7 @@ pub struct DirLock(File);
 impl DirLock {
     /// Takes the lock, and creates the directory if needed. The lock is released when the process
     /// exits, even after a crash.
-    pub fn acquire(dir: &Path) -> Result<DirLock, IdentityError> {
+    pub fn acquire(dir: &Path) -> Result<DirLock, DataDirectoryError> {
         std::fs::create_dir_all(dir).map_err(unusable(dir))?;
         let path = dir.join("lock");
         let file = File::options()
@@ -107,7 +107,7 @@ impl DirLock {
             .map_err(unusable(&path))?;
         match file.try_lock() {
             Ok(()) => Ok(DirLock(file)),
-            Err(TryLockError::WouldBlock) => Err(IdentityError::InUse(dir.to_owned())),
+            Err(TryLockError::WouldBlock) => Err(DataDirectoryError::InUse(dir.to_owned())),
             Err(TryLockError::Error(error)) => Err(unusable(&path)(error)),
         }
     }
@@ -138,7 +138,7 @@ struct Inner {
 
 impl NodeIdentity {
     /// Reads the data directory, or creates a new node in an empty one. Blocks.
-    pub fn open(env: NodeEnv, dir: &Path) -> Result<NodeIdentity, IdentityError> {
+    pub fn open(env: NodeEnv, dir: &Path) -> Result<NodeIdentity, DataDirectoryError> {
         env.fs.create_dir(dir).map_err(unusable(dir))?;
         let path = dir.join("node");
         let file = match NodeFile::load_and_repair(&*env.fs, &path) {
@@ -146,7 +146,7 @@ impl NodeIdentity {
             Err(NodeFileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
                 let groups = dir.join("groups");
                 if holds(&env, &groups, |_| true).map_err(unusable(&groups))? {
-                    return Err(IdentityError::NoNodeFile {
+                    return Err(DataDirectoryError::NoNodeFile {
                         dir: dir.to_owned(),
                     });
                 }
@@ -157,14 +157,14 @@ impl NodeIdentity {
                 file
             }
             Err(NodeFileError::Io(error)) => return Err(unusable(&path)(error)),
-            Err(error) => return Err(IdentityError::NodeFile { path, error }),
+            Err(error) => return Err(DataDirectoryError::NodeFile { path, error }),
         };
         for group in file.groups.keys() {
             let group_dir = group_dir(dir, *group);
             // Require a segment, not just any file. A directory whose log is lost may still contain
             // `lost+found` or an unfinished preallocated segment.
             if !holds(&env, &group_dir, journal_log::is_segment).map_err(unusable(&group_dir))? {
-                return Err(IdentityError::LostGroup {
+                return Err(DataDirectoryError::LostGroup {
                     dir: dir.to_owned(),
                     group: *group,
                     group_dir,

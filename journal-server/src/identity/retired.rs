@@ -21,7 +21,9 @@ use std::path::{Path, PathBuf};
 use journal_log::disk::Fs;
 use proto::{JournalId, NodeId, journal as wire};
 
-use super::{ClusterId, IdentityError, NodeFile, NodeFileError, NodeIdentity, draw_node_id, fork};
+use super::{
+    ClusterId, DataDirectoryError, NodeFile, NodeFileError, NodeIdentity, draw_node_id, fork,
+};
 use crate::process::env::NodeEnv;
 
 /// The retired directory of this name in the data directory `dir`.
@@ -59,7 +61,11 @@ impl NodeIdentity {
 }
 
 /// Step 2, if step 1 was done. Returns the node file to start with. Blocks.
-pub(super) fn finish(env: &NodeEnv, dir: &Path, file: NodeFile) -> Result<NodeFile, IdentityError> {
+pub(super) fn finish(
+    env: &NodeEnv,
+    dir: &Path,
+    file: NodeFile,
+) -> Result<NodeFile, DataDirectoryError> {
     let Some(to) = path_for(dir, &file) else {
         return Ok(file);
     };
@@ -68,7 +74,7 @@ pub(super) fn finish(env: &NodeEnv, dir: &Path, file: NodeFile) -> Result<NodeFi
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(file),
         Err(error) => {
-            return Err(IdentityError::Unusable {
+            return Err(DataDirectoryError::Unusable {
                 path: to.join("node"),
                 error,
             });
@@ -89,7 +95,7 @@ pub(super) fn finish(env: &NodeEnv, dir: &Path, file: NodeFile) -> Result<NodeFi
         fs.sync_dir(dir)?;
         new.store(fs, &dir.join("node"))
     };
-    steps().map_err(|error| IdentityError::Retiring {
+    steps().map_err(|error| DataDirectoryError::Retiring {
         to: to.clone(),
         error,
     })?;
@@ -164,7 +170,7 @@ mod tests {
     const DIR: &str = "/data";
     const SEGMENT: &str = "groups/0/0000000000000001.seg";
 
-    fn start(disk: &FaultDisk) -> Result<NodeIdentity, IdentityError> {
+    fn start(disk: &FaultDisk) -> Result<NodeIdentity, DataDirectoryError> {
         NodeIdentity::open(
             NodeEnv {
                 blocking_mode: BlockingMode::Tasks,

@@ -30,8 +30,8 @@ use tokio::time::Instant;
 use super::condition::AppendCondition;
 use super::{Leadership, NODE_INFLIGHT_BYTES, RaftGroup};
 use crate::process::metrics::{self, Histogram};
-use crate::raft::outcomes::{AppendOutcomes, EntryResources, OutcomeRun, UncommittedOutcome};
-use crate::raft::{EntryPayloadData, ProposedEntry};
+use crate::raft::outcomes::{AppendOutcomeQueue, EntryResources, OutcomeRun, UncommittedOutcome};
+use crate::raft::{EntryContent, ProposedEntry};
 use crate::refusal::{self, Refusal, RefusalReason};
 use journal_log::{EntryKind, EntryStamp};
 
@@ -44,7 +44,7 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An entry as the client sent it.
 #[derive(Debug, Clone)]
-pub struct OfferedEntry {
+pub struct ClientEntry {
     pub payload: Bytes,
     pub crc: u32,
     pub urgent: bool,
@@ -53,7 +53,7 @@ pub struct OfferedEntry {
     pub stamp: Option<Box<EntryStamp>>,
 }
 
-impl OfferedEntry {
+impl ClientEntry {
     fn weight(&self) -> usize {
         self.payload.len()
             + self.stamp.as_ref().map_or(0, |stamp| stamp.writer().len())
@@ -86,7 +86,7 @@ pub struct AppendStream {
     term: u64,
     condition: Option<AppendCondition>,
     leadership: watch::Receiver<Leadership>,
-    outcomes: Arc<AppendOutcomes>,
+    outcomes: Arc<AppendOutcomeQueue>,
     /// One pair for each client message whose entries went to Raft and are not all answered yet:
     /// the value of `issued` after the message's last entry, and the time at which that entry was
     /// proposed.
@@ -107,13 +107,13 @@ pub struct AppendStream {
 /// Entries that wait for the node's byte budget. Meanwhile the stream still sends answers for
 /// earlier entries.
 struct Waiting {
-    entries: Vec<OfferedEntry>,
+    entries: Vec<ClientEntry>,
     since: Instant,
     permits: u32,
 }
 
 struct GrantedEntries {
-    entries: Vec<OfferedEntry>,
+    entries: Vec<ClientEntry>,
     since: Instant,
     permit: OwnedSemaphorePermit,
 }
@@ -162,7 +162,7 @@ impl RaftGroup {
             term,
             condition: None,
             leadership,
-            outcomes: Arc::new(AppendOutcomes::default()),
+            outcomes: Arc::new(AppendOutcomeQueue::default()),
             fed: VecDeque::new(),
             issued: 0,
             answered: 0,
@@ -235,7 +235,7 @@ impl AppendStream {
     /// Admits entries and gives them to Raft, in order; ends the stream at the first entry that is
     /// refused. If the entries must wait, the stream is not open until
     /// [`AppendStream::feed_granted`] has given them to Raft.
-    pub async fn offer(&mut self, entries: Vec<OfferedEntry>) {
+    pub async fn offer(&mut self, entries: Vec<ClientEntry>) {
         if self.ended.is_some() {
             return;
         }
@@ -252,7 +252,7 @@ impl AppendStream {
         // A message larger than the whole budget takes all of it.
         let weight = entries
             .iter()
-            .map(OfferedEntry::weight)
+            .map(ClientEntry::weight)
             .sum::<usize>()
             .min(NODE_INFLIGHT_BYTES);
         let permits = u32::try_from(weight).expect("the budget fits 32 bits");
@@ -323,7 +323,7 @@ impl AppendStream {
                 EntryKind::Entry
             };
             let stamp = entry.stamp.map_or_else(|| stamp.clone(), |copied| *copied);
-            let data = EntryPayloadData {
+            let data = EntryContent {
                 kind,
                 crc: entry.crc,
                 stamp,
@@ -356,7 +356,7 @@ impl AppendStream {
         }
     }
 
-    fn admit(&self, entry: &OfferedEntry) -> Result<(), Refusal> {
+    fn admit(&self, entry: &ClientEntry) -> Result<(), Refusal> {
         let limit = self.group.shared.limits.entry_bytes;
         if entry.payload.len() > limit {
             let message = format!(
@@ -523,12 +523,12 @@ fn count(run: &OutcomeRun) -> u64 {
 mod tests {
     use super::*;
     use crate::journal::IntakePolicy;
-    use crate::journal::test_group::{self, TestClocks};
+    use crate::journal::test_group::{self, MajorityClocksHeard};
     use crate::state::TrimPolicy;
 
     #[tokio::test]
     async fn no_stream_opens_before_its_entries_can_get_a_time() {
-        let (_shared, group) = test_group::open_with(TestClocks::NotHeard).await;
+        let (_shared, group) = test_group::open_with(MajorityClocksHeard::NotHeard).await;
         let refusal_with = |policy| {
             group.set_intake(IntakePolicy::Entries {
                 quota_bytes: 0,

@@ -29,9 +29,9 @@ const LONG_ROUND: Duration = Duration::from_millis(2);
 /// adapter in each zone.
 const ROUNDS_MAX: usize = 4;
 
-pub(super) struct TailCheckHandle(mpsc::Sender<Answer>);
+pub(super) struct QuorumTailCheckHandle(mpsc::Sender<Answer>);
 
-impl TailCheckHandle {
+impl QuorumTailCheckHandle {
     pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
         let (answer, tail) = oneshot::channel();
         if self.0.send(answer).await.is_err() {
@@ -46,7 +46,7 @@ pub(super) fn new<R: Clone + Send, F: Future<Output = Result<ConfirmedTail, Refu
     replica: R,
     check: impl Fn(R) -> F + Send,
     stop: CancellationToken,
-) -> (TailCheckHandle, impl Future<Output = ()> + Send) {
+) -> (QuorumTailCheckHandle, impl Future<Output = ()> + Send) {
     let (calls, mut waiting) = mpsc::channel::<Answer>(QUEUE);
     let task = async move {
         let mut rounds = FuturesUnordered::new();
@@ -67,7 +67,7 @@ pub(super) fn new<R: Clone + Send, F: Future<Output = Result<ConfirmedTail, Refu
             }
         }
     };
-    (TailCheckHandle(calls), task)
+    (QuorumTailCheckHandle(calls), task)
 }
 
 /// Runs one round, and returns how long it took. All `callers` arrived before it begins, so its

@@ -21,15 +21,15 @@ use journal_log::{EntryKind, EntryStamp, LogEntry};
 use tokio::sync::RwLockReadGuard;
 
 use super::{Leadership, RaftGroup};
-use crate::raft::outcomes::{AppendOutcomes, OutcomeRun};
-use crate::raft::{CommandError, EntryPayloadData, ProposedEntry};
+use crate::raft::outcomes::{AppendOutcomeQueue, OutcomeRun};
+use crate::raft::{EntryContent, ProposedEntry, RaftCommandError};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{self, ControlCommand};
 
 impl RaftGroup {
     /// Closes the journal as its leader, and returns the final tail. Idempotent.
     /// ([`RaftGroup::close`] only stops the group on this node.)
-    pub async fn end(self: &Arc<Self>) -> Result<u64, CommandError> {
+    pub async fn end(self: &Arc<Self>) -> Result<u64, RaftCommandError> {
         let exclusive = self.proposals.clone().write_owned().await;
         let term = match self.leadership() {
             Leadership::Leading { term } => term,
@@ -47,22 +47,22 @@ impl RaftGroup {
         });
         closing
             .await
-            .unwrap_or_else(|error| Err(CommandError::Unknown(error.to_string())))
+            .unwrap_or_else(|error| Err(RaftCommandError::Unknown(error.to_string())))
     }
 
     /// Returns only once this node can propose no entry of `term` after the closing entry.
-    async fn propose_closing(&self, term: u64) -> Result<u64, CommandError> {
+    async fn propose_closing(&self, term: u64) -> Result<u64, RaftCommandError> {
         debug_assert!(
             self.proposals.try_read().is_err(),
             "a client entry could follow the closing entry"
         );
         let mut progress = self.progress.watch();
         let mut status = self.replica.watch_status();
-        let outcomes = Arc::new(AppendOutcomes::default());
+        let outcomes = Arc::new(AppendOutcomeQueue::default());
         let body = state::encode_command(&ControlCommand::Close);
         let entry = ProposedEntry {
             slot: outcomes.allocate_slot(0, Arc::new(())),
-            data: EntryPayloadData {
+            data: EntryContent {
                 kind: EntryKind::Control,
                 crc: crc32fast::hash(&body),
                 stamp: EntryStamp::default(),
@@ -70,8 +70,9 @@ impl RaftGroup {
             },
         };
         self.replica.propose(term, vec![entry], &outcomes).await;
-        let unknown =
-            || CommandError::Unknown("the leadership ended before the journal was closed".into());
+        let unknown = || {
+            RaftCommandError::Unknown("the leadership ended before the journal was closed".into())
+        };
         loop {
             let closed_at = progress.borrow_and_update().closed_at;
             if let Some(tail) = closed_at {
@@ -123,7 +124,7 @@ pub(super) fn is_closing(entry: &LogEntry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::{OfferedEntry, TailEnd, test_group};
+    use crate::journal::{ClientEntry, TailEnd, test_group};
 
     /// The stream was opened earlier, and offers its entry while the closing entry is not applied
     /// yet. The caller of `end` has gone away by then.
@@ -134,7 +135,7 @@ mod tests {
         let tail = group.progress().tail;
         let mut stream = group.append(Arc::default()).unwrap();
         assert!(futures::poll!(Box::pin(group.end())).is_pending());
-        let late = OfferedEntry {
+        let late = ClientEntry {
             payload: "late".into(),
             crc: crc32fast::hash(b"late"),
             urgent: false,

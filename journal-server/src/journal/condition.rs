@@ -4,9 +4,9 @@
 //! The check is optimistic. No stream waits for another one, because the transport may stop polling
 //! a stream at any await, and a lock that such a stream held would stop all writers of the journal.
 //!
-//! 1. At its first entry, the stream notes `AppendActivity::count`, which rises before or as any
-//!    stream gives Raft an entry. If an unconditional stream is in the middle of a message, that is
-//!    a conflict already.
+//! 1. At its first entry, the stream notes `AppendConflictCounters::count`, which rises before or
+//!    as any stream gives Raft an entry. If an unconditional stream is in the middle of a message,
+//!    that is a conflict already.
 //! 2. It waits until Raft has worked off its queue. Every entry that the noted count covers is then
 //!    in the log, or is rejected. (`RaftGroup::undecided` cannot tell that, because it also falls
 //!    when a client goes away.)
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use journal_log::EntryKind;
 
 use super::RaftGroup;
-use crate::raft::outcomes::{AppendOutcomes, UncommittedOutcome};
+use crate::raft::outcomes::{AppendOutcomeQueue, UncommittedOutcome};
 use crate::raft::{ProposedEntry, is_planted, reading};
 use crate::refusal::{Refusal, RefusalReason};
 
@@ -40,7 +40,7 @@ const SCAN_BYTES: usize = 64 << 10;
 
 /// What the append streams of a group have given to Raft.
 #[derive(Default)]
-pub(super) struct AppendActivity {
+pub(super) struct AppendConflictCounters {
     /// Rises before each unconditional message, and with each conditional entry.
     count: u64,
     /// Number of unconditional messages that are being given to Raft now.
@@ -69,8 +69,8 @@ impl RaftGroup {
 /// The condition of one stream.
 pub(super) struct AppendCondition {
     at: u64,
-    /// The value of `AppendActivity::count` while the condition holds. `None` until the log is
-    /// checked.
+    /// The value of `AppendConflictCounters::count` while the condition holds. `None` until the log
+    /// is checked.
     count: Option<u64>,
 }
 
@@ -173,7 +173,7 @@ impl AppendCondition {
         group: &RaftGroup,
         term: u64,
         entries: Vec<ProposedEntry>,
-        outcomes: &Arc<AppendOutcomes>,
+        outcomes: &Arc<AppendOutcomeQueue>,
     ) -> Result<(), Refusal> {
         debug_assert!(self.count.is_some(), "the log was not checked");
         let mut entries = entries.into_iter();
@@ -225,16 +225,16 @@ mod tests {
     use journal_log::{LogEntry, LogId};
 
     use super::*;
-    use crate::journal::{AppendStream, OfferedEntry, test_group};
-    use crate::raft::EntryPayloadData;
+    use crate::journal::{AppendStream, ClientEntry, test_group};
+    use crate::raft::EntryContent;
     use crate::raft::outcomes::OutcomeRun;
 
     /// More entries than a task gives to Raft in one poll.
     const LONG: usize = 1000;
 
-    fn entries(count: usize) -> Vec<OfferedEntry> {
+    fn entries(count: usize) -> Vec<ClientEntry> {
         vec![
-            OfferedEntry {
+            ClientEntry {
                 payload: "x".into(),
                 crc: crc32fast::hash(b"x"),
                 urgent: false,
@@ -273,10 +273,10 @@ mod tests {
         let mut condition = AppendCondition::new(group.progress().tail);
         condition.check(&group).await.unwrap();
         assert_eq!(refusal_at(&group, condition.at).await, None);
-        let outcomes = Arc::new(AppendOutcomes::default());
+        let outcomes = Arc::new(AppendOutcomeQueue::default());
         let entry = ProposedEntry {
             slot: outcomes.allocate_slot(0, Arc::new(())),
-            data: EntryPayloadData {
+            data: EntryContent {
                 kind: EntryKind::Entry,
                 crc: 0,
                 stamp: Default::default(),

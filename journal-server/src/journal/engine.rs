@@ -2,7 +2,7 @@
 //! appends and syncs entries. The keeper preallocates segments and deletes trimmed ones.
 //!
 //! The code that starts an engine must also close it. Nothing may open the directory again before
-//! [`LogEngine::close`] has returned, because two writers would destroy the log.
+//! [`LogWithWorkers::close`] has returned, because two writers would destroy the log.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -15,14 +15,14 @@ use super::SharedGroupResources;
 use crate::process::env::{BlockingMode, NodeEnv};
 use journal_log::{self, Log, LogWriter, SegmentKeeper, WriteBatch};
 
-pub(super) struct LogEngine {
+pub(super) struct LogWithWorkers {
     env: NodeEnv,
     pub log: Log,
     threads: Mutex<Vec<JoinHandle<()>>>,
     drivers: TaskTracker,
 }
 
-impl LogEngine {
+impl LogWithWorkers {
     /// Starts the writer and the keeper. After an error neither runs.
     pub async fn start(
         shared: &Arc<SharedGroupResources>,
@@ -30,8 +30,8 @@ impl LogEngine {
         log: Log,
         writer: LogWriter,
         keeper: SegmentKeeper,
-    ) -> std::io::Result<LogEngine> {
-        let engine = LogEngine {
+    ) -> std::io::Result<LogWithWorkers> {
+        let engine = LogWithWorkers {
             env: shared.env.clone(),
             log,
             threads: Mutex::default(),

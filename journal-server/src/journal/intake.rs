@@ -12,7 +12,7 @@
 //! quota, or use the space that the adapters need on a full disk.
 
 use super::NodeAdmission;
-use super::append::OfferedEntry;
+use super::append::ClientEntry;
 use crate::process::env::WallClock;
 use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{JournalRecord, TrimPolicy};
@@ -88,7 +88,7 @@ impl IntakePolicy {
     }
 
     /// Whether the entry counts as urgent. In a `Free` journal, every entry is ordinary.
-    pub fn is_urgent(self, entry: &OfferedEntry) -> bool {
+    pub fn is_urgent(self, entry: &ClientEntry) -> bool {
         entry.urgent && self.is_checkpointed()
     }
 
@@ -101,7 +101,7 @@ impl IntakePolicy {
     /// log takes.
     pub fn admit(
         self,
-        entry: &OfferedEntry,
+        entry: &ClientEntry,
         written_bytes: impl Fn() -> u64,
         admission: &dyn NodeAdmission,
     ) -> Result<(), Refusal> {
@@ -143,7 +143,7 @@ impl IntakePolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{CatalogueCheckpoint, RegisteredCheckpoint};
+    use crate::state::{CheckpointCatalogueRecord, RegisteredCheckpoint};
 
     /// A disk that is low on space: ordinary entries are refused, and urgent entries have reached
     /// their rate limit.
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn checkpoints_are_admitted_where_entries_are_refused() {
         let checkpoint = |registered| {
-            let checkpoint = Some(CatalogueCheckpoint {
+            let checkpoint = Some(CheckpointCatalogueRecord {
                 bytes_max: 64 << 20,
                 begun_ms: 0,
                 registered,
@@ -213,7 +213,7 @@ mod tests {
             ),
         ];
         for (intake, urgent, written_bytes, expected) in table {
-            let entry = OfferedEntry {
+            let entry = ClientEntry {
                 payload: "a piece".into(),
                 crc: 0,
                 urgent,
@@ -232,7 +232,7 @@ mod tests {
     /// The rate limit answers only for an entry that counts as urgent.
     #[test]
     fn only_a_checkpointed_journal_has_urgent_entries() {
-        let entry = OfferedEntry {
+        let entry = ClientEntry {
             payload: "urgent".into(),
             crc: 0,
             urgent: true,

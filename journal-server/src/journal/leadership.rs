@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::process::metrics;
-use crate::raft::progress::ProgressTracker;
+use crate::raft::progress::CommitProgressTracker;
 use crate::raft::{RaftReplica, RaftRole, RaftTiming, ReplicaStatus};
 use crate::refusal::{self, Refusal};
 
@@ -67,7 +67,7 @@ impl LeadershipHandle {
 pub(super) fn new(
     metrics_label: String,
     replica: Arc<RaftReplica>,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     timing: RaftTiming,
     stop: CancellationToken,
 ) -> (LeadershipHandle, impl Future<Output = ()> + Send) {
@@ -94,7 +94,7 @@ pub(super) fn new(
 
 async fn follow(
     replica: Arc<RaftReplica>,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     timing: RaftTiming,
     stop: CancellationToken,
     publish: watch::Sender<Leadership>,
@@ -165,7 +165,7 @@ fn until_lost(quorum_age_ms: Option<u64>, timing: RaftTiming) -> Duration {
 fn decide(
     status: &ReplicaStatus,
     frozen: Option<String>,
-    progress: &ProgressTracker,
+    progress: &CommitProgressTracker,
     timing: RaftTiming,
     transfer: Option<Refusal>,
 ) -> Leadership {
@@ -214,7 +214,7 @@ mod tests {
             quorum_age_ms: Some(0),
             ..ReplicaStatus::default()
         };
-        let progress = ProgressTracker::new(1);
+        let progress = CommitProgressTracker::new(1);
         progress.committed(LogId::new(3, 7));
         let decide =
             |frozen: Option<String>, transfer| decide(&status, frozen, &progress, timing, transfer);

@@ -20,10 +20,10 @@ mod tail;
 #[cfg(test)]
 pub(crate) mod test_group;
 
-pub use append::{AppendStream, OfferedEntry};
+pub use append::{AppendStream, ClientEntry};
 pub use intake::IntakePolicy;
 pub use leadership::Leadership;
-pub use read_from::ReadFrom;
+pub use read_from::ReadStartPoint;
 pub use repair::ScrubPace;
 pub use shared::{
     GroupLimits, NODE_INFLIGHT_BYTES, NodeAdmission, RINGS_MAX, SharedGroupResources,
@@ -43,13 +43,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity;
-use crate::journal::engine::LogEngine;
+use crate::journal::engine::LogWithWorkers;
 use crate::journal::repair::HoleFiller;
 use crate::journal::successor::SuccessorCandidates;
-use crate::process::fatal::{ExitReason, FatalFailure};
-use crate::raft::progress::{ProgressTracker, ReadablePositions};
+use crate::process::fatal::{ExitReason, FatalCause};
+use crate::raft::progress::{CommitProgressTracker, ReadablePositions};
 use crate::raft::{
-    self, CommandError, ConfirmedTail, RaftReplica, RaftRole, ReplicaParts, ReplicaStatus,
+    self, ConfirmedTail, RaftCommandError, RaftReplica, RaftRole, ReplicaParts, ReplicaStatus,
 };
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{CommandOutcome, ControlCommand, GroupMember, GroupState};
@@ -58,13 +58,13 @@ use journal_log::{self, Log, LogOptions, LogWriter, OpenedLog, OwnerIds, Segment
 pub struct RaftGroup {
     id: u64,
     replica: Arc<RaftReplica>,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     shared: Arc<SharedGroupResources>,
     leadership: leadership::LeadershipHandle,
-    checks: check::TailCheckHandle,
-    follower_checks: check::TailCheckHandle,
+    checks: check::QuorumTailCheckHandle,
+    follower_checks: check::QuorumTailCheckHandle,
     /// These have rounds of their own, because those of `checks` may all be waiting for a disk.
-    no_wait_checks: check::TailCheckHandle,
+    no_wait_checks: check::QuorumTailCheckHandle,
     intake: Mutex<IntakePolicy>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
@@ -74,29 +74,29 @@ pub struct RaftGroup {
     /// Keeps client entries from following the closing entry: see `closing.rs`.
     proposals: Arc<RwLock<()>>,
     /// Orders conditional appends against all others: see `condition.rs`.
-    activity: Mutex<condition::AppendActivity>,
+    activity: Mutex<condition::AppendConflictCounters>,
     /// When this node last gave client entries to Raft.
     appended: Mutex<Option<Instant>>,
     stages: append::AppendStageTimers,
     /// Cancelled when this group is closed or the node stops.
     stop: CancellationToken,
-    engine: LogEngine,
+    engine: LogWithWorkers,
     hole_filler: Arc<HoleFiller>,
 }
 
 /// Those parts of a group that can fail to start.
 struct Running {
     replica: Arc<RaftReplica>,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     hole_filler: Arc<HoleFiller>,
 }
 
 /// Lets the caller of [`RaftGroup::open`] cancel the call, and learn what the call is waiting for.
-pub struct GroupOpening<'a> {
+pub struct GroupOpenControl<'a> {
     /// Cancels the call while it waits for a repair.
     pub give_up: &'a CancellationToken,
     /// Called with the reason why the call waits.
-    pub on_wait: &'a repair::WaitCallback,
+    pub on_wait: &'a repair::WaitReasonCallback,
 }
 
 impl RaftGroup {
@@ -113,14 +113,14 @@ impl RaftGroup {
         genesis: GroupState,
         voters: BTreeMap<u64, GroupMember>,
         lost: mpsc::Sender<u64>,
-        opening: GroupOpening<'_>,
+        opening: GroupOpenControl<'_>,
     ) -> anyhow::Result<Arc<RaftGroup>> {
         loop {
             let (log, writer, keeper) = open_log(&shared, id, &options, &opening).await?;
             // Record the group in the node file. If the group's directory is missing at a later
             // start, the node then knows that the log was lost, and that the group is not new.
             shared.identity.note_opened(JournalId(id)).await?;
-            let engine = LogEngine::start(&shared, id, log, writer, keeper).await?;
+            let engine = LogWithWorkers::start(&shared, id, log, writer, keeper).await?;
             let stop = shared.stop.child_token();
             let genesis = genesis.clone();
             let voters = voters.clone();
@@ -163,11 +163,11 @@ impl RaftGroup {
         genesis: GroupState,
         voters: BTreeMap<u64, GroupMember>,
         lost: mpsc::Sender<u64>,
-        engine: &LogEngine,
+        engine: &LogWithWorkers,
         stop: CancellationToken,
     ) -> anyhow::Result<Running> {
         let log = engine.log.clone();
-        let progress = Arc::new(ProgressTracker::new(genesis.start()));
+        let progress = Arc::new(CommitProgressTracker::new(genesis.start()));
         let is_founder =
             log.last().is_none() && log.vote().is_none() && voters.contains_key(&shared.node());
         let begins_later = genesis.start() > 1;
@@ -211,7 +211,7 @@ impl RaftGroup {
         id: u64,
         metrics_label: String,
         running: Running,
-        engine: LogEngine,
+        engine: LogWithWorkers,
         stop: CancellationToken,
     ) -> Arc<RaftGroup> {
         let Running {
@@ -399,7 +399,7 @@ impl RaftGroup {
 
     async fn check_tail_by(
         &self,
-        checks: &check::TailCheckHandle,
+        checks: &check::QuorumTailCheckHandle,
     ) -> Result<ConfirmedTail, Refusal> {
         drop(self.hold_open()?);
         if let Leadership::Not(refusal) | Leadership::Transferring(refusal) = self.leadership() {
@@ -425,7 +425,7 @@ impl RaftGroup {
     pub fn tail_for(
         &self,
         follower: u64,
-    ) -> Result<proto::peer::LeaderTailReply, raft::RequestError> {
+    ) -> Result<proto::peer::LeaderTailReply, raft::PeerRequestError> {
         // While the guard lives, the closing entry is not in the log, so it is below neither tail
         // of the reply.
         let _open = self.hold_open()?;
@@ -436,7 +436,10 @@ impl RaftGroup {
     }
 
     /// Executes a control command as the leader.
-    pub async fn command(&self, command: &ControlCommand) -> Result<CommandOutcome, CommandError> {
+    pub async fn command(
+        &self,
+        command: &ControlCommand,
+    ) -> Result<CommandOutcome, RaftCommandError> {
         if let Leadership::Not(refusal) = self.leadership() {
             return Err(refusal.into());
         }
@@ -454,7 +457,7 @@ impl RaftGroup {
             // This node has met an entry above its feature level, and executes no commands any more
             // (its state is frozen). So its refusal is not the real outcome: the other members may
             // execute the command.
-            return Err(CommandError::Unknown(frozen));
+            return Err(RaftCommandError::Unknown(frozen));
         }
         match outcome {
             CommandOutcome::Refused(refused) => {
@@ -483,7 +486,7 @@ impl RaftGroup {
     }
 
     /// Trims the entries below `before`. Returns the new start.
-    pub async fn trim(&self, before: u64) -> Result<u64, CommandError> {
+    pub async fn trim(&self, before: u64) -> Result<u64, RaftCommandError> {
         let ConfirmedTail { start, tail, .. } = self.check_tail().await?;
         if before > tail {
             let message = format!("cannot trim before {before}: the tail is {tail}");
@@ -496,7 +499,7 @@ impl RaftGroup {
         }
         match self.command(&ControlCommand::Trim { before }).await? {
             CommandOutcome::Trimmed { start } => Ok(start),
-            other => Err(CommandError::Unknown(format!(
+            other => Err(RaftCommandError::Unknown(format!(
                 "unexpected result of the trim: {other:?}"
             ))),
         }
@@ -619,7 +622,7 @@ async fn open_log(
     shared: &Arc<SharedGroupResources>,
     id: u64,
     options: &LogOptions,
-    opening: &GroupOpening<'_>,
+    opening: &GroupOpenControl<'_>,
 ) -> anyhow::Result<(Log, LogWriter, SegmentKeeper)> {
     let dir = shared.identity.group_dir(JournalId(id));
     let ids = OwnerIds {
@@ -659,7 +662,7 @@ async fn open_log(
 /// Raft snapshot there and purges the entries below the start.
 async fn follow_trims(
     replica: Arc<RaftReplica>,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     stop: CancellationToken,
 ) {
     let mut progress_changes = progress.watch();
@@ -708,7 +711,7 @@ async fn note_members(
     shared: Arc<SharedGroupResources>,
     id: u64,
     replica: Arc<RaftReplica>,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     stop: CancellationToken,
 ) {
     let mut changes = replica.watch_status();
@@ -773,11 +776,11 @@ async fn note_members(
 /// Reports a failed write or sync of the log, which makes the whole node exit.
 async fn report_failure(
     log: journal_log::Log,
-    failed: mpsc::Sender<FatalFailure>,
+    failed: mpsc::Sender<FatalCause>,
     stop: CancellationToken,
 ) {
     if let Some(why) = stop.run_until_cancelled(log.failure()).await {
-        drop(failed.try_send(FatalFailure {
+        drop(failed.try_send(FatalCause {
             exit: ExitReason::FailedDisk,
             why,
         }));

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use journal_service::moment;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadFrom {
+pub enum ReadStartPoint {
     Start,
     Tail,
     Position(u64),
@@ -13,15 +13,15 @@ pub enum ReadFrom {
     Time(u64),
 }
 
-impl ReadFrom {
+impl ReadStartPoint {
     /// An age, such as `2 hours ago`, counts back from `now`.
-    pub fn parse(text: &str, now: SystemTime) -> Result<ReadFrom, String> {
+    pub fn parse(text: &str, now: SystemTime) -> Result<ReadStartPoint, String> {
         match (text, text.parse::<u64>()) {
-            ("start", _) | (_, Ok(0)) => Ok(ReadFrom::Start),
-            ("tail", _) => Ok(ReadFrom::Tail),
-            (_, Ok(position)) => Ok(ReadFrom::Position(position)),
+            ("start", _) | (_, Ok(0)) => Ok(ReadStartPoint::Start),
+            ("tail", _) => Ok(ReadStartPoint::Tail),
+            (_, Ok(position)) => Ok(ReadStartPoint::Position(position)),
             (_, Err(_)) => moment::time_ms(text, now)
-                .map(ReadFrom::Time)
+                .map(ReadStartPoint::Time)
                 .ok_or_else(|| format!("write a position, `start`, `tail`, {}", moment::FORMS)),
         }
     }
@@ -33,11 +33,11 @@ mod tests {
 
     #[test]
     fn from_is_a_position_a_name_or_a_moment() {
-        let parse = |text: &str| ReadFrom::parse(text, SystemTime::now());
-        assert_eq!(parse("1970-01-01 00:01"), Ok(ReadFrom::Time(60_000)));
-        assert_eq!(parse("tail"), Ok(ReadFrom::Tail));
-        assert_eq!(parse("0"), Ok(ReadFrom::Start));
-        assert_eq!(parse("17"), Ok(ReadFrom::Position(17)));
+        let parse = |text: &str| ReadStartPoint::parse(text, SystemTime::now());
+        assert_eq!(parse("1970-01-01 00:01"), Ok(ReadStartPoint::Time(60_000)));
+        assert_eq!(parse("tail"), Ok(ReadStartPoint::Tail));
+        assert_eq!(parse("0"), Ok(ReadStartPoint::Start));
+        assert_eq!(parse("17"), Ok(ReadStartPoint::Position(17)));
         assert!(parse("-1").is_err());
     }
 }

@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::repair::ScrubPace;
-use super::repair::registry::RepairRegistry;
+use super::repair::registry::RepairLogRegistry;
 use crate::identity::NodeIdentity;
-use crate::process::disk::history::HistoryFiles;
+use crate::process::disk::history::RetainedHistoryFiles;
 use crate::process::env::{NodeEnv, WallClock};
-use crate::process::fatal::FatalFailure;
+use crate::process::fatal::FatalCause;
 use crate::process::health::HealthRegistry;
 use crate::process::latencies::RecentLatencies;
 use crate::process::offload::BlockingOffload;
@@ -52,10 +52,10 @@ pub struct SharedGroupResources {
     pub stop: CancellationToken,
     /// Groups report a failure here if only a new process can recover from it. The node then closes
     /// its sockets and exits.
-    pub failed: mpsc::Sender<FatalFailure>,
+    pub failed: mpsc::Sender<FatalCause>,
     pub health: HealthRegistry,
-    pub repairs: Arc<RepairRegistry>,
-    pub history: Arc<HistoryFiles>,
+    pub repairs: Arc<RepairLogRegistry>,
+    pub history: Arc<RetainedHistoryFiles>,
     pub scrub: ScrubPace,
     /// Notified when the groups that run here should be compared with the catalogue again.
     pub recheck_groups: Notify,

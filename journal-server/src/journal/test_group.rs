@@ -15,26 +15,26 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    GroupLimits, GroupOpening, Leadership, NODE_INFLIGHT_BYTES, NodeAdmission, OfferedEntry,
+    ClientEntry, GroupLimits, GroupOpenControl, Leadership, NODE_INFLIGHT_BYTES, NodeAdmission,
     RaftGroup, ScrubPace, SharedGroupResources, repair,
 };
 use crate::identity::NodeIdentity;
-use crate::process::disk::history::HistoryFiles;
+use crate::process::disk::history::RetainedHistoryFiles;
 use crate::process::env::{BlockingMode, NodeEnv, WallClock};
-use crate::process::fatal::FatalFailure;
+use crate::process::fatal::FatalCause;
 use crate::process::health::HealthRegistry;
 use crate::raft::{RaftTiming, fake_peer};
 use crate::refusal::Refusal;
 use crate::state::{GroupMember, GroupState, JournalGroupState};
 
 /// Whether the node has heard the clocks of a majority.
-pub enum TestClocks {
+pub enum MajorityClocksHeard {
     Heard,
     NotHeard,
 }
 
 /// Admits every entry, as if disk space were unlimited.
-struct AdmitAll(TestClocks);
+struct AdmitAll(MajorityClocksHeard);
 
 impl NodeAdmission for AdmitAll {
     fn may_lead(&self, _: u64) -> bool {
@@ -43,8 +43,8 @@ impl NodeAdmission for AdmitAll {
 
     fn time_ms(&self, clock: &WallClock) -> Option<u64> {
         match self.0 {
-            TestClocks::Heard => Some(clock.now_ms()),
-            TestClocks::NotHeard => None,
+            MajorityClocksHeard::Heard => Some(clock.now_ms()),
+            MajorityClocksHeard::NotHeard => None,
         }
     }
 
@@ -64,7 +64,7 @@ impl NodeAdmission for AdmitAll {
 /// Returns the resources that a node's groups share, and a voter list that contains only this node.
 /// `failed` receives the failures that only a new process can recover from.
 pub fn shared(
-    failed: mpsc::Sender<FatalFailure>,
+    failed: mpsc::Sender<FatalCause>,
 ) -> (Arc<SharedGroupResources>, BTreeMap<u64, GroupMember>) {
     let env = NodeEnv {
         blocking_mode: BlockingMode::Tasks,
@@ -73,7 +73,7 @@ pub fn shared(
     let identity = NodeIdentity::open(env.clone(), Path::new("/node")).unwrap();
     let member = GroupMember::separate("n1", "n1:1");
     let voters = BTreeMap::from([(identity.node_id().0, member)]);
-    let history = HistoryFiles::new(&env, Path::new("/node"), 1, Duration::ZERO);
+    let history = RetainedHistoryFiles::new(&env, Path::new("/node"), 1, Duration::ZERO);
     let shared = Arc::new(SharedGroupResources {
         env,
         identity,
@@ -87,7 +87,7 @@ pub fn shared(
             election_ms_max: 1000,
         },
         peers: Arc::new(fake_peer::peers()),
-        admission: Arc::new(AdmitAll(TestClocks::Heard)),
+        admission: Arc::new(AdmitAll(MajorityClocksHeard::Heard)),
         limits: GroupLimits::default(),
         inflight: Arc::new(Semaphore::new(NODE_INFLIGHT_BYTES)),
         append_latencies: Default::default(),
@@ -106,14 +106,14 @@ pub fn shared(
 
 /// Opens the journal, and waits until this node leads it.
 pub async fn open() -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
-    open_with(TestClocks::Heard).await
+    open_with(MajorityClocksHeard::Heard).await
 }
 
-pub async fn open_with(clocks: TestClocks) -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
+pub async fn open_with(clocks: MajorityClocksHeard) -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
     let (mut shared, voters) = shared(mpsc::channel(1).0);
     Arc::get_mut(&mut shared).unwrap().admission = Arc::new(AdmitAll(clocks));
-    let on_wait: repair::WaitCallback = Arc::new(|_| ());
-    let opening = GroupOpening {
+    let on_wait: repair::WaitReasonCallback = Arc::new(|_| ());
+    let opening = GroupOpenControl {
         give_up: &shared.stop,
         on_wait: &on_wait,
     };
@@ -141,7 +141,7 @@ pub async fn open_with(clocks: TestClocks) -> (Arc<SharedGroupResources>, Arc<Ra
 pub async fn append(group: &Arc<RaftGroup>, payload: Bytes) {
     let mut stream = group.append(Arc::default()).unwrap();
     stream
-        .offer(vec![OfferedEntry {
+        .offer(vec![ClientEntry {
             crc: crc32fast::hash(&payload),
             payload,
             urgent: false,

@@ -21,12 +21,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::journal::{GroupOpening, IntakePolicy, Leadership, RaftGroup, SharedGroupResources};
-use crate::node::reach::{self, HistoryMemo};
-use crate::node::synced_catalogue::CatalogueSyncs;
-use crate::process::fatal::{ExitReason, FatalFailure};
-use crate::process::health::HealthCheck;
-use crate::raft::CommandError;
+use crate::journal::{GroupOpenControl, IntakePolicy, Leadership, RaftGroup, SharedGroupResources};
+use crate::node::reach::{self, HistoryBookkeeping};
+use crate::node::synced_catalogue::CatalogueDiskSyncTracker;
+use crate::process::fatal::{ExitReason, FatalCause};
+use crate::process::health::HealthCheckHandle;
+use crate::raft::RaftCommandError;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
     Catalogue, CommandOutcome, ControlCommand, GroupMember, GroupState, JournalGroupState,
@@ -77,8 +77,8 @@ pub struct RaftGroups {
     /// Set once the node stops: its groups are being closed, or are closed.
     closing: AtomicBool,
     lost: mpsc::Sender<u64>,
-    pub reach: HistoryMemo,
-    pub syncs: CatalogueSyncs,
+    pub reach: HistoryBookkeeping,
+    pub syncs: CatalogueDiskSyncTracker,
 }
 
 struct Attempt {
@@ -96,11 +96,11 @@ struct Stops {
     /// When the replica may be opened again. `None` while it runs.
     due: Option<Instant>,
     opened: Instant,
-    check: HealthCheck,
+    check: HealthCheckHandle,
 }
 
 impl Stops {
-    fn new(check: HealthCheck) -> Stops {
+    fn new(check: HealthCheckHandle) -> Stops {
         Stops {
             count: 0,
             backoff: Backoff::RESTART,
@@ -150,9 +150,9 @@ impl RaftGroups {
         let id = JournalId::SYSTEM.0;
         let genesis = GroupState::Catalogue(Catalogue::default());
         let waiting = shared.health.check("system");
-        let on_wait: crate::journal::repair::WaitCallback =
+        let on_wait: crate::journal::repair::WaitReasonCallback =
             Arc::new(move |why| waiting.not_ready(Trouble::DAMAGED, format!("system: {why}")));
-        let opening = GroupOpening {
+        let opening = GroupOpenControl {
             give_up: &shared.stop,
             on_wait: &on_wait,
         };
@@ -173,7 +173,7 @@ impl RaftGroups {
         drop(on_wait);
         let groups = Arc::new(RaftGroups {
             shared: shared.clone(),
-            syncs: CatalogueSyncs::new(shared.clone(), system.clone()),
+            syncs: CatalogueDiskSyncTracker::new(shared.clone(), system.clone()),
             system,
             journals: RwLock::default(),
             closed: Arc::default(),
@@ -182,7 +182,7 @@ impl RaftGroups {
             stops: Mutex::default(),
             closing: AtomicBool::new(false),
             lost,
-            reach: HistoryMemo::default(),
+            reach: HistoryBookkeeping::default(),
         });
         *groups.with_files.lock() = groups.on_disk().await?;
         groups.follow_once().await;
@@ -301,7 +301,7 @@ impl RaftGroups {
         &self,
         new: JournalRecord,
         command: impl FnOnce(JournalRecord) -> ControlCommand,
-    ) -> Result<(u64, JournalRecord, bool), CommandError> {
+    ) -> Result<(u64, JournalRecord, bool), RaftCommandError> {
         self.caught_up().await?;
         self.check_space_for(&new)?;
         let lineage = match new.lineage {
@@ -318,7 +318,7 @@ impl RaftGroups {
         let (id, created) = match self.system.command(&create).await? {
             CommandOutcome::Journal { id, created } => (id, created),
             other => {
-                return Err(CommandError::Unknown(format!(
+                return Err(RaftCommandError::Unknown(format!(
                     "unexpected result of creating a journal: {other:?}"
                 )));
             }
@@ -345,7 +345,7 @@ impl RaftGroups {
 
     /// Deletes the journal that was found in this stage. A filling is not deleted if it is
     /// published meanwhile.
-    pub async fn delete(&self, id: u64, stage: NameStage) -> Result<(), CommandError> {
+    pub async fn delete(&self, id: u64, stage: NameStage) -> Result<(), RaftCommandError> {
         let command = match stage {
             NameStage::Filling => ControlCommand::AbandonFilling { id },
             NameStage::Published | NameStage::Replaced => ControlCommand::DeleteJournal { id },
@@ -357,7 +357,7 @@ impl RaftGroups {
         &self,
         id: u64,
         quota_bytes: u64,
-    ) -> Result<JournalRecord, CommandError> {
+    ) -> Result<JournalRecord, RaftCommandError> {
         self.system
             .command(&ControlCommand::SetQuota { id, quota_bytes })
             .await?;
@@ -382,7 +382,7 @@ impl RaftGroups {
     }
 
     /// Waits until this node knows that the group's leader has committed its first entry.
-    async fn await_leader(&self, id: u64) -> Result<(), CommandError> {
+    async fn await_leader(&self, id: u64) -> Result<(), RaftCommandError> {
         let led = async {
             loop {
                 if let Ok(group) = self.get(id)
@@ -423,7 +423,7 @@ impl RaftGroups {
             let why =
                 "the replica of `system` stopped, and only a restart of this node can reopen it"
                     .to_owned();
-            drop(self.shared.failed.try_send(FatalFailure {
+            drop(self.shared.failed.try_send(FatalCause {
                 exit: ExitReason::Start,
                 why,
             }));
@@ -560,7 +560,7 @@ impl RaftGroups {
         reported: watch::Sender<bool>,
     ) -> Option<Arc<RaftGroup>> {
         let reported = Arc::new(reported);
-        let on_wait: crate::journal::repair::WaitCallback = {
+        let on_wait: crate::journal::repair::WaitReasonCallback = {
             let closed = self.closed.clone();
             let reported = reported.clone();
             Arc::new(move |why| {
@@ -574,7 +574,7 @@ impl RaftGroups {
                 start: record.first,
                 closed_at: None,
             });
-            let opening = GroupOpening {
+            let opening = GroupOpenControl {
                 give_up,
                 on_wait: &on_wait,
             };
@@ -616,7 +616,7 @@ impl RaftGroups {
                     // Recovery after the restart then determines what is on the disk.
                     if ExitReason::of(&error) == ExitReason::FailedDisk {
                         let why = format!("journal {id} cannot be opened: {error:#}");
-                        drop(self.shared.failed.try_send(FatalFailure {
+                        drop(self.shared.failed.try_send(FatalCause {
                             exit: ExitReason::FailedDisk,
                             why,
                         }));

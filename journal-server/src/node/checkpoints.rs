@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use crate::journal::{Leadership, RaftGroup};
 use crate::node::LocalNode;
 use crate::node::catalogue::RaftGroups;
-use crate::process::disk::CheckpointSizes;
-use crate::raft::CommandError;
+use crate::process::disk::CheckpointDiskUsage;
+use crate::raft::RaftCommandError;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
     BeginCheckpoint, Catalogue, CommandOutcome, ControlCommand, RegisteredCheckpoint,
@@ -69,7 +69,7 @@ impl RaftGroups {
         journal: u64,
         replaces: u64,
         bytes_max: u64,
-    ) -> Result<u64, CommandError> {
+    ) -> Result<u64, RaftCommandError> {
         self.caught_up().await?;
         if self
             .get(journal)
@@ -102,7 +102,7 @@ impl RaftGroups {
                 );
                 Ok(id)
             }
-            other => Err(CommandError::Unknown(format!(
+            other => Err(RaftCommandError::Unknown(format!(
                 "unexpected result of beginning a checkpoint: {other:?}"
             ))),
         }
@@ -114,7 +114,7 @@ impl RaftGroups {
         journal: u64,
         id: u64,
         registered: RegisteredCheckpoint,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), RaftCommandError> {
         self.caught_up().await?;
         let belongs =
             |catalogue: &Catalogue| catalogue.checkpoints(journal).any(|(it, _)| it == id);
@@ -215,7 +215,7 @@ impl RaftGroups {
     }
 
     /// The disk space that the checkpoints of each journal use on this node.
-    pub fn checkpoint_sizes(&self) -> BTreeMap<u64, CheckpointSizes> {
+    pub fn checkpoint_sizes(&self) -> BTreeMap<u64, CheckpointDiskUsage> {
         let checkpoints: Vec<(u64, u64, bool)> = self.with_catalogue(|catalogue| {
             let checkpoints = catalogue
                 .journals
@@ -225,7 +225,7 @@ impl RaftGroups {
                 .map(|(id, parent, it)| (*id, parent, it.registered.is_some()))
                 .collect()
         });
-        let mut sizes: BTreeMap<u64, CheckpointSizes> = BTreeMap::new();
+        let mut sizes: BTreeMap<u64, CheckpointDiskUsage> = BTreeMap::new();
         // The checkpoints are ordered by id, so the newest registered one comes last.
         for (id, parent, is_registered) in checkpoints {
             // A closed journal gets no further checkpoint, so no space is kept for one.

@@ -5,9 +5,10 @@
 //! An entry's age is the difference of two times. It seems too high if the entry's time is behind,
 //! or if the present time is ahead. So each of the two is bounded from its dangerous side:
 //!
-//! - [`MajorityClock::stamp`] gives an entry a time that a majority of the clocks *has not passed*
-//!   by more than [`TOLERANCE_MS`]. That holds for every entry, because a limit may be set later.
-//! - [`MajorityClock::old_below`] counts back from a time that a majority of the clocks *has
+//! - [`MajorityWallClock::stamp`] gives an entry a time that a majority of the clocks *has not
+//!   passed* by more than [`TOLERANCE_MS`]. That holds for every entry, because a limit may be set
+//!   later.
+//! - [`MajorityWallClock::old_below`] counts back from a time that a majority of the clocks *has
 //!   reached*.
 //!
 //! While fewer than a majority of the clocks are wrong, each of these majorities has a right one.
@@ -75,14 +76,14 @@ impl Reading {
 }
 
 #[derive(Debug, Default)]
-pub struct MajorityClock {
+pub struct MajorityWallClock {
     /// The other voters. `None` until they are known, because this node alone would otherwise count
     /// as a majority.
     voters: Option<BTreeSet<u64>>,
     readings: BTreeMap<u64, Reading>,
 }
 
-impl MajorityClock {
+impl MajorityWallClock {
     pub fn set_voters(&mut self, voters: BTreeSet<u64>) {
         self.voters = Some(voters);
     }
@@ -157,8 +158,8 @@ mod tests {
 
     /// A node whose clock shows `own`, and which has just heard these clocks. `None` stands for a
     /// voter that is down.
-    fn node(own: u64, others: &[Option<u64>]) -> (MajorityClock, ClockReading) {
-        let mut clocks = MajorityClock::default();
+    fn node(own: u64, others: &[Option<u64>]) -> (MajorityWallClock, ClockReading) {
+        let mut clocks = MajorityWallClock::default();
         let now = ClockReading {
             at: Instant::now(),
             time_ms: own,
@@ -206,7 +207,7 @@ mod tests {
             );
         }
         assert_eq!(
-            MajorityClock::default().stamp(node(RIGHT, &[]).1),
+            MajorityWallClock::default().stamp(node(RIGHT, &[]).1),
             None,
             "the voters are not known yet"
         );

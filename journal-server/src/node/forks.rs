@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 use crate::node::catalogue::RaftGroups;
 use crate::node::retirement::NodeRetirement;
 use crate::process::fatal::ExitReason;
-use crate::process::health::HealthCheck;
-use crate::raft::forks::BranchContradiction;
+use crate::process::health::HealthCheckHandle;
+use crate::raft::forks::PeerBranchContradiction;
 
 /// Pause between two comparisons, and half of the longest wait for an answer.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +50,11 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
 }
 
 /// Runs while the node's groups run.
-pub async fn watch(retirement: Arc<NodeRetirement>, groups: Arc<RaftGroups>, check: HealthCheck) {
+pub async fn watch(
+    retirement: Arc<NodeRetirement>,
+    groups: Arc<RaftGroups>,
+    check: HealthCheckHandle,
+) {
     let peers = &groups.shared().peers;
     let config = &retirement.config;
     let may_heal = !config.replace_after.is_zero() && config.kind == NodeKind::Separate;
@@ -72,7 +76,8 @@ pub async fn watch(retirement: Arc<NodeRetirement>, groups: Arc<RaftGroups>, che
         let found = answers
             .iter()
             .flat_map(|(node, answer)| peers.forks().compare(*node, &answer.branches));
-        let by_majority: Vec<BranchContradiction> = found.filter(|it| it.has_majority).collect();
+        let by_majority: Vec<PeerBranchContradiction> =
+            found.filter(|it| it.has_majority).collect();
         let met = peers.forks().met();
         match met.first_key_value() {
             None => check.ok(),
@@ -107,7 +112,7 @@ pub async fn watch(retirement: Arc<NodeRetirement>, groups: Arc<RaftGroups>, che
 }
 
 /// Runs in place of the groups on a node that has started with a recorded fork.
-pub async fn keep(retirement: &NodeRetirement, fork: &Fork, check: HealthCheck) {
+pub async fn keep(retirement: &NodeRetirement, fork: &Fork, check: HealthCheckHandle) {
     let kind = retirement.config.kind;
     let afterwards = match kind {
         NodeKind::Separate => "",
@@ -210,7 +215,7 @@ fn works_without_this_node(answers: &[(u64, Comparison)]) -> bool {
     })
 }
 
-fn describe(groups: &RaftGroups, node: u64, found: &BranchContradiction) -> String {
+fn describe(groups: &RaftGroups, node: u64, found: &PeerBranchContradiction) -> String {
     let name = groups
         .system()
         .status()
@@ -227,9 +232,9 @@ fn describe(groups: &RaftGroups, node: u64, found: &BranchContradiction) -> Stri
 
 /// Names a journal of clients if one has forked, because its next generation ends the fork.
 /// Otherwise any later generation does.
-fn fork_of(groups: &RaftGroups, found: &[BranchContradiction]) -> Fork {
+fn fork_of(groups: &RaftGroups, found: &[PeerBranchContradiction]) -> Fork {
     groups.with_catalogue(|catalogue| {
-        let record = |it: &BranchContradiction| {
+        let record = |it: &PeerBranchContradiction| {
             catalogue
                 .journals
                 .get(&it.group)

@@ -12,12 +12,12 @@ use proto::{NodeId, NodeKind, Trouble};
 use tonic::metadata::MetadataMap;
 
 use crate::config::{InitialCluster, StartMode};
-use crate::identity::forming::{self as plan, FormingStep, MembershipOffer, ProbeAnswer};
+use crate::identity::forming::{self as plan, FormingStep, IdentityProbeAnswer, MembershipOffer};
 use crate::identity::{
     ClusterId, JoinedCluster, NodeFileMember, NodeIdentity, NodeOrigin, handshake,
 };
 use crate::process::env::Rng;
-use crate::process::health::HealthCheck;
+use crate::process::health::HealthCheckHandle;
 use crate::raft::PeerDialer;
 use crate::refusal::{Refusal, RefusalReason};
 
@@ -159,7 +159,7 @@ impl ClusterFormer {
         address: &str,
         members: Vec<NodeFileMember>,
         level: u32,
-    ) -> Result<ProbeAnswer, Refusal> {
+    ) -> Result<IdentityProbeAnswer, Refusal> {
         let not_ready =
             |why: String| Refusal::new(RefusalReason::NotReady, format!("{address}: {why}"));
         let probed = self.ask(address).await.map_err(not_ready)?;
@@ -190,7 +190,7 @@ impl ClusterFormer {
 
     /// Forms the cluster that `--initial-cluster` lists, or waits until a cluster admits this node.
     /// Returns once there is no message left to send.
-    pub async fn run(self, check: HealthCheck) {
+    pub async fn run(self, check: HealthCheckHandle) {
         let Some(list) = self.0.list.clone() else {
             if self.0.identity.cluster().is_none() {
                 check.not_ready(
@@ -303,7 +303,7 @@ impl ClusterFormer {
         }
     }
 
-    pub(super) async fn ask(&self, address: &str) -> Result<ProbeAnswer, String> {
+    pub(super) async fn ask(&self, address: &str) -> Result<IdentityProbeAnswer, String> {
         let request = self.stamped(wire::ProbeRequest {
             list_hash: self.list_hash(),
             supersession: None,
@@ -323,7 +323,7 @@ impl ClusterFormer {
                     .map_err(|_| "its cluster id cannot be read".to_owned())?,
             ),
         };
-        Ok(ProbeAnswer {
+        Ok(IdentityProbeAnswer {
             node_id: NodeId(reply.node_id),
             kind: reply.kind(),
             name: reply.name,

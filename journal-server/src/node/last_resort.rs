@@ -13,13 +13,13 @@ use tokio::time::Instant;
 const FIT_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub struct LastResort {
+pub struct LastResortLeaderHandoff {
     fit_since: BTreeMap<u64, Instant>,
     /// Whether the warning that every voter leads last was logged.
     pub has_warned: bool,
 }
 
-impl LastResort {
+impl LastResortLeaderHandoff {
     /// Records which voters are `fit` to lead now. If this node `leads`, returns those that should
     /// take over. Their wait then begins anew, which limits the rate of transfers that fail.
     pub fn successors(&mut self, fit: &BTreeSet<u64>, leads: bool, now: Instant) -> BTreeSet<u64> {
@@ -43,7 +43,7 @@ mod tests {
     fn leadership_goes_only_to_a_voter_that_stays_fit() {
         // The seconds in which node 2 is asked to take over.
         let transfers = |is_fit: fn(u64) -> bool, leads: fn(u64) -> bool| {
-            let mut last_resort = LastResort::default();
+            let mut last_resort = LastResortLeaderHandoff::default();
             let start = Instant::now();
             let gives_way = |second: &u64| {
                 let fit = is_fit(*second).then_some(2).into_iter().collect();

@@ -1,7 +1,7 @@
 //! Raises the cluster's feature level: after a day in which all members support it, or at an
 //! operator's command.
 
-use journal_service::level::LevelSupport;
+use journal_service::level::LevelSupportTimer;
 use tokio::time::Instant;
 
 use crate::journal::Leadership;
@@ -42,7 +42,7 @@ impl LocalNode {
     pub(super) fn level_raise(
         &self,
         groups: &RaftGroups,
-        support: &mut LevelSupport,
+        support: &mut LevelSupportTimer,
     ) -> Option<ControlCommand> {
         let leads = matches!(groups.system().leadership(), Leadership::Leading { .. });
         groups.with_catalogue(|catalogue| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::LONG_DEADLINE;
-use journal_service::level::LevelSupport;
+use journal_service::level::LevelSupportTimer;
 use proto::peer::{control_reply, control_request};
 use proto::{NodeId, Trouble};
 use tokio::task::JoinHandle;
@@ -21,7 +21,7 @@ use crate::node::gauges::GroupGauges;
 use crate::node::peer_disks::SILENCE;
 use crate::node::readiness::{self, ReadinessChecks};
 use crate::process::disk::{DiskHealth, NodeDisk};
-use crate::process::health::HealthCheck;
+use crate::process::health::HealthCheckHandle;
 
 /// Interval at which nodes exchange health reports.
 pub(super) const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +50,7 @@ pub async fn run(
     node: Arc<LocalNode>,
     groups: Arc<RaftGroups>,
     disk: NodeDisk,
-    starting: HealthCheck,
+    starting: HealthCheckHandle,
     stop: CancellationToken,
 ) {
     let mut transfers = disk.transfers();
@@ -59,7 +59,7 @@ pub async fn run(
     let mut gauges = GroupGauges::default();
     let mut readiness = ReadinessChecks::new(&node.health, starting);
     let mut transfer_requested = false;
-    let mut support = LevelSupport::default();
+    let mut support = LevelSupportTimer::default();
     let mut raising: Option<JoinHandle<()>> = None;
     let mut exchanges: BTreeMap<u64, Exchange> = BTreeMap::new();
     loop {

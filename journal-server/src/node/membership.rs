@@ -24,8 +24,10 @@ use tokio::sync::mpsc;
 
 use crate::journal::{Leadership, RaftGroup};
 use crate::node::catalogue::{RaftGroups, next_change};
-use crate::raft::{CommandError, RaftRole};
-use crate::state::{self, Catalogue, CommandOutcome, ControlCommand, GroupView, MemberStep};
+use crate::raft::{RaftCommandError, RaftRole};
+use crate::state::{
+    self, Catalogue, CommandOutcome, ControlCommand, GroupMembershipView, MemberStep,
+};
 
 /// Longest time between two runs of the reconciler while no change of members is under way.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -301,7 +303,12 @@ async fn steps(
 }
 
 /// The nodes to which the leader `own` gives way instead of taking `step`. Empty if it stays a voter.
-fn successors(own: u64, group: JournalId, view: &GroupView, step: &MemberStep) -> BTreeSet<u64> {
+fn successors(
+    own: u64,
+    group: JournalId,
+    view: &GroupMembershipView,
+    step: &MemberStep,
+) -> BTreeSet<u64> {
     let newest = view.configs.last().cloned().unwrap_or_default();
     match step {
         // A learner that is being promoted cannot lead yet, however much of the log it holds.
@@ -370,8 +377,8 @@ async fn report(groups: &RaftGroups, command: ControlCommand) {
         match groups.system().command(&command).await {
             Ok(CommandOutcome::Refused(why)) => anyhow::bail!("{why}"),
             Ok(_) => return Ok(()),
-            Err(CommandError::Unknown(why)) => anyhow::bail!("{why}"),
-            Err(CommandError::Refused(_)) => {}
+            Err(RaftCommandError::Unknown(why)) => anyhow::bail!("{why}"),
+            Err(RaftCommandError::Refused(_)) => {}
         }
         let Some((leader, member)) = groups.system().status().leader else {
             anyhow::bail!("no leader is known")
@@ -397,10 +404,10 @@ mod tests {
 
     #[test]
     fn a_learner_is_not_asked_to_lead() {
-        let view = GroupView {
+        let view = GroupMembershipView {
             configs: vec![BTreeSet::from([5, 7, 9])],
             caught_up: BTreeSet::from([1, 5, 7, 9]),
-            ..GroupView::default()
+            ..GroupMembershipView::default()
         };
         let successors = |voters: &[u64]| {
             let step = MemberStep::SetVoters(voters.iter().copied().collect());
@@ -413,9 +420,9 @@ mod tests {
 
     #[test]
     fn a_leaving_leader_of_the_catalogue_gives_way_to_a_voter_of_both_sets() {
-        let view = GroupView {
+        let view = GroupMembershipView {
             configs: vec![[5, 7, 9].into(), [1, 5, 7].into()],
-            ..GroupView::default()
+            ..GroupMembershipView::default()
         };
         let of = |own| successors(own, JournalId::SYSTEM, &view, &MemberStep::WaitForCommit);
         assert_eq!((of(9), of(5)), ([5, 7].into(), [].into()));

@@ -36,20 +36,20 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::identity::{NodeFileMember, NodeIdentity};
-use crate::journal::repair::registry::RepairRegistry;
+use crate::journal::repair::registry::RepairLogRegistry;
 use crate::journal::{NodeAdmission, RaftGroup};
 use crate::node::catalogue::RaftGroups;
 use crate::node::charts::ChartSamples;
-use crate::node::clocks::{ClockReading, MajorityClock};
+use crate::node::clocks::{ClockReading, MajorityWallClock};
 use crate::node::exchange::checks::FailureDetector;
 use crate::node::forming::ClusterFormer;
-use crate::node::last_resort::LastResort;
+use crate::node::last_resort::LastResortLeaderHandoff;
 use crate::node::links::PeerReachability;
-use crate::node::peer_disks::{DiskReport, PeerDisks};
-use crate::node::spread::{LeaderBalancer, LeaderCounts};
+use crate::node::peer_disks::{PeerDisks, PeerStatusReport};
+use crate::node::spread::{LeaderBalancer, LeadershipsPerNode};
 use crate::process::disk::{DiskHealth, NodeDisk, SpaceLevel, UrgentRateLimit};
 use crate::process::env::WallClock;
-use crate::process::health::{HealthCheck, HealthRegistry};
+use crate::process::health::{HealthCheckHandle, HealthRegistry};
 use crate::process::metrics::{self, Counter};
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{NameStage, TrimPolicy};
@@ -59,17 +59,17 @@ pub struct LocalNode {
     kind: NodeKind,
     zone: String,
     /// Set if this node leads only as a last resort.
-    last_resort: Option<Mutex<LastResort>>,
+    last_resort: Option<Mutex<LastResortLeaderHandoff>>,
     spread: Mutex<LeaderBalancer>,
     address: String,
     identity: NodeIdentity,
     pub disk: NodeDisk,
     health: HealthRegistry,
     pub forming: ClusterFormer,
-    repairs: Arc<RepairRegistry>,
+    repairs: Arc<RepairLogRegistry>,
     started: Instant,
     peer_disks: Mutex<PeerDisks>,
-    clocks: Mutex<MajorityClock>,
+    clocks: Mutex<MajorityWallClock>,
     links: Mutex<PeerReachability>,
     checks: Mutex<FailureDetector>,
     pub charts: Mutex<ChartSamples>,
@@ -146,7 +146,7 @@ impl LocalNode {
         disk: NodeDisk,
         health: HealthRegistry,
         forming: ClusterFormer,
-        repairs: Arc<RepairRegistry>,
+        repairs: Arc<RepairLogRegistry>,
     ) -> Arc<LocalNode> {
         Arc::new(LocalNode {
             name: config.name.clone(),
@@ -174,7 +174,7 @@ impl LocalNode {
 
     /// Marks this node as not ready, so that clients go to another node. The mark stays until the
     /// returned check is dropped.
-    pub fn stopping(&self) -> HealthCheck {
+    pub fn stopping(&self) -> HealthCheckHandle {
         let check = self.health.check("stop");
         check.not_ready(Trouble::STOPPING, "this node is stopping");
         check
@@ -271,7 +271,7 @@ impl LocalNode {
             leads_last,
             ..
         } = health;
-        let report = DiskReport {
+        let report = PeerStatusReport {
             at: Instant::now(),
             space_level,
             disk,
@@ -409,7 +409,7 @@ impl LocalNode {
     async fn transfer_to_spread_leaders(&self, groups: &RaftGroups) {
         let own = groups.shared().node();
         let journals = adapters_journals(groups);
-        let mut counts = LeaderCounts::new();
+        let mut counts = LeadershipsPerNode::new();
         for (leader, _) in journals.iter().filter_map(|group| group.status().leader) {
             *counts.entry(leader).or_default() += 1;
         }

@@ -18,7 +18,7 @@ pub const SILENCE: Duration = Duration::from_secs(2);
 
 /// The last report of a member.
 #[derive(Debug, Clone)]
-pub struct DiskReport {
+pub struct PeerStatusReport {
     pub at: Instant,
     pub space_level: SpaceLevel,
     pub disk: DiskHealth,
@@ -39,7 +39,7 @@ pub struct PeerDisks {
     voters: BTreeSet<u64>,
     /// Members that lost entries which they had acknowledged. They get no entries and have no vote.
     quarantined: BTreeSet<u64>,
-    reports: BTreeMap<u64, DiskReport>,
+    reports: BTreeMap<u64, PeerStatusReport>,
 }
 
 impl PeerDisks {
@@ -70,11 +70,11 @@ impl PeerDisks {
         self.quarantined = quarantined;
     }
 
-    pub fn on_report(&mut self, node: u64, report: DiskReport) {
+    pub fn on_report(&mut self, node: u64, report: PeerStatusReport) {
         self.reports.insert(node, report);
     }
 
-    fn recent_report(&self, node: u64) -> Option<&DiskReport> {
+    fn recent_report(&self, node: u64) -> Option<&PeerStatusReport> {
         self.reports
             .get(&node)
             .filter(|report| report.at.elapsed() < SILENCE)
@@ -82,7 +82,7 @@ impl PeerDisks {
 
     /// The last report of a member that is not quarantined. A quarantined member counts as silent,
     /// however healthy its disk is, because no entry can be committed with its help.
-    fn counted(&self, node: u64) -> Option<&DiskReport> {
+    fn counted(&self, node: u64) -> Option<&PeerStatusReport> {
         self.recent_report(node)
             .filter(|_| !self.quarantined.contains(&node))
     }
@@ -249,7 +249,7 @@ mod tests {
             let at = Instant::now() - ago;
             others.on_report(
                 node,
-                DiskReport {
+                PeerStatusReport {
                     at,
                     space_level,
                     disk,
@@ -449,7 +449,7 @@ mod tests {
                     } else {
                         SILENCE
                     };
-                let report = DiskReport {
+                let report = PeerStatusReport {
                     at,
                     space_level: SpaceLevel::Ok,
                     disk: DiskHealth::Ok,
@@ -487,7 +487,7 @@ mod tests {
                 let disk = DiskHealth::Ok;
                 others.on_report(
                     node,
-                    DiskReport {
+                    PeerStatusReport {
                         at,
                         space_level,
                         disk,

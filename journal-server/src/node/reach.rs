@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use journal_log::{LogEntry, OwnerIds, SegmentFile};
+use journal_log::{LogEntry, OwnerIds, SegmentFileInfo};
 use parking_lot::Mutex;
 use proto::journal::{self as wire, HeldHistory, Span};
 use tokio::sync::oneshot;
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use crate::journal::RaftGroup;
 use crate::node::catalogue::RaftGroups;
 use crate::node::checkpoints::is_complete;
-use crate::process::disk::history::{HistoryFile, bytes_of};
+use crate::process::disk::history::{HistorySegmentFile, bytes_of};
 use crate::state::{JournalRecord, RegisteredCheckpoint, TrimPolicy};
 
 /// A checkpoint is kept once the entries since the last kept one take this many times its size, or
@@ -38,17 +38,17 @@ type OfJournal = (u64, RegisteredCheckpoint);
 
 /// What this node remembers about the history, besides its files.
 #[derive(Default)]
-pub struct HistoryMemo {
+pub struct HistoryBookkeeping {
     /// The registered checkpoints of the last catalogue, by id. The catalogue forgets a checkpoint
     /// when it deletes it, which is when the history needs its record.
     registered: Mutex<BTreeMap<u64, OfJournal>>,
     /// The closed checkpoints that go into the history once their deletion is synced, by id.
-    to_keep: Mutex<BTreeMap<u64, (OfJournal, Vec<SegmentFile>)>>,
+    to_keep: Mutex<BTreeMap<u64, (OfJournal, Vec<SegmentFileInfo>)>>,
     /// The last description of each journal, because a status must not wait for the disk.
     described: Mutex<BTreeMap<u64, HeldHistory>>,
 }
 
-impl HistoryMemo {
+impl HistoryBookkeeping {
     /// The checkpoints that were deleted since the last call, although their journal stays.
     pub(super) fn deleted_checkpoints(
         &self,
@@ -149,7 +149,7 @@ pub(super) async fn keep_checkpoint(groups: &RaftGroups, id: u64) {
 
 /// Whether the history needs this checkpoint. `spans` are the journal's positions on this node.
 fn is_due(
-    files: &[HistoryFile],
+    files: &[HistorySegmentFile],
     spans: &[Span],
     new: RegisteredCheckpoint,
     age: Duration,
@@ -163,7 +163,7 @@ fn is_due(
         .iter()
         .any(|it| it.from <= next && new.position < it.to);
     let is_between =
-        |file: &&HistoryFile| file.checkpoint.is_none() && file.segment.positions.end > next;
+        |file: &&HistorySegmentFile| file.checkpoint.is_none() && file.segment.positions.end > next;
     let entry_bytes = bytes_of(files.iter().filter(is_between));
     let time = Duration::from_millis(new.time_ms.abs_diff(last.time_ms));
     // Otherwise a small limit would delete the only checkpoint, and all entries after it would be
@@ -175,7 +175,7 @@ fn is_due(
         || time >= age / SPACING
 }
 
-fn span_of(file: &HistoryFile) -> Span {
+fn span_of(file: &HistorySegmentFile) -> Span {
     Span {
         from: file.segment.positions.start,
         to: file.segment.positions.end,
@@ -183,7 +183,7 @@ fn span_of(file: &HistoryFile) -> Span {
 }
 
 /// The checkpoints that have all their pieces in these files, oldest first, each with its id.
-fn whole_checkpoints(files: &[HistoryFile]) -> Vec<(u64, RegisteredCheckpoint)> {
+fn whole_checkpoints(files: &[HistorySegmentFile]) -> Vec<(u64, RegisteredCheckpoint)> {
     let whole = files
         .chunk_by(|one, next| one.checkpoint == next.checkpoint)
         .filter_map(|pieces| {
@@ -196,7 +196,10 @@ fn whole_checkpoints(files: &[HistoryFile]) -> Vec<(u64, RegisteredCheckpoint)> 
 }
 
 /// The files of a journal's history, and all positions of the journal that this node holds.
-async fn held_entries(groups: &RaftGroups, journal: &RaftGroup) -> (Vec<HistoryFile>, Vec<Span>) {
+async fn held_entries(
+    groups: &RaftGroups,
+    journal: &RaftGroup,
+) -> (Vec<HistorySegmentFile>, Vec<Span>) {
     let history = groups.shared().history.clone();
     let progress = journal.progress();
     // Look at the log first, so that a segment that moves meanwhile is seen at least once.
@@ -335,7 +338,7 @@ async fn read_once(
                 return entries;
             }
         }
-        let holds = |file: &HistoryFile| {
+        let holds = |file: &HistorySegmentFile| {
             file.checkpoint.map(|(id, _)| id) == checkpoint
                 && file.segment.positions.contains(&from)
         };
@@ -355,7 +358,7 @@ mod tests {
     /// All files and checkpoints have the same size, and each position takes a millisecond.
     #[test]
     fn a_checkpoint_is_kept_only_where_a_replay_needs_it() {
-        let is_due_at = |position: u64, files: &[HistoryFile], age_ms: u64| {
+        let is_due_at = |position: u64, files: &[HistorySegmentFile], age_ms: u64| {
             let (_, new) = checkpoint(position).checkpoint.unwrap();
             let held = files.iter().filter(|file| file.checkpoint.is_none());
             let spans = Span::joined(held.map(span_of).collect());

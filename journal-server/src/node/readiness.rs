@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::journal::{Leadership, RaftGroup};
 use crate::node::catalogue::RaftGroups;
-use crate::process::health::{HealthCheck, HealthRegistry};
+use crate::process::health::{HealthCheckHandle, HealthRegistry};
 use crate::raft::{RaftRole, ReplicaStatus};
 use crate::refusal::{self, RefusalReason};
 use crate::state::{Catalogue, JournalRecord};
@@ -29,14 +29,14 @@ const REASONS_MAX: usize = 3;
 /// Holds a separate health check for each current trouble, because a check can report only one
 /// trouble, and every trouble must appear in the metrics and raise its alert.
 pub struct ReadinessChecks {
-    checks: BTreeMap<Trouble, HealthCheck>,
-    vote: HealthCheck,
+    checks: BTreeMap<Trouble, HealthCheckHandle>,
+    vote: HealthCheckHandle,
     unready_since: Option<Instant>,
 }
 
 impl ReadinessChecks {
     /// `starting` is the health check that has kept the node unready during its start.
-    pub fn new(health: &HealthRegistry, starting: HealthCheck) -> ReadinessChecks {
+    pub fn new(health: &HealthRegistry, starting: HealthCheckHandle) -> ReadinessChecks {
         let checks = BTreeMap::from([(Trouble::STARTING, starting)]);
         ReadinessChecks {
             checks,

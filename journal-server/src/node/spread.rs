@@ -17,7 +17,7 @@ use tokio::time::Instant;
 const UNEVEN_FOR: Duration = Duration::from_secs(60);
 
 /// The number of journals that each node leads. A node that leads none may be missing.
-pub type LeaderCounts = BTreeMap<u64, usize>;
+pub type LeadershipsPerNode = BTreeMap<u64, usize>;
 
 #[derive(Debug, Default)]
 pub struct LeaderBalancer {
@@ -31,7 +31,7 @@ impl LeaderBalancer {
     pub fn successor(
         &mut self,
         own: u64,
-        counts: &LeaderCounts,
+        counts: &LeadershipsPerNode,
         fit: &BTreeSet<u64>,
         now: Instant,
     ) -> Option<u64> {
@@ -64,7 +64,7 @@ mod tests {
     /// Runs all nodes for ten minutes, and returns the second, the giver and the taker of each
     /// transfer. `is_fit` gets a node and the second.
     fn transfers(leading: &[usize], is_fit: fn(u64, u64) -> bool) -> Vec<(u64, u64, u64)> {
-        let mut counts: LeaderCounts = (1..).zip(leading.iter().copied()).collect();
+        let mut counts: LeadershipsPerNode = (1..).zip(leading.iter().copied()).collect();
         let nodes: Vec<u64> = counts.keys().copied().collect();
         let mut spreads: BTreeMap<u64, LeaderBalancer> = BTreeMap::new();
         let mut transfers = Vec::new();

@@ -42,19 +42,22 @@ impl SyncedCatalogue {
 }
 
 /// Follows the syncs of the catalogue's log.
-pub struct CatalogueSyncs {
+pub struct CatalogueDiskSyncTracker {
     shared: Arc<SharedGroupResources>,
     system: Arc<RaftGroup>,
     synced: Arc<watch::Sender<SyncedCatalogue>>,
 }
 
-impl CatalogueSyncs {
-    pub fn new(shared: Arc<SharedGroupResources>, system: Arc<RaftGroup>) -> CatalogueSyncs {
+impl CatalogueDiskSyncTracker {
+    pub fn new(
+        shared: Arc<SharedGroupResources>,
+        system: Arc<RaftGroup>,
+    ) -> CatalogueDiskSyncTracker {
         let empty = SyncedCatalogue {
             applied: 0,
             state: Arc::new(GroupState::Catalogue(Catalogue::default())),
         };
-        CatalogueSyncs {
+        CatalogueDiskSyncTracker {
             shared,
             system,
             synced: Arc::new(watch::Sender::new(empty)),

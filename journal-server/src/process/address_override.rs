@@ -14,12 +14,12 @@ use journal_client::Connector;
 use journal_client::transport::Io;
 
 /// A connector that replaces some addresses.
-pub struct AddressOverrides {
+pub struct AddressOverrideConnector {
     table: BTreeMap<String, String>,
     inner: Arc<dyn Connector>,
 }
 
-impl AddressOverrides {
+impl AddressOverrideConnector {
     /// Returns `inner` itself if there are no overrides.
     pub fn around(
         inner: Arc<dyn Connector>,
@@ -28,13 +28,13 @@ impl AddressOverrides {
         if table.is_empty() {
             inner
         } else {
-            Arc::new(AddressOverrides { table, inner })
+            Arc::new(AddressOverrideConnector { table, inner })
         }
     }
 }
 
 #[async_trait]
-impl Connector for AddressOverrides {
+impl Connector for AddressOverrideConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let to = self.table.get(address).map_or(address, String::as_str);
         self.inner.connect(to).await
@@ -54,7 +54,7 @@ mod tests {
         let address = there.local_addr().unwrap().to_string();
         let table = [("node-b.example.org:7400".to_owned(), address.clone())].into();
         let straight = TcpConnector::new(None, true).unwrap();
-        let overrides = AddressOverrides::around(Arc::new(straight), table);
+        let overrides = AddressOverrideConnector::around(Arc::new(straight), table);
         for call in ["node-b.example.org:7400", &address] {
             let (connected, accepted) = tokio::join!(overrides.connect(call), there.accept());
             connected.unwrap();

@@ -101,7 +101,7 @@ impl Default for SimulatedDiskPace {
 
 impl Debug for SimulatedDiskPace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Pace")
+        f.write_str("SimulatedDiskPace")
     }
 }
 

@@ -77,7 +77,7 @@ impl ExitReason {
 /// Why the process has to end.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
-pub struct FatalFailure {
+pub struct FatalCause {
     pub exit: ExitReason,
     pub why: String,
 }
@@ -88,7 +88,7 @@ pub struct FatalError(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    failure: Mutex<Option<FatalFailure>>,
+    failure: Mutex<Option<FatalCause>>,
     set: CancellationToken,
     /// Whether a failure starts a watchdog thread, which ends the process after `EXIT_TIMEOUT`.
     has_watchdog: bool,
@@ -112,7 +112,7 @@ impl FatalError {
             if failure.is_some() {
                 return;
             }
-            *failure = Some(FatalFailure {
+            *failure = Some(FatalCause {
                 exit,
                 why: why.clone(),
             });
@@ -132,13 +132,13 @@ impl FatalError {
     }
 
     /// Waits for the failure.
-    pub async fn failed(&self) -> FatalFailure {
+    pub async fn failed(&self) -> FatalCause {
         self.0.set.cancelled().await;
         self.failure()
             .expect("it is stored before the token is cancelled")
     }
 
-    pub fn failure(&self) -> Option<FatalFailure> {
+    pub fn failure(&self) -> Option<FatalCause> {
         self.0.failure.lock().clone()
     }
 
@@ -227,7 +227,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::identity::IdentityError;
+    use crate::identity::DataDirectoryError;
 
     #[test]
     #[ignore = "it ends its process: the test below runs it in another one"]
@@ -323,14 +323,14 @@ mod tests {
             (ErrorKind::InvalidData, ExitReason::DataDir),
         ];
         for (kind, exit) in table {
-            let unusable = IdentityError::Unusable {
+            let unusable = DataDirectoryError::Unusable {
                 path: "/data".into(),
                 error: kind.into(),
             };
             assert_eq!(ExitReason::of(&unusable.into()), exit, "{kind}");
         }
         assert_eq!(
-            ExitReason::of(&IdentityError::InUse("/data".into()).into()),
+            ExitReason::of(&DataDirectoryError::InUse("/data".into()).into()),
             ExitReason::DataDir
         );
     }
@@ -361,7 +361,7 @@ mod tests {
         let failure = waiter.await.unwrap();
         assert_eq!(
             failure,
-            FatalFailure {
+            FatalCause {
                 exit: ExitReason::FailedDisk,
                 why: "EIO".into()
             }

@@ -14,7 +14,7 @@ use proto::Trouble;
 use crate::process::metrics;
 
 /// The registry of health checks. A part of the node registers with [`HealthRegistry::check`], and
-/// unregisters by dropping the [`HealthCheck`].
+/// unregisters by dropping the [`HealthCheckHandle`].
 #[derive(Debug, Clone, Default)]
 pub struct HealthRegistry(Arc<Mutex<BTreeMap<String, State>>>);
 
@@ -29,7 +29,7 @@ enum State {
 
 /// The entry of one part in the registry.
 #[derive(Debug)]
-pub struct HealthCheck {
+pub struct HealthCheckHandle {
     health: HealthRegistry,
     name: String,
 }
@@ -61,8 +61,8 @@ impl State {
 impl HealthRegistry {
     /// Registers a check with this name. The check is initially ready, and replaces an existing
     /// check of the same name.
-    pub fn check(&self, name: impl Into<String>) -> HealthCheck {
-        let check = HealthCheck {
+    pub fn check(&self, name: impl Into<String>) -> HealthCheckHandle {
+        let check = HealthCheckHandle {
             health: self.clone(),
             name: name.into(),
         };
@@ -137,7 +137,7 @@ impl HealthRegistry {
     }
 }
 
-impl HealthCheck {
+impl HealthCheckHandle {
     pub fn ok(&self) {
         self.set(State::Ok);
     }
@@ -168,7 +168,7 @@ impl HealthCheck {
     }
 }
 
-impl Drop for HealthCheck {
+impl Drop for HealthCheckHandle {
     fn drop(&mut self) {
         self.health.replace(&self.name, None);
     }

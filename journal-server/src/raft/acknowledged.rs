@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::errors::RequestError;
+use super::errors::PeerRequestError;
 use super::quarantine::QuarantinedNodes;
 use super::types::{self, RaftVote};
 
@@ -111,13 +111,17 @@ impl AcknowledgedByFollowers {
     }
 
     /// Refuses a vote if the candidate or `voter` is quarantined: see [`super::quarantine`].
-    pub(super) fn check_election(&self, vote: &RaftVote, voter: u64) -> Result<(), RequestError> {
-        let candidate = types::segment_vote(vote).node;
+    pub(super) fn check_election(
+        &self,
+        vote: &RaftVote,
+        voter: u64,
+    ) -> Result<(), PeerRequestError> {
+        let candidate = types::stored_vote(vote).node;
         match [candidate, voter]
             .into_iter()
             .find(|node| self.is_quarantined(*node))
         {
-            Some(node) => Err(RequestError::Quarantined(proto::NodeId(node))),
+            Some(node) => Err(PeerRequestError::Quarantined(proto::NodeId(node))),
             None => Ok(()),
         }
     }

@@ -12,9 +12,9 @@
 //! The proof has two conditions:
 //!
 //! - The voters, which come from openraft's metrics, lag by at most one step of a change of members
-//!   (`NoticeContext::check_lag`). Majorities that are one step apart still have a voter in common.
-//!   Two leaders cannot both commit a different step from the same voters, because openraft takes
-//!   no step until the leader has committed an entry of its term.
+//!   (`SyncNoticeContext::check_lag`). Majorities that are one step apart still have a voter in
+//!   common. Two leaders cannot both commit a different step from the same voters, because openraft
+//!   takes no step until the leader has committed an entry of its term.
 //! - No follower learns of a commit until the leader's own tail has risen (`without_early_commit`
 //!   in `network.rs`).
 
@@ -33,7 +33,7 @@ use super::{PeerConnections, ReplicaStatus};
 use crate::refusal::{self, Refusal};
 
 /// The leader that asks for confirmation.
-pub(super) struct LeaderClaim<'a> {
+pub(super) struct LeaderToConfirm<'a> {
     pub group: u64,
     pub node: u64,
     pub peers: &'a PeerConnections,
@@ -52,7 +52,7 @@ struct VoterAnswer {
     answer: Option<peer::ConfirmReply>,
 }
 
-impl LeaderClaim<'_> {
+impl LeaderToConfirm<'_> {
     /// Asks the group's other voters whether any of them has voted in a later term. `own_term`
     /// returns the term of this node's own vote, which counts like the votes of the others.
     pub async fn confirm(
@@ -244,7 +244,7 @@ mod tests {
 
         async fn confirm(&self) -> Result<(), refusal::RefusalReason> {
             let timeout = Duration::from_millis(300);
-            let claim = LeaderClaim {
+            let claim = LeaderToConfirm {
                 group: 1,
                 node: 1,
                 peers: &self.peers,
@@ -306,7 +306,7 @@ mod tests {
             let mut to = tokio::net::TcpStream::connect(behind_proxy).await.unwrap();
             drop(tokio::io::copy_bidirectional(&mut from, &mut to).await);
         });
-        let claim = LeaderClaim {
+        let claim = LeaderToConfirm {
             group: 1,
             node: 1,
             peers: &scene.peers,
@@ -371,7 +371,7 @@ mod tests {
     async fn a_node_that_voted_for_a_later_leader_does_not_lead() {
         let scene = Scene::new(0, &[&[1]]).await;
         let timeout = Duration::from_millis(300);
-        let claim = LeaderClaim {
+        let claim = LeaderToConfirm {
             group: 1,
             node: 1,
             peers: &scene.peers,

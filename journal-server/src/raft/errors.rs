@@ -5,19 +5,19 @@ use std::time::Duration;
 use openraft::errors::{Fatal, RaftError};
 use proto::NodeId;
 
-use super::forks::BranchContradiction;
+use super::forks::PeerBranchContradiction;
 use super::types::{MalformedMessage, TypeConfig};
 use crate::refusal::Refusal;
 
 /// Why this node has not served a peer's request.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub enum PeerRequestError {
     #[error(transparent)]
     Malformed(#[from] MalformedMessage),
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error(transparent)]
-    Forked(#[from] BranchContradiction),
+    Forked(#[from] PeerBranchContradiction),
     #[error("{0} is quarantined, and takes part in no election")]
     Quarantined(NodeId),
     #[error("the leader and this follower are no majority")]
@@ -26,13 +26,13 @@ pub enum RequestError {
     Stopped(Box<RaftError<TypeConfig>>),
 }
 
-impl From<RaftError<TypeConfig>> for RequestError {
+impl From<RaftError<TypeConfig>> for PeerRequestError {
     fn from(error: RaftError<TypeConfig>) -> Self {
-        RequestError::Stopped(Box::new(error))
+        PeerRequestError::Stopped(Box::new(error))
     }
 }
 
-impl From<Fatal<TypeConfig>> for RequestError {
+impl From<Fatal<TypeConfig>> for PeerRequestError {
     fn from(fatal: Fatal<TypeConfig>) -> Self {
         RaftError::Fatal(fatal).into()
     }
@@ -41,7 +41,7 @@ impl From<Fatal<TypeConfig>> for RequestError {
 /// Why a call on a control stream has brought no answer.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// The text of the peer's [`RequestError`].
+    /// The text of the peer's [`PeerRequestError`].
     #[error("{0}")]
     Refused(String),
     #[error("no answer within {0:?}")]

@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
-use journal_log::{EntryKind, WriterTable};
+use journal_log::{EntryKind, WriterNameTable};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use proto::peer;
@@ -100,7 +100,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> ReplicationFeed
         let is_clients = |payload: &_| {
             matches!(
                 payload,
-                EntryPayload::Normal(types::EntryPayloadData {
+                EntryPayload::Normal(types::EntryContent {
                     kind: EntryKind::Entry | EntryKind::Urgent,
                     ..
                 })
@@ -117,7 +117,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> ReplicationFeed
             .last()
             .map(|entry| entry.log_id)
             .or(request.prev_log_id);
-        self.announcer.on_sent(last.as_ref().map(types::segment_id));
+        self.announcer.on_sent(last.as_ref().map(types::stored_id));
         Some(request)
     }
 
@@ -133,7 +133,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> ReplicationFeed
             let is_awaited = self.committed < self.last_control
                 || self
                     .announcer
-                    .is_awaited(request.leader_commit.as_ref().map(types::segment_id));
+                    .is_awaited(request.leader_commit.as_ref().map(types::stored_id));
             let linger = if is_awaited {
                 COMMIT_LINGER
             } else {
@@ -165,7 +165,7 @@ where
 }
 
 pub fn request_out(group: u64, rpc: AppendEntriesRequest<TypeConfig>) -> peer::AppendEntries {
-    let mut writers = WriterTable::default();
+    let mut writers = WriterNameTable::default();
     let entries = rpc
         .entries
         .into_iter()

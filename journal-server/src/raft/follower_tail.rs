@@ -13,14 +13,14 @@ use journal_client::assert_promise;
 use journal_log::LogId;
 use proto::peer::{self, control_reply, control_request};
 
-use super::errors::RequestError;
+use super::errors::PeerRequestError;
 use super::types::is_majority;
 use super::{ConfirmedTail, RaftReplica, RaftRole};
 use crate::refusal::{self, Refusal};
 
 impl RaftReplica {
     /// The leader's half of the tail check of `follower`.
-    pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, RequestError> {
+    pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, PeerRequestError> {
         let status = self.status();
         let progress = self.progress.get();
         let both = BTreeSet::from([self.node, follower]);
@@ -29,7 +29,7 @@ impl RaftReplica {
                 .iter()
                 .any(|node| self.acknowledged.is_quarantined(*node))
         {
-            return Err(RequestError::NoMajority);
+            return Err(PeerRequestError::NoMajority);
         }
         self.notices.check_lag(&status)?;
         let term = status.term;

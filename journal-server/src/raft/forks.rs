@@ -19,7 +19,7 @@ use super::{RaftReplica, RaftRole};
 /// Where the branch of another node contradicts the branch of this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the branches of group {group} differ from position {position} on")]
-pub struct BranchContradiction {
+pub struct PeerBranchContradiction {
     pub group: u64,
     pub position: u64,
     /// The other node leads this group with a majority.
@@ -30,7 +30,7 @@ pub struct BranchContradiction {
 #[derive(Default)]
 pub struct ForkDetector {
     replicas: Mutex<BTreeMap<u64, Weak<RaftReplica>>>,
-    met: Mutex<BTreeMap<u64, BranchContradiction>>,
+    met: Mutex<BTreeMap<u64, PeerBranchContradiction>>,
 }
 
 impl ForkDetector {
@@ -75,7 +75,11 @@ impl ForkDetector {
     }
 
     /// Refuses a message from `node` if it carries a contradicting branch.
-    pub(super) fn check(&self, node: u64, branches: &[Branch]) -> Result<(), BranchContradiction> {
+    pub(super) fn check(
+        &self,
+        node: u64,
+        branches: &[Branch],
+    ) -> Result<(), PeerBranchContradiction> {
         match self.find(node, branches).first() {
             Some(found) => Err(*found),
             None => Ok(()),
@@ -83,7 +87,7 @@ impl ForkDetector {
     }
 
     /// Compares with all branches of `node`, and forgets an earlier contradiction that has ended.
-    pub fn compare(&self, node: u64, branches: &[Branch]) -> Vec<BranchContradiction> {
+    pub fn compare(&self, node: u64, branches: &[Branch]) -> Vec<PeerBranchContradiction> {
         let found = self.find(node, branches);
         if found.is_empty() {
             self.met.lock().remove(&node);
@@ -91,11 +95,11 @@ impl ForkDetector {
         found
     }
 
-    fn find(&self, node: u64, branches: &[Branch]) -> Vec<BranchContradiction> {
+    fn find(&self, node: u64, branches: &[Branch]) -> Vec<PeerBranchContradiction> {
         let contradicts = |theirs: &Branch| {
             let replica = self.replica(theirs.group_id)?;
             let position = contradiction(&replica.branch(), replica.own_term(), theirs)?;
-            let found = BranchContradiction {
+            let found = PeerBranchContradiction {
                 group: theirs.group_id,
                 position,
                 has_majority: theirs.has_majority,
@@ -115,13 +119,13 @@ impl ForkDetector {
     }
 
     /// The nodes whose branch contradicted this node's at the last comparison.
-    pub fn met(&self) -> BTreeMap<u64, BranchContradiction> {
+    pub fn met(&self) -> BTreeMap<u64, PeerBranchContradiction> {
         self.met.lock().clone()
     }
 
     /// Refuses a question from `node` if its branch has contradicted this node's. The term of this
     /// node says nothing about a leader of another branch.
-    pub fn check_met(&self, node: u64) -> Result<(), BranchContradiction> {
+    pub fn check_met(&self, node: u64) -> Result<(), PeerBranchContradiction> {
         match self.met.lock().get(&node) {
             Some(found) => Err(*found),
             None => Ok(()),

@@ -5,7 +5,7 @@
 //! accepted message back must yield the original message. No bytes from the network may cause a
 //! panic here.
 
-use journal_log::WriterTable;
+use journal_log::WriterNameTable;
 use proto::peer;
 
 use super::{state_machine, types};
@@ -13,12 +13,12 @@ use super::{state_machine, types};
 /// Translates the entries of a request into openraft's types, and then back, as a node does when it
 /// sends them on.
 pub fn entries(entries: Vec<peer::LogEntry>, writers: Vec<String>) {
-    let writers: WriterTable = writers.into_iter().collect();
+    let writers: WriterNameTable = writers.into_iter().collect();
     for message in entries {
         let Ok(entry) = types::entry_in(message.clone(), &writers) else {
             continue;
         };
-        let again = types::entry_out(entry, &mut WriterTable::default());
+        let again = types::entry_out(entry, &mut WriterNameTable::default());
         assert_eq!(
             (again.position, again.term, again.kind),
             (message.position, message.term, message.kind)

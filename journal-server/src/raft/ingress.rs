@@ -14,9 +14,9 @@ use proto::peer::{self, append_entries_reply::Outcome};
 use tokio::time::{Instant, timeout};
 
 use super::RaftReplica;
-use super::errors::RequestError;
+use super::errors::PeerRequestError;
 use super::forks::ForkDetector;
-use super::notices::NoticeDelivery;
+use super::notices::NoticeCommitEvaluator;
 use super::state_machine::SnapshotData;
 use super::types::{self, MalformedMessage, StoredMembership, TypeConfig, malformed};
 use crate::state;
@@ -52,7 +52,7 @@ impl RaftReplica {
         // is `None`, and the leader would conclude that this node has lost entries.
         let peer::ConfirmReply { term, last } = self.confirm();
         let opened = (term, Outcome::Opened(peer::Opened { last }));
-        let delivery = NoticeDelivery::new(self.progress.clone());
+        let delivery = NoticeCommitEvaluator::new(self.progress.clone());
         // A notice is no request, so it neither reaches openraft nor gets a reply.
         let requests = requests.filter({
             let delivery = delivery.clone();
@@ -89,7 +89,7 @@ impl RaftReplica {
                                 // space in the channel cannot deadlock, because openraft already
                                 // has the earlier requests, and each of their replies takes one
                                 // term out.
-                                let _ = terms.send(types::segment_vote(&request.vote).term).await;
+                                let _ = terms.send(types::stored_vote(&request.vote).term).await;
                                 return Some((request, (requests, early_end)));
                             }
                             Err(error) => Outcome::Refused(error.to_string()),
@@ -109,7 +109,7 @@ impl RaftReplica {
                 let result = results.next().await?;
                 let term = terms.recv().await.unwrap_or_default();
                 if let Ok(Ok(matched)) = &result {
-                    delivery.on_matched(term, matched.as_ref().map(types::segment_id));
+                    delivery.on_matched(term, matched.as_ref().map(types::stored_id));
                 }
                 let outcome =
                     result.map_or_else(|fatal| Outcome::Refused(fatal.to_string()), result_out);
@@ -138,9 +138,9 @@ impl RaftReplica {
     pub async fn heartbeat(
         &self,
         request: peer::AppendEntries,
-    ) -> Result<peer::AppendEntriesReply, RequestError> {
+    ) -> Result<peer::AppendEntriesReply, PeerRequestError> {
         let request = self.accept(request)?;
-        let vote = types::segment_vote(&request.vote);
+        let vote = types::stored_vote(&request.vote);
         let mut answer = std::pin::pin!(self.answer(request));
         let heard = peer::AppendEntriesReply {
             term: vote.term,
@@ -171,7 +171,7 @@ impl RaftReplica {
     async fn append(
         &self,
         request: peer::AppendEntries,
-    ) -> Result<peer::AppendEntriesReply, RequestError> {
+    ) -> Result<peer::AppendEntriesReply, PeerRequestError> {
         self.answer(self.accept(request)?).await
     }
 
@@ -179,7 +179,7 @@ impl RaftReplica {
     fn accept(
         &self,
         request: peer::AppendEntries,
-    ) -> Result<AppendEntriesRequest<TypeConfig>, RequestError> {
+    ) -> Result<AppendEntriesRequest<TypeConfig>, PeerRequestError> {
         let request = request_in(self.group, self.peers.forks(), request)?;
         self.contact.note(&request, Instant::now());
         Ok(request)
@@ -188,8 +188,8 @@ impl RaftReplica {
     async fn answer(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<peer::AppendEntriesReply, RequestError> {
-        let term = types::segment_vote(&request.vote).term;
+    ) -> Result<peer::AppendEntriesReply, PeerRequestError> {
+        let term = types::stored_vote(&request.vote).term;
         let result = self.raft.append_entries(request).await;
         let outcome = result_out(result?);
         Ok(peer::AppendEntriesReply {
@@ -199,7 +199,10 @@ impl RaftReplica {
         })
     }
 
-    pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, RequestError> {
+    pub async fn vote(
+        &self,
+        request: peer::VoteRequest,
+    ) -> Result<peer::VoteReply, PeerRequestError> {
         let request = self.election_in(request)?;
         Ok(vote_out(self.raft.vote(request).await?))
     }
@@ -207,7 +210,7 @@ impl RaftReplica {
     pub async fn pre_vote(
         &self,
         request: peer::VoteRequest,
-    ) -> Result<peer::VoteReply, RequestError> {
+    ) -> Result<peer::VoteReply, PeerRequestError> {
         let request = self.election_in(request)?;
         Ok(vote_out(self.raft.pre_vote(request).await?))
     }
@@ -215,7 +218,7 @@ impl RaftReplica {
     pub async fn transfer(
         &self,
         request: peer::TransferRequest,
-    ) -> Result<peer::TransferReply, RequestError> {
+    ) -> Result<peer::TransferReply, PeerRequestError> {
         let from = types::vote_in(request.from)?;
         let last = types::maybe_id_in(request.last)?;
         let request = TransferLeaderRequest::new(from, request.to, last);
@@ -234,7 +237,7 @@ impl RaftReplica {
     pub async fn snapshot(
         &self,
         request: peer::SnapshotRequest,
-    ) -> Result<peer::SnapshotReply, RequestError> {
+    ) -> Result<peer::SnapshotReply, PeerRequestError> {
         compare(self.peers.forks(), request.vote, &request.branches)?;
         let vote = leader_in(request.vote)?;
         let membership = types::membership_in(request.membership.unwrap_or_default())?;
@@ -247,9 +250,8 @@ impl RaftReplica {
             last_log_id: Some(last),
             last_membership: StoredMembership::new(membership_at, membership),
         };
-        self.check_snapshot(&vote, types::segment_id(&last), &request.state)?;
-        self.remove_conflicts(vote, types::segment_id(&last))
-            .await?;
+        self.check_snapshot(&vote, types::stored_id(&last), &request.state)?;
+        self.remove_conflicts(vote, types::stored_id(&last)).await?;
         let snapshot = SnapshotData {
             version: request.state,
             chain: request.chain,
@@ -266,7 +268,7 @@ impl RaftReplica {
     fn election_in(
         &self,
         request: peer::VoteRequest,
-    ) -> Result<VoteRequest<TypeConfig>, RequestError> {
+    ) -> Result<VoteRequest<TypeConfig>, PeerRequestError> {
         compare(self.peers.forks(), request.vote, &request.branches)?;
         let mut request = vote_in(request)?;
         self.acknowledged.check_election(&request.vote, self.node)?;
@@ -274,7 +276,7 @@ impl RaftReplica {
         // split vote, a suspicion transfers from a later one (`suspicion.rs`).
         if let Some(from) = &mut request.leadership_transfer_from
             && let Some(own) = self.log.vote()
-            && own.term < types::segment_vote(from).term
+            && own.term < types::stored_vote(from).term
         {
             *from = types::vote(own);
         }
@@ -291,7 +293,7 @@ impl RaftReplica {
         state: &[u8],
     ) -> Result<(), MalformedMessage> {
         let progress = self.progress.get();
-        if at.term > types::segment_vote(vote).term
+        if at.term > types::stored_vote(vote).term
             || (at.term > progress.tail_term && at.position < progress.tail)
         {
             return Err(malformed(format!(
@@ -320,7 +322,7 @@ impl RaftReplica {
         &self,
         vote: types::RaftVote,
         at: journal_log::LogId,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), PeerRequestError> {
         let bounds = self.log.term_bounds();
         let Some(first) = bounds
             .iter()
@@ -353,7 +355,7 @@ fn compare(
     forks: &ForkDetector,
     vote: Option<peer::Vote>,
     branches: &[peer::Branch],
-) -> Result<(), RequestError> {
+) -> Result<(), PeerRequestError> {
     Ok(forks.check(vote.unwrap_or_default().node_id, branches)?)
 }
 
@@ -361,7 +363,7 @@ fn request_in(
     group: u64,
     forks: &ForkDetector,
     request: peer::AppendEntries,
-) -> Result<AppendEntriesRequest<TypeConfig>, RequestError> {
+) -> Result<AppendEntriesRequest<TypeConfig>, PeerRequestError> {
     compare(forks, request.vote, &request.branches)?;
     if request.group_id != group {
         return Err(malformed(format!(
@@ -390,7 +392,7 @@ fn request_in(
 /// only leaders send entries or snapshots.
 fn leader_in(vote: Option<peer::Vote>) -> Result<types::RaftVote, MalformedMessage> {
     match types::vote_in(vote)? {
-        vote if types::segment_vote(&vote).committed => Ok(vote),
+        vote if types::stored_vote(&vote).committed => Ok(vote),
         vote => Err(malformed(format!(
             "{vote} is the vote of a candidate, and not of a leader"
         ))),
@@ -401,10 +403,10 @@ fn leader_in(vote: Option<peer::Vote>) -> Result<types::RaftVote, MalformedMessa
 /// term exceeds the leader's. Without this check, openraft would accept such entries and the log
 /// would then refuse them, which stops this replica.
 fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), MalformedMessage> {
-    let mut last = request.prev_log_id.as_ref().map(types::segment_id);
-    let term_max = types::segment_vote(&request.vote).term;
+    let mut last = request.prev_log_id.as_ref().map(types::stored_id);
+    let term_max = types::stored_vote(&request.vote).term;
     for entry in &request.entries {
-        let id = types::segment_id(&entry.log_id);
+        let id = types::stored_id(&entry.log_id);
         let (position, term_min) = last.map_or((0, 0), |last| (last.position + 1, last.term));
         if id.position != position || id.term < term_min || id.term > term_max {
             let after =
@@ -465,12 +467,12 @@ mod tests {
     use crate::identity::ClusterId;
     use crate::process::offload::BlockingOffload;
     use crate::raft::fake_peer::{FakePeer, PlaintextDialer};
-    use crate::raft::progress::ProgressTracker;
+    use crate::raft::progress::CommitProgressTracker;
     use crate::raft::{PeerConnections, RaftTiming, ReplicaParts, SenderIdentity, begin_log};
     use crate::state::{ControlCommand, GroupMember, GroupState, JournalGroupState};
     use journal_log::disk::fault::FaultDisk;
     use journal_log::{
-        self, EntryKind, Log, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterTable,
+        self, EntryKind, Log, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterNameTable,
     };
 
     fn open_log(disk: &FaultDisk, options: LogOptions) -> (Log, JoinHandle<()>) {
@@ -508,7 +510,7 @@ mod tests {
             group: 1,
             node: 1,
             log,
-            progress: Arc::new(ProgressTracker::new(1)),
+            progress: Arc::new(CommitProgressTracker::new(1)),
             offload: BlockingOffload::Inline,
             peers: Arc::new(PeerConnections::new(
                 Arc::new(PlaintextDialer),
@@ -562,7 +564,7 @@ mod tests {
     ) -> peer::LogEntry {
         types::log_entry_out(
             LogEntry::new(LogId::new(term, position), kind, body),
-            &mut WriterTable::default(),
+            &mut WriterNameTable::default(),
         )
     }
 

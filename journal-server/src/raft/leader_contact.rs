@@ -61,7 +61,7 @@ impl LeaderContact {
 
     /// Records a request from a leader.
     pub fn note(&self, request: &AppendEntriesRequest<TypeConfig>, now: Instant) {
-        let term = types::segment_vote(&request.vote).term;
+        let term = types::stored_vote(&request.vote).term;
         let tail = request
             .leader_commit
             .as_ref()

@@ -21,11 +21,11 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::election_timer::VoteSaves;
-use super::notices::NoticeContext;
+use super::notices::SyncNoticeContext;
 use super::types::{self, OpenraftEntry, RaftLogId, RaftVote, TypeConfig};
 use crate::process::offload::BlockingOffload;
-use crate::raft::progress::ProgressTracker;
-use journal_log::{EntryKind, Log, LogEntry, LogId as SegmentId};
+use crate::raft::progress::CommitProgressTracker;
+use journal_log::{EntryKind, Log, LogEntry, LogId};
 
 /// Limits the entries in one replication request, in bytes. A larger entry travels alone.
 pub const REPLICATE_BYTES_MAX: usize = 1 << 20;
@@ -35,8 +35,8 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug, Clone)]
 pub struct LogStore {
     log: Log,
-    progress: Arc<ProgressTracker>,
-    notices: Arc<NoticeContext>,
+    progress: Arc<CommitProgressTracker>,
+    notices: Arc<SyncNoticeContext>,
     offload: BlockingOffload,
     /// The vote with which this node has started.
     recovered_vote: Option<journal_log::Vote>,
@@ -46,8 +46,8 @@ pub struct LogStore {
 impl LogStore {
     pub(super) fn new(
         log: Log,
-        progress: Arc<ProgressTracker>,
-        notices: Arc<NoticeContext>,
+        progress: Arc<CommitProgressTracker>,
+        notices: Arc<SyncNoticeContext>,
         offload: BlockingOffload,
     ) -> Self {
         LogStore {
@@ -179,16 +179,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RangeInclusive<RaftLogId>,
     ) -> io::Result<Vec<RaftLogId>> {
         // The last log id of each term in the range, which is known without reading the disk.
-        let first = types::segment_id(range.start());
-        let last = types::segment_id(range.end());
+        let first = types::stored_id(range.start());
+        let last = types::stored_id(range.end());
         let bounds = self.log.term_bounds();
         let inside =
-            |begin: &&SegmentId| begin.position > first.position && begin.position <= last.position;
+            |begin: &&LogId| begin.position > first.position && begin.position <= last.position;
         let ends = bounds
             .iter()
             .filter(inside)
             .filter_map(|begin| self.log.log_id_at(begin.position - 1));
-        let mut ids: Vec<SegmentId> = ends.filter(|end| end.term != last.term).collect();
+        let mut ids: Vec<LogId> = ends.filter(|end| end.term != last.term).collect();
         ids.push(last);
         ids.dedup();
         Ok(ids.into_iter().map(types::log_id).collect())
@@ -213,7 +213,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// of this call as proof that all earlier entries are flushed.
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
-        let vote = types::segment_vote(vote);
+        let vote = types::stored_vote(vote);
         self.log
             .save_vote(vote, Box::new(move |result| drop(done.send(result))));
         let saved = self.vote_saves.time(saved).await;
@@ -223,7 +223,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         self.check()?;
         if let Some(committed) = committed {
-            let id = types::segment_id(&committed);
+            let id = types::stored_id(&committed);
             self.log.commit_hint(id);
             self.progress.committed(id);
         }
@@ -260,8 +260,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
-        self.log
-            .truncate_after(last.as_ref().map(types::segment_id));
+        self.log.truncate_after(last.as_ref().map(types::stored_id));
         // openraft may truncate entries that a notice has committed, just before a snapshot. Their
         // terms stay true.
         self.progress.terms.truncate(
@@ -272,7 +271,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
-        self.log.purge(types::segment_id(&upto));
+        self.log.purge(types::stored_id(&upto));
         Ok(())
     }
 }
@@ -333,7 +332,7 @@ mod tests {
             let genesis = GroupState::Catalogue(Catalogue::default());
             // The suite applies entries without committing them, so begin with a tail above all its
             // positions.
-            let progress = Arc::new(ProgressTracker::new(u64::MAX));
+            let progress = Arc::new(CommitProgressTracker::new(u64::MAX));
             let machine = StateMachine::recover(
                 log.clone(),
                 progress.clone(),
@@ -371,7 +370,7 @@ mod tests {
             panic!("an empty disk is not damaged")
         };
         journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
-        let progress = Arc::new(ProgressTracker::new(1));
+        let progress = Arc::new(CommitProgressTracker::new(1));
         let mut store = LogStore::new(
             log.clone(),
             progress.clone(),
@@ -380,7 +379,7 @@ mod tests {
         );
         let entry = |term, position| {
             journal_log::LogEntry::new(
-                SegmentId::new(term, position),
+                LogId::new(term, position),
                 journal_log::EntryKind::Blank,
                 "",
             )
@@ -394,7 +393,7 @@ mod tests {
             .await
             .unwrap();
         store
-            .save_committed(Some(types::log_id(SegmentId::new(1, 0))))
+            .save_committed(Some(types::log_id(LogId::new(1, 0))))
             .await
             .unwrap();
         let before = progress.get();
@@ -407,12 +406,12 @@ mod tests {
         // A new leader has other entries at 1 and 2. The log fails to truncate, and still holds the
         // old entries.
         store
-            .truncate_after(Some(types::log_id(SegmentId::new(1, 0))))
+            .truncate_after(Some(types::log_id(LogId::new(1, 0))))
             .await
             .unwrap_err();
-        assert_eq!(log.log_id_at(2), Some(SegmentId::new(1, 2)));
+        assert_eq!(log.log_id_at(2), Some(LogId::new(1, 2)));
         store
-            .save_committed(Some(types::log_id(SegmentId::new(2, 2))))
+            .save_committed(Some(types::log_id(LogId::new(2, 2))))
             .await
             .unwrap_err();
         assert_eq!(
@@ -439,7 +438,7 @@ mod tests {
         };
         LogStore::new(
             log,
-            Arc::new(ProgressTracker::new(1)),
+            Arc::new(CommitProgressTracker::new(1)),
             Arc::default(),
             BlockingOffload::Inline,
         )
@@ -448,7 +447,7 @@ mod tests {
     fn entry(term: u64, position: u64, bytes: usize) -> OpenraftEntry {
         let body = vec![7; bytes];
         let entry = journal_log::LogEntry::new(
-            SegmentId::new(term, position),
+            LogId::new(term, position),
             journal_log::EntryKind::Entry,
             body,
         );
@@ -460,7 +459,7 @@ mod tests {
     async fn only_a_vote_waits_for_the_writer() {
         // No writer thread runs for this store, so a call that waits for the disk never returns.
         let mut store = unwritten_store();
-        let id = |position| types::log_id(SegmentId::new(1, position));
+        let id = |position| types::log_id(LogId::new(1, position));
         let calls = async {
             let entries = [entry(1, 0, 10), entry(1, 1, 10), entry(1, 2, 10)];
             store.append(entries, IOFlushed::noop()).await.unwrap();
@@ -539,10 +538,7 @@ mod tests {
         let mut store = unwritten_store();
         let entries = [entry(1, 0, 10), entry(1, 1, 10), entry(1, 2, 10)];
         store.append(entries, IOFlushed::noop()).await.unwrap();
-        store
-            .purge(types::log_id(SegmentId::new(1, 1)))
-            .await
-            .unwrap();
+        store.purge(types::log_id(LogId::new(1, 1))).await.unwrap();
         assert_eq!(store.limited_get_log_entries(1, 3).await.unwrap(), []);
         assert_eq!(store.limited_get_log_entries(2, 3).await.unwrap().len(), 1);
     }
@@ -559,13 +555,13 @@ mod tests {
         let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
-        let progress = Arc::new(ProgressTracker::new(1));
+        let progress = Arc::new(CommitProgressTracker::new(1));
         let reader = progress.watch();
         // `save_committed` alone must publish the commit, because no state machine or writer runs
         // here.
         let mut store = LogStore::new(log, progress, Arc::default(), BlockingOffload::Inline);
         store
-            .save_committed(Some(types::log_id(SegmentId::new(3, 7))))
+            .save_committed(Some(types::log_id(LogId::new(3, 7))))
             .await
             .unwrap();
         assert!(reader.has_changed().unwrap());

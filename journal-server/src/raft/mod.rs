@@ -53,7 +53,7 @@ mod types;
 
 pub use crate::raft::quarantine::QuarantinedNodes;
 pub use acknowledged::AcknowledgedByFollowers;
-pub use errors::{CallError, RequestError};
+pub use errors::{CallError, PeerRequestError};
 #[cfg(feature = "testing")]
 pub use flaw::{PlantedFlaw, suspect_at_random};
 pub use ingress::ReplicationAdmission;
@@ -78,24 +78,24 @@ use proto::Trouble;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use self::confirm::LeaderClaim;
+use self::confirm::LeaderToConfirm;
 use self::election_timer::VoteSaves;
 use self::log_store::LogStore;
 use self::network::{MemberConnections, PeerLinkFactory};
-use self::notices::NoticeContext;
+use self::notices::SyncNoticeContext;
 use self::responder::{AppendResponder, forwarded};
 use self::state_machine::StateMachine;
-pub use self::types::EntryPayloadData;
+pub use self::types::EntryContent;
 use self::types::TypeConfig;
 use crate::process::offload::BlockingOffload;
 use crate::raft::leader_contact::LeaderContact;
-use crate::raft::outcomes::AppendOutcomes;
-use crate::raft::progress::ProgressTracker;
+use crate::raft::outcomes::AppendOutcomeQueue;
+use crate::raft::progress::CommitProgressTracker;
 use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
-    self, CommandOutcome, ControlCommand, GroupMember, GroupState, GroupView, MemberStep,
+    self, CommandOutcome, ControlCommand, GroupMember, GroupMembershipView, GroupState, MemberStep,
 };
-use journal_log::{EntryKind, EntryStamp, Log, LogEntry, StateVersion};
+use journal_log::{EntryKind, EntryStamp, Log, LogEntry, ReplicatedStateVersion};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -103,7 +103,7 @@ type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub struct ProposedEntry {
     /// The entry's slot in the outcomes of its stream.
     pub slot: u64,
-    pub data: EntryPayloadData,
+    pub data: EntryContent,
 }
 
 /// The shortest lease. It outlasts the pauses of a starved machine, and round trips of a second.
@@ -136,7 +136,7 @@ pub struct ReplicaParts {
     pub group: u64,
     pub node: u64,
     pub log: Log,
-    pub progress: Arc<ProgressTracker>,
+    pub progress: Arc<CommitProgressTracker>,
     pub offload: BlockingOffload,
     pub peers: Arc<PeerConnections>,
     pub genesis: GroupState,
@@ -152,7 +152,7 @@ pub struct RaftReplica {
     node: u64,
     raft: Raft,
     log: Log,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     offload: BlockingOffload,
     state: watch::Receiver<Arc<GroupState>>,
     frozen: watch::Receiver<Option<String>>,
@@ -160,7 +160,7 @@ pub struct RaftReplica {
     peers: Arc<PeerConnections>,
     connections: Arc<MemberConnections>,
     contact: Arc<LeaderContact>,
-    notices: Arc<NoticeContext>,
+    notices: Arc<SyncNoticeContext>,
     /// Each tail reader holds a clone.
     readers: Arc<()>,
     vote_saves: Arc<VoteSaves>,
@@ -247,7 +247,7 @@ impl RaftReplica {
         }
         let acknowledged = Arc::new(AcknowledgedByFollowers::new(peers.quarantined().clone()));
         let connections = Arc::new(MemberConnections::default());
-        let notices = Arc::new(NoticeContext::default());
+        let notices = Arc::new(SyncNoticeContext::default());
         let network = PeerLinkFactory {
             group,
             log: log.clone(),
@@ -316,7 +316,7 @@ impl RaftReplica {
         &self,
         term: u64,
         entries: impl IntoIterator<Item = ProposedEntry>,
-        outcomes: &Arc<AppendOutcomes>,
+        outcomes: &Arc<AppendOutcomeQueue>,
     ) {
         let leader = types::CommittedLeaderId::new(term);
         for ProposedEntry { slot, data } in entries {
@@ -336,7 +336,7 @@ impl RaftReplica {
     pub async fn flush_proposals(&self) -> Result<(), Refusal> {
         let last = self
             .raft
-            .with_raft_state(|state| state.log_ids.last().map(types::segment_id))
+            .with_raft_state(|state| state.log_ids.last().map(types::stored_id))
             .await;
         // openraft gives entries to the log before it takes the next message from its queue, but
         // does not promise that.
@@ -350,9 +350,12 @@ impl RaftReplica {
     }
 
     /// Executes a command through the log and returns the outcome of applying it.
-    pub async fn command(&self, command: &ControlCommand) -> Result<CommandOutcome, CommandError> {
+    pub async fn command(
+        &self,
+        command: &ControlCommand,
+    ) -> Result<CommandOutcome, RaftCommandError> {
         let body = state::encode_command(command);
-        let data = EntryPayloadData {
+        let data = EntryContent {
             kind: EntryKind::Control,
             crc: crc32fast::hash(&body),
             stamp: EntryStamp::default(),
@@ -382,7 +385,7 @@ impl RaftReplica {
             return Err(refusal::nothing_committed());
         }
         self.notices.check_lag(&status)?;
-        let claim = LeaderClaim {
+        let claim = LeaderToConfirm {
             group: self.group,
             node: self.node,
             peers: &self.peers,
@@ -535,7 +538,7 @@ impl RaftReplica {
     }
 
     /// This group as the membership reconciler sees it. Only a leader's view means anything.
-    pub fn view(&self) -> GroupView {
+    pub fn view(&self) -> GroupMembershipView {
         let status = self.status();
         let tail = self.progress.get().tail;
         let caught_up = status
@@ -550,7 +553,7 @@ impl RaftReplica {
             .filter(|node| answering.contains(node))
             .chain([self.node])
             .collect();
-        GroupView {
+        GroupMembershipView {
             is_committed: status.members_at < Some(tail) || is_planted!(UncommittedDone),
             configs: status.configs,
             nodes: status.nodes,
@@ -575,7 +578,7 @@ impl RaftReplica {
     /// Takes one step of a change of members, and waits until it is committed. Refuses if the
     /// leadership of `term` is over, because a later leader may know a later change. If a step is
     /// abandoned half-way, the next one continues from the membership that it has left behind.
-    pub async fn take_step(&self, term: u64, step: MemberStep) -> Result<(), CommandError> {
+    pub async fn take_step(&self, term: u64, step: MemberStep) -> Result<(), RaftCommandError> {
         let leads = Precondition::CommittedLeaderId {
             committed_leader_id: types::CommittedLeaderId::new(term),
         };
@@ -603,7 +606,7 @@ impl RaftReplica {
         &self,
         voters: BTreeSet<u64>,
         leads: Precondition<TypeConfig>,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), RaftCommandError> {
         let now = self
             .raft
             .metrics()
@@ -691,7 +694,7 @@ pub struct ReplicaStatusWatch(watch::Receiver<Option<RaftServerMetrics<TypeConfi
 impl ReplicaStatusWatch {
     /// Follows openraft's metrics until Raft stops. It leaves out the time of the last contact,
     /// which would wake every watcher at every request of the leader.
-    fn start(mut metrics: types::ServerMetrics) -> Self {
+    fn start(mut metrics: types::RaftRoleReceiver) -> Self {
         let (changes, receiver) = watch::channel(None);
         tokio::spawn(async move {
             while metrics.changed().await.is_ok() {
@@ -713,7 +716,7 @@ impl ReplicaStatusWatch {
 
 /// Why a command or a change of membership did not succeed on this node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CommandError {
+pub enum RaftCommandError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The command may or may not have been executed.
@@ -728,7 +731,7 @@ pub enum CommandError {
 /// returns the next entries starting at `from`, and a list of unreadable positions.
 pub fn voters_below(
     position: u64,
-    versions: &[StateVersion],
+    versions: &[ReplicatedStateVersion],
     read: impl Fn(u64) -> (Vec<LogEntry>, Vec<u64>),
 ) -> io::Result<Vec<BTreeSet<u64>>> {
     let version = versions
@@ -761,7 +764,7 @@ pub fn voters_below(
     Ok(voters)
 }
 
-fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> CommandError {
+fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> RaftCommandError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             forwarded(&forward).into()
@@ -773,9 +776,9 @@ fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
             Refusal::new(RefusalReason::ChangeUnderWay, error.to_string()).into()
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(why)) => {
-            CommandError::Unknown(why.to_string())
+            RaftCommandError::Unknown(why.to_string())
         }
-        RaftError::Fatal(fatal) => CommandError::Unknown(fatal.to_string()),
+        RaftError::Fatal(fatal) => RaftCommandError::Unknown(fatal.to_string()),
     }
 }
 

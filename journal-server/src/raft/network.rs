@@ -32,9 +32,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::acknowledged::AcknowledgedByFollowers;
 use super::feed::{PIPELINE, ReplicationFeed, SendWindow, never_abandoned, request_out};
 use super::forks::ForkDetector;
-use super::notices::{NoticeAnnouncer, NoticeContext};
+use super::notices::{NoticeAnnouncer, SyncNoticeContext};
 use super::peers::{PeerConnection, PeerConnections};
-use super::progress::ProgressTracker;
+use super::progress::CommitProgressTracker;
 use super::state_machine::SnapshotData;
 use super::types::{self, RaftVote, TypeConfig};
 use crate::state::GroupMember;
@@ -65,11 +65,11 @@ impl MemberConnections {
 pub struct PeerLinkFactory {
     pub group: u64,
     pub log: Log,
-    pub progress: Arc<ProgressTracker>,
+    pub progress: Arc<CommitProgressTracker>,
     pub peers: Arc<PeerConnections>,
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<AcknowledgedByFollowers>,
-    pub(super) notices: Arc<NoticeContext>,
+    pub(super) notices: Arc<SyncNoticeContext>,
     /// The links send into this channel the id of every follower that has lost entries, so that the
     /// catalogue can record it as quarantined. A report is dropped if the channel is full. That is
     /// harmless, because the membership reconciler also reports
@@ -97,11 +97,11 @@ pub struct Link {
     group: u64,
     target: u64,
     log: Log,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     connections: Arc<MemberConnections>,
     lane: Lane,
     acknowledged: Arc<AcknowledgedByFollowers>,
-    notices: Arc<NoticeContext>,
+    notices: Arc<SyncNoticeContext>,
     lost: mpsc::Sender<u64>,
     forks: Arc<ForkDetector>,
     /// The last heartbeat has succeeded. So the follower has compared the branches, and has not
@@ -318,7 +318,7 @@ impl Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        let before = self.acknowledged_in(types::segment_vote(&rpc.vote).term);
+        let before = self.acknowledged_in(types::stored_vote(&rpc.vote).term);
         let has_prev = rpc.prev_log_id.is_some();
         let call = self.call(rpc);
         let reply = if is_planted!(ShortHeartbeatDeadline) {
@@ -380,9 +380,9 @@ impl Link {
             free: Semaphore::new(0),
             in_flight: AtomicUsize::new(0),
         });
-        let term = types::segment_vote(&first.vote).term;
+        let term = types::stored_vote(&first.vote).term;
         let before = self.acknowledged_in(term);
-        let prev = first.prev_log_id.as_ref().map(types::segment_id);
+        let prev = first.prev_log_id.as_ref().map(types::stored_id);
         let announcer = NoticeAnnouncer::new(self.notices.clone(), self.target, term, prev);
         let requests = ReplicationFeed::new(first, input, window.clone(), announcer.clone())
             .with_notices(self.group);
@@ -450,8 +450,7 @@ impl Link {
                         let has_readers = reply.has_readers;
                         let result = link.reply_in(reply, before);
                         if let Ok(Ok(matched)) = &result {
-                            announcer
-                                .on_reply(matched.as_ref().map(types::segment_id), has_readers);
+                            announcer.on_reply(matched.as_ref().map(types::stored_id), has_readers);
                         }
                         break result;
                     }
@@ -563,7 +562,7 @@ impl Link {
                 self.acknowledged.note_answer(self.target);
                 if let Some(upto) = &upto {
                     self.acknowledged
-                        .matched(self.target, term, types::segment_id(upto));
+                        .matched(self.target, term, types::stored_id(upto));
                 }
                 Ok(upto)
             }
@@ -571,7 +570,7 @@ impl Link {
                 let at = conflict
                     .at
                     .ok_or_else(|| unreachable("a conflict without a position"))?;
-                let at = types::segment_id(&types::id_in(at).map_err(unreachable)?);
+                let at = types::stored_id(&types::id_in(at).map_err(unreachable)?);
                 let seen = journal_log::LogId {
                     position: at.position.saturating_sub(1),
                     ..at
@@ -611,7 +610,7 @@ impl Link {
 /// two steps. If it has, the next request or heartbeat carries the commit.
 fn without_early_commit(
     mut request: AppendEntriesRequest<TypeConfig>,
-    progress: &ProgressTracker,
+    progress: &CommitProgressTracker,
 ) -> AppendEntriesRequest<TypeConfig> {
     let tail = progress.get().tail;
     request.leader_commit = request.leader_commit.filter(|commit| commit.index() < tail);
@@ -661,7 +660,7 @@ mod tests {
         let network = PeerLinkFactory {
             group: 1,
             log,
-            progress: Arc::new(ProgressTracker::new(1)),
+            progress: Arc::new(CommitProgressTracker::new(1)),
             peers: Arc::new(fake_peer::peers()),
             connections: Arc::default(),
             acknowledged: Arc::default(),
@@ -839,7 +838,7 @@ mod tests {
     #[test]
     fn no_follower_learns_of_a_commit_before_the_leaders_readers() {
         let commit = LogId::new(1, 7);
-        let progress = ProgressTracker::new(7);
+        let progress = CommitProgressTracker::new(7);
         let sent = || {
             let mut request = request(8);
             request.leader_commit = Some(types::log_id(commit));

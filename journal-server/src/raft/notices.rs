@@ -3,8 +3,8 @@
 //! openraft would tell it.
 //!
 //! The leader announces its syncs in notices on the replication stream ([`NoticeAnnouncer`]), and
-//! the follower evaluates Raft's commit rule ([`NoticeDelivery`]). The rule has three parts, and
-//! each prevents a loss:
+//! the follower evaluates Raft's commit rule ([`NoticeCommitEvaluator`]). The rule has three parts,
+//! and each prevents a loss:
 //!
 //! - **Both have synced the entry.** Otherwise one may crash, and then vote for a node that lacks
 //!   the entry.
@@ -16,7 +16,7 @@
 //! So a follower's tail may be above the leader's. No tail check may return less than a reader has
 //! seen, and none may return an uncommitted position. Therefore the leader records each notice
 //! before it sends it, and a tail check waits until what was announced is committed
-//! ([`NoticeContext::wait_for_announced_entries`]). This assumes that only a notice can take a
+//! ([`SyncNoticeContext::wait_for_announced_entries`]). This assumes that only a notice can take a
 //! follower's tail above that of a leader that still answers tail checks (`without_early_commit` in
 //! `network.rs`).
 //!
@@ -36,19 +36,19 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::ReplicaStatus;
-use super::progress::ProgressTracker;
-use super::types::{self, ServerMetrics, is_majority};
+use super::progress::CommitProgressTracker;
+use super::types::{self, RaftRoleReceiver, is_majority};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// What one group's replica needs in order to send notices.
 #[derive(Default)]
-pub(super) struct NoticeContext {
+pub(super) struct SyncNoticeContext {
     /// The last entry that this node has synced.
     synced: watch::Sender<Option<LogId>>,
     memberships: Mutex<Memberships>,
     /// Set once Raft runs. Never set for the catalogue, whose callers wait for applied entries and
     /// gain nothing.
-    metrics: OnceLock<ServerMetrics>,
+    metrics: OnceLock<RaftRoleReceiver>,
     /// Wakes its receivers only when an announcement is withdrawn.
     announced: watch::Sender<Announced>,
 }
@@ -80,14 +80,14 @@ impl Announced {
     }
 }
 
-impl std::fmt::Debug for NoticeContext {
+impl std::fmt::Debug for SyncNoticeContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("notices")
     }
 }
 
-impl NoticeContext {
-    pub fn enable(&self, metrics: ServerMetrics) {
+impl SyncNoticeContext {
+    pub fn enable(&self, metrics: RaftRoleReceiver) {
         let _ = self.metrics.set(metrics);
     }
 
@@ -127,7 +127,7 @@ impl NoticeContext {
         &self,
         term: u64,
         announced_tail: u64,
-        progress: &ProgressTracker,
+        progress: &CommitProgressTracker,
     ) {
         let mut progress = progress.watch();
         let mut announced = self.announced.subscribe();
@@ -154,10 +154,10 @@ impl NoticeContext {
         };
         let appended = self.memberships.lock().last.filter(|at| at.term == term);
         let metrics = metrics.borrow_watched();
-        let vote = types::segment_vote(&metrics.vote);
+        let vote = types::stored_vote(&metrics.vote);
         let membership = &metrics.membership_config;
         // A membership is in force once it is in the log, but openraft publishes it a moment later.
-        let is_current = membership.log_id().as_ref().map(types::segment_id) >= appended;
+        let is_current = membership.log_id().as_ref().map(types::stored_id) >= appended;
         let both = BTreeSet::from([metrics.id, follower]);
         (vote.term, vote.node, vote.committed) == (term, metrics.id, true)
             && is_current
@@ -171,7 +171,7 @@ fn tail_after(last: Option<LogId>) -> u64 {
 
 /// The leader's side of one replication stream.
 pub(super) struct NoticeAnnouncer {
-    notices: Arc<NoticeContext>,
+    notices: Arc<SyncNoticeContext>,
     stream: u64,
     follower: u64,
     term: u64,
@@ -193,7 +193,7 @@ struct Replies {
 
 impl NoticeAnnouncer {
     pub fn new(
-        notices: Arc<NoticeContext>,
+        notices: Arc<SyncNoticeContext>,
         follower: u64,
         term: u64,
         begins_after: Option<LogId>,
@@ -348,8 +348,8 @@ fn is_of_term(id: LogId, term: u64) -> bool {
 }
 
 /// The follower's side of one replication stream.
-pub(super) struct NoticeDelivery {
-    progress: Arc<ProgressTracker>,
+pub(super) struct NoticeCommitEvaluator {
+    progress: Arc<CommitProgressTracker>,
     known: Mutex<Known>,
 }
 
@@ -364,9 +364,9 @@ struct Known {
     term: u64,
 }
 
-impl NoticeDelivery {
-    pub fn new(progress: Arc<ProgressTracker>) -> Arc<NoticeDelivery> {
-        Arc::new(NoticeDelivery {
+impl NoticeCommitEvaluator {
+    pub fn new(progress: Arc<CommitProgressTracker>) -> Arc<NoticeCommitEvaluator> {
+        Arc::new(NoticeCommitEvaluator {
             progress,
             known: Mutex::default(),
         })
@@ -408,8 +408,8 @@ mod tests {
 
     #[test]
     fn a_follower_delivers_what_both_have_synced_in_the_leaders_term() {
-        let progress = Arc::new(ProgressTracker::new(1));
-        let delivery = NoticeDelivery::new(progress.clone());
+        let progress = Arc::new(CommitProgressTracker::new(1));
+        let delivery = NoticeCommitEvaluator::new(progress.clone());
         delivery.on_notice(LogId::new(3, 10));
         assert_eq!(progress.get().tail, 1, "the follower has synced nothing");
         delivery.on_matched(3, Some(LogId::new(1, 7)));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     /// A stream of term 3 that has announced `position`.
-    fn announced(notices: &Arc<NoticeContext>, position: u64) -> Arc<NoticeAnnouncer> {
+    fn announced(notices: &Arc<SyncNoticeContext>, position: u64) -> Arc<NoticeAnnouncer> {
         let announcer = NoticeAnnouncer::new(notices.clone(), 2, 3, Some(LogId::new(3, 4)));
         notices.announced.send_modify(|it| {
             it.open
@@ -436,8 +436,8 @@ mod tests {
 
     #[test]
     fn a_full_follower_withdraws_only_the_notices_of_its_stream() {
-        let notices = Arc::new(NoticeContext::default());
-        let progress = ProgressTracker::new(1);
+        let notices = Arc::new(SyncNoticeContext::default());
+        let progress = CommitProgressTracker::new(1);
         drop(announced(&notices, 7));
         let full = announced(&notices, 9);
         assert_eq!(
@@ -477,7 +477,7 @@ mod tests {
 
     #[test]
     fn voters_that_are_two_steps_old_confirm_no_tail() {
-        let notices = NoticeContext::default();
+        let notices = SyncNoticeContext::default();
         let is_allowed = |members_at| {
             let status = ReplicaStatus {
                 term: 3,

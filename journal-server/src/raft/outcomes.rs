@@ -1,7 +1,7 @@
 //! The outcomes of one append stream, in the order in which its entries arrived.
 //!
-//! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) by
-//! calling the entry's `AppendResponder`. Slots are nearly always settled in order. The stream's
+//! Each entry gets a slot in [`AppendOutcomeQueue`]. Raft's task settles a slot (sets its outcome)
+//! by calling the entry's `AppendResponder`. Slots are nearly always settled in order. The stream's
 //! task takes consecutive equal outcomes as one run, and answers each run with one message.
 //!
 //! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never
@@ -39,7 +39,7 @@ pub enum OutcomeRun {
 pub type EntryResources = Arc<dyn Debug + Send + Sync>;
 
 #[derive(Debug, Default)]
-pub struct AppendOutcomes {
+pub struct AppendOutcomeQueue {
     slots: Mutex<Slots>,
     changed: Notify,
 }
@@ -78,7 +78,7 @@ enum Outcome {
     Settled(UncommittedOutcome),
 }
 
-impl AppendOutcomes {
+impl AppendOutcomeQueue {
     /// Allocates the next slot for an entry of size `bytes`, and returns the slot's number.
     pub fn allocate_slot(&self, bytes: usize, resources: EntryResources) -> u64 {
         let mut slots = self.slots.lock();
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn answers_keep_the_order_of_the_entries() {
-        let outcomes = AppendOutcomes::default();
+        let outcomes = AppendOutcomeQueue::default();
         for _ in 0..4 {
             outcomes.allocate_slot(10, nothing());
         }
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_gap_between_positions_begins_a_new_run() {
-        let outcomes = AppendOutcomes::default();
+        let outcomes = AppendOutcomeQueue::default();
         for (slot, position) in [5, 6, 9].into_iter().enumerate() {
             outcomes.allocate_slot(1, nothing());
             outcomes.committed(slot as u64, position);
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_settled_outcome_is_never_changed() {
-        let outcomes = AppendOutcomes::default();
+        let outcomes = AppendOutcomeQueue::default();
         outcomes.allocate_slot(1, nothing());
         outcomes.allocate_slot(1, nothing());
         outcomes.committed(0, 3);
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn decided_entries_release_their_resources() {
-        let outcomes = AppendOutcomes::default();
+        let outcomes = AppendOutcomeQueue::default();
         let first = nothing();
         let second = nothing();
         for held in [&first, &first, &second] {

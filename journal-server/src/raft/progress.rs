@@ -34,20 +34,20 @@ impl ReadablePositions {
 }
 
 #[derive(Debug)]
-pub struct ProgressTracker {
+pub struct CommitProgressTracker {
     watermarks: watch::Sender<ReadablePositions>,
     /// The terms of the log. They cover a position before any watermark passes it.
     pub terms: TermStarts,
 }
 
-impl ProgressTracker {
+impl CommitProgressTracker {
     pub fn new(start: u64) -> Self {
         let watermarks = watch::Sender::new(ReadablePositions {
             tail: start,
             start,
             ..ReadablePositions::default()
         });
-        ProgressTracker {
+        CommitProgressTracker {
             watermarks,
             terms: TermStarts::default(),
         }

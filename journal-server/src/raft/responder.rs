@@ -11,18 +11,18 @@ use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::raft::responder;
 
 use super::types::{RaftLogId, TypeConfig, WriteResult};
-use crate::raft::outcomes::{AppendOutcomes, UncommittedOutcome};
+use crate::raft::outcomes::{AppendOutcomeQueue, UncommittedOutcome};
 use crate::refusal::{self, Refusal};
 
 /// Answers one entry of one append stream.
 pub struct AppendResponder<T> {
-    outcomes: Option<Arc<AppendOutcomes>>,
+    outcomes: Option<Arc<AppendOutcomeQueue>>,
     slot: u64,
     settle: fn(T) -> Option<UncommittedOutcome>,
 }
 
 impl AppendResponder<WriteResult> {
-    pub(super) fn new(outcomes: Arc<AppendOutcomes>, slot: u64) -> Self {
+    pub(super) fn new(outcomes: Arc<AppendOutcomeQueue>, slot: u64) -> Self {
         AppendResponder {
             outcomes: Some(outcomes),
             slot,

@@ -37,9 +37,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::types::{self, Membership, RaftLogId, StoredMembership, TypeConfig};
 use crate::process::offload::BlockingOffload;
-use crate::raft::progress::ProgressTracker;
+use crate::raft::progress::CommitProgressTracker;
 use crate::state::{self, BadState, CommandOutcome, GroupMembers, GroupState};
-use journal_log::{self, EntryKind, Log, StateVersion};
+use journal_log::{self, EntryKind, Log, ReplicatedStateVersion};
 
 /// After a trim, the state is saved as a version only once the last version is at least this many
 /// positions old. Without this limit, a program that trims after each append would fill memory and
@@ -61,7 +61,7 @@ type OurSnapshot = Snapshot<types::CommittedLeaderId, Membership, SnapshotData>;
 #[derive(Debug)]
 pub struct StateMachine {
     log: Log,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     offload: BlockingOffload,
     applied: Option<RaftLogId>,
     /// The applied position on disk: the saved versions include every change up to this entry.
@@ -84,7 +84,7 @@ impl StateMachine {
     /// Restores the state from the log's last usable version, or begins with `genesis`.
     pub fn recover(
         log: Log,
-        progress: Arc<ProgressTracker>,
+        progress: Arc<CommitProgressTracker>,
         offload: BlockingOffload,
         genesis: GroupState,
     ) -> io::Result<Self> {
@@ -140,7 +140,7 @@ impl StateMachine {
     fn apply_one(
         &mut self,
         id: RaftLogId,
-        payload: EntryPayload<types::EntryPayloadData, Membership>,
+        payload: EntryPayload<types::EntryContent, Membership>,
     ) -> (CommandOutcome, bool) {
         match payload {
             EntryPayload::Membership(membership) => {
@@ -192,7 +192,7 @@ impl StateMachine {
         debug_assert!(!self.is_frozen(), "a restart must apply this entry again");
         let is_saved = !changed && self.saved == self.applied;
         self.applied = Some(id);
-        let at = types::segment_id(&id);
+        let at = types::stored_id(&id);
         // The first trim of a term never waits, because it may remove the first entry of a term
         // that no version lists.
         let is_due = !may_wait
@@ -203,7 +203,7 @@ impl StateMachine {
                     .position
                     .saturating_add(TRIM_VERSION_DISTANCE);
         if !is_saved && is_due {
-            self.log.save_version(StateVersion {
+            self.log.save_version(ReplicatedStateVersion {
                 at,
                 bytes: self.with_terms(at, &self.version()),
             });
@@ -379,11 +379,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
         }
         if let Some(saved) = &self.saved {
-            self.log.applied_hint(types::segment_id(saved));
+            self.log.applied_hint(types::stored_id(saved));
         }
         if let Some(applied) = &self.applied {
             self.progress
-                .applied(types::segment_id(applied), &self.state.borrow());
+                .applied(types::stored_id(applied), &self.state.borrow());
         }
         Ok(())
     }
@@ -392,7 +392,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if force {
             return Some(self.get_snapshot_builder().await);
         }
-        let applied = types::segment_id(self.applied.as_ref()?);
+        let applied = types::stored_id(self.applied.as_ref()?);
         // Take the snapshot at the last trimmed position (the cut), so that Raft purges only
         // entries below `start`.
         let cut = self.state.borrow().start().checked_sub(1)?;
@@ -406,7 +406,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let at = self
             .applied
             .as_ref()
-            .map(types::segment_id)
+            .map(types::stored_id)
             .or(self.log.purged());
         let at = at.unwrap_or(journal_log::LogId::new(0, 0));
         self.builder(at, self.version())
@@ -421,8 +421,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .last_log_id
             .ok_or_else(|| io::Error::other("a snapshot without a position"))?;
         let (state, membership) = decode(&snapshot.version)?;
-        let version = StateVersion {
-            at: types::segment_id(&at),
+        let version = ReplicatedStateVersion {
+            at: types::stored_id(&at),
             bytes: snapshot.version.clone(),
         };
         let (done, installed) = oneshot::channel();
@@ -444,15 +444,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
         self.applied = Some(at);
         self.saved = Some(at);
-        self.version_at = types::segment_id(&at);
+        self.version_at = types::stored_id(&at);
         self.membership = membership;
-        *self.current.lock() = Some((types::segment_id(&at), snapshot));
-        self.progress.committed(types::segment_id(&at));
+        *self.current.lock() = Some((types::stored_id(&at), snapshot));
+        self.progress.committed(types::stored_id(&at));
         // Publish the state before the applied position, because a reader that sees the applied
         // position must find its effect in the state.
         self.state.send_replace(Arc::new(state));
         self.progress
-            .applied(types::segment_id(&at), &self.state.borrow());
+            .applied(types::stored_id(&at), &self.state.borrow());
         Ok(())
     }
 
@@ -490,7 +490,7 @@ pub async fn begin_log(
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;
     let membership = StoredMembership::new(Some(types::log_id(at)), membership);
     let (done, written) = oneshot::channel();
-    let version = StateVersion {
+    let version = ReplicatedStateVersion {
         at,
         bytes: encode(genesis, &membership),
     };

@@ -15,7 +15,7 @@ use proto::peer;
 use super::responder::AppendResponder;
 use super::runtime::{RaftRuntime, nonce};
 use crate::state::{CommandOutcome, GroupMember, member_in, member_out};
-use journal_log::{self, EntryKind, EntryStamp, WriterTable};
+use journal_log::{self, EntryKind, EntryStamp, WriterNameTable};
 
 /// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at
 /// most one leader.
@@ -23,7 +23,7 @@ use journal_log::{self, EntryKind, EntryStamp, WriterTable};
 pub struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
-    type D = EntryPayloadData;
+    type D = EntryContent;
     type R = CommandOutcome;
     type NodeId = u64;
     type Node = GroupMember;
@@ -32,7 +32,7 @@ impl RaftTypeConfig for TypeConfig {
     type Vote = openraft::impls::Vote<Self::LeaderId>;
     type Membership = Membership;
     type MembershipEdit = openraft::ChangeMembers<u64, GroupMember>;
-    type Payload = EntryPayload<EntryPayloadData, Membership>;
+    type Payload = EntryPayload<EntryContent, Membership>;
     type Entry = openraft::impls::Entry<CommittedLeaderId, Self::Payload>;
     type AsyncRuntime = RaftRuntime;
     type Responder<T>
@@ -59,7 +59,7 @@ pub(super) type WriteResult = Result<
 
 /// The payload of an entry that is not a membership.
 #[derive(Clone, PartialEq, Eq)]
-pub struct EntryPayloadData {
+pub struct EntryContent {
     /// Any kind except [`EntryKind::Membership`].
     pub kind: EntryKind,
     pub crc: u32,
@@ -67,13 +67,13 @@ pub struct EntryPayloadData {
     pub body: Bytes,
 }
 
-impl fmt::Debug for EntryPayloadData {
+impl fmt::Debug for EntryContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}[{} B]", self.kind, self.body.len())
     }
 }
 
-impl fmt::Display for EntryPayloadData {
+impl fmt::Display for EntryContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -95,7 +95,7 @@ fn leader_of(term: u64) -> CommittedLeaderId {
     CommittedLeaderId::new(term)
 }
 
-pub(super) fn segment_id(id: &RaftLogId) -> journal_log::LogId {
+pub(super) fn stored_id(id: &RaftLogId) -> journal_log::LogId {
     journal_log::LogId {
         term: **id.committed_leader_id(),
         position: id.index(),
@@ -110,7 +110,7 @@ pub(super) fn vote(vote: journal_log::Vote) -> RaftVote {
     }
 }
 
-pub(super) fn segment_vote(vote: &RaftVote) -> journal_log::Vote {
+pub(super) fn stored_vote(vote: &RaftVote) -> journal_log::Vote {
     let leader = vote.leader_id();
     journal_log::Vote {
         term: leader.term,
@@ -120,14 +120,14 @@ pub(super) fn segment_vote(vote: &RaftVote) -> journal_log::Vote {
 }
 
 pub(super) fn log_entry(entry: OpenraftEntry) -> journal_log::LogEntry {
-    let id = segment_id(&entry.log_id);
+    let id = stored_id(&entry.log_id);
     match entry.payload {
         // Only a new leader has such a payload, once: `entry` never returns it. The body is the
         // nonce of its term.
         EntryPayload::Blank => {
             journal_log::LogEntry::new(id, EntryKind::Blank, nonce().to_le_bytes().to_vec())
         }
-        EntryPayload::Normal(EntryPayloadData {
+        EntryPayload::Normal(EntryContent {
             kind,
             crc,
             stamp,
@@ -157,7 +157,7 @@ pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<OpenraftEntry> {
                 body,
                 ..
             } = entry;
-            EntryPayload::Normal(EntryPayloadData {
+            EntryPayload::Normal(EntryContent {
                 kind,
                 crc,
                 stamp,
@@ -187,7 +187,7 @@ pub(super) fn malformed(what: impl Into<String>) -> MalformedMessage {
 }
 
 pub(super) fn id_out(id: &RaftLogId) -> peer::LogId {
-    let id = segment_id(id);
+    let id = stored_id(id);
     peer::LogId {
         term: id.term,
         position: id.position,
@@ -217,7 +217,7 @@ pub(super) fn maybe_id_in(id: Option<peer::LogId>) -> Result<Option<RaftLogId>, 
 }
 
 pub(super) fn vote_out(from: &RaftVote) -> peer::Vote {
-    let vote = segment_vote(from);
+    let vote = stored_vote(from);
     peer::Vote {
         term: vote.term,
         node_id: vote.node,
@@ -237,7 +237,10 @@ pub(super) fn vote_in(from: Option<peer::Vote>) -> Result<RaftVote, MalformedMes
 
 /// Converts an entry for the wire. Adds the name of its writer (the client that appended it) to
 /// `writers`, the table of names for the message that will carry the entry.
-pub fn log_entry_out(entry: journal_log::LogEntry, writers: &mut WriterTable) -> peer::LogEntry {
+pub fn log_entry_out(
+    entry: journal_log::LogEntry,
+    writers: &mut WriterNameTable,
+) -> peer::LogEntry {
     peer::LogEntry {
         position: entry.id.position,
         term: entry.id.term,
@@ -250,7 +253,7 @@ pub fn log_entry_out(entry: journal_log::LogEntry, writers: &mut WriterTable) ->
 }
 
 /// The writer names that a message carries.
-pub fn writers_out(writers: &WriterTable) -> Vec<String> {
+pub fn writers_out(writers: &WriterNameTable) -> Vec<String> {
     writers
         .names()
         .iter()
@@ -262,9 +265,9 @@ pub fn writers_out(writers: &WriterTable) -> Vec<String> {
 /// on the wire must not reach the disk.
 pub fn log_entry_in(
     from: peer::LogEntry,
-    writers: &WriterTable,
+    writers: &WriterNameTable,
 ) -> Result<journal_log::LogEntry, MalformedMessage> {
-    let id = segment_id(&id_in(peer::LogId {
+    let id = stored_id(&id_in(peer::LogId {
         term: from.term,
         position: from.position,
     })?);
@@ -288,13 +291,13 @@ pub fn log_entry_in(
     })
 }
 
-pub(super) fn entry_out(from: OpenraftEntry, writers: &mut WriterTable) -> peer::LogEntry {
+pub(super) fn entry_out(from: OpenraftEntry, writers: &mut WriterNameTable) -> peer::LogEntry {
     log_entry_out(log_entry(from), writers)
 }
 
 pub(super) fn entry_in(
     from: peer::LogEntry,
-    writers: &WriterTable,
+    writers: &WriterNameTable,
 ) -> Result<OpenraftEntry, MalformedMessage> {
     entry(log_entry_in(from, writers)?).map_err(|error| malformed(error.to_string()))
 }
@@ -321,7 +324,7 @@ pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, Malfor
 }
 
 /// Follows openraft's role, vote and membership.
-pub type ServerMetrics = openraft::type_config::alias::WatchReceiverOf<
+pub type RaftRoleReceiver = openraft::type_config::alias::WatchReceiverOf<
     TypeConfig,
     openraft::metrics::RaftServerMetrics<TypeConfig>,
 >;
@@ -357,7 +360,7 @@ mod tests {
                     kind: EntryKind::Blank as u32,
                     ..Default::default()
                 };
-                assert!(entry_in(entry, &WriterTable::default()).is_err());
+                assert!(entry_in(entry, &WriterNameTable::default()).is_err());
             }
         }
         let near = peer::LogId {

@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    CatalogueCheckpoint, CommandOutcome, CommandRefused, ControlCommand, ExchangeStep, FilledFrom,
-    GroupMember, GroupMembers, MemberChange, NameStage, Retention, SupersededClusters, TrimPolicy,
-    stem,
+    CheckpointCatalogueRecord, CommandOutcome, CommandRefused, ControlCommand, FilledFrom,
+    GroupMember, GroupMembers, MemberChange, MemberExchangeStepNote, NameStage, Retention,
+    SupersededClusters, TrimPolicy, stem,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Catalogue {
     /// The position of the last entry that changed `members`.
     pub changed_at: u64,
     /// The latest steps of automatic exchange, the newest last.
-    pub steps: Vec<ExchangeStep>,
+    pub steps: Vec<MemberExchangeStepNote>,
     /// Nodes that are quarantined because they lost entries that they had acknowledged. They stay
     /// in this set until they are removed from the cluster.
     pub quarantined: BTreeSet<u64>,
@@ -71,7 +71,7 @@ pub struct JournalRecord {
     /// parent. 0 if there is no parent.
     pub parent: u64,
     /// Set only for a journal that holds the pieces of a checkpoint.
-    pub checkpoint: Option<CatalogueCheckpoint>,
+    pub checkpoint: Option<CheckpointCatalogueRecord>,
     /// The entries below this position may be trimmed, because a checkpoint replaces them. 0 if no
     /// entry may be trimmed yet.
     pub covered: u64,

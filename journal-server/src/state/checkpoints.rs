@@ -24,7 +24,7 @@ const KEPT: usize = 2;
 
 /// What the catalogue records of a checkpoint, in addition to the fields of every journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CatalogueCheckpoint {
+pub struct CheckpointCatalogueRecord {
     /// The maximum size that the writer announced. It is the quota of the checkpoint's own journal.
     pub bytes_max: u64,
     /// Milliseconds since 1970, by the clock of the node that proposed it.
@@ -65,7 +65,10 @@ pub struct BeginCheckpoint {
 impl Catalogue {
     /// The checkpoints of a journal, each with its id: first the registered ones, by position, then
     /// the unfinished one.
-    pub fn checkpoints(&self, journal: u64) -> impl Iterator<Item = (u64, &CatalogueCheckpoint)> {
+    pub fn checkpoints(
+        &self,
+        journal: u64,
+    ) -> impl Iterator<Item = (u64, &CheckpointCatalogueRecord)> {
         // A checkpoint is a child of `journal`. It was created later and so has a higher id, which
         // lets the search begin at `journal`.
         let children = self
@@ -79,7 +82,7 @@ impl Catalogue {
     /// replaces the trimmed entries.
     pub fn trim_point(&self, journal: u64) -> Option<(u64, u64)> {
         let covered = self.journals.get(&journal)?.covered;
-        let covers = |it: &CatalogueCheckpoint| {
+        let covers = |it: &CheckpointCatalogueRecord| {
             it.registered
                 .is_some_and(|registered| registered.position == covered)
         };
@@ -140,7 +143,7 @@ impl Catalogue {
             lineage: begin.lineage,
             first: 1,
             parent: begin.journal,
-            checkpoint: Some(CatalogueCheckpoint {
+            checkpoint: Some(CheckpointCatalogueRecord {
                 bytes_max: begin.bytes_max,
                 begun_ms: begin.time_ms,
                 registered: None,

@@ -8,9 +8,10 @@ use prost::Message;
 use proto::{peer, state as wire};
 
 use super::{
-    BeginCheckpoint, Catalogue, CatalogueCheckpoint, ControlCommand, ExchangeStep, FilledFrom,
-    GroupMember, GroupState, JournalGroupState, JournalRecord, MemberChange, MemberRecord,
-    NameStage, PendingChange, RegisteredCheckpoint, Retention, SupersededClusters, TrimPolicy,
+    BeginCheckpoint, Catalogue, CheckpointCatalogueRecord, ControlCommand, FilledFrom, GroupMember,
+    GroupState, JournalGroupState, JournalRecord, MemberChange, MemberExchangeStepNote,
+    MemberRecord, NameStage, PendingChange, RegisteredCheckpoint, Retention, SupersededClusters,
+    TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -437,15 +438,15 @@ fn superseded_in(wire: Option<wire::Superseded>) -> SupersededClusters {
     }
 }
 
-fn step_out(step: &ExchangeStep) -> wire::ExchangeStep {
+fn step_out(step: &MemberExchangeStepNote) -> wire::ExchangeStep {
     wire::ExchangeStep {
         time_ms: step.time_ms,
         text: step.text.clone(),
     }
 }
 
-fn step_in(step: wire::ExchangeStep) -> ExchangeStep {
-    ExchangeStep {
+fn step_in(step: wire::ExchangeStep) -> MemberExchangeStepNote {
+    MemberExchangeStepNote {
         time_ms: step.time_ms,
         text: step.text,
     }
@@ -488,7 +489,7 @@ fn registered_in(wire: wire::Registered) -> Result<RegisteredCheckpoint, BadStat
     })
 }
 
-fn checkpoint_out(checkpoint: &CatalogueCheckpoint) -> wire::CheckpointRecord {
+fn checkpoint_out(checkpoint: &CheckpointCatalogueRecord) -> wire::CheckpointRecord {
     wire::CheckpointRecord {
         bytes_max: checkpoint.bytes_max,
         begun_ms: checkpoint.begun_ms,
@@ -496,9 +497,9 @@ fn checkpoint_out(checkpoint: &CatalogueCheckpoint) -> wire::CheckpointRecord {
     }
 }
 
-fn checkpoint_in(wire: wire::CheckpointRecord) -> Result<CatalogueCheckpoint, BadState> {
+fn checkpoint_in(wire: wire::CheckpointRecord) -> Result<CheckpointCatalogueRecord, BadState> {
     let registered = wire.registered.map(registered_in).transpose()?;
-    Ok(CatalogueCheckpoint {
+    Ok(CheckpointCatalogueRecord {
         bytes_max: wire.bytes_max,
         begun_ms: wire.begun_ms,
         registered,
@@ -674,9 +675,9 @@ mod tests {
         )
     }
 
-    fn checkpoint() -> impl Strategy<Value = CatalogueCheckpoint> {
+    fn checkpoint() -> impl Strategy<Value = CheckpointCatalogueRecord> {
         (any::<[u64; 2]>(), prop::option::of(registered())).prop_map(
-            |([bytes_max, begun_ms], registered)| CatalogueCheckpoint {
+            |([bytes_max, begun_ms], registered)| CheckpointCatalogueRecord {
                 bytes_max,
                 begun_ms,
                 registered,
@@ -783,7 +784,7 @@ mod tests {
                     ControlCommand::AutomaticChange {
                         change,
                         after,
-                        step: ExchangeStep { time_ms, text },
+                        step: MemberExchangeStepNote { time_ms, text },
                     }
                 }
             ),

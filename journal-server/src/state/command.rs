@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    BeginCheckpoint, ExchangeStep, GroupMember, JournalRecord, RegisteredCheckpoint, Retention,
-    SupersededClusters,
+    BeginCheckpoint, GroupMember, JournalRecord, MemberExchangeStepNote, RegisteredCheckpoint,
+    Retention, SupersededClusters,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub enum ControlCommand {
     AutomaticChange {
         change: MemberChange,
         after: u64,
-        step: ExchangeStep,
+        step: MemberExchangeStepNote,
     },
     /// Records the zone that a member reports.
     SetZone {

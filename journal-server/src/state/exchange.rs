@@ -11,7 +11,7 @@ const STEPS_MAX: usize = 8;
 
 /// A step as operators see it. No decision depends on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExchangeStep {
+pub struct MemberExchangeStepNote {
     /// In milliseconds since 1970, by the clock of the catalogue's leader.
     pub time_ms: u64,
     pub text: String,
@@ -23,7 +23,7 @@ impl Catalogue {
         position: u64,
         change: &MemberChange,
         after: u64,
-        step: &ExchangeStep,
+        step: &MemberExchangeStepNote,
     ) -> Result<(), CommandRefused> {
         if after != self.changed_at {
             return Err(CommandRefused::OtherMembers);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     fn step(catalogue: &Catalogue, change: MemberChange) -> ControlCommand {
-        let step = ExchangeStep {
+        let step = MemberExchangeStepNote {
             time_ms: 7,
             text: format!("{change:?}"),
         };

@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use proto::{JournalId, ListedName};
+use proto::{JournalId, ListedJournalName};
 
 use super::{
     Catalogue, CommandOutcome, CommandRefused, JournalRecord, Retention, SupersededClusters,
@@ -38,8 +38,12 @@ impl JournalRecord {
     pub fn listed_name(&self, id: u64) -> Cow<'_, str> {
         match self.stage {
             NameStage::Published => Cow::Borrowed(&self.name),
-            NameStage::Filling => Cow::Owned(ListedName::of_filling(&self.name, JournalId(id))),
-            NameStage::Replaced => Cow::Owned(ListedName::of_replaced(&self.name, JournalId(id))),
+            NameStage::Filling => {
+                Cow::Owned(ListedJournalName::of_filling(&self.name, JournalId(id)))
+            }
+            NameStage::Replaced => {
+                Cow::Owned(ListedJournalName::of_replaced(&self.name, JournalId(id)))
+            }
         }
     }
 }
@@ -47,7 +51,7 @@ impl JournalRecord {
 /// The name without the suffix that [`JournalRecord::listed_name`] gives to fillings and closed
 /// journals.
 pub fn stem(name: &str) -> &str {
-    ListedName::parse(name).stem
+    ListedJournalName::parse(name).stem
 }
 
 impl Catalogue {

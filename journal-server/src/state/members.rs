@@ -39,7 +39,7 @@ pub struct GroupMembers {
 
 /// A group's membership as its leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupView {
+pub struct GroupMembershipView {
     /// One set of voters, or several in a joint configuration, the newest last.
     pub configs: Vec<BTreeSet<u64>>,
     pub nodes: BTreeMap<u64, GroupMember>,
@@ -77,7 +77,11 @@ pub enum MemberStep {
 }
 
 /// The next step of `group` from `view` towards the members in `catalogue`.
-pub fn next_step(catalogue: &Catalogue, group: JournalId, view: &GroupView) -> MemberStep {
+pub fn next_step(
+    catalogue: &Catalogue,
+    group: JournalId,
+    view: &GroupMembershipView,
+) -> MemberStep {
     let members = &catalogue.members;
     let is_system = group == JournalId::SYSTEM;
     // Only `system` stays in a joint configuration on purpose.
@@ -134,7 +138,12 @@ pub fn next_step(catalogue: &Catalogue, group: JournalId, view: &GroupView) -> M
 
 impl MemberStep {
     /// Checks that this step leaves no group with a set of voters that `system` lacks.
-    pub fn assert_keeps_quorums(&self, catalogue: &Catalogue, group: JournalId, view: &GroupView) {
+    pub fn assert_keeps_quorums(
+        &self,
+        catalogue: &Catalogue,
+        group: JournalId,
+        view: &GroupMembershipView,
+    ) {
         let MemberStep::SetVoters(voters) = self else {
             return;
         };
@@ -151,7 +160,7 @@ impl MemberStep {
 
 /// The nodes that must catch up or answer before the group may depend on the `wanted` voters. That
 /// takes effect as soon as it is written, and cannot be undone without a majority of them.
-fn awaited_voters(wanted: &BTreeSet<u64>, view: &GroupView) -> Option<BTreeSet<u64>> {
+fn awaited_voters(wanted: &BTreeSet<u64>, view: &GroupMembershipView) -> Option<BTreeSet<u64>> {
     let behind = wanted - &view.caught_up;
     let is_new = |node: &u64| view.configs.iter().all(|voters| !voters.contains(node));
     let lagging: BTreeSet<u64> = behind.iter().copied().filter(is_new).collect();
@@ -216,7 +225,7 @@ impl Catalogue {
 }
 
 #[cfg(test)]
-impl GroupView {
+impl GroupMembershipView {
     /// Does what Raft does for a step.
     pub(crate) fn apply_step(&mut self, step: &MemberStep) {
         match step.clone() {
@@ -254,7 +263,7 @@ mod tests {
     struct Cluster {
         catalogue: Catalogue,
         position: u64,
-        groups: BTreeMap<u64, GroupView>,
+        groups: BTreeMap<u64, GroupMembershipView>,
     }
 
     impl Cluster {
@@ -279,7 +288,7 @@ mod tests {
         }
 
         fn apply_system(&mut self) {
-            let GroupView { configs, nodes, .. } = self.groups[&0].clone();
+            let GroupMembershipView { configs, nodes, .. } = self.groups[&0].clone();
             self.catalogue.system = GroupMembers { configs, nodes };
         }
 
@@ -348,8 +357,8 @@ mod tests {
 
     const JOURNAL: u64 = 2;
 
-    fn founded_by(nodes: BTreeMap<u64, GroupMember>) -> GroupView {
-        GroupView {
+    fn founded_by(nodes: BTreeMap<u64, GroupMember>) -> GroupMembershipView {
+        GroupMembershipView {
             configs: vec![nodes.keys().copied().collect()],
             nodes,
             is_committed: true,

@@ -16,15 +16,15 @@ mod superseded;
 mod types;
 
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
-pub use checkpoints::{BeginCheckpoint, CatalogueCheckpoint, RegisteredCheckpoint};
+pub use checkpoints::{BeginCheckpoint, CheckpointCatalogueRecord, RegisteredCheckpoint};
 pub use codec::{
     BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, member_in,
     member_out, terms_of, with_terms,
 };
 pub use command::{CommandOutcome, CommandRefused, ControlCommand, MemberChange};
-pub use exchange::ExchangeStep;
+pub use exchange::MemberExchangeStepNote;
 pub use fillings::{FilledFrom, NameStage, stem};
-pub use members::{GroupMembers, GroupView, MemberStep, next_step};
+pub use members::{GroupMembers, GroupMembershipView, MemberStep, next_step};
 pub use superseded::SupersededClusters;
 pub use types::{GroupMember, Retention, TrimPolicy};
 

@@ -22,8 +22,8 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use journal_client::{
-    EntryRun, JournalIdentity, JournalStage, ReadJournal, RemoteJournal, Retention, RunReader,
-    TailError, TrimPolicy,
+    EntryRun, JournalIdentity, JournalStage, ReadJournal, RemoteJournal, Retention, TailError,
+    TailRunVerifier, TrimPolicy,
 };
 use prost::Message;
 use proto::journal::TailRun;
@@ -248,7 +248,7 @@ pub fn open(path: &Path) -> anyhow::Result<RestoreSource> {
     let (mut records, header) = Records::open(path)?;
     let start = Position(header.start);
     let tail = Position(header.tail);
-    let mut reader = RunReader::new(start);
+    let mut reader = TailRunVerifier::new(start);
     let mut next_run = move || {
         if reader.next >= tail {
             ensure!(

@@ -10,7 +10,7 @@ use clap::Args;
 use clap::builder::FalseyValueParser;
 use journal_client::tls::TlsIdentity;
 use journal_client::{
-    AdminClient, ClientSettings, Cluster, RemoteJournal, TailFrom, TcpConnector, TlsFiles,
+    AdminClient, ClientSettings, Cluster, RemoteJournal, TailSourceNode, TcpConnector, TlsFiles,
 };
 use journal_service::values::duration;
 use proto::JournalName;
@@ -87,11 +87,11 @@ pub struct ConnectionFlags {
 
 impl ConnectionFlags {
     pub fn cluster(&self) -> anyhow::Result<Cluster> {
-        self.cluster_read_from(TailFrom::default())
+        self.cluster_read_from(TailSourceNode::default())
     }
 
     /// A client that reads tails from `tail_from`.
-    pub fn cluster_read_from(&self, tail_from: TailFrom) -> anyhow::Result<Cluster> {
+    pub fn cluster_read_from(&self, tail_from: TailSourceNode) -> anyhow::Result<Cluster> {
         let settings = ClientSettings {
             leader_timeout: self.timeout,
             tail_from,

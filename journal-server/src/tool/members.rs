@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Subcommand;
-use journal_client::{AdminClient, Error, MembershipChange, RecordedChange};
+use journal_client::{AdminClient, Error, MembershipChange, RecordedMemberChange};
 use journal_service::values::duration;
 use proto::NodeId;
 use proto::tool::JOURNAL_TOOL;
@@ -295,7 +295,7 @@ async fn list(admin: &AdminClient, json: bool) -> anyhow::Result<()> {
 /// Waits until the change is over, and prints what remains to be done whenever that changes.
 async fn watch(
     admin: &AdminClient,
-    change: &RecordedChange,
+    change: &RecordedMemberChange,
     timeout: Duration,
 ) -> anyhow::Result<()> {
     let begun = Instant::now();

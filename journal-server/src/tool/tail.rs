@@ -8,11 +8,11 @@ use anyhow::{Context, bail};
 use clap::ArgGroup;
 use futures::StreamExt;
 use journal_client::{
-    CheckedTail, Error, Journal, ReadJournal, RefusalReason, TailEntry, TailError, TailFrom,
+    CheckedTail, Error, Journal, ReadJournal, RefusalReason, TailEntry, TailError, TailSourceNode,
 };
 use proto::{JournalName, Position};
 
-use crate::journal::ReadFrom;
+use crate::journal::ReadStartPoint;
 use crate::node::retention::bisect;
 use crate::tool::connect::ConnectionFlags;
 use crate::tool::exit::DamageFound;
@@ -38,8 +38,8 @@ pub struct Args {
     journal: JournalName,
     /// Where to begin: a position, `start`, `tail`, `2 hours ago`, or `yesterday 14:03` or
     /// `2026-12-24 14:03` (UTC)
-    #[arg(long, default_value = "start", value_parser = |text: &str| ReadFrom::parse(text, SystemTime::now()))]
-    from: ReadFrom,
+    #[arg(long, default_value = "start", value_parser = |text: &str| ReadStartPoint::parse(text, SystemTime::now()))]
+    from: ReadStartPoint,
     /// Wait for new entries after the last one
     #[arg(short, long)]
     follow: bool,
@@ -62,7 +62,10 @@ pub struct Args {
 }
 
 pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
-    let prefer = args.node.clone().map_or(TailFrom::Leader, TailFrom::Node);
+    let prefer = args
+        .node
+        .clone()
+        .map_or(TailSourceNode::Leader, TailSourceNode::Node);
     let cluster = connection.cluster_read_from(prefer)?;
     let journal = cluster.journal(&args.journal).await;
     let journal = journal.with_context(|| format!("cannot open the journal {}", args.journal))?;
@@ -71,10 +74,10 @@ pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()>
     // appended meanwhile.
     let bounds = bounds(&journal).await?;
     let from = match args.from {
-        ReadFrom::Start => bounds.start,
-        ReadFrom::Tail => bounds.tail,
-        ReadFrom::Position(position) => Position(position),
-        ReadFrom::Time(time_ms) => {
+        ReadStartPoint::Start => bounds.start,
+        ReadStartPoint::Tail => bounds.tail,
+        ReadStartPoint::Position(position) => Position(position),
+        ReadStartPoint::Time(time_ms) => {
             let from = bisect(bounds.start.0..bounds.tail.0, |rest| {
                 first_if_before(&journal, rest, time_ms)
             })

@@ -7,9 +7,9 @@ use std::task::Poll;
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
-    AppendError, Cluster, Entry, EntryOrigin, Error, FillingJournal, FillingKind, Journal,
-    JournalDescription, NewFillingJournal, ReadJournal, RefusalReason, TailEntry, TcpConnector,
-    TrimPolicy, conformance,
+    AppendError, Cluster, Entry, Error, FillingJournal, Journal, JournalDescription,
+    JournalFillingKind, NewFillingJournal, OriginalEntryStamp, ReadJournal, RefusalReason,
+    TailEntry, TcpConnector, TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
 use journal_server::restore::{RestoreSource, restore};
@@ -30,7 +30,7 @@ pub fn replacement() -> NewFillingJournal {
         policy: TrimPolicy::Free,
         first: Position(1),
         parent: None,
-        kind: FillingKind::Replacement,
+        kind: JournalFillingKind::Replacement,
         source: None,
         source_position: Position::NONE,
         generation_above: 0,
@@ -107,7 +107,7 @@ impl Node {
 async fn lost_node() -> (Node, Vec<TailEntry>) {
     let mut lost = Node::ready().await;
     let filling = lost.begin().await;
-    let origin = Some(Box::new(EntryOrigin {
+    let origin = Some(Box::new(OriginalEntryStamp {
         time_ms: 77,
         writer: "alice".into(),
     }));
@@ -310,7 +310,7 @@ async fn publishing_a_replacement_closes_the_journal() {
     let node = Node::ready().await;
     let old = node.journal("audit", TrimPolicy::Checkpointed).await;
     let copy = NewFillingJournal {
-        kind: FillingKind::Copy,
+        kind: JournalFillingKind::Copy,
         ..replacement()
     };
     assert_eq!(

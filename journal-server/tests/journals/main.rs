@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, stream};
 use journal_client::{
-    Cluster, ContentHash, Entry, Journal, NodeStatus, RegisteredCheckpoint, TcpConnector,
+    CheckpointContentHash, Cluster, Entry, Journal, NodeStatus, RegisteredCheckpoint, TcpConnector,
     TrimPolicy,
 };
 use local_cluster::{Timers, eventually};
@@ -154,7 +154,7 @@ fn registered(position: Position, end: Position) -> RegisteredCheckpoint {
         position,
         end,
         bytes: 9,
-        hash: ContentHash(7 << 100),
+        hash: CheckpointContentHash(7 << 100),
         registered_ms: 0,
         tail_bytes: 0,
     }

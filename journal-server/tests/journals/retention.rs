@@ -3,7 +3,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use journal_client::{Entry, EntryOrigin, Journal, TrimPolicy};
+use journal_client::{Entry, Journal, OriginalEntryStamp, TrimPolicy};
 use local_cluster::eventually;
 use proto::Position;
 
@@ -17,7 +17,7 @@ impl Node {
         let filling = self.begin().await;
         let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         for hours in hours {
-            let origin = EntryOrigin {
+            let origin = OriginalEntryStamp {
                 time_ms: now_ms - hours * 3_600_000,
                 writer: format!("writer-{hours}").into(),
             };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::{ReadJournal, RemoteJournal, TailFrom};
+use journal_client::{ReadJournal, RemoteJournal, TailSourceNode};
 use proto::Position;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -120,9 +120,9 @@ impl Adapters {
             busy_bytes_per_second: 1,
         };
         for (name, from) in [
-            ("e-leader", TailFrom::Leader),
-            ("e-own", TailFrom::Own(own)),
-            ("e-n2", TailFrom::Node(world.nodes[1].host.address())),
+            ("e-leader", TailSourceNode::Leader),
+            ("e-own", TailSourceNode::Own(own)),
+            ("e-n2", TailSourceNode::Node(world.nodes[1].host.address())),
         ] {
             let reader = Reader {
                 name: name.to_owned(),

@@ -15,7 +15,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use etcd_state::checkpoint::{CheckpointDecoder, CheckpointItem, UnreadableCheckpoint};
 use etcd_state::command;
-use etcd_state::mvcc::{MvccState, StateRestorer, VersionPlace};
+use etcd_state::mvcc::{MvccState, StateRestorer, VersionId};
 use futures::StreamExt;
 use journal_client::{ReadJournal, RetiredJournal};
 use journal_server::api::stopped_journal;
@@ -159,7 +159,7 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
         diverged.apply_status().is_none()
     })
     .await?;
-    diverged.lose(VersionPlace::start_of(revision));
+    diverged.lose(VersionId::start_of(revision));
     // In most seeds, pause the uploads of the other adapters, so that the diverged adapter writes
     // the next checkpoint.
     let names: Vec<String> = adapters.machines[1..]

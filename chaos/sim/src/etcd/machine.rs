@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::apply::SharedApplyStatus;
-use etcd_replica::end::AdapterEndReason as AdapterEnd;
+use etcd_replica::end::AdapterEndReason;
 use etcd_replica::env::{
     AdapterEnv, BlockingMode, DataDirectory, InMemoryDirectory, RandomSource, WallClock,
 };
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::kind::journal_of;
-use etcd_server::config::{Config, EntrySource, OwnNodeConfig, Url};
+use etcd_server::config::{Config, JournalBackendConfig, OwnNodeConfig, Url};
 use etcd_server::front::listen::ClientListener;
 use etcd_state::kind::ObjectKind;
-use etcd_state::mvcc::VersionPlace;
+use etcd_state::mvcc::VersionId;
 use journal_client::Journal;
 use journal_client::transport::Io;
 use journal_server::process::env::Net;
@@ -166,7 +166,7 @@ impl Machine {
 
     /// Sets `--journal` for the next start, until [`Machine::configure`] is called.
     pub fn set_journal(&self, name: JournalName) {
-        if let EntrySource::Cluster(journal) = &mut self.state.lock().config.source {
+        if let JournalBackendConfig::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = name;
         }
     }
@@ -174,7 +174,7 @@ impl Machine {
     /// Like [`Machine::set_journal`], for `--kind`. The ports stay, because each simulated machine
     /// has only one.
     pub fn set_kind(&self, kind: ObjectKind) {
-        if let EntrySource::Cluster(journal) = &mut self.state.lock().config.source {
+        if let JournalBackendConfig::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = journal_of(&journal.main_name, kind).expect("a valid name");
             journal.kind = Some(kind);
         }
@@ -205,7 +205,7 @@ impl Machine {
     }
 
     /// Removes a row from the store, to simulate data loss.
-    pub fn lose(&self, at: VersionPlace) {
+    pub fn lose(&self, at: VersionId) {
         self.state.lock().store.memory().lose(at);
     }
 
@@ -287,7 +287,7 @@ impl Machine {
             Ok(adapter) => adapter,
             // While the adapter was starting, the journal was trimmed past the checkpoint that the
             // adapter loaded. The next start loads a newer checkpoint.
-            Err(error @ AdapterEnd::Gap { .. }) => {
+            Err(error @ AdapterEndReason::Gap { .. }) => {
                 self.trace
                     .event(format_args!("{} starts again: {error:#}", self.name));
                 self.end_process(End::Kill, None).await;
@@ -332,11 +332,13 @@ impl Machine {
     /// Handles a failure of the adapter as the real program does. If the adapter's journal was
     /// replaced or has forked, or its store has diverged or is so old that the next entries were
     /// trimmed (a gap), the program restarts with a new store. After any other failure, it exits.
-    async fn failed(&self, end: AdapterEnd, adapter: Adapter) {
+    async fn failed(&self, end: AdapterEndReason, adapter: Adapter) {
         let reason = format!("{end:#}");
         match end {
-            AdapterEnd::Replaced { .. } | AdapterEnd::Shorter { .. } | AdapterEnd::Forked(_) => {
-                if matches!(end, AdapterEnd::Forked(_)) {
+            AdapterEndReason::Replaced { .. }
+            | AdapterEndReason::Shorter { .. }
+            | AdapterEndReason::Forked(_) => {
+                if matches!(end, AdapterEndReason::Forked(_)) {
                     self.trace.counted("fork", &self.name);
                 }
                 self.trace
@@ -347,10 +349,10 @@ impl Machine {
                     Err(end) => self.exited(format!("{end:#}"), None).await,
                 };
             }
-            AdapterEnd::Gap { .. } => self
+            AdapterEndReason::Gap { .. } => self
                 .trace
                 .event(format_args!("{} restarts after a gap: {reason}", self.name)),
-            AdapterEnd::Diverged { .. } => {
+            AdapterEndReason::Diverged { .. } => {
                 self.trace
                     .event(format_args!("{} drops its store: {reason}", self.name));
                 self.history.exited(&self.name, &reason);
@@ -358,13 +360,13 @@ impl Machine {
                 state.exits.push(reason);
                 state.store.discard().expect("memory can be discarded");
             }
-            AdapterEnd::CannotContinue(_)
-            | AdapterEnd::Removed
-            | AdapterEnd::NoMember(_)
-            | AdapterEnd::NameInUse(_)
-            | AdapterEnd::NameTaken
-            | AdapterEnd::Emptied
-            | AdapterEnd::Failed(_) => return self.exited(reason, Some(adapter)).await,
+            AdapterEndReason::CannotContinue(_)
+            | AdapterEndReason::Removed
+            | AdapterEndReason::NoMember(_)
+            | AdapterEndReason::NameInUse(_)
+            | AdapterEndReason::NameTaken
+            | AdapterEndReason::Emptied
+            | AdapterEndReason::Failed(_) => return self.exited(reason, Some(adapter)).await,
         }
         self.end_process(End::Kill, Some(adapter)).await;
     }
@@ -416,7 +418,12 @@ impl Machine {
         state.store = Arc::new(left);
     }
 
-    async fn start(&self, net: HostNet, seed: u64, starts: u32) -> Result<Adapter, AdapterEnd> {
+    async fn start(
+        &self,
+        net: HostNet,
+        seed: u64,
+        starts: u32,
+    ) -> Result<Adapter, AdapterEndReason> {
         let mut listener = Net::listen(&net, ([10, 0, 0, self.host.0], 7400).into()).await?;
         let (accepted, connections) = mpsc::channel::<Box<dyn Io>>(64);
         tokio::spawn(async move {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etcd_replica::checkpoint::note::CheckpointNote;
+use etcd_replica::checkpoint::note::CheckpointNoteCommand;
 use etcd_replica::lease_clock::GRACE;
 use etcd_state::checkpoint::CheckpointManifest;
 use etcd_state::command::{self, Command};
@@ -426,8 +426,8 @@ impl EntryChecks {
                 }
             }
         }
-        for note in body.commands.iter().filter_map(CheckpointNote::read) {
-            if let CheckpointNote::Content { marker, hash } = note {
+        for note in body.commands.iter().filter_map(CheckpointNoteCommand::read) {
+            if let CheckpointNoteCommand::Content { marker, hash } = note {
                 state.contents.insert(marker, hash);
             }
         }
@@ -507,12 +507,13 @@ impl State {
         };
         let mut changed = false;
         for command in &mut body.commands {
-            let Some(CheckpointNote::Content { marker, hash }) = CheckpointNote::read(command)
+            let Some(CheckpointNoteCommand::Content { marker, hash }) =
+                CheckpointNoteCommand::read(command)
             else {
                 continue;
             };
             if let Some(own) = self.contents.get(&marker).filter(|own| **own != hash) {
-                *command = CheckpointNote::Content { marker, hash: *own }.command();
+                *command = CheckpointNoteCommand::Content { marker, hash: *own }.command();
                 changed = true;
             }
         }

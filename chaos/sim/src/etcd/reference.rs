@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etcd_state::command::{self, Command, EntryBody, Op};
 use etcd_state::mvcc::{
     self, CommandAnswer, CommandReply, ContentHasher, EntryOutcome, KvHasher, MvccState, Row,
-    ValueLost, ValueReader, VersionPlace,
+    ValueLost, ValueReader, VersionId,
 };
 use proto::Position;
 use proto::mvccpb::KeyValue;
@@ -25,8 +25,8 @@ pub struct Effect {
 
 pub struct Reference {
     pub state: MvccState,
-    rows: BTreeMap<VersionPlace, Row>,
-    by_key: BTreeMap<Bytes, Vec<VersionPlace>>,
+    rows: BTreeMap<VersionId, Row>,
+    by_key: BTreeMap<Bytes, Vec<VersionId>>,
     /// The state hash after each entry, keyed by the position that follows the entry.
     hashes: BTreeMap<Position, u128>,
     pub effects: BTreeMap<Tag, Vec<Effect>>,
@@ -48,11 +48,11 @@ pub struct Reference {
     pub contents: BTreeMap<Position, u128>,
 }
 
-struct Past<'a>(&'a BTreeMap<VersionPlace, Row>);
+struct Past<'a>(&'a BTreeMap<VersionId, Row>);
 
 impl ValueReader for Past<'_> {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
-        let value = |at: &VersionPlace| match self.0.get(at) {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
+        let value = |at: &VersionId| match self.0.get(at) {
             Some(row) => Ok(row.value.clone()),
             None => Err(ValueLost {
                 at: *at,

@@ -8,7 +8,7 @@ use etcd_recovery::archive::copy::ArchiveCopier;
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::recover::WorkSpace;
-use etcd_recovery::restore::PastJournal;
+use etcd_recovery::restore::PointInTimeJournal;
 use journal_client::ReadJournal;
 use proto::{JournalName, Position};
 use rand::Rng;
@@ -78,8 +78,8 @@ pub async fn read_again(
     for (position, revision) in moments {
         ensure!(position <= listed.start, "{position} is not trimmed");
         let moment = Moment::Position(position);
-        let of_journal = PastJournal::of_journal(&client, &name, moment).await?;
-        let of_archive = PastJournal::of_archive(&archive, None, None, moment).await?;
+        let of_journal = PointInTimeJournal::of_journal(&client, &name, moment).await?;
+        let of_archive = PointInTimeJournal::of_archive(&archive, None, None, moment).await?;
         for (source, past) in [("journal", of_journal), ("archive", of_archive)] {
             let work = WorkSpace::in_memory();
             let replayed = timeout(RECOVERY, past.replay(&work.env)).await?;

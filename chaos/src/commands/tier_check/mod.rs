@@ -14,11 +14,11 @@ use anyhow::{Context, bail, ensure};
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::work::WorkDir;
 use etcd_replica::end::AdapterEndReason;
-use etcd_replica::partitions::SizeTier;
+use etcd_replica::partitions::ClusterSizeTier;
 use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
-use etcd_server::config::{self, Config, EntrySource, JournalConfig, JournalFlags};
+use etcd_server::config::{self, Config, JournalBackendConfig, JournalConfig, JournalFlags};
 use futures::future::try_join_all;
 use journal_client::{
     ClientSettings, Cluster, Error, ReadJournal, RefusalReason, TcpConnector, TrimPolicy,
@@ -54,7 +54,7 @@ Examples:
     --journal-ca-file ca.crt --journal-cert-file admin.crt --journal-key-file admin.key")]
 pub struct Args {
     #[arg(value_parser = tier_named)]
-    tier: &'static SizeTier,
+    tier: &'static ClusterSizeTier,
     /// A directory on the file system that the adapter's store will use; the check works in a new
     /// directory below it
     #[arg(long, value_name = "DIR")]
@@ -187,8 +187,8 @@ fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
 }
 
 /// The needs of memory stay, because an adapter has a fixed cost.
-fn divided(tier: &SizeTier, by: u64) -> SizeTier {
-    SizeTier {
+fn divided(tier: &ClusterSizeTier, by: u64) -> ClusterSizeTier {
+    ClusterSizeTier {
         bytes: tier.bytes / by,
         objects: tier.objects / by,
         writes_per_second: tier.writes_per_second / by,
@@ -246,7 +246,7 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
 
 /// Prints the sizes of memory, tmpfs and disks, and returns those that are too small.
 async fn check_hardware(
-    tier: &SizeTier,
+    tier: &ClusterSizeTier,
     cluster: &Cluster,
     dir: &Path,
 ) -> anyhow::Result<Vec<String>> {
@@ -301,7 +301,7 @@ fn adapter_config(journal: JournalConfig, dir: &Path) -> anyhow::Result<Config> 
         "--warning-unary-request-duration=1m",
     ];
     let mut config = Config::load(flags, Default::default())?;
-    config.source = EntrySource::Cluster(journal);
+    config.source = JournalBackendConfig::Cluster(journal);
     config.data_dir = dir.join("adapter");
     config.peers.listen.clear();
     // The trial decides when the checkpoint begins.

@@ -12,7 +12,7 @@ use etcd_load::{API_SERVERS, LoadPlan, Outcome, Profile};
 use etcd_recovery::transfer::ProgressLinePrinter;
 use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_replica::partitions::needs::size;
-use etcd_replica::partitions::{SizeTier, TABLE_KEY};
+use etcd_replica::partitions::{ClusterSizeTier, TABLE_KEY};
 use etcd_server::api::SharedApiState;
 use futures::StreamExt;
 use journal_client::TcpConnector;
@@ -52,7 +52,7 @@ const LONGEST_MAX_US: u64 = 5_000_000;
 const DELIVERED_MIN: f64 = 0.95;
 
 pub struct Trial<'a> {
-    pub tier: &'a SizeTier,
+    pub tier: &'a ClusterSizeTier,
     pub shared: &'a SharedApiState,
     pub address: &'a str,
     /// The directory that holds the store.
@@ -86,7 +86,7 @@ impl Drop for Stop {
 impl Trial<'_> {
     /// Returns the reasons why the tier does not hold.
     pub async fn run(&self) -> anyhow::Result<Vec<String>> {
-        let SizeTier {
+        let ClusterSizeTier {
             name,
             writes_per_second,
             watchers,
@@ -155,7 +155,7 @@ impl Trial<'_> {
     /// Writes the tier's objects, and then history up to its bytes. Returns the revision at which a
     /// compaction drops as many versions as the tier writes between two compactions.
     async fn fill(&self, kv: &KvClient<Channel>) -> anyhow::Result<i64> {
-        let SizeTier {
+        let ClusterSizeTier {
             bytes,
             objects,
             writes_per_second,
@@ -389,7 +389,7 @@ fn bytes_below(dir: &Path) -> u64 {
 }
 
 impl Measured {
-    fn faults(&self, tier: &SizeTier) -> Vec<String> {
+    fn faults(&self, tier: &ClusterSizeTier) -> Vec<String> {
         let Measured {
             failed,
             writes_per_second: writes,

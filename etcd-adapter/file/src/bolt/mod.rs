@@ -20,7 +20,7 @@ mod write;
 
 pub use read::{BoltDatabase, BucketCursor, BucketItem, LiveTransaction};
 pub use write::{
-    BucketItems, BucketLayout, BucketWriter, FIRST, LayoutMismatch, PAGE_BYTES, bucket, root,
+    BucketItems, BucketPageLayout, BucketWriter, FIRST, LayoutMismatch, PAGE_BYTES, bucket, root,
 };
 
 const MAGIC: u32 = 0xed0c_daed;

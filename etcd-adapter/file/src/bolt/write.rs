@@ -1,6 +1,6 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
-//! The lengths of all items must be known in advance ([`BucketLayout`]), because the metas are
+//! The lengths of all items must be known in advance ([`BucketPageLayout`]), because the metas are
 //! written first, and they state how many pages the file has and where its root bucket is.
 //!
 //! The writer also follows two rules that the format does not require. If a tree breaks them, bbolt
@@ -27,7 +27,7 @@ const LEAF_ITEMS_MIN: usize = 2;
 
 /// The shape of a bucket, which follows from the lengths of its items in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BucketLayout {
+pub struct BucketPageLayout {
     leaves: u64,
     /// Number of pages used by all leaves except the last.
     pages: u64,
@@ -37,18 +37,18 @@ pub struct BucketLayout {
     items: usize,
 }
 
-impl BucketLayout {
+impl BucketPageLayout {
     /// The layout for items of these lengths. Each length is that of a key plus its value.
-    pub fn of(lengths: impl Iterator<Item = usize>) -> BucketLayout {
-        let mut layout = BucketLayout::default();
+    pub fn of(lengths: impl Iterator<Item = usize>) -> BucketPageLayout {
+        let mut layout = BucketPageLayout::default();
         for length in lengths {
             layout.add(length);
         }
         layout
     }
 
-    fn of_items(items: &BucketItems) -> BucketLayout {
-        BucketLayout::of(items.iter().map(|(key, value)| key.len() + value.len()))
+    fn of_items(items: &BucketItems) -> BucketPageLayout {
+        BucketPageLayout::of(items.iter().map(|(key, value)| key.len() + value.len()))
     }
 
     /// Adds an item by its length. Returns whether the item begins a new leaf.
@@ -107,15 +107,15 @@ fn pages(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE_BYTES) as u64
 }
 
-/// The items that were written do not match the `BucketLayout` that was computed in advance.
+/// The items that were written do not match the `BucketPageLayout` that was computed in advance.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the items do not match the planned layout of the file")]
 pub struct LayoutMismatch;
 
 /// The pages of one bucket, while they are written.
 pub struct BucketWriter {
-    planned: BucketLayout,
-    written: BucketLayout,
+    planned: BucketPageLayout,
+    written: BucketPageLayout,
     /// The number of the next page.
     next: u64,
     leaf: Page,
@@ -137,7 +137,7 @@ struct Branch {
 }
 
 impl BucketWriter {
-    pub fn new(planned: BucketLayout, first: u64) -> BucketWriter {
+    pub fn new(planned: BucketPageLayout, first: u64) -> BucketWriter {
         let level = |(children, pages)| Branch {
             children,
             pages,
@@ -148,7 +148,7 @@ impl BucketWriter {
         let branches = levels(planned.leaves).map(level).collect();
         BucketWriter {
             planned,
-            written: BucketLayout::default(),
+            written: BucketPageLayout::default(),
             next: first,
             leaf: Page::default(),
             branches,
@@ -303,7 +303,7 @@ pub fn bucket(items: &BucketItems, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8>
 }
 
 fn tree(items: &BucketItems, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
-    let mut tree = BucketWriter::new(BucketLayout::of_items(items), *next);
+    let mut tree = BucketWriter::new(BucketPageLayout::of_items(items), *next);
     items
         .iter()
         .for_each(|(key, value)| tree.add(key, value, flags, out));
@@ -357,7 +357,7 @@ mod tests {
         let item =
             |(n, length): (usize, &usize)| (n.to_be_bytes().to_vec(), vec![n as u8; *length]);
         let items: BucketItems = lengths.iter().enumerate().map(item).collect();
-        let layout = BucketLayout::of_items(&items);
+        let layout = BucketPageLayout::of_items(&items);
         let mut next = FIRST + layout.pages();
         let mut end = Vec::new();
         let other = bucket(&items, &mut next, &mut end);

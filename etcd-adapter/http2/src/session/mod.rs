@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::RequestHandler;
 use super::streams::{Http2Stream, STREAM_BYTES, StreamPhase, StreamTable};
 use super::wakes::{SlotWakeHandle, WakeFlag};
-use super::wire::{Http2Wire, InputFrames, LimitedFrameKind};
+use super::wire::{Http2Codec, InputFrameBatch, LimitedFrameKind};
 use crate::authority;
 use pace::{BandwidthPing, EventRateLimiter, PingRateLimiter, TimeSlice};
 
@@ -74,7 +74,7 @@ const SLOTS_FREE: usize = 256;
 
 pub struct Http2Session<A: RequestHandler> {
     pub(super) handler: A,
-    pub(super) wire: Http2Wire,
+    pub(super) wire: Http2Codec,
     pub(super) streams: StreamTable<A::Call>,
     /// Slots that are ready to be polled.
     pub(super) ready: VecDeque<usize>,
@@ -144,7 +144,7 @@ impl<A: RequestHandler> Http2Session<A> {
         memory: ConnectionAccount,
     ) -> Self {
         let mut out = Vec::new();
-        let wire = Http2Wire::new(concurrent_max, &mut out);
+        let wire = Http2Codec::new(concurrent_max, &mut out);
         let streams = StreamTable::new();
         let window_wake = SlotWakeHandle::new(&streams.calls, NO_SLOT);
         Http2Session {
@@ -266,7 +266,7 @@ impl<A: RequestHandler> Http2Session<A> {
         let mut at = 0;
         while !self.is_finished()
             && !self.is_time_up()
-            && let Some(next) = InputFrames::next(&input[at..])
+            && let Some(next) = InputFrameBatch::next(&input[at..])
         {
             at += next.bytes.len();
             self.on_input(next);
@@ -347,7 +347,7 @@ impl<A: RequestHandler> Http2Session<A> {
     }
 
     /// Applies the limits that `h2` lacks, and then lets it handle the input.
-    fn on_input(&mut self, input: InputFrames<'_>) {
+    fn on_input(&mut self, input: InputFrameBatch<'_>) {
         let mut replaced = None;
         match input.kind {
             LimitedFrameKind::Ping => return self.on_ping(input.bytes),

@@ -6,7 +6,7 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use etcd_memory::requests::ARRIVAL_TIMEOUT;
-use etcd_memory::{ConnectionAccount, MemoryPool, ResponseMemory};
+use etcd_memory::{ConnectionAccount, HeldResponseMemory, MemoryPool};
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
@@ -53,7 +53,7 @@ impl RequestHandler for Slow {
         let piece = Bytes::from(vec![0; PARKED_BYTES_MAX + 1]);
         let mut answer = Response::builder().header("content-type", "application/grpc");
         if request.uri().path() == "/RangeStream" {
-            answer = answer.extension(ResponseMemory::by_pieces(&Arc::default()));
+            answer = answer.extension(HeldResponseMemory::by_pieces(&Arc::default()));
         }
         Box::pin(async move {
             answer

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_recovery::work::WorkDir;
-use etcd_server::config::{SocketPlace, program};
+use etcd_server::config::{SocketAddress, program};
 use journal_client::transport::check_address;
 use rustix::process::{
     Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,
@@ -29,13 +29,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use ask::{EtcdMinorRelease, StockMember as Listed, StockMemberStatus, get};
+pub use ask::{EtcdMinorRelease, StockMember, StockMemberStatus, get};
 pub use handle::StockHandle;
-pub use pages::StockPageServer;
+pub use pages::StockMetricsPageServer;
 
 use super::children::ASSIGNMENT;
 use super::context::MemberContext;
-use super::settings::{Engine, MemberSettings};
+use super::settings::{MemberSettings, ServingEngine};
 use handle::StockStartReason;
 
 /// The file name of stock etcd, beside this program.
@@ -161,7 +161,7 @@ pub struct StockProcess {
     /// The tasks that accept clients, and the one that reports readiness.
     tasks: JoinSet<()>,
     peers: JoinSet<()>,
-    _pages: StockPageServer,
+    _pages: StockMetricsPageServer,
     _sockets: WorkDir,
 }
 
@@ -193,12 +193,12 @@ impl StockProcess {
             StockStartReason::Ordinary
         };
         let handle = StockHandle::new(sockets.path(), start)?;
-        member.set_engine(Engine::Etcd);
+        member.set_engine(ServingEngine::Etcd);
         let process = command(&program, settings, sockets.path(), &[])?.spawn();
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
         let mut tasks = JoinSet::new();
         let mut peers = JoinSet::new();
-        if matches!(settings.peer_url.place, SocketPlace::Unix(_)) {
+        if matches!(settings.peer_url.place, SocketAddress::Unix(_)) {
             peers.spawn(link_peer_sockets(
                 std::env::current_dir()?,
                 sockets.path().to_owned(),
@@ -214,7 +214,7 @@ impl StockProcess {
             process,
             tasks,
             peers,
-            _pages: StockPageServer::of(member, Some(handle.clone()))?,
+            _pages: StockMetricsPageServer::of(member, Some(handle.clone()))?,
             handle,
             _sockets: sockets,
         })

@@ -28,7 +28,7 @@ const STREAMS_MAX: u32 = 2;
 
 /// Serves the pages until it is dropped. Drop it before an adapter starts, which accepts on the
 /// same listeners.
-pub struct StockPageServer {
+pub struct StockMetricsPageServer {
     _listeners: JoinSet<()>,
 }
 
@@ -38,16 +38,16 @@ struct Shown {
     notes: watch::Receiver<String>,
 }
 
-impl StockPageServer {
+impl StockMetricsPageServer {
     /// The pages of a member that is alive, but not ready, because no engine serves.
-    pub fn open(member: &MemberContext) -> anyhow::Result<StockPageServer> {
-        StockPageServer::of(member, None)
+    pub fn open(member: &MemberContext) -> anyhow::Result<StockMetricsPageServer> {
+        StockMetricsPageServer::of(member, None)
     }
 
     pub(super) fn of(
         member: &MemberContext,
         stock: Option<StockHandle>,
-    ) -> anyhow::Result<StockPageServer> {
+    ) -> anyhow::Result<StockMetricsPageServer> {
         let tls = certificates(member.settings.config.tls.as_ref())?;
         let shown = Shown {
             stock,
@@ -61,7 +61,7 @@ impl StockPageServer {
                 shown.clone(),
             ));
         }
-        Ok(StockPageServer {
+        Ok(StockMetricsPageServer {
             _listeners: listeners,
         })
     }

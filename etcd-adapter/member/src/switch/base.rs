@@ -10,7 +10,9 @@ use anyhow::ensure;
 use etcd_file::LiveDatabase;
 use etcd_recovery::transfer::{ClusterContent, RowProgressCallback};
 use etcd_replica::store::Store;
-use etcd_state::mvcc::{AuthState, ContentHasher, ImportedState, MvccState, Row, VersionPlace};
+use etcd_state::mvcc::{
+    AuthState, ContentHasher, ImportedStateMetadata, MvccState, Row, VersionId,
+};
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
@@ -60,7 +62,7 @@ pub async fn import(
     store: Store,
     progress: RowProgressCallback<'_>,
 ) -> anyhow::Result<(ClusterContent, u64)> {
-    let imported = ImportedState {
+    let imported = ImportedStateMetadata {
         revision: base.revision,
         compact_revision: base.compact_revision,
         // A lease that is missing here was revoked after the base, and a round deletes its keys.
@@ -69,7 +71,7 @@ pub async fn import(
         alarms: Vec::new(),
         auth,
     };
-    let mut rows = BaseRows::new(file, base);
+    let mut rows = ImportBaseRowReader::new(file, base);
     let content = ClusterContent::of_rows(imported, || rows.read(), store, progress).await?;
     check_whole(content.state())?;
     Ok((content, rows.sum))
@@ -93,29 +95,29 @@ pub fn add_to_sum(sum: u64, row: &Row) -> u64 {
 }
 
 /// The first place after a row.
-pub fn place_after(row: &Row) -> VersionPlace {
-    VersionPlace {
+pub fn place_after(row: &Row) -> VersionId {
+    VersionId {
         main: row.at.main,
         sub: row.at.sub.saturating_add(1),
     }
 }
 
 /// Reads the rows of a base from a file that has reached it.
-pub struct BaseRows<'a> {
+pub struct ImportBaseRowReader<'a> {
     file: &'a LiveDatabase,
     base: ImportBase,
     /// `None` after the last row.
-    next: Option<VersionPlace>,
+    next: Option<VersionId>,
     /// The sum of the rows so far.
     pub sum: u64,
 }
 
-impl<'a> BaseRows<'a> {
-    pub fn new(file: &'a LiveDatabase, base: ImportBase) -> BaseRows<'a> {
-        BaseRows {
+impl<'a> ImportBaseRowReader<'a> {
+    pub fn new(file: &'a LiveDatabase, base: ImportBase) -> ImportBaseRowReader<'a> {
+        ImportBaseRowReader {
             file,
             base,
-            next: Some(VersionPlace::default()),
+            next: Some(VersionId::default()),
             sum: 0,
         }
     }

@@ -13,7 +13,7 @@ use etcd_replica::boot::progress::BootProgress;
 use etcd_replica::boot::{self, BootedStore};
 use etcd_replica::end::AdapterEndReason;
 use etcd_replica::env::{AdapterEnv, OpenStore};
-use etcd_replica::store::{StagedValues, StoreBatch};
+use etcd_replica::store::{StoreBatch, StoreWithBatch};
 use etcd_server::config::Config;
 use etcd_state::command::{decode, decoded_len};
 use etcd_state::mvcc::{Revision, Version, apply};
@@ -23,23 +23,23 @@ use proto::Position;
 use tokio::time::sleep;
 
 use super::feed::RowFeeder;
-use super::pace::{RateLimitedJournal, ReportProgress, WorkPace};
+use super::pace::{ProgressCallback, RateLimitedReadJournal, WorkPace};
 use super::rule::FeedProgress;
 
-pub struct LocalCopy {
+pub struct PrefilledStore {
     journal: Arc<dyn Journal>,
     pub open: OpenStore,
 }
 
-impl LocalCopy {
+impl PrefilledStore {
     /// Fills an empty store from the journal's checkpoint, in no less than this many seconds.
     pub async fn load(
         config: &Config,
         env: &AdapterEnv,
         journal: Arc<dyn Journal>,
         seconds: f64,
-        report: ReportProgress,
-    ) -> anyhow::Result<LocalCopy> {
+        report: ProgressCallback,
+    ) -> anyhow::Result<PrefilledStore> {
         // This call, unlike the next one, waits until the journal has a leader.
         journal.check_tail().await?;
         let mut backoff = Backoff::CALL;
@@ -55,7 +55,7 @@ impl LocalCopy {
         // The checkpoint is compressed, so its pace follows from the time.
         let pace = WorkPace::new(bytes as f64 / seconds).reporting(bytes, report);
         let unpaced: Arc<dyn ReadJournal> = journal.clone();
-        let paced: Arc<dyn ReadJournal> = Arc::new(RateLimitedJournal::new(unpaced, pace));
+        let paced: Arc<dyn ReadJournal> = Arc::new(RateLimitedReadJournal::new(unpaced, pace));
         let booted = boot::boot(
             &config.replica(),
             env,
@@ -71,7 +71,7 @@ impl LocalCopy {
             origin,
             state,
         };
-        Ok(LocalCopy { journal, open })
+        Ok(PrefilledStore { journal, open })
     }
 
     /// Applies the journal up to its tail. Also frees the compacted versions of the index, because
@@ -184,7 +184,7 @@ impl LocalCopy {
             bytes += decoded_len(&entry.payload) as u64;
             let body = decode(entry.payload)?;
             let mut batch = StoreBatch::default();
-            let values = StagedValues {
+            let values = StoreWithBatch {
                 store,
                 batch: &batch,
             };

@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_file::{DatabaseRecords, LastCompaction, LiveDatabase};
+use etcd_file::{DatabaseMetadata, LastCompaction, LiveDatabase};
 use etcd_state::command::{
     Command, DeleteRange, EntryBody, Hello, LEVEL, Op, Put, Txn, encode, encoded_len,
 };
-use etcd_state::mvcc::{AuthState, Member, MvccState, Revision, Row, VersionPlace};
+use etcd_state::mvcc::{AuthState, Member, MvccState, Revision, Row, VersionId};
 use futures::StreamExt;
 use journal_client::{AppendError, Backoff, Entry, Journal};
 use proto::Position;
@@ -75,7 +75,7 @@ impl RowFeeder {
         self.check_unchanged(&file.records()?)?;
         let mut rows: Vec<Row> = Vec::new();
         loop {
-            let first = VersionPlace::start_of(self.revision + 1);
+            let first = VersionId::start_of(self.revision + 1);
             let piece = file.rows(rows.last().map_or(first, place_after))?;
             // A later compaction may have deleted a tombstone, or a version, that the copy lacks.
             ensure!(piece.compaction.revision <= self.revision, OVERTAKEN);
@@ -175,7 +175,7 @@ impl RowFeeder {
         })
     }
 
-    fn check_unchanged(&self, now: &DatabaseRecords) -> anyhow::Result<()> {
+    fn check_unchanged(&self, now: &DatabaseMetadata) -> anyhow::Result<()> {
         ensure!(now.alarms.is_empty(), "etcd has raised an alarm");
         let [before, after] = [&self.auth, &now.auth]
             .map(|it| (it.is_enabled(), it.revision(), it.users(), it.roles()));

@@ -29,7 +29,7 @@ use crate::directory::{
     DirectoryState, ETCD_SNAP, MemberDirectory, MemberOrigin, MemberOriginRecord, NodePlan,
     create_dir, rename,
 };
-use crate::settings::{Engine, MemberSettings};
+use crate::settings::{MemberSettings, ServingEngine};
 
 /// The line of a guard file that names an attempt begins with this.
 const UNDECIDED: &str = "undecided: ";
@@ -42,7 +42,7 @@ const PROVISIONAL: &str = "switch-node.json";
 const TRIED: &str = "switch-tried";
 /// The files that stock etcd gets when the rollback commits.
 const NEXT: &str = "etcd-next";
-/// What the rollback has kept of the journal, see [`KeptJournal`].
+/// What the rollback has kept of the journal, see [`JournalKeptByRollback`].
 const KEPT: &str = "switch-kept.json";
 /// Temporary copies of the data.
 const WORK: &str = "switch-work";
@@ -63,7 +63,7 @@ pub struct UndecidedAttempt {
 
 /// Names the journal and the store that the rollback keeps until stock etcd has served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptJournal {
+pub struct JournalKeptByRollback {
     /// The lineage of the journal `switch`, which identifies the cluster of the nodes.
     pub lineage: u64,
     pub nodes: Vec<String>,
@@ -166,7 +166,7 @@ impl<'a> SwitchFiles<'a> {
         self.directory.write(PROVISIONAL, plan)
     }
 
-    pub fn kept(&self) -> anyhow::Result<Option<KeptJournal>> {
+    pub fn kept(&self) -> anyhow::Result<Option<JournalKeptByRollback>> {
         self.directory.read(KEPT)
     }
 
@@ -265,8 +265,10 @@ impl<'a> SwitchFiles<'a> {
     ) -> anyhow::Result<()> {
         let directory = &self.directory;
         match (verdict, undecided.terms.to) {
-            (SwitchVerdict::Committed, Engine::Journal) => self.commit(&self.record(undecided)),
-            (SwitchVerdict::Committed, Engine::Etcd) => {
+            (SwitchVerdict::Committed, ServingEngine::Journal) => {
+                self.commit(&self.record(undecided))
+            }
+            (SwitchVerdict::Committed, ServingEngine::Etcd) => {
                 create_dir(&directory.wal)?;
                 for file in fs::read_dir(self.next_wal())? {
                     let file = file?;
@@ -276,7 +278,7 @@ impl<'a> SwitchFiles<'a> {
                 let nodes = undecided.terms.nodes.values().cloned().collect();
                 directory.write(
                     KEPT,
-                    &KeptJournal {
+                    &JournalKeptByRollback {
                         lineage: undecided.lineage,
                         nodes,
                         store: self.store_key()?,
@@ -287,8 +289,8 @@ impl<'a> SwitchFiles<'a> {
                 directory.remove_record()?;
                 self.remove_guard_file()
             }
-            (SwitchVerdict::Aborted(_), Engine::Journal) => self.remove_guard_file(),
-            (SwitchVerdict::Aborted(_), Engine::Etcd) => directory.set_guard_file(""),
+            (SwitchVerdict::Aborted(_), ServingEngine::Journal) => self.remove_guard_file(),
+            (SwitchVerdict::Aborted(_), ServingEngine::Etcd) => directory.set_guard_file(""),
         }
     }
 
@@ -471,8 +473,8 @@ mod tests {
         }
     }
 
-    fn guard(files: &SwitchFiles<'_>, to: Engine) -> UndecidedAttempt {
-        if to == Engine::Etcd {
+    fn guard(files: &SwitchFiles<'_>, to: ServingEngine) -> UndecidedAttempt {
+        if to == ServingEngine::Etcd {
             put(files.work().join("member/snap/db"), "new");
             put(files.work().join("member/wal/0.wal"), "new");
             files.set_next(&files.work()).unwrap();
@@ -495,7 +497,11 @@ mod tests {
 
     /// Returns the texts of etcd's database and log, or `None` if the journal serves. The verdict
     /// is carried out twice, as after a crash just before the last rename.
-    fn switch(files: &SwitchFiles<'_>, to: Engine, verdict: &SwitchVerdict) -> Option<[String; 2]> {
+    fn switch(
+        files: &SwitchFiles<'_>,
+        to: ServingEngine,
+        verdict: &SwitchVerdict,
+    ) -> Option<[String; 2]> {
         let undecided = guard(files, to);
         files.settle(&undecided, verdict).unwrap();
         files.guard(&undecided).unwrap();
@@ -517,21 +523,21 @@ mod tests {
         with_etcd(|files| {
             let aborted = SwitchVerdict::Aborted(String::new());
             assert_eq!(
-                switch(files, Engine::Journal, &aborted).unwrap(),
+                switch(files, ServingEngine::Journal, &aborted).unwrap(),
                 ["old", "old"]
             );
             assert_eq!(
-                switch(files, Engine::Journal, &SwitchVerdict::Committed),
+                switch(files, ServingEngine::Journal, &SwitchVerdict::Committed),
                 None
             );
             assert!(files.renew_node(&plan()).is_err());
-            assert_eq!(switch(files, Engine::Etcd, &aborted), None);
+            assert_eq!(switch(files, ServingEngine::Etcd, &aborted), None);
             assert_eq!(
-                switch(files, Engine::Etcd, &SwitchVerdict::Committed).unwrap(),
+                switch(files, ServingEngine::Etcd, &SwitchVerdict::Committed).unwrap(),
                 ["new", "new"]
             );
             assert_eq!(
-                switch(files, Engine::Journal, &SwitchVerdict::Committed),
+                switch(files, ServingEngine::Journal, &SwitchVerdict::Committed),
                 None
             );
         });
@@ -552,7 +558,7 @@ mod tests {
                     let name = String::new();
                     let cluster_id = String::new();
                     let id = proto::JournalId(1);
-                    let record = etcd_replica::record::AdapterRecord {
+                    let record = etcd_replica::record::LocalJournalRecord {
                         name,
                         cluster_id,
                         id,
@@ -562,9 +568,9 @@ mod tests {
                     };
                     files.adapter().keep_record(&record).unwrap();
                 };
-                switch(files, Engine::Journal, &SwitchVerdict::Committed);
+                switch(files, ServingEngine::Journal, &SwitchVerdict::Committed);
                 serve(7);
-                switch(files, Engine::Etcd, &SwitchVerdict::Committed);
+                switch(files, ServingEngine::Etcd, &SwitchVerdict::Committed);
                 assert!(store.exists());
                 serve(key_now);
                 // Twice, as after a crash.
@@ -583,10 +589,10 @@ mod tests {
 
     #[test]
     fn a_guard_file_that_is_deleted_before_the_verdict_is_missed() {
-        for to in [Engine::Journal, Engine::Etcd] {
+        for to in [ServingEngine::Journal, ServingEngine::Etcd] {
             with_etcd(|files| {
-                if to == Engine::Etcd {
-                    switch(files, Engine::Journal, &SwitchVerdict::Committed);
+                if to == ServingEngine::Etcd {
+                    switch(files, ServingEngine::Journal, &SwitchVerdict::Committed);
                 }
                 guard(files, to);
                 fs::remove_file(files.path("snap")).unwrap();

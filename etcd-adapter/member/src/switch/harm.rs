@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow};
 use tokio::time::{sleep, timeout};
 
 use super::files::SwitchFiles;
-use super::steps::{AttemptFailure, RetryRule, UNDER_WAY};
+use super::steps::{AttemptFailure, SwitchRetryRule, UNDER_WAY};
 use super::{blocking, memory, space};
 use crate::context::MemberContext;
 use crate::settings::MemberSettings;
@@ -49,7 +49,7 @@ pub async fn watch(member: &MemberContext, stock: Option<&StockHandle>) -> Attem
         Some(stock) => watch_etcd(member, stock).await,
         None => until_short(member, space::check_rehearsing, 0).await,
     };
-    let retry = RetryRule::Later;
+    let retry = SwitchRetryRule::Later;
     AttemptFailure { why, retry }
 }
 

@@ -21,23 +21,23 @@ use etcd_replica::directory::StoreDirectory;
 use etcd_replica::env::{AdapterEnv, OpenStore};
 use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
-use etcd_server::config::EntrySource;
+use etcd_server::config::JournalBackendConfig;
 use etcd_state::command::AlarmKind;
-use etcd_state::mvcc::{ContentHasher, ImportedState, Member, MvccState};
+use etcd_state::mvcc::{ContentHasher, ImportedStateMetadata, Member, MvccState};
 use journal_client::transport::ChannelOptions;
-use journal_client::{Cluster, FillingKind, ReadJournal};
-use proto::{JournalId, JournalName, ListedName};
+use journal_client::{Cluster, JournalFillingKind, ReadJournal};
+use proto::{JournalId, JournalName, ListedJournalName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::base::{self, BaseRows};
-use super::copy::LocalCopy;
+use super::base::{self, ImportBaseRowReader};
+use super::copy::PrefilledStore;
 use super::feed::RowFeeder;
 use super::files::{self, SwitchFiles};
-use super::pace::{ReportProgress, WorkPace, bytes_of, pass_seconds, rate_for};
+use super::pace::{ProgressCallback, WorkPace, bytes_of, pass_seconds, rate_for};
 use super::process::{JOB, JobLink, JobMessage, JobProcess};
 use super::rule::{FeedProgress, ImportBase, ImportedJournal, MemberNodeId};
 use super::{blocking, space};
@@ -46,7 +46,7 @@ use crate::context;
 use crate::directory::{MemberDirectory, create_dir};
 use crate::peers::{NodeConnector, PeerConnector};
 use crate::settings::MemberSettings;
-use crate::stock::{Listed, PROGRAM, die_if_killed, die_with_parent, try_out};
+use crate::stock::{PROGRAM, StockMember, die_if_killed, die_with_parent, try_out};
 
 /// How often a filling is begun before the job fails. A change of the journal's leader ends a
 /// filling.
@@ -64,7 +64,7 @@ const REHEARSED_PERCENT_MAX: u64 = 90;
 const EXPORTED_PERCENT_MAX: u64 = 95;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum SwitchJob {
+pub enum SwitchJobRequest {
     // The jobs of the feeder's process, in their order.
     /// Returns an [`ImportBase`].
     ChooseBase,
@@ -72,7 +72,7 @@ pub enum SwitchJob {
     /// [`ImportedJournal`].
     Import {
         base: ImportBase,
-        listed: Vec<Listed>,
+        listed: Vec<StockMember>,
     },
     /// Appends etcd's new writes. Returns whether etcd is compacting.
     Round,
@@ -142,7 +142,7 @@ struct Exported {
 pub async fn run<T: DeserializeOwned>(
     member: &context::MemberContext,
     job_context: &JobContext,
-    job: &SwitchJob,
+    job: &SwitchJobRequest,
 ) -> anyhow::Result<T> {
     let mut process = JobProcess::start(member, job_context, JOB)?;
     let result = process.run::<T>(job).await;
@@ -185,7 +185,7 @@ pub async fn work(
         ..Default::default()
     };
     let cluster = Cluster::new(job_context.nodes.values().cloned(), nodes, patient)?;
-    let EntrySource::Cluster(journal) = &settings.config.source else {
+    let JournalBackendConfig::Cluster(journal) = &settings.config.source else {
         bail!("a member has no ephemeral journal")
     };
     let files = SwitchFiles::of(settings);
@@ -209,7 +209,7 @@ pub async fn work(
             Ok(result) => JobMessage::Done(result),
             Err(error) => JobMessage::Failed(format!("{error:#}")),
         })?;
-        if let SwitchJob::Serve(plan) = job {
+        if let SwitchJobRequest::Serve(plan) = job {
             return Ok((plan, worker.copy.context(NO_COPY)?.open));
         }
     }
@@ -228,53 +228,53 @@ struct Worker<'a> {
     files: SwitchFiles<'a>,
     /// The database of this member's etcd.
     database: LiveDatabase,
-    report: ReportProgress,
+    report: ProgressCallback,
     feeder: Option<RowFeeder>,
-    copy: Option<LocalCopy>,
+    copy: Option<PrefilledStore>,
 }
 
 impl Worker<'_> {
-    async fn run(&mut self, job: &SwitchJob) -> anyhow::Result<Value> {
+    async fn run(&mut self, job: &SwitchJobRequest) -> anyhow::Result<Value> {
         let rate = rate_for(self.job_context.database_bytes);
         Ok(match job {
-            SwitchJob::ChooseBase => json!(base::choose(&self.database).await?),
-            SwitchJob::Import { base, listed } => json!(self.import(*base, listed).await?),
-            SwitchJob::Round => {
+            SwitchJobRequest::ChooseBase => json!(base::choose(&self.database).await?),
+            SwitchJobRequest::Import { base, listed } => json!(self.import(*base, listed).await?),
+            SwitchJobRequest::Round => {
                 let feeder = self.feeder.as_mut().context(NO_FEEDER)?;
                 let compaction = feeder
                     .round(&self.database, &mut WorkPace::new(rate))
                     .await?;
                 json!(compaction.is_running)
             }
-            SwitchJob::EndFeeding => {
+            SwitchJobRequest::EndFeeding => {
                 let feeder = self.feeder.take().context(NO_FEEDER)?;
                 json!(feeder.end().await?)
             }
-            SwitchJob::Sum(base) => json!(self.sum(*base).await?),
-            SwitchJob::Load { journal } => {
+            SwitchJobRequest::Sum(base) => json!(self.sum(*base).await?),
+            SwitchJobRequest::Load { journal } => {
                 self.copy = Some(self.load(JournalId(*journal)).await?);
                 Value::Null
             }
-            SwitchJob::Follow => {
+            SwitchJobRequest::Follow => {
                 let copy = self.copy.as_mut().context(NO_COPY)?;
                 // Faster than the feeder, so that the copy always catches up.
                 copy.follow(&mut WorkPace::new(2.0 * rate)).await?;
                 Value::Null
             }
-            SwitchJob::Reach(fed) => {
+            SwitchJobRequest::Reach(fed) => {
                 self.copy.as_mut().context(NO_COPY)?.reach(*fed).await?;
                 Value::Null
             }
-            SwitchJob::Seal => {
+            SwitchJobRequest::Seal => {
                 let copy = self.copy.as_mut().context(NO_COPY)?;
                 json!(copy.seal(&self.database).await?)
             }
-            SwitchJob::Check(sealed) => {
+            SwitchJobRequest::Check(sealed) => {
                 let copy = self.copy.as_mut().context(NO_COPY)?;
                 json!(copy.check(*sealed, &self.database).await?)
             }
-            SwitchJob::Serve(_) => Value::Null,
-            SwitchJob::Export { etcdutl, token } => {
+            SwitchJobRequest::Serve(_) => Value::Null,
+            SwitchJobRequest::Export { etcdutl, token } => {
                 let work = self.new_work_dir()?;
                 let store = &self.settings.config.data_dir;
                 let purpose = Purpose::Attempt { token };
@@ -284,7 +284,7 @@ impl Worker<'_> {
                     .context("cannot move etcd's new files into place")?;
                 json!(exported.hash)
             }
-            SwitchJob::RehearseExport { etcdutl, stock } => {
+            SwitchJobRequest::RehearseExport { etcdutl, stock } => {
                 let work = self.new_work_dir()?;
                 json!(self.rehearse_export(etcdutl, stock, work.path()).await?)
             }
@@ -307,7 +307,7 @@ impl Worker<'_> {
     async fn import(
         &mut self,
         base: ImportBase,
-        listed: &[Listed],
+        listed: &[StockMember],
     ) -> anyhow::Result<ImportedJournal> {
         let records = self.database.records()?;
         let members = as_listed(records.members, listed);
@@ -341,8 +341,11 @@ impl Worker<'_> {
         content: &mut ClusterContent,
         progress: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<JournalId> {
-        let destination =
-            DestinationJournal::new(self.cluster.clone(), self.name.clone(), FillingKind::Import);
+        let destination = DestinationJournal::new(
+            self.cluster.clone(),
+            self.name.clone(),
+            JournalFillingKind::Import,
+        );
         let mut tries = 0;
         loop {
             tries += 1;
@@ -358,7 +361,7 @@ impl Worker<'_> {
     async fn sum(&self, base: ImportBase) -> anyhow::Result<u64> {
         base::wait_for(&self.database, base).await?;
         let mut pace = self.pace(1);
-        let mut rows = BaseRows::new(&self.database, base);
+        let mut rows = ImportBaseRowReader::new(&self.database, base);
         loop {
             let piece = rows.read()?;
             if piece.is_empty() {
@@ -368,7 +371,7 @@ impl Worker<'_> {
         }
     }
 
-    async fn load(&self, journal: JournalId) -> anyhow::Result<LocalCopy> {
+    async fn load(&self, journal: JournalId) -> anyhow::Result<PrefilledStore> {
         self.files
             .clear_adapter()
             .context("cannot empty the adapter's directory")?;
@@ -376,7 +379,7 @@ impl Worker<'_> {
         let env = env_in(&config.data_dir);
         let journal = Arc::new(self.cluster.journal_with_id(journal));
         let seconds = pass_seconds(self.job_context.database_bytes);
-        LocalCopy::load(config, &env, journal, seconds, self.report.clone()).await
+        PrefilledStore::load(config, &env, journal, seconds, self.report.clone()).await
     }
 
     /// Brings the store in `dir` to the journal's end.
@@ -554,7 +557,7 @@ fn check_database(path: &Path, state: &MvccState) -> anyhow::Result<()> {
         hash == expected,
         "it has the content hash {hash:032x}, and the journal has {expected:032x}"
     );
-    let ImportedState {
+    let ImportedStateMetadata {
         revision,
         compact_revision,
         leases,
@@ -587,7 +590,7 @@ fn env_in(dir: &Path) -> AdapterEnv {
 /// Deletes the journal of this name, and its unfinished fillings.
 pub async fn delete(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     for journal in cluster.admin().list().await? {
-        let listed = ListedName::parse(&journal.name);
+        let listed = ListedJournalName::parse(&journal.name);
         let is_its_filling = listed.is_filling() && listed.stem == name;
         if journal.parent.is_none() && (journal.name == name || is_its_filling) {
             cluster.admin().delete(&journal.name.parse()?).await?;
@@ -609,9 +612,9 @@ fn label(member: &Member) -> String {
 /// is still a learner.
 ///
 /// Ids and peer URLs stay those of the database, because they may have changed since the list.
-fn as_listed(mut records: Vec<Member>, listed: &[Listed]) -> Vec<Member> {
+fn as_listed(mut records: Vec<Member>, listed: &[StockMember]) -> Vec<Member> {
     for record in &mut records {
-        if let Some(Listed {
+        if let Some(StockMember {
             name,
             client_urls,
             is_learner,
@@ -627,7 +630,7 @@ fn as_listed(mut records: Vec<Member>, listed: &[Listed]) -> Vec<Member> {
 }
 
 /// Fails if the records are outdated in a way that [`as_listed`] does not repair.
-pub fn check_records(records: &[Member], listed: &[Listed]) -> anyhow::Result<()> {
+pub fn check_records(records: &[Member], listed: &[StockMember]) -> anyhow::Result<()> {
     let records: BTreeMap<_, _> = records.iter().map(|it| (it.id, &it.peer_urls)).collect();
     ensure!(
         records == listed.iter().map(|it| (it.id, &it.peer_urls)).collect(),
@@ -713,7 +716,7 @@ mod tests {
         };
         let peer_urls = urls("http://a:2380");
         let client_urls = urls("http://a:2379");
-        let listed = [Listed {
+        let listed = [StockMember {
             id: 1,
             name: "a".into(),
             peer_urls,

@@ -3,8 +3,8 @@
 //!
 //! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the
 //! journal is closed, so that no adapter accepts a write that etcd would lack. The file
-//! [`KeptJournal`] is written before stock etcd may start, and is deleted last. So a member that is
-//! killed at any point goes on from there.
+//! [`JournalKeptByRollback`] is written before stock etcd may start, and is deleted last. So a
+//! member that is killed at any point goes on from there.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use anyhow::Context;
 use journal_client::Cluster;
 use tokio::time::{sleep, timeout};
 
-use super::files::{KeptJournal, SwitchFiles};
+use super::files::{JournalKeptByRollback, SwitchFiles};
 use super::reader::SwitchJournalReader;
 use super::{blocking, job};
 use crate::context::MemberContext;
@@ -60,7 +60,10 @@ pub async fn release(member: &MemberContext, stock: &StockHandle) -> anyhow::Res
     files.forget_kept()
 }
 
-async fn delete_journal(member: &MemberContext, kept: &KeptJournal) -> anyhow::Result<()> {
+async fn delete_journal(
+    member: &MemberContext,
+    kept: &JournalKeptByRollback,
+) -> anyhow::Result<()> {
     let cluster = member.cluster(kept.nodes.clone())?;
     // If this directory comes from a backup, other nodes may be at these addresses, with a journal
     // that is in use. The nodes that have handed back to etcd never get another one

@@ -4,7 +4,7 @@
 //! an etcd without it is slow. So the database counts as memory that is in use.
 
 use anyhow::ensure;
-use etcd_replica::process::memory_limits::MemoryLimits;
+use etcd_replica::process::memory_limits::SystemMemoryLimits;
 pub use etcd_replica::process::memory_limits::kills;
 use etcd_server::supervisor::DataSize;
 use journal_service::mounts::file_system_of;
@@ -47,7 +47,7 @@ pub fn check(needed_bytes: u64, database_bytes: u64) -> anyhow::Result<()> {
     let bytes = needed_bytes.saturating_add(database_bytes);
     // The messages have rounded numbers only, because each new text is logged.
     let mebibytes = bytes.div_ceil(64 << 20) * 64;
-    let limits = MemoryLimits::read();
+    let limits = SystemMemoryLimits::read();
     let suffices = |available: Option<u64>| available.is_none_or(|it| it >= bytes);
     ensure!(
         suffices(limits.available_on_machine),

@@ -72,7 +72,7 @@ use super::directory::MemberOriginRecord;
 use super::error::MemberError;
 use super::journal;
 use super::settings::MemberSettings;
-use super::stock::{StockPageServer, StockProcess};
+use super::stock::{StockMetricsPageServer, StockProcess};
 use files::SwitchFiles;
 use steps::UNDER_WAY;
 
@@ -82,7 +82,7 @@ pub async fn resume(member: &Arc<MemberContext>) -> anyhow::Result<()> {
     let files = SwitchFiles::of(&member.settings);
     files.complete_takeover()?;
     if let Some(undecided) = files.undecided()? {
-        let _pages = StockPageServer::open(member)?;
+        let _pages = StockMetricsPageServer::open(member)?;
         member.node.start(&undecided.plan)?;
         tokio::select! {
             biased;

@@ -11,7 +11,7 @@ use super::rule::{
     CompletedStep, FeedProgress, ImportBase, ImportedJournal, SwitchAction, SwitchAttempt,
     SwitchEntry, SwitchRuleState, SwitchStep, SwitchTerms, SwitchVerdict,
 };
-use crate::settings::Engine;
+use crate::settings::ServingEngine;
 
 const MEMBERS: usize = 3;
 const RUNS: u64 = 200;
@@ -53,8 +53,8 @@ enum Warming {
 /// A member's directory, by its guard file.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Disk {
-    Of(Engine),
-    Undecided { attempt: u64, to: Engine },
+    Of(ServingEngine),
+    Undecided { attempt: u64, to: ServingEngine },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,11 +96,11 @@ struct World {
     seen: BTreeSet<String>,
 }
 
-fn other(engine: Engine) -> Engine {
-    if engine == Engine::Etcd {
-        Engine::Journal
+fn other(engine: ServingEngine) -> ServingEngine {
+    if engine == ServingEngine::Etcd {
+        ServingEngine::Journal
     } else {
-        Engine::Etcd
+        ServingEngine::Etcd
     }
 }
 
@@ -229,7 +229,7 @@ impl World {
         }
         let goes_on = self.defect == Some(Defect::GoesOnAfterACrash);
         let part = member.part.filter(|_| goes_on);
-        let serves = is_reverted && disk == Disk::Of(Engine::Etcd);
+        let serves = is_reverted && disk == Disk::Of(ServingEngine::Etcd);
         *member = Member {
             warming: None,
             part,
@@ -393,13 +393,13 @@ impl World {
                     }
                     Some(SwitchVerdict::Committed) => {
                         let moved = match to {
-                            Engine::Journal => self.copies[&attempt.id],
-                            Engine::Etcd => attempt.stopped[&attempt.sealer().unwrap()],
+                            ServingEngine::Journal => self.copies[&attempt.id],
+                            ServingEngine::Etcd => attempt.stopped[&attempt.sealer().unwrap()],
                         };
                         if moved != self.writes[member.era] {
                             return Err("an acknowledged write is lost");
                         }
-                        member.kept = (to == Engine::Etcd).then_some(member.era);
+                        member.kept = (to == ServingEngine::Etcd).then_some(member.era);
                         if self.defect == Some(Defect::ReleasesAtTheCommit) {
                             self.deleted.extend(member.kept.take());
                         }
@@ -437,7 +437,7 @@ impl World {
                 self.seen.insert("an attempt after a lost variable".into());
             }
             Some(open) if open.terms == terms && !open.begun.contains(&(node as u64)) => {
-                if terms.to == Engine::Etcd {
+                if terms.to == ServingEngine::Etcd {
                     self.join(node, open.id);
                 } else {
                     member.warming = Some((open.id, Warming::Begun));
@@ -459,7 +459,7 @@ impl World {
 
 /// Returns the situations that the runs have reached.
 fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String> {
-    let disk = Disk::Of(Engine::Etcd);
+    let disk = Disk::Of(ServingEngine::Etcd);
     let member = Member {
         disk,
         era: 0,

@@ -23,7 +23,7 @@ const CREDIT_MAX: Duration = Duration::from_millis(200);
 const REST_MAX: Duration = Duration::from_secs(5);
 
 /// Called with the percentage of the work that is done, whenever it changes.
-pub type ReportProgress = Arc<dyn Fn(u64) + Send + Sync>;
+pub type ProgressCallback = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// The rate limit of one piece of work.
 pub struct WorkPace {
@@ -32,7 +32,7 @@ pub struct WorkPace {
     due: Instant,
     done_bytes: u64,
     /// The bytes of all the work, and where its progress goes.
-    progress: Option<(u64, ReportProgress)>,
+    progress: Option<(u64, ProgressCallback)>,
 }
 
 /// The seconds of one pass over a database of this size in bytes.
@@ -65,7 +65,7 @@ impl WorkPace {
         WorkPace::new(f64::INFINITY)
     }
 
-    pub fn reporting(self, total_bytes: u64, report: ReportProgress) -> WorkPace {
+    pub fn reporting(self, total_bytes: u64, report: ProgressCallback) -> WorkPace {
         WorkPace {
             progress: Some((total_bytes, report)),
             ..self
@@ -95,14 +95,14 @@ impl WorkPace {
 }
 
 /// A journal whose entries and checkpoints arrive no faster than a pace.
-pub struct RateLimitedJournal {
+pub struct RateLimitedReadJournal {
     journal: Arc<dyn ReadJournal>,
     pace: Arc<Mutex<WorkPace>>,
 }
 
-impl RateLimitedJournal {
-    pub fn new(journal: Arc<dyn ReadJournal>, pace: WorkPace) -> RateLimitedJournal {
-        RateLimitedJournal {
+impl RateLimitedReadJournal {
+    pub fn new(journal: Arc<dyn ReadJournal>, pace: WorkPace) -> RateLimitedReadJournal {
+        RateLimitedReadJournal {
             journal,
             pace: Arc::new(Mutex::new(pace)),
         }
@@ -110,7 +110,7 @@ impl RateLimitedJournal {
 }
 
 #[async_trait]
-impl ReadJournal for RateLimitedJournal {
+impl ReadJournal for RateLimitedReadJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let pace = self.pace.clone();
         let runs = self.journal.tail(from).await?.then(move |run| {
@@ -134,7 +134,7 @@ impl ReadJournal for RateLimitedJournal {
     }
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
-        Arc::new(RateLimitedJournal {
+        Arc::new(RateLimitedReadJournal {
             journal: self.journal.read_checkpoint(id),
             pace: self.pace.clone(),
         })

@@ -1,4 +1,4 @@
-//! The child processes that run the [`SwitchJob`]s of a switch, and the link to them.
+//! The child processes that run the [`SwitchJobRequest`]s of a switch, and the link to them.
 //!
 //! The link is the child's standard input, because its output may carry the log. It first brings
 //! the way to the own node. Then the supervisor sends one job at a time, and the child answers
@@ -23,7 +23,7 @@ use tokio::process::Child;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::job::{JobContext, SwitchJob};
+use super::job::{JobContext, SwitchJobRequest};
 use crate::children::{AdapterPlan, ChildRole, commands};
 use crate::context::{MemberContext, PreloadedProcess};
 use crate::peers::PLAIN;
@@ -73,14 +73,14 @@ impl JobProcess {
     }
 
     /// Runs a job. If the future is dropped, the process must get no further job.
-    pub async fn run<T: DeserializeOwned>(&mut self, job: &SwitchJob) -> anyhow::Result<T> {
+    pub async fn run<T: DeserializeOwned>(&mut self, job: &SwitchJobRequest) -> anyhow::Result<T> {
         self.run_reporting(job, |_| ()).await
     }
 
     /// Like [`JobProcess::run`], and calls `report` with the percentage that is done.
     pub async fn run_reporting<T: DeserializeOwned>(
         &mut self,
-        job: &SwitchJob,
+        job: &SwitchJobRequest,
         report: impl Fn(u64),
     ) -> anyhow::Result<T> {
         // If this fails, so does the read below.
@@ -124,7 +124,7 @@ impl PreloadedProcess for JobProcess {
         mut self: Box<Self>,
         plan: &AdapterPlan,
     ) -> anyhow::Result<(Child, UnixStream)> {
-        let job = SwitchJob::Serve(plan.clone());
+        let job = SwitchJobRequest::Serve(plan.clone());
         let served = timeout(END_MAX, self.run::<()>(&job)).await;
         served.context("it does not answer")??;
         Ok((self.child, self.link.into_std()?))
@@ -144,13 +144,13 @@ impl JobLink {
     }
 
     /// Waits on another thread, because this one keeps the connections to the nodes alive.
-    pub async fn next_job(&self) -> anyhow::Result<SwitchJob> {
+    pub async fn next_job(&self) -> anyhow::Result<SwitchJobRequest> {
         let link = self.clone();
         let job = spawn_blocking(move || link.read_job()).await?;
         job.context("the supervisor is gone")
     }
 
-    fn read_job(&self) -> io::Result<SwitchJob> {
+    fn read_job(&self) -> io::Result<SwitchJobRequest> {
         let mut stream: &UnixStream = &self.0;
         let mut length = [0; 4];
         stream.read_exact(&mut length)?;

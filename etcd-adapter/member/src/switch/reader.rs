@@ -23,7 +23,7 @@ const OPEN_MAX: Duration = Duration::from_secs(10);
 
 /// What has been read so far.
 #[derive(Default)]
-pub struct Seen {
+pub struct SwitchJournalState {
     pub rule: SwitchRuleState,
     /// When the last entry of each member was read.
     pub heard: BTreeMap<MemberNodeId, Instant>,
@@ -33,7 +33,7 @@ pub struct Seen {
 pub struct SwitchJournalReader {
     journal: RemoteJournal,
     pub lineage: u64,
-    pub seen: watch::Receiver<Seen>,
+    pub seen: watch::Receiver<SwitchJournalState>,
     _task: JoinSet<()>,
 }
 
@@ -47,9 +47,9 @@ impl SwitchJournalReader {
             .await?;
         let tail = journal.check_tail().await?.tail;
         let lineage = journal.describe().await?.lineage.0;
-        let (sender, seen) = watch::channel(Seen {
+        let (sender, seen) = watch::channel(SwitchJournalState {
             next: Position::NONE.next(),
-            ..Seen::default()
+            ..SwitchJournalState::default()
         });
         let mut task = JoinSet::new();
         task.spawn(follow(cluster.journal_with_id(journal.id()), sender));
@@ -69,7 +69,10 @@ impl SwitchJournalReader {
     }
 
     /// Waits until `find` finds something.
-    pub async fn until<T>(&self, find: impl Fn(&Seen) -> Option<T>) -> anyhow::Result<T> {
+    pub async fn until<T>(
+        &self,
+        find: impl Fn(&SwitchJournalState) -> Option<T>,
+    ) -> anyhow::Result<T> {
         let mut seen = self.seen.clone();
         loop {
             if let Some(found) = find(&seen.borrow_and_update()) {
@@ -105,7 +108,7 @@ impl SwitchJournalReader {
 
 /// Ends at an entry that cannot be decoded. Skipping it could lead to another verdict than that of
 /// the other members.
-async fn follow(journal: RemoteJournal, seen: watch::Sender<Seen>) {
+async fn follow(journal: RemoteJournal, seen: watch::Sender<SwitchJournalState>) {
     loop {
         let from = seen.borrow().next;
         if let Ok(mut runs) = journal.tail(from).await {

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::settings::Engine;
+use crate::settings::ServingEngine;
 
 /// The id of a member's journal node. It identifies the member in a switch.
 pub type MemberNodeId = u64;
@@ -21,7 +21,7 @@ pub type MemberNodeId = u64;
 /// What the members must agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SwitchTerms {
-    pub to: Engine,
+    pub to: ServingEngine,
     /// All members, each with its peer address.
     pub nodes: BTreeMap<MemberNodeId, String>,
 }
@@ -152,7 +152,7 @@ impl SwitchAttempt {
             CompletedStep::Joined => self.have_all_joined().then_some(SwitchAction::Stop),
             CompletedStep::Checked => None,
             _ if self.stopped.len() < self.terms.nodes.len() => None,
-            _ if self.terms.to == Engine::Etcd || self.sealed.is_some() => {
+            _ if self.terms.to == ServingEngine::Etcd || self.sealed.is_some() => {
                 Some(SwitchAction::Check)
             }
             CompletedStep::Stopped if self.sealer() == Some(node) => Some(SwitchAction::Seal),
@@ -330,7 +330,7 @@ impl SwitchRuleState {
 mod tests {
     use super::*;
 
-    fn terms(to: Engine) -> SwitchTerms {
+    fn terms(to: ServingEngine) -> SwitchTerms {
         SwitchTerms {
             to,
             nodes: (1..=3).map(|node| (node, format!("m{node}"))).collect(),
@@ -348,7 +348,7 @@ mod tests {
     fn ready(node: MemberNodeId) -> SwitchEntry {
         SwitchEntry::Ready {
             node,
-            terms: terms(Engine::Journal),
+            terms: terms(ServingEngine::Journal),
         }
     }
 
@@ -502,12 +502,12 @@ mod tests {
             3,
             SwitchEntry::Ready {
                 node: 3,
-                terms: terms(Engine::Etcd),
+                terms: terms(ServingEngine::Etcd),
             },
         );
         rule.apply(4, ready(4));
         assert_eq!(
-            (rule.open(), rule.not_ready(&terms(Engine::Journal))),
+            (rule.open(), rule.not_ready(&terms(ServingEngine::Journal))),
             (None, vec![3])
         );
         rule.apply(5, ready(3));

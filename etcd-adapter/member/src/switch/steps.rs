@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::files::{SwitchFiles, UndecidedAttempt};
 use super::harm::{self, RiskyWorkGuard};
-use super::job::{self, JobContext, SwitchJob};
+use super::job::{self, JobContext, SwitchJobRequest};
 use super::process::JobProcess;
 use super::reader::SwitchJournalReader;
 use super::rule::{
@@ -23,8 +23,8 @@ use super::rule::{
 use super::warm::AttemptProcesses;
 use super::{kept, space};
 use crate::context::{MemberContext, PreloadedProcess};
-use crate::settings::Engine;
-use crate::stock::{StockHandle, StockPageServer, StockProcess, beside};
+use crate::settings::ServingEngine;
+use crate::stock::{StockHandle, StockMetricsPageServer, StockProcess, beside};
 
 /// The text of `switch-tried` until the attempt has ended.
 pub const UNDER_WAY: &str = "an attempt is under way";
@@ -42,7 +42,7 @@ const OPTIONAL_MAX: Duration = Duration::from_secs(2);
 const OPEN_AGAIN: Duration = Duration::from_millis(200);
 
 /// An attempt that this member is ready for.
-pub struct ReadyAttempt<'a> {
+pub struct ReadySwitchAttempt<'a> {
     pub member: &'a Arc<MemberContext>,
     pub files: SwitchFiles<'a>,
     pub cluster: Cluster,
@@ -63,12 +63,12 @@ pub struct JoinedAttempt {
 /// Why an attempt or a rehearsal has ended before this member has stopped its engine.
 pub struct AttemptFailure {
     pub why: anyhow::Error,
-    pub retry: RetryRule,
+    pub retry: SwitchRetryRule,
 }
 
 /// When the member may begin another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryRule {
+pub enum SwitchRetryRule {
     AtOnce,
     /// After `ETCD_SWITCH_AFTER`, because the attempt may have burdened the engine.
     Later,
@@ -78,7 +78,7 @@ pub enum RetryRule {
 
 impl From<anyhow::Error> for AttemptFailure {
     fn from(why: anyhow::Error) -> AttemptFailure {
-        let retry = RetryRule::AtOnce;
+        let retry = SwitchRetryRule::AtOnce;
         AttemptFailure { why, retry }
     }
 }
@@ -87,7 +87,7 @@ pub fn reached(step: &str, attempt: u64) {
     tracing::info!(attempt, "switch: {step}");
 }
 
-impl ReadyAttempt<'_> {
+impl ReadySwitchAttempt<'_> {
     /// Returns once all members have joined. The engine serves meanwhile, so a failure costs no
     /// pause.
     pub async fn join(&self, stock: Option<&StockHandle>) -> Result<JoinedAttempt, AttemptFailure> {
@@ -110,7 +110,7 @@ impl ReadyAttempt<'_> {
             }),
             Err(mut failure) => {
                 if processes.end().await || under_way.has_exhausted_memory() {
-                    failure.retry = RetryRule::Never;
+                    failure.retry = SwitchRetryRule::Never;
                 }
                 Err(failure)
             }
@@ -202,7 +202,7 @@ impl ReadyAttempt<'_> {
             stopped = self.stop(stock, is_leader) => stopped,
             never = self.beat() => match never {},
         };
-        let _pages = StockPageServer::open(member)?;
+        let _pages = StockMetricsPageServer::open(member)?;
         let steps = async {
             let (index, _lock) = stopped?;
             self.say(SwitchStep::Stopped { index }).await;
@@ -313,7 +313,7 @@ impl ReadyAttempt<'_> {
     async fn seal(&self, copy: &mut Option<JobProcess>) -> anyhow::Result<()> {
         reached("sealing", self.attempt);
         let copy = copy.as_mut().context("this member has no copy")?;
-        let sealed = copy.run::<FeedProgress>(&SwitchJob::Seal).await;
+        let sealed = copy.run::<FeedProgress>(&SwitchJobRequest::Seal).await;
         let sealed = sealed.context("cannot append etcd's last writes")?;
         self.say(SwitchStep::Sealed(sealed)).await;
         reached("sealed", self.attempt);
@@ -330,21 +330,21 @@ impl ReadyAttempt<'_> {
             lineage, attempt, ..
         } = *undecided;
         let hash = match self.terms.to {
-            Engine::Etcd => {
-                let job = SwitchJob::Export {
+            ServingEngine::Etcd => {
+                let job = SwitchJobRequest::Export {
                     etcdutl: etcdutl()?,
                     token: format!("switch-{lineage:x}-{attempt}"),
                 };
                 job::run::<String>(self.member, &self.job_context(), &job).await
             }
-            Engine::Journal => {
+            ServingEngine::Journal => {
                 let sealed = self.until(|attempt| attempt.sealed).await?;
                 let copy = copy.as_mut().context("this member has no copy")?;
-                copy.run::<String>(&SwitchJob::Check(sealed)).await
+                copy.run::<String>(&SwitchJobRequest::Check(sealed)).await
             }
         };
         let hash = hash.context("the check has failed")?;
-        if self.terms.to == Engine::Journal {
+        if self.terms.to == ServingEngine::Journal {
             // Other programs may have filled the disk since the member has joined.
             space::check_imported(&self.member.settings)?;
         }
@@ -531,7 +531,7 @@ async fn settle(
         SwitchVerdict::Committed => reached("committed", attempt),
         SwitchVerdict::Aborted(why) => give_up(&files, why),
     }
-    if *verdict == SwitchVerdict::Committed && undecided.terms.to == Engine::Etcd {
+    if *verdict == SwitchVerdict::Committed && undecided.terms.to == ServingEngine::Etcd {
         // So that no adapter that is started later serves it. Every member tries this.
         let _ = timeout(OPTIONAL_MAX, kept::close(member, cluster)).await;
     }

@@ -13,7 +13,7 @@ use etcd_file::{DatabaseReader, EtcdFileError, UnappliedWalTail};
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::store::{RocksOptions, Store};
-use journal_client::FillingKind;
+use journal_client::JournalFillingKind;
 use tokio::time::timeout;
 
 use super::base::check_whole;
@@ -23,7 +23,7 @@ use super::validate::check_v2;
 use crate::begin::wait_for_cluster;
 use crate::context::MemberContext;
 use crate::directory::{MemberOrigin, MemberOriginRecord, NodePlan};
-use crate::stock::{PROGRAM, StockPageServer};
+use crate::stock::{PROGRAM, StockMetricsPageServer};
 
 /// How long the new node may take to form its cluster. It waits for no other node.
 const FORMED_MAX: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ const FORMED_MAX: Duration = Duration::from_secs(60);
 /// Imports etcd's database and log, and commits the directory to the journal.
 pub async fn take_over(member: &MemberContext) -> anyhow::Result<()> {
     let files = SwitchFiles::of(&member.settings);
-    let _pages = StockPageServer::open(member)?;
+    let _pages = StockMetricsPageServer::open(member)?;
     let stock = member.program.with_file_name(PROGRAM);
     let advice = format!(
         "put the etcd that ran here at {}. Nothing was changed",
@@ -113,7 +113,7 @@ pub async fn take_over(member: &MemberContext) -> anyhow::Result<()> {
             .node_id
             .0;
         let destination =
-            DestinationJournal::new(cluster, member.journal_name()?, FillingKind::Import);
+            DestinationJournal::new(cluster, member.journal_name()?, JournalFillingKind::Import);
         destination
             .publish(&mut content, now_ms(), &mut |_, _| ())
             .await?;

@@ -16,16 +16,16 @@ use etcd_state::command::{
 };
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{
-    AuthState, ContentHasher, ImportedState, Member, MvccState, Revision, Row, StateRestorer,
-    Version, VersionPlace, apply, etcd_row,
+    AuthState, ContentHasher, ImportedStateMetadata, Member, MvccState, Revision, Row,
+    StateRestorer, Version, VersionId, apply, etcd_row,
 };
 use futures::StreamExt;
 use journal_client::{Entry, Journal, MemoryJournal, PlannedOutcome, ReadJournal};
 use proto::Position;
 use tempfile::TempDir;
 
-use super::base::{self, BaseRows, OVERTAKEN};
-use super::copy::LocalCopy;
+use super::base::{self, ImportBaseRowReader, OVERTAKEN};
+use super::copy::PrefilledStore;
 use super::feed::RowFeeder;
 use super::pace::WorkPace;
 use super::rule::ImportBase;
@@ -69,7 +69,7 @@ impl Etcd {
 
     /// Its two members have the same name.
     fn restored(revision: Revision, compact_revision: Revision, rows: Vec<Row>) -> Etcd {
-        let mut restore = StateRestorer::import(ImportedState {
+        let mut restore = StateRestorer::import(ImportedStateMetadata {
             revision,
             compact_revision,
             leases: Vec::new(),
@@ -190,7 +190,7 @@ impl Etcd {
 
     fn sum(&self, base: ImportBase) -> u64 {
         let file = self.file();
-        let mut rows = BaseRows::new(&file, base);
+        let mut rows = ImportBaseRowReader::new(&file, base);
         while !rows.read().unwrap().is_empty() {}
         rows.sum
     }
@@ -234,7 +234,7 @@ impl Attempt {
     }
 
     /// Ends the feeder. Returns a copy that may join.
-    async fn join(self) -> anyhow::Result<LocalCopy> {
+    async fn join(self) -> anyhow::Result<PrefilledStore> {
         let fed = self.feeder.end().await?;
         let mut copy = load_copy(&self.journal).await;
         copy.follow(&mut WorkPace::unlimited()).await?;
@@ -250,15 +250,15 @@ fn in_memory() -> AdapterEnv {
     }
 }
 
-async fn load_copy(journal: &MemoryJournal) -> LocalCopy {
+async fn load_copy(journal: &MemoryJournal) -> PrefilledStore {
     let config = load("", &[]).unwrap().config;
     let journal = Arc::new(journal.clone());
     let report = Arc::new(|_: u64| ());
-    let copy = LocalCopy::load(&config, &in_memory(), journal, 0.0, report).await;
+    let copy = PrefilledStore::load(&config, &in_memory(), journal, 0.0, report).await;
     copy.unwrap()
 }
 
-async fn assert_equals_an_offline_import(copy: &LocalCopy, etcd: &Etcd) {
+async fn assert_equals_an_offline_import(copy: &PrefilledStore, etcd: &Etcd) {
     let mut reader = DatabaseReader::open(&etcd.path()).unwrap();
     let listed = reader.members().unwrap().into_iter();
     let members: Vec<Member> = listed.map(|it| Member { added: true, ..it }).collect();
@@ -339,7 +339,7 @@ async fn a_bumped_revision_is_followed() {
     let mut rows = Etcd::new().rows;
     // `etcdutl snapshot restore --bump-revision` writes this row.
     rows.push(Row {
-        at: VersionPlace::start_of(1000),
+        at: VersionId::start_of(1000),
         key: b""[..].into(),
         value: Bytes::new(),
         create: 1000,
@@ -360,7 +360,7 @@ async fn a_tombstone_that_is_compacted_away_ends_the_base() {
     etcd.delete("first");
     etcd.put("last", 0);
     let file = etcd.file();
-    let mut rows = BaseRows::new(&file, base::choose(&file).await.unwrap());
+    let mut rows = ImportBaseRowReader::new(&file, base::choose(&file).await.unwrap());
     assert_eq!(rows.read().unwrap()[0].key[..], *b"first");
     etcd.compact(etcd.state.revision());
     assert_eq!(rows.read().unwrap_err().to_string(), OVERTAKEN);

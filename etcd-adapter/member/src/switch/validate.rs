@@ -19,16 +19,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::files::SwitchFiles;
 use super::harm::{self, RiskyWorkGuard};
-use super::job::{self, JobContext, SwitchEstimate, SwitchJob};
+use super::job::{self, JobContext, SwitchEstimate, SwitchJobRequest};
 use super::process::{JOB, JobProcess};
 use super::reader::{self, SwitchJournalReader};
 use super::rule::{MemberNodeId, SwitchAttempt, SwitchEntry, SwitchStep, SwitchTerms};
-use super::steps::{self, AttemptFailure, JoinedAttempt, ReadyAttempt, RetryRule};
+use super::steps::{self, AttemptFailure, JoinedAttempt, ReadySwitchAttempt, SwitchRetryRule};
 use super::{blocking, memory, pace, space, warn_if_left};
 use crate::begin::members_page;
 use crate::context::MemberContext;
 use crate::directory::NodePlan;
-use crate::settings::{Engine, MemberSettings};
+use crate::settings::{MemberSettings, ServingEngine};
 use crate::stock::{self, EtcdMinorRelease, StockHandle, StockMemberStatus};
 
 /// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
@@ -58,11 +58,11 @@ const VERSION_MAX: Duration = Duration::from_secs(30);
 pub async fn until_all_have_joined(
     member: &Arc<MemberContext>,
     stock: Option<StockHandle>,
-) -> (ReadyAttempt<'_>, JoinedAttempt) {
+) -> (ReadySwitchAttempt<'_>, JoinedAttempt) {
     let (from, to) = if stock.is_some() {
-        (Engine::Etcd, Engine::Journal)
+        (ServingEngine::Etcd, ServingEngine::Journal)
     } else {
-        (Engine::Journal, Engine::Etcd)
+        (ServingEngine::Journal, ServingEngine::Etcd)
     };
     let mut validation = Validation {
         member,
@@ -74,7 +74,7 @@ pub async fn until_all_have_joined(
     };
     let pause = (member.settings.switch_after / 10).clamp(ROUND_MIN, ROUND_MAX);
     member.clear_switch_status();
-    if from == Engine::Etcd && member.settings.engine.is_none() {
+    if from == ServingEngine::Etcd && member.settings.engine.is_none() {
         validation.waits("to ask for it, set ETCD_ENGINE=journal on all members");
     }
     validation.end_attempt(pause).await;
@@ -98,8 +98,8 @@ pub async fn until_all_have_joined(
 struct Validation<'a> {
     member: &'a Arc<MemberContext>,
     files: SwitchFiles<'a>,
-    from: Engine,
-    to: Engine,
+    from: ServingEngine,
+    to: ServingEngine,
     stock: Option<StockHandle>,
     known: Known,
 }
@@ -207,7 +207,7 @@ impl<'a> Validation<'a> {
             steps::check_provisional(&reader)?;
             job::delete(&cluster, self.member.journal_name()?.as_str()).await
         };
-        self.from == Engine::Etcd && delete.await.is_ok()
+        self.from == ServingEngine::Etcd && delete.await.is_ok()
     }
 
     /// Deletes what an attempt has left that has ended without a pause, and decides whether another
@@ -215,10 +215,10 @@ impl<'a> Validation<'a> {
     async fn clean_up(&mut self, AttemptFailure { why, retry }: AttemptFailure) -> anyhow::Error {
         let why = format!("{why:#}");
         self.known.failures += 1;
-        if retry == RetryRule::Later {
+        if retry == SwitchRetryRule::Later {
             self.known.healthy = None;
         }
-        let is_last = retry == RetryRule::Never || self.known.failures == FAILURES_MAX;
+        let is_last = retry == SwitchRetryRule::Never || self.known.failures == FAILURES_MAX;
         if is_last {
             self.known.failures = 0;
         } else {
@@ -235,8 +235,8 @@ impl<'a> Validation<'a> {
                 files.forget_tried()?;
             }
             match from {
-                Engine::Etcd => files.tidy_slowly(),
-                Engine::Journal => Ok(()),
+                ServingEngine::Etcd => files.tidy_slowly(),
+                ServingEngine::Journal => Ok(()),
             }
         });
         warn_if_left(tidied.await);
@@ -272,7 +272,7 @@ impl<'a> Validation<'a> {
 
     /// Returns `None` if this member is ready, and the others are not. It has then waited for
     /// `pause`.
-    async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<ReadyAttempt<'a>>> {
+    async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<ReadySwitchAttempt<'a>>> {
         let member = self.member;
         // First of all, so that the operator sees this during `ETCD_SWITCH_AFTER`.
         if let Some(stock) = &self.stock
@@ -316,7 +316,7 @@ impl<'a> Validation<'a> {
             check_rollback(member).await?;
         }
         let (cluster, reader) = self.open(&own.cluster_id, &healthy).await?;
-        if self.from == Engine::Journal {
+        if self.from == ServingEngine::Journal {
             check_journals(&cluster, member.journal_name()?.as_str()).await?;
         }
         let waits_for_others = !reader.seen.borrow().rule.not_ready(&terms).contains(&node);
@@ -375,7 +375,7 @@ impl<'a> Validation<'a> {
             "all members are ready to switch to {}",
             terms.to
         );
-        Ok(Some(ReadyAttempt {
+        Ok(Some(ReadySwitchAttempt {
             member,
             files: SwitchFiles::of(&member.settings),
             cluster,
@@ -490,7 +490,7 @@ impl<'a> Validation<'a> {
         let cluster = match &known.forming {
             Some(cluster) => cluster.clone(),
             None => {
-                if self.from == Engine::Etcd {
+                if self.from == ServingEngine::Etcd {
                     form(member, healthy, false).await?;
                 }
                 known
@@ -536,7 +536,7 @@ impl<'a> Validation<'a> {
         else {
             return Ok(statuses);
         };
-        if self.from == Engine::Etcd && apart_since.elapsed() >= APART_MAX {
+        if self.from == ServingEngine::Etcd && apart_since.elapsed() >= APART_MAX {
             // That member has lost its node, for example because an older directory was put back.
             form(member, healthy, true).await?;
         } else {
@@ -618,7 +618,7 @@ impl<'a> Validation<'a> {
         node: MemberNodeId,
         terms: &SwitchTerms,
     ) -> anyhow::Result<Result<SwitchEstimate, String>> {
-        let job = SwitchJob::RehearseExport {
+        let job = SwitchJobRequest::RehearseExport {
             etcdutl: steps::etcdutl()?,
             stock: stock::beside(stock::PROGRAM).context("stock etcd is gone")?,
         };
@@ -641,7 +641,7 @@ impl<'a> Validation<'a> {
         let failure = match ended {
             Ok(Err(why)) | Err(AttemptFailure { why, .. }) if has_crashed => AttemptFailure {
                 why,
-                retry: RetryRule::Never,
+                retry: SwitchRetryRule::Never,
             },
             Err(failure) => failure,
             Ok(found) => {
@@ -813,7 +813,7 @@ async fn etcd_is_healthy(
         "etcd lists this member with https: correct --initial-advertise-peer-urls"
     );
     let basis = format!("{:x} {addresses:x?}", list.cluster_id);
-    let name = |it: &stock::Listed| Some((addresses.get(&it.id)?.clone(), it.name.clone()));
+    let name = |it: &stock::StockMember| Some((addresses.get(&it.id)?.clone(), it.name.clone()));
     Ok(Healthy {
         basis,
         names: list.members.iter().filter_map(name).collect(),

@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::job::{JobContext, SwitchJob};
+use super::job::{JobContext, SwitchJobRequest};
 use super::process::{self, JobProcess};
 use super::rule::{FeedProgress, ImportBase, ImportedJournal, SwitchStep};
-use super::steps::{ReadyAttempt, check_provisional, reached};
+use super::steps::{ReadySwitchAttempt, check_provisional, reached};
 use super::{blocking, space};
 use crate::stock::StockHandle;
 
@@ -42,7 +42,7 @@ impl AttemptProcesses {
     }
 }
 
-impl ReadyAttempt<'_> {
+impl ReadySwitchAttempt<'_> {
     /// Returns once this member's copy has all that the feeder has appended, and the member may
     /// join.
     pub async fn warm_up(
@@ -78,11 +78,11 @@ impl ReadyAttempt<'_> {
             .await?;
         check_provisional(&self.reader)?;
         self.show("waits until etcd does not compact");
-        let base: ImportBase = process.run(&SwitchJob::ChooseBase).await?;
+        let base: ImportBase = process.run(&SwitchJobRequest::ChooseBase).await?;
         self.say(SwitchStep::Base(base)).await;
         reached("importing", self.attempt);
         let listed = stock.members().await?.members;
-        let job = SwitchJob::Import { base, listed };
+        let job = SwitchJobRequest::Import { base, listed };
         let report = |percent: u64| self.show(&format!("imports etcd's data: {percent} %"));
         report(0);
         let imported = process.run_reporting::<ImportedJournal>(&job, report).await;
@@ -101,7 +101,7 @@ impl ReadyAttempt<'_> {
                 break;
             }
         }
-        let fed: FeedProgress = process.run(&SwitchJob::EndFeeding).await?;
+        let fed: FeedProgress = process.run(&SwitchJobRequest::EndFeeding).await?;
         self.say(SwitchStep::Fed(fed)).await;
         reached("fed", self.attempt);
         Ok(())
@@ -121,7 +121,7 @@ impl ReadyAttempt<'_> {
         let report = |percent: u64| show_unless_feeder(&format!("reads etcd's data: {percent} %"));
         report(0);
         let summed = process
-            .run_reporting::<u64>(&SwitchJob::Sum(base), report)
+            .run_reporting::<u64>(&SwitchJobRequest::Sum(base), report)
             .await;
         let sum = summed.context("cannot compare etcd's data")?;
         show_unless_feeder("waits for the import on another member");
@@ -135,7 +135,7 @@ impl ReadyAttempt<'_> {
         );
 
         reached("loading", self.attempt);
-        let job = SwitchJob::Load {
+        let job = SwitchJobRequest::Load {
             journal: import.journal,
         };
         let report = |percent: u64| self.show(&format!("loads the import: {percent} %"));
@@ -152,7 +152,7 @@ impl ReadyAttempt<'_> {
                 Err(_) => follow(process).await?,
             };
         };
-        let reached_end = process.run::<()>(&SwitchJob::Reach(fed)).await;
+        let reached_end = process.run::<()>(&SwitchJobRequest::Reach(fed)).await;
         reached_end.context("cannot apply etcd's writes")
     }
 
@@ -164,14 +164,14 @@ impl ReadyAttempt<'_> {
 
 /// Returns whether etcd is compacting.
 async fn round(feeder: &mut JobProcess) -> anyhow::Result<bool> {
-    let is_compacting = feeder.run::<bool>(&SwitchJob::Round).await;
+    let is_compacting = feeder.run::<bool>(&SwitchJobRequest::Round).await;
     is_compacting.context("cannot append etcd's writes")
 }
 
 /// Brings the copy to the journal's tail. Returns how long that took.
 async fn follow(copy: &mut JobProcess) -> anyhow::Result<Duration> {
     let began = Instant::now();
-    let followed = copy.run::<()>(&SwitchJob::Follow).await;
+    let followed = copy.run::<()>(&SwitchJobRequest::Follow).await;
     followed.context("cannot apply etcd's writes")?;
     Ok(began.elapsed())
 }

@@ -19,7 +19,7 @@ use super::store::{Archive, ArchivePart, ListedTimeline, Timeline, TimelineConte
 const SKEW_MS: u64 = 60_000;
 
 /// A timeline that has not ended.
-pub struct OpenTimeline {
+pub struct UnendedTimeline {
     pub timeline: Timeline,
     pub contents: TimelineContents,
     /// When its nodes got their data from other nodes that then went on, as in a drill.
@@ -82,8 +82,8 @@ impl Timed {
         other.listed.1.as_ref().and_then(|it| it.source) == Some(self.listed.0.key)
     }
 
-    /// See [`OpenTimeline::copied_ms`]. A later restore within the same nodes changes nothing about
-    /// it.
+    /// See [`UnendedTimeline::copied_ms`]. A later restore within the same nodes changes nothing
+    /// about it.
     fn copied_ms(&self, all: &[Timed]) -> Option<u64> {
         let beside = |one: &Timed, other: &Timed| have_same_nodes(&one.listed, &other.listed);
         let own = all.iter().filter(|it| beside(it, self));
@@ -129,7 +129,7 @@ pub async fn branches(
     archive: &Archive,
     name: Option<&str>,
     moment: Moment,
-) -> anyhow::Result<Vec<OpenTimeline>> {
+) -> anyhow::Result<Vec<UnendedTimeline>> {
     let mut listed = archive.timelines().await?;
     if let Moment::Time(time_ms) = moment {
         listed.retain(|(timeline, _)| timeline.generation <= time_ms);
@@ -161,7 +161,7 @@ pub async fn branches(
     };
     open.retain(|(it, _)| are_related(&it.listed, &best.listed));
     open.sort_by_key(|(it, _)| it.listed.0.generation);
-    let branch = |(it, contents): (&Timed, TimelineContents)| OpenTimeline {
+    let branch = |(it, contents): (&Timed, TimelineContents)| UnendedTimeline {
         timeline: it.listed.0,
         contents,
         copied_ms: it.copied_ms(&all),
@@ -200,7 +200,7 @@ pub async fn beside(
         return Ok(None);
     }
     let nodes = main_archive.record(main).await?.cluster_id;
-    for OpenTimeline { timeline, .. } in branches {
+    for UnendedTimeline { timeline, .. } in branches {
         let record = archive.record(timeline).await;
         if record.is_ok_and(|it| it.cluster_id == nodes) {
             return Ok(Some(timeline));
@@ -210,7 +210,7 @@ pub async fn beside(
 }
 
 /// Says which branch is which.
-pub fn describe(branches: &[OpenTimeline]) -> String {
+pub fn describe(branches: &[UnendedTimeline]) -> String {
     let mut text = "the archive has two branches.".to_owned();
     let has_copy = branches.iter().any(|it| it.copied_ms.is_some());
     for branch in branches {
@@ -290,7 +290,7 @@ pub mod tests {
             archive_life(&archive, nodes, *first..=*last).await;
         }
         let open = branches(&archive, Some("prod"), Moment::Newest).await;
-        let first_minute = |it: &OpenTimeline| it.timeline.generation / MINUTE_MS;
+        let first_minute = |it: &UnendedTimeline| it.timeline.generation / MINUTE_MS;
         open.unwrap().iter().map(first_minute).collect()
     }
 

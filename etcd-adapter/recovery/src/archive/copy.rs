@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_replica::env::OwnClusterIdSource;
+use etcd_replica::env::OwnClusterIdGetter;
 use etcd_replica::record::JournalForked;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
@@ -197,7 +197,7 @@ impl ArchiveCopier {
     /// count.
     pub fn in_cluster(
         cluster: Cluster,
-        own_cluster: Option<OwnClusterIdSource>,
+        own_cluster: Option<OwnClusterIdGetter>,
         name: JournalName,
         archive: Archive,
     ) -> ArchiveCopier {
@@ -910,7 +910,7 @@ fn bytes_of(run: &EntryRun) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{ContentHash, Entry, Journal, MemoryJournal};
+    use journal_client::{CheckpointContentHash, Entry, Journal, MemoryJournal};
 
     use super::*;
     use crate::archive::branches::tests::archive_life;
@@ -976,7 +976,7 @@ mod tests {
             position,
             end: piece.unwrap().next(),
             bytes: 6,
-            hash: ContentHash(0),
+            hash: CheckpointContentHash(0),
             registered_ms: 0,
             tail_bytes: 0,
         };

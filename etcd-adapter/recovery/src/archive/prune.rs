@@ -98,7 +98,7 @@ async fn has_surely_ended(
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{ContentHash, ReadJournal, RegisteredCheckpoint};
+    use journal_client::{CheckpointContentHash, ReadJournal, RegisteredCheckpoint};
     use proto::Position;
 
     use super::*;
@@ -151,7 +151,7 @@ mod tests {
         for hour in (6..HOURS).step_by(6) {
             let position = Position(hour);
             let registered_ms = hour * HOUR_MS;
-            let hash = ContentHash(0);
+            let hash = CheckpointContentHash(0);
             let checkpoint = RegisteredCheckpoint {
                 position,
                 end: Position(1),

@@ -11,7 +11,7 @@ use proto::Position;
 use super::store::{ArchivePart, Timeline, TimelineContents, sort};
 
 #[derive(Debug, Default)]
-pub struct LastRestorableMoment {
+pub struct RestorableMomentTracker {
     /// The timeline that the copier follows.
     timeline: Option<Timeline>,
     /// In milliseconds since 1970, or 0 if nothing can be restored. `None` before the first listing.
@@ -24,7 +24,7 @@ pub struct LastRestorableMoment {
     written_end: Position,
 }
 
-impl LastRestorableMoment {
+impl RestorableMomentTracker {
     pub fn timeline(&self) -> Option<Timeline> {
         self.timeline
     }
@@ -35,9 +35,9 @@ impl LastRestorableMoment {
 
     pub(super) fn follow(&mut self, timeline: Timeline) {
         if self.timeline != Some(timeline) {
-            *self = LastRestorableMoment {
+            *self = RestorableMomentTracker {
                 timeline: Some(timeline),
-                ..LastRestorableMoment::default()
+                ..RestorableMomentTracker::default()
             };
         }
     }

@@ -35,8 +35,8 @@ use bytes::{Buf, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{
-    ContentHash, EntryRun, Error, JournalDescription, JournalIdentity, RegisteredCheckpoint,
-    RunReader, TailError, TailStream,
+    CheckpointContentHash, EntryRun, Error, JournalDescription, JournalIdentity,
+    RegisteredCheckpoint, TailError, TailRunVerifier, TailStream,
 };
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
@@ -767,7 +767,7 @@ fn read_part(part: &ArchivePart, compressed: &[u8]) -> anyhow::Result<Vec<EntryR
         .read_to_end(&mut plain)
         .with_context(damaged)?;
     let mut plain = Bytes::from(plain);
-    let mut reader = RunReader::new(part.from);
+    let mut reader = TailRunVerifier::new(part.from);
     let mut runs = Vec::new();
     while plain.has_remaining() {
         let run = TailRun::decode_length_delimited(&mut plain).with_context(damaged)?;
@@ -794,7 +794,7 @@ fn read_record(position: Position, record: &[u8]) -> anyhow::Result<RegisteredCh
         hash,
         registered_ms,
     } = serde_json::from_slice(record)?;
-    let hash = ContentHash(u128::from_str_radix(&hash, 16)?);
+    let hash = CheckpointContentHash(u128::from_str_radix(&hash, 16)?);
     Ok(RegisteredCheckpoint {
         position,
         end: Position(end),
@@ -865,7 +865,7 @@ impl PartReader {
 
 /// A gap-free range of moments that an archive can restore.
 #[derive(Debug, PartialEq)]
-pub struct Stretch {
+pub struct RestorableRange {
     pub from_ms: u64,
     pub to_ms: u64,
     pub checkpoints: usize,
@@ -928,7 +928,7 @@ impl TimelineContents {
         self.parts.iter().filter(|part| part.time_ms > 0)
     }
 
-    pub fn stretches(&self) -> Vec<Stretch> {
+    pub fn stretches(&self) -> Vec<RestorableRange> {
         let mut stretches = Vec::new();
         let mut last = Position::NONE;
         for base in self
@@ -951,7 +951,7 @@ impl TimelineContents {
             let begins = checkpoints()
                 .find(|it| it.position == base)
                 .map(|it| it.registered_ms);
-            stretches.push(Stretch {
+            stretches.push(RestorableRange {
                 from_ms: begins
                     .or(parts().next().map(|part| part.time_ms))
                     .unwrap_or_default(),
@@ -1008,7 +1008,7 @@ mod tests {
 
     fn checkpoint(position: u64) -> RegisteredCheckpoint {
         let registered_ms = 1000 * position;
-        let hash = ContentHash(u128::from(position));
+        let hash = CheckpointContentHash(u128::from(position));
         RegisteredCheckpoint {
             position: Position(position),
             end: Position(1),

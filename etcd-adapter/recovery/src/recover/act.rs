@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context;
-use journal_client::{FillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
+use journal_client::{JournalFillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
 use proto::Position;
 use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
 
-use super::outage::{OutageObservations, VerifiedSource};
+use super::outage::{OutageState, VerifiedSource};
 use super::plan::{RecoveryPlan, RecoveryStep};
 use super::report::RecoveryReport;
 use super::round::RoundOutcome;
@@ -31,7 +31,7 @@ impl Recoverer {
     /// another plan.
     async fn confirm(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
     ) -> Result<Option<RecoverySurvey>, RecoveryBlocked> {
@@ -51,7 +51,7 @@ impl Recoverer {
 
     pub(super) async fn act(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
     ) -> Result<RoundOutcome, RecoveryBlocked> {
@@ -109,7 +109,7 @@ impl Recoverer {
     /// The report, if its loss is acceptable.
     fn check_loss(
         &self,
-        outage: &OutageObservations,
+        outage: &OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
     ) -> Result<RecoveryReport, RecoveryBlocked> {
@@ -123,7 +123,7 @@ impl Recoverer {
                 report.source, report.end, self.must_reach
             )));
         }
-        let began_ms = outage.waits.began_ms.unwrap_or_else(|| self.site.now_ms());
+        let began_ms = outage.waits.began_ms.unwrap_or_else(|| self.host.now_ms());
         let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
         if report.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
             return Err(BlockedCause::MaxLoss.because(format!(
@@ -140,7 +140,7 @@ impl Recoverer {
     /// Fills a journal with the source that was read, and publishes it.
     async fn publish(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
         cluster_id: &str,
@@ -183,16 +183,17 @@ impl Recoverer {
             .max()
             .unwrap_or(0);
         content.replaces = journals.iter().map(|it| it.identity.lineage).collect();
-        self.site.on_event(RecoveryEvent::Step(&format!(
+        self.host.on_event(RecoveryEvent::Step(&format!(
             "writing {} keys to the new journal",
             content.state().index().live()
         )));
         let cluster = self
             .cluster
             .within(cluster_id, &survey.nodes.survivors(cluster_id))?;
-        let destination = DestinationJournal::new(cluster, name.clone(), FillingKind::Replacement);
+        let destination =
+            DestinationJournal::new(cluster, name.clone(), JournalFillingKind::Replacement);
         let filling = destination
-            .write(content, self.site.now_ms(), &mut |_, _| ())
+            .write(content, self.host.now_ms(), &mut |_, _| ())
             .await?;
         outage.has_acted = true;
         let prepared = async {
@@ -226,7 +227,7 @@ impl Recoverer {
                 return other.map(|_| RoundOutcome::Again);
             }
         };
-        self.site.on_event(RecoveryEvent::Report(&report));
+        self.host.on_event(RecoveryEvent::Report(&report));
         if let Some(archive) = &self.archive {
             let kept = timeout(
                 self.timeout,

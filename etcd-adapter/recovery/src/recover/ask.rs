@@ -19,8 +19,8 @@ use super::survey::{
     CopyLocation, RecoverySurvey, SurveyedJournal, SurveyedLog, SurveyedTimeline, directory_of,
     group_on,
 };
-use super::{LONG, Recoverer, RecoveryMode};
-use crate::archive::branches::{OpenTimeline, branches};
+use super::{LONG, Recoverer, RecoveryInvocationMode};
+use crate::archive::branches::{UnendedTimeline, branches};
 use crate::archive::moment::{Moment, end_in_journal};
 use crate::archive::store::{Archive, ArchiveReadError, ArchivedJournalRecord};
 use crate::blocked::{BlockedCause, RecoveryBlocked};
@@ -104,7 +104,7 @@ impl Recoverer {
     pub(super) async fn survey(
         &self,
         seen: &mut SeenInEarlierSurveys,
-        mode: RecoveryMode,
+        mode: RecoveryInvocationMode,
     ) -> Result<RecoverySurvey, RecoveryBlocked> {
         let mut survey = RecoverySurvey {
             archive: self.archived(seen).await,
@@ -145,7 +145,7 @@ impl Recoverer {
         self.find_forks(serving, &survey, seen).await;
         survey.forked.clone_from(&seen.forked);
         survey.differing.clone_from(&seen.differing);
-        self.site.on_survey(&mut survey);
+        self.host.on_survey(&mut survey);
         Ok(survey)
     }
 
@@ -468,7 +468,7 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Vec<SurveyedTimel
     let branches = branches(archive, Some(name), Moment::Newest).await?;
     let has_several = branches.len() > 1;
     let mut all = Vec::new();
-    for OpenTimeline {
+    for UnendedTimeline {
         timeline,
         mut contents,
         copied_ms,

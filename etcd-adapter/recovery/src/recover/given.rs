@@ -7,7 +7,7 @@ use anyhow::Context;
 use etcd_replica::directory::{StoreDirectory, read_stopped};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
-use etcd_replica::record::AdapterRecord;
+use etcd_replica::record::LocalJournalRecord;
 use etcd_replica::store::Store;
 use etcd_replica::summary::{StoreSummary, known_adapters, member_names, reported_ms};
 use etcd_state::kind::ObjectKind;
@@ -100,7 +100,7 @@ impl GivenCopy {
     /// `served` is the served position in the store's data directory.
     pub fn store(
         path: &str,
-        record: AdapterRecord,
+        record: LocalJournalRecord,
         (store, state): (Store, MvccState),
         served: Option<Position>,
     ) -> anyhow::Result<GivenCopy> {
@@ -183,7 +183,7 @@ impl GivenCopy {
     }
 }
 
-fn record_in(dir: &Path) -> anyhow::Result<AdapterRecord> {
+fn record_in(dir: &Path) -> anyhow::Result<LocalJournalRecord> {
     StoreDirectory::below(dir)
         .record()?
         .context("it has no record")

@@ -1,6 +1,6 @@
 //! Makes a cluster work again from the furthest copy of its journal (disaster recovery). This is
 //! the only code that chooses among copies: for `etcd-adapter recover`, for the archiver, and for
-//! a member that continues by itself ([`RecoveryMode`]).
+//! a member that continues by itself ([`RecoveryInvocationMode`]).
 //!
 //! Each round takes a [`RecoverySurvey`] (`ask.rs`), lets `plan.rs` decide, and runs one phase
 //! (`round.rs`):
@@ -54,8 +54,8 @@ use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::given::GivenCopy;
-use self::outage::OutageObservations;
-pub use self::plan::RecoveryMode;
+use self::outage::OutageState;
+pub use self::plan::RecoveryInvocationMode;
 pub use self::report::{LossVerdict, RecoveryReport, SWITCH_JOURNAL};
 use self::round::RoundOutcome;
 use self::survey::is_ahead;
@@ -80,7 +80,8 @@ const AGAIN_MAX: usize = 10;
 #[async_trait(?Send)]
 pub trait RecoveryHost {
     /// Succeeds only if no earlier machine of this name still runs. Must change nothing.
-    async fn fence(&self, kind: FenceTarget, name: &str, address: &str) -> Result<(), String>;
+    async fn fence(&self, kind: FencedProcessKind, name: &str, address: &str)
+    -> Result<(), String>;
     fn work(&self) -> anyhow::Result<WorkSpace>;
     /// The time in milliseconds since 1970.
     fn now_ms(&self) -> u64;
@@ -91,7 +92,7 @@ pub trait RecoveryHost {
 
 /// What the fence is asked about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FenceTarget {
+pub enum FencedProcessKind {
     /// A lost voter. An empty node of its name answers at its address.
     Node,
     /// An adapter that does not answer. Nothing else suggests that it has ended, and it may hold
@@ -119,7 +120,7 @@ pub enum RecoveryOutcome {
     Serving,
     /// The journal works, but all adapters are given up, so no client is served.
     Unserved,
-    /// [`RecoveryMode::Look`] has found a plan.
+    /// [`RecoveryInvocationMode::Look`] has found a plan.
     Planned,
     /// Members of the program `etcd` have no majority. The plan names the steps, and nothing was
     /// changed.
@@ -162,7 +163,7 @@ pub struct Recoverer {
     pub poll: Duration,
     /// How long an adapter may take to answer. All other waits are multiples of it.
     pub timeout: Duration,
-    pub site: Rc<dyn RecoveryHost>,
+    pub host: Rc<dyn RecoveryHost>,
 }
 
 impl Recoverer {
@@ -170,7 +171,7 @@ impl Recoverer {
         cluster: Cluster,
         name: JournalName,
         dialer: AdapterDialer,
-        site: Rc<dyn RecoveryHost>,
+        host: Rc<dyn RecoveryHost>,
     ) -> Recoverer {
         Recoverer {
             cluster,
@@ -187,13 +188,16 @@ impl Recoverer {
             must_reach: Position::NONE,
             poll: Duration::from_secs(1),
             timeout: Duration::from_secs(5),
-            site,
+            host,
         }
     }
 
     /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to
     /// start, or if the copies keep changing.
-    pub async fn run(&self, mode: RecoveryMode) -> Result<RecoveryOutcome, RecoveryBlocked> {
+    pub async fn run(
+        &self,
+        mode: RecoveryInvocationMode,
+    ) -> Result<RecoveryOutcome, RecoveryBlocked> {
         let (outcome, _) = self.run_and_find_kinds(mode).await?;
         Ok(outcome)
     }
@@ -201,9 +205,9 @@ impl Recoverer {
     /// Like [`Recoverer::run`]. Each of the kinds needs a recovery of its own.
     pub async fn run_and_find_kinds(
         &self,
-        mode: RecoveryMode,
+        mode: RecoveryInvocationMode,
     ) -> Result<(RecoveryOutcome, SplitKinds), RecoveryBlocked> {
-        let mut outage = OutageObservations::new(mode);
+        let mut outage = OutageState::new(mode);
         let mut blocked_since = None;
         let mut again = 0;
         if mode.asks_others() {
@@ -244,7 +248,7 @@ impl Recoverer {
             sleep(pause).await;
         };
         if !outage.shown.has_plan {
-            self.site
+            self.host
                 .on_event(RecoveryEvent::Copies(&outage.shown.listing));
         }
         let kinds = SplitKinds {
@@ -256,7 +260,7 @@ impl Recoverer {
 
     /// Recovers whenever the quorum is lost, for the archiver.
     pub async fn watch(&self, metrics: &ArchiverMetrics) -> Infallible {
-        let mut outage = OutageObservations::new(RecoveryMode::Watch);
+        let mut outage = OutageState::new(RecoveryInvocationMode::Watch);
         let mut reported = None;
         let mut markers = None;
         let mut unaccounted = None;
@@ -301,7 +305,7 @@ impl Recoverer {
                     if let RecoveryOutcome::Recovered(report) = outcome {
                         note_report(report.new, report.is_lossy());
                     }
-                    outage = OutageObservations::new(RecoveryMode::Watch);
+                    outage = OutageState::new(RecoveryInvocationMode::Watch);
                     self.timeout
                 }
                 Ok(RoundOutcome::Waiting | RoundOutcome::Again | RoundOutcome::Acted) => self.poll,
@@ -340,7 +344,7 @@ impl Recoverer {
             // Other alerts cover a catalogue or a journal that does not answer.
             let open = journals.open_kinds().await.unwrap_or_default();
             if !open.is_empty() && markers.as_ref().is_none_or(|(of, _)| *of != serving) {
-                let work = self.site.work()?;
+                let work = self.host.work()?;
                 let main = journals.replay_main(&work).await?;
                 *markers = Some((serving, main.state().moved().clone()));
             }
@@ -365,7 +369,7 @@ impl Recoverer {
             () = outage => return None,
         };
         let blocked = BlockedCause::OtherJournal.because(format!("{error:#}"));
-        self.site.on_event(RecoveryEvent::Blocked(&blocked));
+        self.host.on_event(RecoveryEvent::Blocked(&blocked));
         Some(blocked.cause)
     }
 
@@ -419,7 +423,7 @@ impl Recoverer {
                         "cannot retire {address}, which is left in another cluster: {error}"
                     ),
                 };
-                self.site.on_event(RecoveryEvent::Step(&step));
+                self.host.on_event(RecoveryEvent::Step(&step));
             }
         }
     }

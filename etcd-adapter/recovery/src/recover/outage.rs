@@ -10,19 +10,19 @@ use proto::Position;
 use tokio::time::Instant;
 
 use super::ask::SeenInEarlierSurveys;
-use super::plan::{RecoveryMode, RecoveryPlan, RecoverySource, RecoveryStep};
+use super::plan::{RecoveryInvocationMode, RecoveryPlan, RecoverySource, RecoveryStep};
 use super::report::{ChosenSource, RecoveryReport};
 use super::survey::{CopyLocation, RecoverySurvey};
 use crate::blocked::{BlockedCause, RecoveryBlocked};
 use crate::transfer::ClusterContent;
 
 #[derive(Default)]
-pub(super) struct OutageObservations {
-    pub mode: RecoveryMode,
+pub(super) struct OutageState {
+    pub mode: RecoveryInvocationMode,
     pub seen: SeenInEarlierSurveys,
-    pub waits: Waits,
-    pub sources: Sources,
-    pub shown: Shown,
+    pub waits: OutageWaits,
+    pub sources: OutageSources,
+    pub shown: ShownMessages,
     /// Whether this instance has changed anything.
     pub has_acted: bool,
     /// The report, once this instance has published the new journal.
@@ -33,7 +33,7 @@ pub(super) struct OutageObservations {
 
 /// The times that decide how long a recovery waits.
 #[derive(Default)]
-pub(super) struct Waits {
+pub(super) struct OutageWaits {
     /// When a node or an adapter first answered although the journal did not work. Silence does not
     /// count, because the cluster may have gone on behind a partition.
     pub began_ms: Option<u64>,
@@ -50,7 +50,7 @@ pub(super) struct Waits {
 
 /// The results of reading sources.
 #[derive(Default)]
-pub(super) struct Sources {
+pub(super) struct OutageSources {
     pub read: Option<VerifiedSource>,
     pub failed_reads: BTreeMap<CopyLocation, u32>,
     /// The sources that were found unusable, each with the reason.
@@ -69,7 +69,7 @@ pub(super) struct VerifiedSource {
 
 /// What the operator has seen.
 #[derive(Default)]
-pub(super) struct Shown {
+pub(super) struct ShownMessages {
     /// Whether the operator has seen the copies and the plan.
     pub has_plan: bool,
     /// The copies in the last survey.
@@ -78,11 +78,11 @@ pub(super) struct Shown {
     pub told: String,
 }
 
-impl OutageObservations {
-    pub fn new(mode: RecoveryMode) -> OutageObservations {
-        OutageObservations {
+impl OutageState {
+    pub fn new(mode: RecoveryInvocationMode) -> OutageState {
+        OutageState {
             mode,
-            ..OutageObservations::default()
+            ..OutageState::default()
         }
     }
 
@@ -97,12 +97,12 @@ impl OutageObservations {
     }
 
     pub fn forget_reads(&mut self) {
-        self.sources = Sources::default();
+        self.sources = OutageSources::default();
         self.seen.forget_forks();
     }
 }
 
-impl Sources {
+impl OutageSources {
     /// The number of failed reads. It is bounded, because a source is skipped after a few.
     pub fn failures(&self) -> usize {
         self.failed_reads.values().map(|it| *it as usize).sum()

@@ -22,7 +22,7 @@ use proto::tool::{JOURNAL_TOOL, TOOL};
 use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal};
 use super::{branch, members};
 use crate::blocked::{BlockedCause, RecoveryBlocked};
-use crate::transfer::remote::SummaryError;
+use crate::transfer::remote::AdapterSummaryFetchError;
 
 /// A cluster counts as working if a node has seen a leader within this time. A working one stays
 /// below a second.
@@ -34,7 +34,7 @@ const SET_ASIDE: &str = "If a node reports `node-quarantined` or `forked`, and n
 
 /// Who runs a recovery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum RecoveryMode {
+pub enum RecoveryInvocationMode {
     /// The archiver. It acts only after a quorum loss, and never closes a journal.
     #[default]
     Watch,
@@ -47,31 +47,34 @@ pub enum RecoveryMode {
     Force,
 }
 
-impl RecoveryMode {
+impl RecoveryInvocationMode {
     /// Whether no operator has asked for this recovery, or sees its plan.
     pub(super) fn is_unattended(self) -> bool {
-        self == RecoveryMode::Watch
+        self == RecoveryInvocationMode::Watch
     }
 
     pub(super) fn may_change(self) -> bool {
-        self != RecoveryMode::Look
+        self != RecoveryInvocationMode::Look
     }
 
     /// Whether the recovery asks running adapters, and gives way to another instance.
     pub(super) fn asks_others(self) -> bool {
-        self != RecoveryMode::Force
+        self != RecoveryInvocationMode::Force
     }
 
     /// Whether the recovery ends only once the adapters and the nodes run on the journal.
     pub(super) fn awaits_adapters(self) -> bool {
-        matches!(self, RecoveryMode::Look | RecoveryMode::Act)
+        matches!(
+            self,
+            RecoveryInvocationMode::Look | RecoveryInvocationMode::Act
+        )
     }
 }
 
 /// What a plan depends on, apart from the survey.
 pub struct RecoveryOptions<'a> {
     pub name: &'a str,
-    pub mode: RecoveryMode,
+    pub mode: RecoveryInvocationMode,
     /// Any copy of the branch that continues after a fork.
     pub continues: Option<&'a str>,
     /// The sources that were found unusable, each with the reason.
@@ -123,7 +126,7 @@ pub fn plan(
     survey: &mut RecoverySurvey,
     options: &RecoveryOptions<'_>,
 ) -> Result<Option<RecoveryPlan>, RecoveryBlocked> {
-    if options.mode == RecoveryMode::Watch && survey.serving.is_some() {
+    if options.mode == RecoveryInvocationMode::Watch && survey.serving.is_some() {
         return Ok(None);
     }
     branch::mark_forks(survey, options.name);
@@ -151,7 +154,7 @@ pub fn plan(
         // A leader claims its majority for a moment after it has lost it.
         let is_led = has_leader(survey, &old.cluster_id)
             && survey.nodes.lost_voters(&old.cluster_id).is_err();
-        if options.mode == RecoveryMode::Watch || !is_led {
+        if options.mode == RecoveryInvocationMode::Watch || !is_led {
             return Err(BlockedCause::HasLeader
                 .because("a node of the old cluster has a leader, or has only just started"));
         }
@@ -163,12 +166,12 @@ pub fn plan(
         } else {
             fill(survey, options, &old.cluster_id)?
         }
-    } else if options.mode == RecoveryMode::Force {
+    } else if options.mode == RecoveryInvocationMode::Force {
         let formed = led_cluster(survey);
         let formed = formed
             .ok_or_else(|| BlockedCause::Failed.because("the new cluster has not formed yet"))?;
         fill(survey, options, formed)?
-    } else if survey.has_members() && options.mode != RecoveryMode::Watch {
+    } else if survey.has_members() && options.mode != RecoveryInvocationMode::Watch {
         members::check_evidence(survey, &old)?;
         // The operator may have started the members anew. `fill` replaces their journal only if the
         // operator has chosen the old one.
@@ -339,8 +342,8 @@ fn fill(
         .closed()
         .any(|it| Some(it.description.identity()) == holder);
     let is_given_up = is_closed || survey.serving.is_some() && survey.chosen.is_some();
-    if holder.is_some() && (options.mode == RecoveryMode::Watch || !is_given_up) {
-        let cause = if options.mode == RecoveryMode::Watch {
+    if holder.is_some() && (options.mode == RecoveryInvocationMode::Watch || !is_given_up) {
+        let cause = if options.mode == RecoveryInvocationMode::Watch {
             BlockedCause::OtherJournal
         } else {
             BlockedCause::HasLeader
@@ -387,7 +390,7 @@ fn lost_voters(survey: &RecoverySurvey, cluster_id: &str) -> Result<Vec<NamedNod
 /// the caller's.
 fn check_adapters(survey: &RecoverySurvey) -> Result<(), RecoveryBlocked> {
     for (_, address) in survey.missing() {
-        if let Some(Err(SummaryError::Refuses(why))) = survey.adapters.get(&address) {
+        if let Some(Err(AdapterSummaryFetchError::Refuses(why))) = survey.adapters.get(&address) {
             let why = format!(
                 "the adapter at {address} refuses: {why}. Check --cacert, --cert and --user"
             );

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
-use etcd_file::{DatabaseReader, UnappliedWalTail as Wal};
+use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_replica::env::{AdapterEnv, HashesAtPositions};
 use etcd_replica::summary::{departed_adapters, known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
@@ -115,7 +115,7 @@ impl Recoverer {
             .open()?;
         let content = ClusterContent::read(
             &mut DatabaseReader::new(file)?,
-            None::<Wal<Empty>>,
+            None::<UnappliedWalTail<Empty>>,
             store,
             &mut |_, _| (),
         )
@@ -209,7 +209,7 @@ impl Recoverer {
         let departed = departed_adapters(content.state());
         // Renumbering empties the member list of the state.
         content.members = content.state().members().cloned().collect();
-        content.renumber_after(revision, self.site.now_ms()).await?;
+        content.renumber_after(revision, self.host.now_ms()).await?;
         Ok((
             content,
             ChosenSource {
@@ -241,7 +241,7 @@ impl Recoverer {
         if let Some((archive, part)) = self.archive.as_ref().zip(part) {
             let runs = async { anyhow::Ok(timeout(self.timeout, archive.read(part)).await??) };
             let runs = runs.await.unwrap_or_else(|error| {
-                self.site.on_event(RecoveryEvent::Step(&format!(
+                self.host.on_event(RecoveryEvent::Step(&format!(
                     "the archive is not compared: {error:#}"
                 )));
                 Vec::new()

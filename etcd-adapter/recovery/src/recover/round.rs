@@ -7,13 +7,13 @@ use journal_client::NamedNode;
 use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
 
-use super::outage::OutageObservations;
+use super::outage::OutageState;
 use super::plan::{
-    self, RecoveryMode, RecoveryOptions, RecoveryPlan, RecoverySource, RecoveryStep,
+    self, RecoveryInvocationMode, RecoveryOptions, RecoveryPlan, RecoverySource, RecoveryStep,
 };
 use super::report::listing;
 use super::survey::{RecoverySurvey, SurveyedJournal, main_of};
-use super::{FenceTarget, LONG, Recoverer, RecoveryEvent, RecoveryOutcome, members};
+use super::{FencedProcessKind, LONG, Recoverer, RecoveryEvent, RecoveryOutcome, members};
 use crate::blocked::{BlockedCause, RecoveryBlocked};
 use crate::foreign;
 
@@ -47,7 +47,7 @@ enum Phase {
 
 impl Phase {
     fn of(
-        outage: &OutageObservations,
+        outage: &OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
         waits_for: Option<&str>,
@@ -69,7 +69,7 @@ impl Phase {
 impl Recoverer {
     pub(super) async fn round(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
     ) -> Result<RoundOutcome, RecoveryBlocked> {
         let mode = outage.mode;
         let (survey, plan) = self.decide(outage).await.inspect_err(|_| {
@@ -123,7 +123,7 @@ impl Recoverer {
 
     fn check_adapters_known(
         &self,
-        mode: RecoveryMode,
+        mode: RecoveryInvocationMode,
         survey: &RecoverySurvey,
     ) -> Result<(), RecoveryBlocked> {
         let is_none_known =
@@ -140,7 +140,7 @@ impl Recoverer {
     /// Takes a survey, and makes a plan from it.
     pub(super) async fn decide(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
     ) -> Result<(RecoverySurvey, Option<RecoveryPlan>), RecoveryBlocked> {
         let mut survey = self.survey(&mut outage.seen, outage.mode).await?;
         for (address, answer) in &survey.adapters {
@@ -154,7 +154,7 @@ impl Recoverer {
             outage
                 .waits
                 .began_ms
-                .get_or_insert_with(|| self.site.now_ms());
+                .get_or_insert_with(|| self.host.now_ms());
         }
         let name = self.name.as_str();
         let continues = self.continues.as_deref();
@@ -211,7 +211,7 @@ impl Recoverer {
     /// it, too.
     async fn finish(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
     ) -> Result<RoundOutcome, RecoveryBlocked> {
         if let Some(serving) = &survey.serving
@@ -267,7 +267,7 @@ impl Recoverer {
     /// the node may retire.
     async fn end_forks(
         &self,
-        mode: RecoveryMode,
+        mode: RecoveryInvocationMode,
         survey: &RecoverySurvey,
     ) -> Result<(), RecoveryBlocked> {
         let Some((address, node)) = survey.answers().find(|(_, node)| node.fork.is_some()) else {
@@ -293,21 +293,21 @@ impl Recoverer {
     /// Shows the copies, the plan and its loss. Returns an outcome if nothing more is to be done.
     async fn show(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
     ) -> Result<Option<RecoveryOutcome>, RecoveryBlocked> {
         self.fence(&plan.lost, survey.missing()).await?;
         let report = outage.sources.report(survey, plan);
         let name = &self.name;
-        self.site.on_event(RecoveryEvent::Copies(
+        self.host.on_event(RecoveryEvent::Copies(
             report
                 .as_ref()
                 .map_or(&outage.shown.listing, |report| &report.notes),
         ));
         outage.shown.has_plan = true;
         if let (RecoveryStep::HandOver, Some(report)) = (&plan.step, &report) {
-            self.site
+            self.host
                 .on_event(RecoveryEvent::Plan(&members::steps(survey, report)));
             return Ok(Some(RecoveryOutcome::Members));
         }
@@ -340,7 +340,7 @@ impl Recoverer {
             );
         }
         text.extend(report.map(|report| format!("\n{}", report.loss())));
-        self.site.on_event(RecoveryEvent::Plan(&text));
+        self.host.on_event(RecoveryEvent::Plan(&text));
         Ok((!outage.mode.may_change()).then_some(RecoveryOutcome::Planned))
     }
 
@@ -370,7 +370,7 @@ impl Recoverer {
     /// What the recovery still waits for, although it has a plan.
     fn waits_for(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
         plan: &RecoveryPlan,
     ) -> Option<String> {
@@ -408,7 +408,7 @@ impl Recoverer {
 
     /// A new filling deletes the earlier one. So two instances would undo each other's work for
     /// ever, unless the second waits while the filling of the first grows.
-    fn is_being_filled(&self, outage: &mut OutageObservations, survey: &RecoverySurvey) -> bool {
+    fn is_being_filled(&self, outage: &mut OutageState, survey: &RecoverySurvey) -> bool {
         let Some(progress) = survey.filling(self.name.as_str()) else {
             return false;
         };
@@ -426,15 +426,19 @@ impl Recoverer {
         lost: &[NamedNode],
         silent: Vec<(String, String)>,
     ) -> Result<(), RecoveryBlocked> {
-        let lost = lost
-            .iter()
-            .map(|node| (FenceTarget::Node, node.name.clone(), node.address.clone()));
+        let lost = lost.iter().map(|node| {
+            (
+                FencedProcessKind::Node,
+                node.name.clone(),
+                node.address.clone(),
+            )
+        });
         for (kind, name, address) in lost.chain(
             silent
                 .iter()
-                .map(|it| (FenceTarget::Adapter, it.0.clone(), it.1.clone())),
+                .map(|it| (FencedProcessKind::Adapter, it.0.clone(), it.1.clone())),
         ) {
-            let answer = timeout(self.timeout * LONG, self.site.fence(kind, &name, &address)).await;
+            let answer = timeout(self.timeout * LONG, self.host.fence(kind, &name, &address)).await;
             if let Err(why) = answer.unwrap_or_else(|_| Err("no answer".into())) {
                 let all = silent
                     .iter()
@@ -442,8 +446,8 @@ impl Recoverer {
                     .collect::<Vec<_>>()
                     .join(",");
                 return Err(BlockedCause::Fence.because(match kind {
-                    FenceTarget::Node => format!("the fence does not hold for {name} ({address}): {why}"),
-                    FenceTarget::Adapter => format!(
+                    FencedProcessKind::Node => format!("the fence does not hold for {name} ({address}): {why}"),
+                    FencedProcessKind::Adapter => format!(
                         "the adapter {name} ({address}) is silent, and may hold the newest writes ({why}). Make it \
                          answer, or give it up with `{TOOL} recover --gone {all}`. An adapter that has started without \
                          a store is silent too, and loses nothing if it is given up"
@@ -454,17 +458,17 @@ impl Recoverer {
         Ok(())
     }
 
-    pub(super) fn tell(&self, outage: &mut OutageObservations, step: &str) {
+    pub(super) fn tell(&self, outage: &mut OutageState, step: &str) {
         if outage.shown.told != step {
             step.clone_into(&mut outage.shown.told);
-            self.site.on_event(RecoveryEvent::Step(step));
+            self.host.on_event(RecoveryEvent::Step(step));
         }
     }
 
-    pub(super) fn tell_blocked(&self, outage: &mut OutageObservations, blocked: &RecoveryBlocked) {
+    pub(super) fn tell_blocked(&self, outage: &mut OutageState, blocked: &RecoveryBlocked) {
         if outage.shown.told != blocked.why {
             outage.shown.told.clone_from(&blocked.why);
-            self.site.on_event(RecoveryEvent::Blocked(blocked));
+            self.host.on_event(RecoveryEvent::Blocked(blocked));
         }
     }
 }

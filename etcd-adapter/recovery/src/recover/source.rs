@@ -4,7 +4,7 @@ use etcd_state::mvcc::Member;
 use journal_client::JournalIdentity;
 use proto::Position;
 
-use super::outage::{OutageObservations, VerifiedSource};
+use super::outage::{OutageState, VerifiedSource};
 use super::plan::{self, RecoveryOptions, RecoverySource};
 use super::read::SourceError;
 use super::survey::{CopyLocation, RecoverySurvey, SurveyedJournal};
@@ -18,7 +18,7 @@ const READ_TRIES: u32 = 3;
 impl Recoverer {
     /// Reads a copy for its member list, unless adapters are known already. The first round reports
     /// any failure.
-    pub(super) async fn find_adapters(&self, outage: &mut OutageObservations) {
+    pub(super) async fn find_adapters(&self, outage: &mut OutageState) {
         let Ok(survey) = self.survey(&mut outage.seen, outage.mode).await else {
             return;
         };
@@ -69,7 +69,7 @@ impl Recoverer {
     /// Reads and verifies a source, and keeps it for the next rounds.
     pub(super) async fn read(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: RecoverySurvey,
         old: JournalIdentity,
         source: RecoverySource,
@@ -80,7 +80,7 @@ impl Recoverer {
             &format!("reading {location}, which ends at position {}", source.end),
         );
         outage.sources.read = None;
-        let WorkSpace { env, file, guard } = self.site.work()?;
+        let WorkSpace { env, file, guard } = self.host.work()?;
         let read = async {
             let (mut content, chosen) = self
                 .read_source(old, source, (&survey, &outage.seen), (&env, file))
@@ -134,7 +134,7 @@ impl Recoverer {
 
     fn on_failed_read(
         &self,
-        outage: &mut OutageObservations,
+        outage: &mut OutageState,
         survey: &RecoverySurvey,
         location: CopyLocation,
         error: &SourceError,

@@ -8,10 +8,10 @@ use etcd_replica::summary::StoreSummary;
 use etcd_state::kind::ObjectKind;
 use journal_client::{JournalDescription, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
-use proto::{BranchMark, JournalId, Lineage, ListedName, NodeId, NodeKind, Position};
+use proto::{BranchMark, JournalId, Lineage, ListedJournalName, NodeId, NodeKind, Position};
 
 use crate::archive::store::{ArchivePart, Timeline};
-use crate::transfer::remote::SummaryError;
+use crate::transfer::remote::AdapterSummaryFetchError;
 
 #[derive(Debug, Clone)]
 pub struct RecoverySurvey {
@@ -19,7 +19,7 @@ pub struct RecoverySurvey {
     /// The journal of the name, if a majority has just confirmed its tail.
     pub serving: Option<JournalDescription>,
     /// By address.
-    pub adapters: BTreeMap<String, Result<StoreSummary, SummaryError>>,
+    pub adapters: BTreeMap<String, Result<StoreSummary, AdapterSummaryFetchError>>,
     /// The addresses at which the adapter of another journal answers, each with that journal's
     /// name. They are not among `adapters`.
     pub other_adapters: BTreeMap<String, String>,
@@ -109,7 +109,7 @@ pub struct SurveyedTimeline {
     pub mark: Option<BranchMark>,
     /// The generations of all timelines of its nodes.
     pub generations: Vec<u64>,
-    /// See [`OpenTimeline::copied_ms`](crate::archive::branches::OpenTimeline::copied_ms).
+    /// See [`UnendedTimeline::copied_ms`](crate::archive::branches::UnendedTimeline::copied_ms).
     pub copied_ms: Option<u64>,
 }
 
@@ -457,7 +457,7 @@ impl RecoverySurvey {
         let owners = self.expected.values().filter(|it| *it == address).count();
         let is_closed = matches!(
             self.adapters.get(address),
-            Some(Err(SummaryError::Closed(_)))
+            Some(Err(AdapterSummaryFetchError::Closed(_)))
         );
         let is_named = self.named.iter().any(|it| it == address);
         let mut running = self.adapters.values().flatten();
@@ -509,7 +509,7 @@ impl RecoverySurvey {
             .filter_map(|group| group.journal.as_ref())
             .filter(|it| it.stage() == Stage::Filling);
         let id = journals
-            .filter(|it| ListedName::parse(&it.name).belongs_to(name))
+            .filter(|it| ListedJournalName::parse(&it.name).belongs_to(name))
             .map(|it| it.id)
             .max()?;
         let checkpoints =

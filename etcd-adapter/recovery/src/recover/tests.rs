@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd_replica::summary::{StoreSummary, SummaryMark};
+use etcd_replica::summary::{BranchMarkJson, StoreSummary};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
 use journal_client::{
     Entry, Error, Journal, JournalDescription, MemoryJournal, NamedNode, NodeStatus, ReadJournal,
@@ -17,7 +17,7 @@ use super::plan::{RecoveryOptions, RecoveryPlan, RecoverySource, RecoveryStep, p
 use super::read::{SourceError, replay_through};
 use super::report::ChosenSource;
 use super::*;
-use crate::transfer::remote::SummaryError;
+use crate::transfer::remote::AdapterSummaryFetchError;
 
 const NAME: &str = "kubernetes";
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -171,8 +171,9 @@ fn log_place(term: u64) -> CopyLocation {
 
 /// Each term is given as its first position, its last position and its nonce.
 fn marks<T: From<BranchMark>>(terms: &[(u64, u64, u32)]) -> Vec<T> {
-    let mark =
-        |&(since, last, nonce): &(u64, u64, u32)| BranchMark::from(SummaryMark(last, since, nonce));
+    let mark = |&(since, last, nonce): &(u64, u64, u32)| {
+        BranchMark::from(BranchMarkJson(last, since, nonce))
+    };
     terms.iter().map(mark).map(T::from).collect()
 }
 
@@ -282,7 +283,7 @@ impl RecoverySurvey {
             &mut self.clone(),
             &RecoveryOptions {
                 name: NAME,
-                mode: RecoveryMode::Watch,
+                mode: RecoveryInvocationMode::Watch,
                 continues: None,
                 skipped,
             },
@@ -305,7 +306,7 @@ impl RecoverySurvey {
             &mut self.clone(),
             &RecoveryOptions {
                 name: NAME,
-                mode: RecoveryMode::Act,
+                mode: RecoveryInvocationMode::Act,
                 continues,
                 skipped: &BTreeMap::new(),
             },
@@ -326,7 +327,7 @@ impl RecoverySurvey {
         let skipped = &BTreeMap::new();
         let options = RecoveryOptions {
             name: NAME,
-            mode: RecoveryMode::Act,
+            mode: RecoveryInvocationMode::Act,
             continues,
             skipped,
         };
@@ -375,7 +376,7 @@ fn a_survivor_is_retired_only_on_evidence() {
     };
     refusing.adapters.insert(
         "a:1".into(),
-        Err(SummaryError::Refuses("bad certificate".into())),
+        Err(AdapterSummaryFetchError::Refuses("bad certificate".into())),
     );
     let led = NodeStatus {
         leaders: vec![SeenLeader {
@@ -609,7 +610,7 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
 #[test]
 fn two_branches_that_never_met_stop_the_plan() {
     let marked = |name, end, since, nonce| StoreSummary {
-        marks: vec![SummaryMark(end - 1, since, nonce)],
+        marks: vec![BranchMarkJson(end - 1, since, nonce)],
         ..summary(name, end)
     };
     let beside = |other| formed().with(marked("a", 400, 100, 7)).with(other);
@@ -631,7 +632,7 @@ fn two_branches_that_never_met_stop_the_plan() {
 fn a_log_is_not_listed_under_the_branch_of_a_further_adapter() {
     let beside_adapter = |nonce| {
         let further = StoreSummary {
-            marks: vec![SummaryMark(399, 30, 7)],
+            marks: vec![BranchMarkJson(399, 30, 7)],
             ..summary("a", 400)
         };
         let mut survey = formed().with(further).with_log(3, 1, 50);
@@ -679,7 +680,7 @@ fn the_furthest_copy_of_the_chosen_branch_is_the_source() {
 #[test]
 fn a_fork_does_not_end_a_recovery_that_has_published() {
     let forked = BlockedCause::Forked.because("an adapter has not followed yet");
-    let mut outage = OutageObservations::default();
+    let mut outage = OutageState::default();
     assert!(outage.is_exhausted(&forked));
 
     let survey = forked_beside_a_stale_store().with_log(1, 1, 46);
@@ -794,7 +795,11 @@ fn a_journal_that_outlives_its_catalogue_is_closed_first() {
 
 #[test]
 fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
-    let closed = || Err(SummaryError::Closed("connection refused".into()));
+    let closed = || {
+        Err(AdapterSummaryFetchError::Closed(
+            "connection refused".into(),
+        ))
+    };
     let witness = StoreSummary {
         departed: ["left".into()].into(),
         ..StoreSummary::default()
@@ -814,7 +819,7 @@ fn only_an_adapter_that_is_stopped_in_every_sense_is_not_awaited() {
     let mut runs_in_a_copy = left();
     runs_in_a_copy.running.insert("left".into());
     let mut unreachable = left();
-    let silence = Err(SummaryError::Silent("no answer".into()));
+    let silence = Err(AdapterSummaryFetchError::Silent("no answer".into()));
     unreachable.adapters.insert("a:1".into(), silence);
     let mut shares_its_address = left();
     let other = ("other".to_owned(), "a:1".to_owned());

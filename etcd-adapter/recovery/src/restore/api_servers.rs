@@ -11,7 +11,7 @@ use etcd_replica::summary::StoreSummary;
 use futures::future::join_all;
 
 use super::LinePrinter;
-use crate::transfer::remote::{AdapterDialer, SummaryError};
+use crate::transfer::remote::{AdapterDialer, AdapterSummaryFetchError};
 
 /// Longest wait for an adapter's summary. A restore may be the remedy for adapters that do not
 /// answer, so it goes on without that answer.
@@ -64,7 +64,9 @@ async fn ask_all(
             Ok(summary) if is_affected(&summary) => summaries.push(summary),
             Ok(_) => warn("it serves another cluster"),
             Err(
-                SummaryError::Silent(why) | SummaryError::Closed(why) | SummaryError::Refuses(why),
+                AdapterSummaryFetchError::Silent(why)
+                | AdapterSummaryFetchError::Closed(why)
+                | AdapterSummaryFetchError::Refuses(why),
             ) => warn(&why),
         }
     }

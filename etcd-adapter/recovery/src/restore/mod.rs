@@ -1,10 +1,10 @@
 //! The work of `etcd-adapter restore`: reads one source, and publishes its state as a new journal
 //! ([`run`]).
 //!
-//! To read a moment of the past ([`PastJournal`]), a restore replays a journal, as an adapter does
-//! when it starts, and compares the result with the hashes that the journal's adapters reported at
-//! the time. Signals, the time of day and stdout come from the caller, because the simulation runs
-//! this module too.
+//! To read a moment of the past ([`PointInTimeJournal`]), a restore replays a journal, as an
+//! adapter does when it starts, and compares the result with the hashes that the journal's adapters
+//! reported at the time. Signals, the time of day and stdout come from the caller, because the
+//! simulation runs this module too.
 
 mod adapters;
 mod api_servers;
@@ -18,13 +18,13 @@ use anyhow::Context;
 use etcd_replica::config::ReplicaConfig;
 use etcd_replica::directory::StoreDirectory;
 use etcd_replica::env::AdapterEnv;
-use journal_client::{JournalDescription, PublishedJournal, ReadJournal};
+use journal_client::{FillingPublishOutcome, JournalDescription, ReadJournal};
 use proto::tool::TOOL;
 
 pub use self::adapters::{read_adapter, read_store};
 pub use self::api_servers::{SUMMARY_MAX, check_api_servers_stopped};
 pub use self::members::members_to_keep;
-pub use self::past::PastJournal;
+pub use self::past::PointInTimeJournal;
 pub use crate::archive::branches::choose;
 use crate::archive::moment::{Moment, time};
 use crate::archive::store::{Archive, Timeline, TimelineContents};
@@ -43,9 +43,9 @@ pub async fn run<Guard>(
     publish: impl AsyncFnOnce(
         &DestinationJournal,
         &mut ClusterContent,
-    ) -> anyhow::Result<PublishedJournal>,
+    ) -> anyhow::Result<FillingPublishOutcome>,
     mut print: LinePrinter<'_>,
-) -> anyhow::Result<(ClusterContent, PublishedJournal)> {
+) -> anyhow::Result<(ClusterContent, FillingPublishOutcome)> {
     destination.check().await?;
     let (guard, mut content) = read.await?;
     destination.check_name(&content).await?;

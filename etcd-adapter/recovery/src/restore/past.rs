@@ -17,7 +17,7 @@ use crate::foreign;
 use crate::transfer::ClusterContent;
 
 /// A journal that ends at a moment.
-pub struct PastJournal {
+pub struct PointInTimeJournal {
     pub journal: Arc<dyn ReadJournal>,
     pub end: RestoreEnd,
     /// The journal's description, with its checkpoints. Whenever a replay reaches the position of
@@ -27,12 +27,12 @@ pub struct PastJournal {
     generation_max: u64,
 }
 
-impl PastJournal {
+impl PointInTimeJournal {
     pub async fn of_journal(
         cluster: &Cluster,
         name: &JournalName,
         moment: Moment,
-    ) -> anyhow::Result<PastJournal> {
+    ) -> anyhow::Result<PointInTimeJournal> {
         let opened = async {
             let running = cluster.journal(name).await?;
             foreign::check(&running, &running.describe().await?).await?;
@@ -51,7 +51,7 @@ impl PastJournal {
         })?;
         let journal = JournalAsOf::new(running, end.until).await?;
         let history = journal.describe().await?;
-        Ok(PastJournal {
+        Ok(PointInTimeJournal {
             journal: Arc::new(journal),
             end,
             generation_max: history.generation,
@@ -66,7 +66,7 @@ impl PastJournal {
         timeline: Option<&str>,
         name: Option<&str>,
         moment: Moment,
-    ) -> anyhow::Result<PastJournal> {
+    ) -> anyhow::Result<PointInTimeJournal> {
         let timelines: Vec<_> = archive
             .timelines()
             .await?
@@ -97,7 +97,7 @@ impl PastJournal {
             .map(|timeline| timeline.generation)
             .max()
             .unwrap_or_default();
-        Ok(PastJournal {
+        Ok(PointInTimeJournal {
             journal: Arc::new(journal),
             end,
             history,
@@ -138,7 +138,8 @@ mod tests {
     async fn a_time_beyond_the_end_of_an_archive_is_refused() {
         let (_, archive, _) = written((1..=20).map(|minute| 60_000 * minute)).await;
         let is_beyond = async |time_ms: u64| {
-            let opened = PastJournal::of_archive(&archive, None, None, Moment::Time(time_ms)).await;
+            let opened =
+                PointInTimeJournal::of_archive(&archive, None, None, Moment::Time(time_ms)).await;
             opened.is_err_and(|error| format!("{error:#}").contains("the timeline ends at"))
         };
         assert!(!is_beyond(60_000 * 20).await);

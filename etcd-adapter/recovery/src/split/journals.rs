@@ -15,12 +15,12 @@ use journal_client::{
 };
 use proto::journal::DiskStatus;
 use proto::tool::TOOL;
-use proto::{JournalName, ListedName};
+use proto::{JournalName, ListedJournalName};
 
-use super::NewWorkSpace;
+use super::WorkSpaceFactory;
 use crate::archive::journal::bounds;
 use crate::archive::moment::Moment;
-use crate::restore::{LinePrinter, PastJournal};
+use crate::restore::{LinePrinter, PointInTimeJournal};
 use crate::transfer::{ClusterContent, loss};
 use crate::work::WorkSpace;
 
@@ -78,7 +78,8 @@ impl ShardedJournals {
 
     /// The newest state of the main journal. If `work` holds an earlier one, only the rest is read.
     pub async fn replay_main(&self, work: &WorkSpace) -> anyhow::Result<ClusterContent> {
-        let past = PastJournal::of_journal(&self.cluster, &self.main, Moment::Newest).await?;
+        let past =
+            PointInTimeJournal::of_journal(&self.cluster, &self.main, Moment::Newest).await?;
         past.replay(&work.env).await
     }
 
@@ -87,7 +88,7 @@ impl ShardedJournals {
         let name = self.name_of(kind);
         let mut journals = self.list().await?.into_iter();
         Ok(journals.find(|it| {
-            it.stage == JournalStage::Filling && ListedName::parse(&it.name).stem == name
+            it.stage == JournalStage::Filling && ListedJournalName::parse(&it.name).stem == name
         }))
     }
 
@@ -150,7 +151,7 @@ impl ShardedJournals {
     pub async fn check_fits(
         &self,
         content: &ClusterContent,
-        work: NewWorkSpace<'_>,
+        work: WorkSpaceFactory<'_>,
     ) -> anyhow::Result<()> {
         let Some(kind) = content.state().label() else {
             let open = self.open_kinds().await?;

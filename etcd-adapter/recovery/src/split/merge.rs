@@ -12,12 +12,12 @@ use etcd_state::kind::ObjectKind;
 use journal_client::Cluster;
 use proto::JournalName;
 
-use super::{NewWorkSpace, ShardedJournals, TemporaryState, is_split_of};
+use super::{ShardedJournals, TemporaryState, WorkSpaceFactory, is_split_of};
 use crate::archive::archive_of;
 use crate::archive::branches::{self, branches};
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
-use crate::restore::{LinePrinter, PastJournal};
+use crate::restore::{LinePrinter, PointInTimeJournal};
 use crate::transfer::ClusterContent;
 
 /// Where the kinds are that the operator has named no source for.
@@ -31,34 +31,34 @@ pub enum KindsLocation<'a> {
 }
 
 #[derive(Clone, Copy)]
-pub struct MergeJob<'a> {
+pub struct ObjectKindMergeJob<'a> {
     /// The kinds whose journals and archives are not read. They begin empty, unless the main state
     /// holds them.
     pub without: &'a [ObjectKind],
-    pub work: NewWorkSpace<'a>,
+    pub work: WorkSpaceFactory<'a>,
     /// The time, in milliseconds since 1970.
     pub now_ms: u64,
     pub print: LinePrinter<'a>,
 }
 
-impl MergeJob<'_> {
+impl ObjectKindMergeJob<'_> {
     /// Closes a running main journal and those of its kinds, and merges all that they hold. No
     /// acknowledged write is lost, even if clients still write.
     pub async fn close_and_read(
         &self,
         journals: &ShardedJournals,
     ) -> anyhow::Result<TemporaryState> {
-        let beside = KindsLocation::Journals(journals, Moment::Newest);
+        let kinds_location = KindsLocation::Journals(journals, Moment::Newest);
         let cluster = &journals.cluster;
         // Closing cannot be undone, so the whole merge is tried first.
-        let trial = MergeJob {
+        let trial = ObjectKindMergeJob {
             print: &drop,
             ..*self
         };
         let main = trial
             .replay(cluster, &journals.main, Moment::Newest)
             .await?;
-        let merged = trial.read(&main.content, &[], beside).await?;
+        let merged = trial.read(&main.content, &[], kinds_location).await?;
         if journals.of_main().await?.is_some_and(|it| !it.closed) {
             journals.check_room(&merged.content).await?;
         }
@@ -70,7 +70,7 @@ impl MergeJob<'_> {
             let main = self.replay(cluster, &journals.main, Moment::Newest).await?;
             let source = main.content.source.context("the replay names no journal")?;
             journals.close_kinds(self.print).await?;
-            let merged = self.read(&main.content, &[], beside).await?;
+            let merged = self.read(&main.content, &[], kinds_location).await?;
             journals.check_is_main(source.journal).await?;
             anyhow::Ok(merged)
         };
@@ -85,7 +85,7 @@ impl MergeJob<'_> {
         &self,
         main: &ClusterContent,
         given: &[TemporaryState],
-        beside: KindsLocation<'_>,
+        kinds_location: KindsLocation<'_>,
     ) -> anyhow::Result<TemporaryState> {
         if let Some(kind) = main.state().label() {
             bail!("the source holds only {kind}: name the main journal or its copy with --from");
@@ -123,7 +123,7 @@ impl MergeJob<'_> {
                 ));
                 continue;
             }
-            let held = self.find(kind, main, beside).await.with_context(|| {
+            let held = self.find(kind, main, kinds_location).await.with_context(|| {
                 format!(
                     "cannot merge the {kind} (name their copy with --merge-from, or give them up with --without {kind})"
                 )
@@ -150,11 +150,11 @@ impl MergeJob<'_> {
         &self,
         kind: ObjectKind,
         main: &ClusterContent,
-        beside: KindsLocation<'_>,
+        kinds_location: KindsLocation<'_>,
     ) -> anyhow::Result<Option<TemporaryState>> {
         let is_moved = main.state().moved().contains(&kind);
         let main_journal = main.source.map(|it| it.journal);
-        match beside {
+        match kinds_location {
             KindsLocation::Journals(journals, moment) => {
                 let Some(journal) = journals.of_kind(kind).await? else {
                     ensure!(!is_moved, journals.lost(kind));
@@ -180,9 +180,13 @@ impl MergeJob<'_> {
                 let of_main = (&Archive::open(place)?, main_journal.into());
                 let timeline = branches::beside(of_main, &archive, &name, moment).await?;
                 let timeline = timeline.map(|it| it.to_string());
-                let past =
-                    PastJournal::of_archive(&archive, timeline.as_deref(), Some(&name), moment)
-                        .await?;
+                let past = PointInTimeJournal::of_archive(
+                    &archive,
+                    timeline.as_deref(),
+                    Some(&name),
+                    moment,
+                )
+                .await?;
                 let held = self.hold(past).await?;
                 ensure!(
                     held.content.split_at(kind) >= main.split_at(kind),
@@ -201,11 +205,11 @@ impl MergeJob<'_> {
         name: &JournalName,
         moment: Moment,
     ) -> anyhow::Result<TemporaryState> {
-        self.hold(PastJournal::of_journal(cluster, name, moment).await?)
+        self.hold(PointInTimeJournal::of_journal(cluster, name, moment).await?)
             .await
     }
 
-    async fn hold(&self, past: PastJournal) -> anyhow::Result<TemporaryState> {
+    async fn hold(&self, past: PointInTimeJournal) -> anyhow::Result<TemporaryState> {
         (self.print)(format!(
             "Source: the journal `{}` as it was at {}.",
             past.history.name, past.end

@@ -30,7 +30,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_replica::summary::member_names;
 pub use etcd_state::kind::ObjectKind;
 use journal_client::{
-    FilledFrom, FillingJournal, FillingKind, JournalDescription, JournalIdentity,
+    FilledFrom, FillingJournal, JournalDescription, JournalFillingKind, JournalIdentity,
     NewFillingJournal, ReadJournal, TrimPolicy,
 };
 use proto::Position;
@@ -42,7 +42,7 @@ use crate::transfer::{ClusterContent, DestinationJournal, FIRST, ProgressLinePri
 use crate::work::WorkSpace;
 
 /// Gives a new place for a temporary copy of a state.
-pub type NewWorkSpace<'a> = &'a dyn Fn() -> anyhow::Result<WorkSpace>;
+pub type WorkSpaceFactory<'a> = &'a dyn Fn() -> anyhow::Result<WorkSpace>;
 
 /// A state with the guard of its temporary files.
 pub struct TemporaryState {
@@ -60,7 +60,7 @@ pub struct SplitJob<'a> {
     pub print: LinePrinter<'a>,
 }
 
-pub struct Plan {
+pub struct SplitPlan {
     /// The kinds that have journals of their own afterwards.
     pub moved: BTreeSet<ObjectKind>,
     /// Those of them that the main state still holds.
@@ -71,7 +71,7 @@ pub struct Plan {
 
 impl SplitJob<'_> {
     /// Finds out what each kind needs, and prints it. Changes nothing.
-    pub async fn plan(&self, wanted: &BTreeSet<ObjectKind>) -> anyhow::Result<Plan> {
+    pub async fn plan(&self, wanted: &BTreeSet<ObjectKind>) -> anyhow::Result<SplitPlan> {
         let content = self.replay().await?;
         content.flush()?;
         let mut published = content.state().moved().clone();
@@ -98,7 +98,7 @@ impl SplitJob<'_> {
         if !self.main.closed && !leaving.is_empty() {
             self.journals.check_room(&content).await?;
         }
-        Ok(Plan {
+        Ok(SplitPlan {
             moved,
             leaving,
             to_copy,
@@ -145,7 +145,7 @@ impl SplitJob<'_> {
         Ok(content)
     }
 
-    pub async fn carry_out(&self, plan: &Plan) -> anyhow::Result<()> {
+    pub async fn carry_out(&self, plan: &SplitPlan) -> anyhow::Result<()> {
         if plan.leaving.is_empty() {
             return Ok(());
         }
@@ -170,7 +170,7 @@ impl SplitJob<'_> {
             first: FIRST,
             parent: None,
             // The kind's adapters may know a journal that a merge has closed.
-            kind: FillingKind::Successor,
+            kind: JournalFillingKind::Successor,
             source: Some(self.main.identity()),
             source_position: Position::NONE,
             generation_above: 0,
@@ -192,7 +192,7 @@ impl SplitJob<'_> {
 
     async fn close_and_publish(
         &self,
-        plan: &Plan,
+        plan: &SplitPlan,
         fillings: Vec<(ObjectKind, FillingJournal)>,
     ) -> anyhow::Result<()> {
         let ShardedJournals { main, cluster } = self.journals;
@@ -209,8 +209,11 @@ impl SplitJob<'_> {
             self.publish(filling).await?;
         }
         (self.print)("Copying all other keys.".to_owned());
-        let destination =
-            DestinationJournal::new(cluster.clone(), main.clone(), FillingKind::Replacement);
+        let destination = DestinationJournal::new(
+            cluster.clone(),
+            main.clone(),
+            JournalFillingKind::Replacement,
+        );
         let mut line = ProgressLinePrinter::new("written", rest.state().logical_bytes());
         let mut show = |rows, bytes| line.show(rows, bytes);
         let filling = destination

@@ -7,8 +7,8 @@
 use anyhow::{Context, bail, ensure};
 use etcd_state::kind::ObjectKind;
 use journal_client::{
-    Cluster, Error, FillingJournal, FillingKind, JournalDescription, JournalStage,
-    NewFillingJournal, PublishedJournal, ReadJournal, TrimPolicy,
+    Cluster, Error, FillingJournal, FillingPublishOutcome, JournalDescription, JournalFillingKind,
+    JournalStage, NewFillingJournal, ReadJournal, TrimPolicy,
 };
 use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{JournalName, Position};
@@ -20,11 +20,15 @@ use crate::foreign;
 pub struct DestinationJournal {
     cluster: Cluster,
     name: JournalName,
-    kind: FillingKind,
+    kind: JournalFillingKind,
 }
 
 impl DestinationJournal {
-    pub fn new(cluster: Cluster, name: JournalName, kind: FillingKind) -> DestinationJournal {
+    pub fn new(
+        cluster: Cluster,
+        name: JournalName,
+        kind: JournalFillingKind,
+    ) -> DestinationJournal {
         DestinationJournal {
             cluster,
             name,
@@ -62,13 +66,13 @@ impl DestinationJournal {
             return Ok(None);
         };
         let advice = match self.kind {
-            FillingKind::Import => {
+            JournalFillingKind::Import => {
                 format!("if it was never used, run `{JOURNAL_TOOL} delete {name}`")
             }
             _ => "add --replace to close it and take its name".to_owned(),
         };
         ensure!(
-            matches!(self.kind, FillingKind::Replacement),
+            matches!(self.kind, JournalFillingKind::Replacement),
             "the journal `{name}` exists already: choose another name with --journal, or, {advice}"
         );
         let journal = self.cluster.journal_with_id(holder.id);
@@ -90,7 +94,7 @@ impl DestinationJournal {
         self.check_kind(content)?;
         let Some(source) = content
             .source
-            .filter(|_| self.kind == FillingKind::Replacement)
+            .filter(|_| self.kind == JournalFillingKind::Replacement)
         else {
             return Ok(());
         };
@@ -132,7 +136,7 @@ impl DestinationJournal {
     /// command that is killed after it has published never gets to
     /// [`DestinationJournal::report_loss`].
     pub fn announce_loss(&self, report: &mut dyn FnMut(String)) {
-        if !matches!(self.kind, FillingKind::Import) {
+        if !matches!(self.kind, JournalFillingKind::Import) {
             report(format!(
                 "The new `{}` will lack all writes that the source lacks.",
                 self.name
@@ -150,7 +154,7 @@ impl DestinationJournal {
         content: &mut ClusterContent,
         now_ms: u64,
         progress: RowProgressCallback<'_>,
-    ) -> anyhow::Result<PublishedJournal> {
+    ) -> anyhow::Result<FillingPublishOutcome> {
         let name = &self.name;
         self.write(content, now_ms, progress).await?.publish().await.with_context(|| {
             format!(
@@ -206,7 +210,7 @@ impl DestinationJournal {
         replaced: Option<&JournalDescription>,
         report: &mut dyn FnMut(String),
     ) {
-        if matches!(self.kind, FillingKind::Replacement) {
+        if matches!(self.kind, JournalFillingKind::Replacement) {
             loss::report(&self.cluster, &self.name, content.source, replaced, report).await;
         }
     }

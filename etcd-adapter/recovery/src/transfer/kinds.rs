@@ -11,7 +11,7 @@ use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::Store;
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{
-    AuthState, ImportedState, KeyRange, Revision, Row, StateRestorer, Version, VersionPlace,
+    AuthState, ImportedStateMetadata, KeyRange, Revision, Row, StateRestorer, Version, VersionId,
 };
 use tokio::task::yield_now;
 
@@ -44,7 +44,7 @@ impl ClusterContent {
         let markers = kinds.iter().map(|kind| kind.marker_key());
         let labels = kinds.iter().map(|kind| kind.label_key());
         let row = |(key, sub): (&str, _)| Row {
-            at: VersionPlace {
+            at: VersionId {
                 main: revision,
                 sub,
             },
@@ -62,7 +62,7 @@ impl ClusterContent {
         for (&kind, label) in kinds.iter().zip(labels.chunks(1)) {
             let wants =
                 |key: &[u8]| ObjectKind::of_key(key) == Some(kind) || key == TABLE_KEY.as_bytes();
-            let imported = ImportedState {
+            let imported = ImportedStateMetadata {
                 revision,
                 compact_revision: revision,
                 leases: self.leases_of(wants),
@@ -78,12 +78,12 @@ impl ClusterContent {
     /// The live keys that `wants` accepts, and then the `new` rows, which must be in the store.
     fn part(
         &self,
-        imported: ImportedState,
+        imported: ImportedStateMetadata,
         wants: impl Fn(&[u8]) -> bool,
         new: &[Row],
     ) -> anyhow::Result<ClusterContent> {
         let all = KeyRange::new(Bytes::new(), Bytes::from_static(b"\0"));
-        let now = VersionPlace::end_of(self.state.revision());
+        let now = VersionId::end_of(self.state.revision());
         let index = self.state.index();
         let mut live: Vec<(_, Version)> = Vec::new();
         index.walk(&all, now, None, usize::MAX, &mut |key, version| {
@@ -102,9 +102,9 @@ impl ClusterContent {
     }
 
     /// This state's leases, alarms and users, for a state that begins at `revision`.
-    fn records(&self, revision: Revision) -> ImportedState {
+    fn records(&self, revision: Revision) -> ImportedStateMetadata {
         let leases = self.state.leases().iter();
-        ImportedState {
+        ImportedStateMetadata {
             revision,
             compact_revision: revision,
             leases: leases.map(|(id, it)| (*id, it.ttl)).collect(),
@@ -160,7 +160,7 @@ impl ClusterContent {
             let renumber = |row: Row| {
                 last += 1;
                 Row {
-                    at: VersionPlace::start_of(last),
+                    at: VersionId::start_of(last),
                     lease: new_ids.get(&(kind, row.lease)).copied().unwrap_or(0),
                     ..row
                 }
@@ -209,7 +209,7 @@ struct Assembly {
 }
 
 impl Assembly {
-    fn new(imported: ImportedState, store: Store) -> Assembly {
+    fn new(imported: ImportedStateMetadata, store: Store) -> Assembly {
         Assembly {
             restore: StateRestorer::import(imported),
             store,
@@ -226,7 +226,7 @@ impl Assembly {
         mut change: impl FnMut(Row) -> Row,
     ) -> anyhow::Result<()> {
         let index = source.state.index();
-        let mut from = VersionPlace::default();
+        let mut from = VersionId::default();
         while let Some(rows) = source.rows(&mut from)? {
             for row in rows {
                 let live = index.live_version(&row.key);
@@ -270,7 +270,7 @@ mod tests {
 
     /// A state with one write for each key and lease, from `first` on. The value is the revision.
     fn written(first: Revision, keys: &[(&str, i64)]) -> ClusterContent {
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision: first + keys.len() as Revision,
             compact_revision: -1,
             leases: vec![(7, 60), (9, 30)],
@@ -280,7 +280,7 @@ mod tests {
         let mut assembly = Assembly::new(imported, store());
         for (revision, (key, lease)) in (first..).zip(keys) {
             let row = Row {
-                at: VersionPlace::start_of(revision),
+                at: VersionId::start_of(revision),
                 key: key.as_bytes().into(),
                 value: revision.to_string().into(),
                 create: revision,

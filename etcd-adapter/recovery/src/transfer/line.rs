@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, Stderr, Write, stderr};
 use std::time::{Duration, Instant};
 
-use etcd_replica::process::progress_bar::{ProgressBar, ProgressLine, UPDATE_EVERY};
+use etcd_replica::process::progress_bar::{ProgressLine, TerminalProgressBar, UPDATE_EVERY};
 
 /// Time between two lines of progress, unless stderr is a terminal.
 const PRINT_EVERY: Duration = Duration::from_secs(2);
@@ -21,14 +21,14 @@ pub struct ProgressLinePrinter<W: Write = Stderr> {
 }
 
 enum Output<W: Write> {
-    Bar(ProgressBar<W>),
+    Bar(TerminalProgressBar<W>),
     Lines(W),
 }
 
 impl ProgressLinePrinter {
     pub fn new(step: &'static str, total_bytes: u64) -> ProgressLinePrinter {
         let output = if stderr().is_terminal() {
-            Output::Bar(ProgressBar(stderr()))
+            Output::Bar(TerminalProgressBar(stderr()))
         } else {
             Output::Lines(stderr())
         };
@@ -111,7 +111,7 @@ mod tests {
     fn a_terminal_gets_a_bar_and_a_log_gets_fewer_lines() {
         let mut terminal = Vec::new();
         let mut log = Vec::new();
-        read(Output::Bar(ProgressBar(&mut terminal)));
+        read(Output::Bar(TerminalProgressBar(&mut terminal)));
         read(Output::Lines(&mut log));
         let bars = [
             "read ███░░░░░░░░░ 25%, 100 MB/s, about 3 s left",

@@ -33,14 +33,14 @@ use etcd_replica::boot::{cluster_id, generation};
 use etcd_replica::checkpoint::write::bytes_max;
 use etcd_replica::config::ReplicaConfig;
 use etcd_replica::env::AdapterEnv;
-use etcd_replica::partitions::{self, TableDefaults, TableInForce};
-use etcd_replica::store::{StagedValues, Store, StoreBatch, StoreOrigin};
+use etcd_replica::partitions::{self, PartitionQuotaDefaults, PartitionTableInForce};
+use etcd_replica::store::{Store, StoreBatch, StoreJournalPosition, StoreWithBatch};
 use etcd_state::checkpoint::{CheckpointEncoder, CheckpointManifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{
-    CommandRefusal, ContentHasher, EntryOutcome, ImportedState, KeyRange, KvHash, KvHasher, Member,
-    MetaKey, MvccState, Revision, Row, StateRestorer, VersionPlace, apply, etcd_row,
+    CommandRefusal, ContentHasher, EntryOutcome, ImportedStateMetadata, KeyRange, KvHash, KvHasher,
+    Member, MetaKey, MvccState, Revision, Row, StateRestorer, VersionId, apply, etcd_row,
 };
 use journal_client::{
     CheckpointWriter, Error, Journal, JournalDescription, JournalIdentity, ReadJournal,
@@ -188,7 +188,7 @@ impl ClusterContent {
     /// Builds a state from the rows of an etcd database. `next_rows` returns them in revision
     /// order, and no row at the end. `store` must be empty.
     pub async fn of_rows(
-        imported: ImportedState,
+        imported: ImportedStateMetadata,
         mut next_rows: impl FnMut() -> anyhow::Result<Vec<Row>>,
         store: Store,
         progress: RowProgressCallback<'_>,
@@ -224,7 +224,7 @@ impl ClusterContent {
     /// been acknowledged. But the next leader may have given their revisions to other values of the
     /// same keys, and a client that has seen those would take its copy for the current one.
     pub async fn renumber_after(&mut self, revision: Revision, now_ms: u64) -> anyhow::Result<()> {
-        let mut from = VersionPlace::start_of(revision + 1);
+        let mut from = VersionId::start_of(revision + 1);
         let mut keys = BTreeSet::new();
         while let Some(rows) = self.rows(&mut from)? {
             keys.extend(
@@ -289,7 +289,7 @@ impl ClusterContent {
         };
         let producer = state.applied();
         apply(state, producer, &EntryBody::hello(hello), store)?;
-        let origin = StoreOrigin {
+        let origin = StoreJournalPosition {
             journal: 0,
             entry: Position::NONE,
             checksum: 0,
@@ -310,7 +310,7 @@ impl ClusterContent {
                 state,
                 position,
                 &body,
-                &StagedValues {
+                &StoreWithBatch {
                     store,
                     batch: &batch,
                 },
@@ -384,18 +384,18 @@ impl ClusterContent {
 
     /// The partition table that adapters will put in force, with quotas only where the table itself
     /// sets them.
-    pub fn partitions(&self) -> anyhow::Result<Option<TableInForce>> {
-        let source = partitions::TableSource::at(&self.state, self.state.revision());
-        let rows = if let partitions::TableSource::Key(at) = source {
+    pub fn partitions(&self) -> anyhow::Result<Option<PartitionTableInForce>> {
+        let source = partitions::PartitionTableSource::at(&self.state, self.state.revision());
+        let rows = if let partitions::PartitionTableSource::Key(at) = source {
             self.store.rows(&[at])?
         } else {
             Vec::new()
         };
         let value = rows.first().map(|row| (row.at.main, &row.value[..]));
-        Ok(TableInForce::of_store(
+        Ok(PartitionTableInForce::of_store(
             value,
-            source == partitions::TableSource::Kubernetes,
-            TableDefaults::default(),
+            source == partitions::PartitionTableSource::Kubernetes,
+            PartitionQuotaDefaults::default(),
             None,
         ))
     }
@@ -406,7 +406,7 @@ impl ClusterContent {
         let mut places = Vec::new();
         self.state.index().walk(
             &all,
-            VersionPlace::end_of(self.state.revision()),
+            VersionId::end_of(self.state.revision()),
             None,
             usize::MAX,
             &mut |key, version| {
@@ -420,17 +420,17 @@ impl ClusterContent {
 
     /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the
     /// rows that are visible at or above the compact revision. `None` after the last row.
-    fn rows(&self, from: &mut VersionPlace) -> anyhow::Result<Option<Vec<Row>>> {
+    fn rows(&self, from: &mut VersionId) -> anyhow::Result<Option<Vec<Row>>> {
         let mut rows = self.store.scan(
             *from,
-            VersionPlace::end_of(self.state.revision()),
+            VersionId::end_of(self.state.revision()),
             PIECE_ROWS,
             PIECE_BYTES,
         )?;
         let Some(last) = rows.last() else {
             return Ok(None);
         };
-        *from = VersionPlace {
+        *from = VersionId {
             main: last.at.main,
             sub: last.at.sub + 1,
         };
@@ -444,7 +444,7 @@ impl ClusterContent {
     /// etcd's `HashKV` at a revision that is readable.
     pub fn hash_kv(&self, revision: Revision) -> anyhow::Result<KvHash> {
         let mut hash = KvHasher::new(revision, self.state.compact_revision());
-        let mut from = VersionPlace::default();
+        let mut from = VersionId::default();
         while let Some(rows) = self.rows(&mut from)? {
             rows.iter()
                 .for_each(|row| hash.row(self.state.index(), row));
@@ -470,7 +470,7 @@ impl ClusterContent {
         file: &mut impl Write,
         progress: RowProgressCallback<'_>,
     ) -> anyhow::Result<()> {
-        let mut from = VersionPlace::default();
+        let mut from = VersionId::default();
         let mut lengths = Vec::new();
         let mut buffer = Vec::new();
         while let Some(rows) = self.rows(&mut from)? {
@@ -501,7 +501,7 @@ impl ClusterContent {
             &mut buffer,
         );
         fits(writer.bytes())?;
-        let mut from = VersionPlace::default();
+        let mut from = VersionId::default();
         let mut done = Done::default();
         while let Some(rows) = self.rows(&mut from)? {
             writer.rows(&rows, &mut buffer);
@@ -548,7 +548,7 @@ impl ClusterContent {
             writer.send(pieces).await?;
             anyhow::Ok(writer.flush().await?)
         };
-        let mut from = VersionPlace::default();
+        let mut from = VersionId::default();
         let mut done = Done::default();
         let mut encode = || {
             let Some(rows) = self.rows(&mut from)? else {
@@ -581,7 +581,7 @@ impl ClusterContent {
         append(encoder.finish(manifest)?).await?;
         let end = writer.finish().await?;
         let bytes = writer.written_bytes();
-        let hash = journal_client::ContentHash(content_hash);
+        let hash = journal_client::CheckpointContentHash(content_hash);
         let registered = RegisteredCheckpoint {
             position,
             end,

@@ -30,7 +30,7 @@ const LOGIN_TRIES: u32 = 3;
 
 /// Why an adapter gave no summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SummaryError {
+pub enum AdapterSummaryFetchError {
     Silent(String),
     /// Its machine answers that no program listens there.
     Closed(String),
@@ -68,7 +68,7 @@ impl AdapterDialer {
         &self,
         address: &str,
         max_wait: Duration,
-    ) -> Result<StoreSummary, SummaryError> {
+    ) -> Result<StoreSummary, AdapterSummaryFetchError> {
         let asking = async {
             // Connect once by hand, because a failed call does not tell a wrong certificate from a
             // dead machine.
@@ -77,21 +77,23 @@ impl AdapterDialer {
                 .await
                 .map_err(|error| match error.kind() {
                     ErrorKind::InvalidData | ErrorKind::InvalidInput => {
-                        SummaryError::Refuses(error.to_string())
+                        AdapterSummaryFetchError::Refuses(error.to_string())
                     }
                     ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
-                        SummaryError::Refuses(error.to_string())
+                        AdapterSummaryFetchError::Refuses(error.to_string())
                     }
-                    ErrorKind::ConnectionRefused => SummaryError::Closed(error.to_string()),
-                    _ => SummaryError::Silent(error.to_string()),
+                    ErrorKind::ConnectionRefused => {
+                        AdapterSummaryFetchError::Closed(error.to_string())
+                    }
+                    _ => AdapterSummaryFetchError::Silent(error.to_string()),
                 })?;
             self.ask_summary(address)
                 .await
-                .map_err(|error| SummaryError::Refuses(format!("{error:#}")))
+                .map_err(|error| AdapterSummaryFetchError::Refuses(format!("{error:#}")))
         };
         timeout(max_wait, asking)
             .await
-            .unwrap_or_else(|_| Err(SummaryError::Silent("no answer".into())))
+            .unwrap_or_else(|_| Err(AdapterSummaryFetchError::Silent("no answer".into())))
     }
 
     async fn ask_summary(&self, address: &str) -> anyhow::Result<StoreSummary> {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::keys::{KeySelection, KeyVersion, KeyVersions};
+use super::keys::{KeySelection, KeyVersion, VersionByKey};
 use super::plan::OwnerLookup;
 
 pub(super) enum DeletedKeys {
@@ -21,7 +21,7 @@ impl DeletedKeys {
     /// namespaces and CRDs, and the objects that have lost all their owners.
     pub fn with_consequences(
         selection: &KeySelection,
-        old: &KeyVersions,
+        old: &VersionByKey,
         mut keys: BTreeSet<Bytes>,
     ) -> DeletedKeys {
         let owners = OwnerLookup::among(selection, old);

@@ -27,7 +27,7 @@ use crate::archive::moment::RestoreEnd;
 
 /// Has entries only for selected keys that exist.
 #[derive(Default)]
-pub(super) struct DeletionStartInference {
+pub(super) struct ObjectDeletionStartFinder {
     suspects: BTreeMap<Bytes, Suspect>,
     /// When each encrypted key was last changed.
     changed_ms: BTreeMap<Key, u64>,
@@ -47,7 +47,7 @@ struct Suspect {
     is_certain: bool,
 }
 
-impl DeletionStartInference {
+impl ObjectDeletionStartFinder {
     /// Takes each change of an encrypted key, also those before the moment. Returns whether it is a
     /// deletion that closely follows a change.
     pub fn follows_change(&mut self, change: &KeyChange<'_>) -> bool {

@@ -27,8 +27,8 @@ use etcd_state::mvcc::Key;
 use parking_lot::Mutex;
 use proto::Position;
 
-use super::hidden::DeletionStartInference;
-use super::keys::{KeySelection, KeyVersion, KeyVersions};
+use super::hidden::ObjectDeletionStartFinder;
+use super::keys::{KeySelection, KeyVersion, VersionByKey};
 use super::source::{HistorySource, ReplayWindow};
 use crate::archive::moment::RestoreEnd;
 use crate::transfer::ClusterContent;
@@ -71,7 +71,7 @@ pub struct KeyEvent<'a> {
 }
 
 /// Deletions that belong together.
-pub struct Group {
+pub struct DeletionGroup {
     /// The moment just before they began, with the time of the first one.
     pub began: RestoreEnd,
     /// The position after the last one that is no consequence.
@@ -99,7 +99,7 @@ pub struct Group {
 /// and `until`. The moment is the given one, or else the beginning of the first group.
 pub struct FoundDeletions {
     /// Oldest first.
-    pub groups: Vec<Group>,
+    pub groups: Vec<DeletionGroup>,
     /// The given position, or else the end of the first group.
     pub until: Position,
     traces: Traces,
@@ -121,16 +121,16 @@ type Traces = BTreeMap<Key, Trace>;
 
 /// Where the changes of interest begin.
 #[derive(Clone, Copy)]
-pub(super) enum HistoryStart {
+pub(super) enum UndeleteHistoryStart {
     /// A group that ends after this position counts as a whole.
     Window(Position),
     /// The operator has chosen this moment, so nothing before it counts.
     Moment(Position),
 }
 
-pub(super) struct KeyHistory<F> {
+pub(super) struct KeyEventObserver<F> {
     selection: KeySelection,
-    start: HistoryStart,
+    start: UndeleteHistoryStart,
     on_event: F,
     seen: Mutex<Seen>,
 }
@@ -139,7 +139,7 @@ pub(super) struct KeyHistory<F> {
 /// only keys that existed at the moment or exist now. So nothing grows with the number of changes.
 #[derive(Default)]
 struct Seen {
-    groups: Vec<Group>,
+    groups: Vec<DeletionGroup>,
     traces: Traces,
     younger: Vec<Position>,
     /// The current entry, with its own traces. A moment lies between two entries.
@@ -147,10 +147,10 @@ struct Seen {
     /// The namespaces and CRDs that are still being deleted.
     open: BTreeMap<Bytes, usize>,
     /// The UIDs of the deleted objects.
-    uids: RecentDeletions<String>,
+    uids: RecentDeletionGroups<String>,
     /// The latest deletion of each key.
-    keys: RecentDeletions<Key>,
-    hidden: DeletionStartInference,
+    keys: RecentDeletionGroups<Key>,
+    hidden: ObjectDeletionStartFinder,
     /// The earliest beginning of a hidden deletion that has ended in each group.
     inferred: BTreeMap<usize, RestoreEnd>,
 }
@@ -159,12 +159,12 @@ struct Seen {
 /// late consequence appears as a deletion of its own, or a group lacks its `earlier`. A plan finds
 /// the consequences without these maps.
 #[derive(Default)]
-pub(super) struct RecentDeletions<K> {
+pub(super) struct RecentDeletionGroups<K> {
     newer: BTreeMap<K, usize>,
     older: BTreeMap<K, usize>,
 }
 
-impl<K: Ord> RecentDeletions<K> {
+impl<K: Ord> RecentDeletionGroups<K> {
     pub fn get(&self, key: &K) -> Option<usize> {
         self.newer.get(key).or_else(|| self.older.get(key)).copied()
     }
@@ -190,7 +190,7 @@ impl<K: Ord> RecentDeletions<K> {
 
 /// Replays a window, and passes each change of the selection to `on_event`. Returns the state at
 /// the source's end, and the deletions in the window. If the first group is
-/// [inferred](Group::is_inferred), only [`replay_after`] can give its old keys.
+/// [inferred](DeletionGroup::is_inferred), only [`replay_after`] can give its old keys.
 pub async fn replay(
     source: &HistorySource,
     window: ReplayWindow,
@@ -198,8 +198,8 @@ pub async fn replay(
     env: &AdapterEnv,
     on_event: impl Fn(KeyEvent<'_>) + Send + Sync + 'static,
 ) -> anyhow::Result<(ClusterContent, FoundDeletions)> {
-    let start = HistoryStart::Window(window.start.until);
-    let history = Arc::new(KeyHistory::new(selection.clone(), start, on_event));
+    let start = UndeleteHistoryStart::Window(window.start.until);
+    let history = Arc::new(KeyEventObserver::new(selection.clone(), start, on_event));
     let env = observed(env, history.clone());
     let content = source.replay_window(window, &env).await?;
     let mut deletions = history.deletions();
@@ -227,9 +227,9 @@ pub async fn replay_after(
         },
         None => source.end_after(at, AHEAD_MS).await?,
     };
-    let history = Arc::new(KeyHistory::new(
+    let history = Arc::new(KeyEventObserver::new(
         selection.clone(),
-        HistoryStart::Moment(at),
+        UndeleteHistoryStart::Moment(at),
         |_| (),
     ));
     let env = observed(env, history.clone());
@@ -249,12 +249,15 @@ pub async fn replay_after(
 
 /// Lets each group begin with the hidden deletions that end in it. It then includes the groups that
 /// lie in between, because the plan for it undoes these too.
-fn with_inferred(groups: Vec<Group>, inferred: &BTreeMap<usize, RestoreEnd>) -> Vec<Group> {
-    let mut all: Vec<Group> = Vec::new();
+fn with_inferred(
+    groups: Vec<DeletionGroup>,
+    inferred: &BTreeMap<usize, RestoreEnd>,
+) -> Vec<DeletionGroup> {
+    let mut all: Vec<DeletionGroup> = Vec::new();
     for (number, mut group) in groups.into_iter().enumerate() {
         if let Some(&began) = inferred.get(&number) {
             while let Some(earlier) = all.pop_if(|it| it.until > began.until) {
-                group = Group {
+                group = DeletionGroup {
                     until: group.until,
                     keys: earlier.keys + group.keys,
                     goes_on: group.goes_on,
@@ -281,7 +284,7 @@ fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
 
 impl FoundDeletions {
     /// The only group, if nothing suggests that the operator may mean another one.
-    pub fn only_group(&self) -> Option<&Group> {
+    pub fn only_group(&self) -> Option<&DeletionGroup> {
         match &self.groups[..] {
             [group] if group.earlier.is_none() => Some(group),
             _ => None,
@@ -289,10 +292,10 @@ impl FoundDeletions {
     }
 
     /// The groups that most likely hold a mistake: the newest and the largest ones, oldest first.
-    pub fn notable_groups(&self) -> Vec<&Group> {
+    pub fn notable_groups(&self) -> Vec<&DeletionGroup> {
         let older_count = self.groups.len().saturating_sub(LISTED);
         let (older, newest) = self.groups.split_at(older_count);
-        let mut notable: Vec<&Group> = older.iter().collect();
+        let mut notable: Vec<&DeletionGroup> = older.iter().collect();
         notable.sort_by_key(|group| Reverse((group.keys, group.until)));
         notable.truncate(LISTED);
         notable.sort_by_key(|group| group.until);
@@ -312,7 +315,7 @@ impl FoundDeletions {
 
     /// Takes `items` from the end of the replay back to the moment. Returns the keys whose
     /// deletions began before `until`.
-    pub(super) fn rewind(self, items: &mut KeyVersions) -> BTreeSet<Bytes> {
+    pub(super) fn rewind(self, items: &mut VersionByKey) -> BTreeSet<Bytes> {
         let mut deleted = BTreeSet::new();
         for (key, trace) in self.traces {
             let key = Bytes::copy_from_slice(&key);
@@ -334,10 +337,12 @@ impl Trace {
     }
 }
 
-impl HistoryStart {
+impl UndeleteHistoryStart {
     fn position(self) -> Position {
         match self {
-            HistoryStart::Window(position) | HistoryStart::Moment(position) => position,
+            UndeleteHistoryStart::Window(position) | UndeleteHistoryStart::Moment(position) => {
+                position
+            }
         }
     }
 }
@@ -357,9 +362,13 @@ impl ChangeKind {
     }
 }
 
-impl<F: Fn(KeyEvent<'_>)> KeyHistory<F> {
-    pub fn new(selection: KeySelection, start: HistoryStart, on_event: F) -> KeyHistory<F> {
-        KeyHistory {
+impl<F: Fn(KeyEvent<'_>)> KeyEventObserver<F> {
+    pub fn new(
+        selection: KeySelection,
+        start: UndeleteHistoryStart,
+        on_event: F,
+    ) -> KeyEventObserver<F> {
+        KeyEventObserver {
             selection,
             start,
             on_event,
@@ -465,7 +474,7 @@ impl Seen {
     }
 
     /// The group of a deletion that is no consequence.
-    fn join_or_begin(&mut self, change: &KeyChange<'_>, start: HistoryStart) -> usize {
+    fn join_or_begin(&mut self, change: &KeyChange<'_>, start: UndeleteHistoryStart) -> usize {
         let time_ms = change.time_ms;
         let count = self.groups.len();
         if let Some(newest) = self.groups.last_mut()
@@ -479,13 +488,13 @@ impl Seen {
             newest.goes_on = true;
         }
         // Unless an earlier group reaches into the window, the moment is the beginning of this one.
-        if let HistoryStart::Window(since) = start
+        if let UndeleteHistoryStart::Window(since) = start
             && self.groups.last().is_none_or(|it| it.until <= since)
         {
             self.traces = self.entry.1.clone();
             self.younger.clear();
         }
-        self.groups.push(Group {
+        self.groups.push(DeletionGroup {
             began: RestoreEnd {
                 until: change.position,
                 time_ms: Some(time_ms),
@@ -507,10 +516,10 @@ impl Seen {
         &mut self,
         change: &KeyChange<'_>,
         previous: Option<&KeyVersion>,
-        start: HistoryStart,
+        start: UndeleteHistoryStart,
     ) {
         // A window has a plan only for its first group.
-        if let HistoryStart::Window(since) = start
+        if let UndeleteHistoryStart::Window(since) = start
             && let [.., earlier, _] = &self.groups[..]
             && earlier.until > since
         {
@@ -546,7 +555,7 @@ impl Seen {
     }
 }
 
-impl<F: Fn(KeyEvent<'_>) + Send + Sync> ChangeObserver for KeyHistory<F> {
+impl<F: Fn(KeyEvent<'_>) + Send + Sync> ChangeObserver for KeyEventObserver<F> {
     fn wants(&self, key: &[u8]) -> bool {
         self.selection.contains(key)
     }
@@ -556,7 +565,7 @@ impl<F: Fn(KeyEvent<'_>) + Send + Sync> ChangeObserver for KeyHistory<F> {
         if let Some(item) = previous.as_mut().filter(|it| it.is_encrypted()) {
             item.is_suspect = self.seen.lock().hidden.follows_change(&change);
         }
-        if matches!(self.start, HistoryStart::Moment(at) if change.position < at) {
+        if matches!(self.start, UndeleteHistoryStart::Moment(at) if change.position < at) {
             return;
         }
         let new = (!change.row.is_tombstone()).then(|| KeyVersion::of_row(change.row));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etcd_replica::partitions::COMPACTOR_KEY;
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{Revision, Row};
-use etcd_state::object::{KubernetesObject, OwnerReference, ValueContent};
+use etcd_state::object::{KubernetesObject, OwnerReference, ParsedKubernetesValue};
 use proto::tool::TOOL;
 
 pub(super) const NAMESPACES: &str = "namespaces";
@@ -40,7 +40,7 @@ pub struct KeySelection {
 
 /// The parts of a key of Kubernetes: `KIND/NAME` or `KIND/NAMESPACE/NAME`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place<'a> {
+pub(super) struct KubernetesKeyParts<'a> {
     /// Such as `pods`, `services/specs` or `example.com/widgets`.
     pub kind: &'a str,
     pub namespace: &'a str,
@@ -51,7 +51,7 @@ pub(super) struct Place<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct KeyVersion {
     pub bytes: Bytes,
-    pub value: ValueContent,
+    pub value: ParsedKubernetesValue,
     pub created: Revision,
     pub modified: Revision,
     pub has_lease: bool,
@@ -60,7 +60,7 @@ pub(super) struct KeyVersion {
     pub is_suspect: bool,
 }
 
-pub(super) type KeyVersions = BTreeMap<Bytes, KeyVersion>;
+pub(super) type VersionByKey = BTreeMap<Bytes, KeyVersion>;
 
 impl KeySelection {
     /// Each of the `names` is a prefix if it ends with a slash or if `are_prefixes` is set, and
@@ -147,8 +147,8 @@ impl KeySelection {
     }
 
     /// A namespace, key or prefix that the operator has named, and that has none of these keys.
-    pub(super) fn part_without(&self, items: &KeyVersions) -> Option<&str> {
-        let in_namespace = |name: &str, place: Place<'_>| {
+    pub(super) fn part_without(&self, items: &VersionByKey) -> Option<&str> {
+        let in_namespace = |name: &str, place: KubernetesKeyParts<'_>| {
             name == if place.kind == NAMESPACES {
                 place.name
             } else {
@@ -199,7 +199,7 @@ impl KeySelection {
                 .any(|it| key.starts_with(it.as_bytes()))
     }
 
-    fn is_in_namespace(&self, place: Place<'_>) -> bool {
+    fn is_in_namespace(&self, place: KubernetesKeyParts<'_>) -> bool {
         let namespace = if place.kind == NAMESPACES {
             place.name
         } else {
@@ -209,7 +209,7 @@ impl KeySelection {
     }
 
     /// All parts are empty if the key is not one of these API servers.
-    pub(super) fn place<'a>(&self, key: &'a [u8]) -> Place<'a> {
+    pub(super) fn place<'a>(&self, key: &'a [u8]) -> KubernetesKeyParts<'a> {
         let parse = || {
             let path = std::str::from_utf8(key).ok()?.strip_prefix(&self.root)?;
             let (first, rest) = path.split_once('/')?;
@@ -221,7 +221,7 @@ impl KeySelection {
             };
             let (namespace, name) = rest.split_once('/').unwrap_or(("", rest));
             let kind = path.strip_suffix(rest)?.strip_suffix('/')?;
-            (!name.contains('/')).then_some(Place {
+            (!name.contains('/')).then_some(KubernetesKeyParts {
                 kind,
                 namespace,
                 name,
@@ -300,7 +300,7 @@ impl KeySelection {
 impl KeyVersion {
     pub fn new(bytes: Bytes, created: Revision, modified: Revision, lease: i64) -> KeyVersion {
         KeyVersion {
-            value: ValueContent::read(&bytes),
+            value: ParsedKubernetesValue::read(&bytes),
             bytes,
             created,
             modified,
@@ -324,7 +324,7 @@ impl KeyVersion {
     }
 
     pub fn is_encrypted(&self) -> bool {
-        matches!(self.value, ValueContent::Encrypted(_))
+        matches!(self.value, ParsedKubernetesValue::Encrypted(_))
     }
 
     pub fn is_deleting(&self) -> bool {

@@ -41,7 +41,7 @@ use tokio::time::sleep;
 use self::deleted::DeletedKeys;
 use self::history::FoundDeletions;
 pub use self::keys::{KeySelection, printable};
-use self::keys::{KeyVersion, KeyVersions, NAMESPACES, SERVICES};
+use self::keys::{KeyVersion, NAMESPACES, SERVICES, VersionByKey};
 pub use self::plan::{PlannedTxn, PlannedWrite, SkipReason, UndeletePlan};
 pub use self::source::{HistorySource, ReplayWindow};
 pub use self::target::TargetAdapter;
@@ -61,7 +61,7 @@ const SERVER_IDENTITIES: &str = "/leases/kube-system/apiserver-";
 const SERVER_RENEWAL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum UndeleteMode {
+pub enum UndeleteOverwriteMode {
     /// Creates the keys that are missing. `is_unverified` admits kinds that have no live value to
     /// compare with.
     Missing { is_unverified: bool },
@@ -72,8 +72,8 @@ pub enum UndeleteMode {
 /// The selected keys at a moment.
 pub struct UndeleteJob {
     selection: KeySelection,
-    mode: UndeleteMode,
-    old: KeyVersions,
+    mode: UndeleteOverwriteMode,
+    old: VersionByKey,
     deleted: DeletedKeys,
     /// The keys that have the names of owners. A reference names a kind, from which the key does
     /// not follow.
@@ -98,7 +98,7 @@ impl UndeleteJob {
         source: &HistorySource,
         end: RestoreEnd,
         selection: KeySelection,
-        mode: UndeleteMode,
+        mode: UndeleteOverwriteMode,
         env: &AdapterEnv,
     ) -> anyhow::Result<UndeleteJob> {
         UndeleteJob::before(&source.state_at(end, env).await?, None, selection, mode)
@@ -109,10 +109,10 @@ impl UndeleteJob {
         content: &ClusterContent,
         deletions: Option<FoundDeletions>,
         mut selection: KeySelection,
-        mode: UndeleteMode,
+        mode: UndeleteOverwriteMode,
     ) -> anyhow::Result<UndeleteJob> {
         for &kind in content.state().moved() {
-            if selection.leave_out(kind)? && matches!(mode, UndeleteMode::Exact) {
+            if selection.leave_out(kind)? && matches!(mode, UndeleteOverwriteMode::Exact) {
                 bail!(
                     "--exact would delete all {kind}, because they had a journal of their own at that moment: name a \
                      longer prefix, or use `{TOOL} restore --merge`"
@@ -120,7 +120,7 @@ impl UndeleteJob {
             }
         }
         let rows = content.live_rows(|key| selection.contains(key))?;
-        let mut old: KeyVersions = rows
+        let mut old: VersionByKey = rows
             .into_iter()
             .map(|row| (row.key.to_vec().into(), KeyVersion::of_row(&row)))
             .collect();
@@ -171,14 +171,14 @@ impl UndeleteJob {
     /// Reads the live keys that matter, and plans the writes.
     pub async fn plan(&self, target: &TargetAdapter) -> anyhow::Result<UndeletePlan> {
         match self.mode {
-            UndeleteMode::Missing { is_unverified } => Ok(plan::missing(
+            UndeleteOverwriteMode::Missing { is_unverified } => Ok(plan::missing(
                 &self.selection,
                 &self.old,
                 &self.deleted,
                 &self.read_live(target).await?,
                 is_unverified,
             )),
-            UndeleteMode::Exact => {
+            UndeleteOverwriteMode::Exact => {
                 let mut plan = self.plan_exact(target).await?;
                 if plan.refusals.is_empty() {
                     let renewed = renewed_identity(&plan, target).await?;
@@ -196,7 +196,7 @@ impl UndeleteJob {
             .selection
             .only_prefix()
             .context("an exact undelete takes one prefix")?;
-        let mut live = KeyVersions::new();
+        let mut live = VersionByKey::new();
         target
             .scan(prefix.as_bytes(), |key, item| {
                 live.insert(key, item).is_none()
@@ -224,7 +224,7 @@ impl UndeleteJob {
         Ok(plan)
     }
 
-    async fn read_live(&self, target: &TargetAdapter) -> anyhow::Result<KeyVersions> {
+    async fn read_live(&self, target: &TargetAdapter) -> anyhow::Result<VersionByKey> {
         let UndeleteJob { selection, old, .. } = self;
         let mut live = target.get(old.keys()).await?;
         let mut related = self.owners.clone();
@@ -298,7 +298,7 @@ impl UndeleteJob {
                 return Ok(());
             }
             ensure!(
-                self.mode != UndeleteMode::Exact,
+                self.mode != UndeleteOverwriteMode::Exact,
                 "another client has changed a key of this prefix: stop that client"
             );
             // The dependents of the other client's object must not be written, so plan everything
@@ -314,7 +314,7 @@ impl UndeleteJob {
         target: &TargetAdapter,
         done: &mut UndeleteOutcome,
     ) -> anyhow::Result<()> {
-        if self.mode == UndeleteMode::Exact {
+        if self.mode == UndeleteOverwriteMode::Exact {
             for write in self.plan_exact(target).await?.writes() {
                 done.lost
                     .entry(write.key.clone())

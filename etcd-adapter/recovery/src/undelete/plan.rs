@@ -14,12 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etcd_state::mvcc::Revision;
-use etcd_state::object::{KubernetesObject, ValueContent};
+use etcd_state::object::{KubernetesObject, ParsedKubernetesValue};
 use proto::tool::TOOL;
 
 use super::deleted::DeletedKeys;
 use super::keys::{
-    CLAIMS, CRDS, KeySelection, KeyVersion, KeyVersions, NAMESPACES, SERVICES, printable,
+    CLAIMS, CRDS, KeySelection, KeyVersion, NAMESPACES, SERVICES, VersionByKey, printable,
 };
 
 /// The most writes in one Txn, which is the default of `--max-txn-ops`.
@@ -197,7 +197,7 @@ impl UndeletePlan {
 }
 
 /// Makes the live keys of a prefix equal to the old ones. `live` must be all keys of that prefix.
-pub(super) fn exact(old: &KeyVersions, live: &KeyVersions) -> UndeletePlan {
+pub(super) fn exact(old: &VersionByKey, live: &VersionByKey) -> UndeletePlan {
     let mut plan = UndeletePlan::default();
     for key in old.keys().chain(live.keys()).collect::<BTreeSet<_>>() {
         let then = old.get(key);
@@ -237,11 +237,11 @@ pub(super) fn exact(old: &KeyVersions, live: &KeyVersions) -> UndeletePlan {
 /// against its CRD instead.
 pub(super) fn encoding(selection: &KeySelection, key: &[u8], item: &KeyVersion) -> Option<String> {
     match &item.value {
-        ValueContent::Encrypted(name) => Some(format!("the encryption key {name}")),
-        ValueContent::Object(it) if selection.crd_of(key).is_none() => {
+        ParsedKubernetesValue::Encrypted(name) => Some(format!("the encryption key {name}")),
+        ParsedKubernetesValue::Object(it) if selection.crd_of(key).is_none() => {
             Some(format!("the apiVersion {}", it.api_version))
         }
-        ValueContent::Object(_) | ValueContent::Opaque => None,
+        ParsedKubernetesValue::Object(_) | ParsedKubernetesValue::Opaque => None,
     }
 }
 
@@ -250,9 +250,9 @@ pub(super) fn encoding(selection: &KeySelection, key: &[u8], item: &KeyVersion) 
 /// their kinds.
 pub(super) fn missing(
     selection: &KeySelection,
-    old: &KeyVersions,
+    old: &VersionByKey,
     deleted: &DeletedKeys,
-    live: &KeyVersions,
+    live: &VersionByKey,
     is_unverified: bool,
 ) -> UndeletePlan {
     let mut planner = Planner {
@@ -273,9 +273,9 @@ pub(super) fn missing(
 
 struct Planner<'a> {
     selection: &'a KeySelection,
-    old: &'a KeyVersions,
+    old: &'a VersionByKey,
     deleted: &'a DeletedKeys,
-    live: &'a KeyVersions,
+    live: &'a VersionByKey,
     /// The keys to create.
     wanted: BTreeMap<&'a Bytes, &'a KeyVersion>,
     plan: UndeletePlan,
@@ -483,7 +483,7 @@ impl<'a> Planner<'a> {
         for (key, item) in &self.wanted {
             let kind = selection.place(key).kind;
             if kind.is_empty() {
-                let is_kubernetes = matches!(item.value, ValueContent::Encrypted(_));
+                let is_kubernetes = matches!(item.value, ParsedKubernetesValue::Encrypted(_));
                 if is_kubernetes || item.object().is_some_and(|it| !it.uid.is_empty()) {
                     refusals
                         .push("objects of Kubernetes lie outside --etcd-prefix: pass their API servers' prefix".into());
@@ -627,7 +627,7 @@ impl<'a> Planner<'a> {
         let mut previous = None;
         for family in families {
             let is_kubernetes =
-                |member: &usize| self.old[keys[*member]].value != ValueContent::Opaque;
+                |member: &usize| self.old[keys[*member]].value != ParsedKubernetesValue::Opaque;
             let start = if previous == Some(Rank::Definition) && rank(&family) != previous {
                 Start::AfterPause
             } else if family.iter().any(is_kubernetes) {
@@ -706,7 +706,7 @@ pub(super) struct OwnerLookup<'a> {
 }
 
 impl<'a> OwnerLookup<'a> {
-    pub fn among(selection: &'a KeySelection, items: &'a KeyVersions) -> OwnerLookup<'a> {
+    pub fn among(selection: &'a KeySelection, items: &'a VersionByKey) -> OwnerLookup<'a> {
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, item) in items {
             let place = selection.place(key);

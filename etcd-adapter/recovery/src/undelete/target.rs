@@ -14,7 +14,7 @@ use proto::etcd::{
 use proto::mvccpb::KeyValue;
 use tonic::metadata::AsciiMetadataValue;
 
-use super::keys::{KeyVersion, KeyVersions};
+use super::keys::{KeyVersion, VersionByKey};
 use super::plan::PlannedWrite;
 use crate::transfer::remote::{ask_summary, call, request};
 
@@ -42,7 +42,7 @@ impl TargetAdapter {
     pub(super) async fn get(
         &self,
         keys: impl Iterator<Item = &Bytes>,
-    ) -> anyhow::Result<KeyVersions> {
+    ) -> anyhow::Result<VersionByKey> {
         let get = |key: &Bytes| {
             RequestRange(RangeRequest {
                 key: key.clone(),
@@ -54,7 +54,7 @@ impl TargetAdapter {
                 request: Some(get(key)),
             })
             .collect();
-        let mut items = KeyVersions::new();
+        let mut items = VersionByKey::new();
         for success in gets.chunks(READ_KEYS_MAX) {
             let txn = TxnRequest {
                 success: success.to_vec(),

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use etcd_replica::env::{ChangeObserver, KeyChange};
-use etcd_state::mvcc::{Row, VersionPlace};
+use etcd_state::mvcc::{Row, VersionId};
 use futures::StreamExt;
 use journal_client::{
-    CheckedTail, ContentHash, Entry, EntryRun, Error, Journal, JournalDescription, MemoryJournal,
-    ReadJournal, RegisteredCheckpoint, TailStream,
+    CheckedTail, CheckpointContentHash, Entry, EntryRun, Error, Journal, JournalDescription,
+    MemoryJournal, ReadJournal, RegisteredCheckpoint, TailStream,
 };
 use proto::{JournalId, Position};
 use serde_json::{Value, json};
 
-use super::history::{HistoryStart, KeyHistory, REMEMBERED, RecentDeletions};
+use super::history::{KeyEventObserver, REMEMBERED, RecentDeletionGroups, UndeleteHistoryStart};
 use super::*;
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
@@ -161,7 +161,7 @@ fn a_namespace_selects_its_keys_and_no_others() {
 
 #[test]
 fn a_part_of_a_selection_without_keys_is_named() {
-    let items = KeyVersions::from([plain(SHOP), plain("a/b/c"), crd("v1")]);
+    let items = VersionByKey::from([plain(SHOP), plain("a/b/c"), crd("v1")]);
     let without = |namespace: &str, name: &str| {
         let crds = ["widgets.example.com".into()];
         let selection = KeySelection::new(
@@ -465,8 +465,8 @@ fn running_jobs_and_a_snapshots_bindings_need_their_keys() {
 
     let of_snapshot = |keys: &[String]| {
         let selection = KeySelection::new("/registry", &["shop".into()], &[], keys, false).unwrap();
-        let old = KeyVersions::from(old.clone());
-        let live = KeyVersions::from([plain(SHOP)]);
+        let old = VersionByKey::from(old.clone());
+        let live = VersionByKey::from([plain(SHOP)]);
         plan::missing(&selection, &old, &DeletedKeys::Unknown, &live, true)
     };
     let skipped: Vec<_> = of_snapshot(&[]).skipped.into_values().collect();
@@ -568,7 +568,7 @@ fn an_exact_plan_compares_revisions_and_spares_leases() {
         (it["kind"], it["metadata"]["deletionTimestamp"]) = ("Namespace".into(), "now".into())
     });
     assert_eq!(
-        plan::exact(&[doomed].into(), &KeyVersions::new())
+        plan::exact(&[doomed].into(), &VersionByKey::new())
             .doomed
             .len(),
         1
@@ -581,7 +581,7 @@ enum Did {
     Delete(&'static str),
 }
 
-const WHOLE: HistoryStart = HistoryStart::Window(Position::NONE);
+const WHOLE: UndeleteHistoryStart = UndeleteHistoryStart::Window(Position::NONE);
 
 fn everything() -> KeySelection {
     KeySelection::new("/registry", &[], &[], &["/registry/".into()], false).unwrap()
@@ -591,11 +591,11 @@ fn everything() -> KeySelection {
 /// position is its time in seconds.
 fn replayed(
     initial: &[Pair],
-    start: HistoryStart,
+    start: UndeleteHistoryStart,
     changes: &[(u64, Did)],
-) -> (FoundDeletions, KeyVersions) {
-    let history = KeyHistory::new(everything(), start, |_| ());
-    let mut items = KeyVersions::from_iter(initial.to_vec());
+) -> (FoundDeletions, VersionByKey) {
+    let history = KeyEventObserver::new(everything(), start, |_| ());
+    let mut items = VersionByKey::from_iter(initial.to_vec());
     for (second, did) in changes.iter().cloned() {
         let (key, new) = match did {
             Did::Put((key, item)) => (key, Some(item)),
@@ -605,7 +605,7 @@ fn replayed(
             let version = item.is_some().into();
             let value = item.map(|it| it.bytes).unwrap_or_default();
             Row {
-                at: VersionPlace::default(),
+                at: VersionId::default(),
                 key: key[..].into(),
                 value,
                 create: 5,
@@ -638,7 +638,7 @@ fn groups(initial: &[Pair], changes: &[(u64, Did)]) -> Vec<(u64, u64, usize)> {
 }
 
 /// The plan for the first group after `start`, once all these changes have happened.
-fn undone(initial: &[Pair], start: HistoryStart, changes: &[(u64, Did)]) -> UndeletePlan {
+fn undone(initial: &[Pair], start: UndeleteHistoryStart, changes: &[(u64, Did)]) -> UndeletePlan {
     let (deletions, live) = replayed(initial, start, changes);
     let mut old = live.clone();
     let keys = deletions.rewind(&mut old);
@@ -668,8 +668,16 @@ fn the_deletion_of_an_encrypted_namespace_begins_with_its_change() {
         (3001, Delete(SHOP)),
     ];
     assert_eq!(groups(&initial, &changes), [(1000, 3002, 4)]);
-    let plan = undone(&initial, HistoryStart::Moment(Position(1000)), &changes);
-    let (deletions, _) = replayed(&initial, HistoryStart::Moment(Position(1000)), &changes);
+    let plan = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(1000)),
+        &changes,
+    );
+    let (deletions, _) = replayed(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(1000)),
+        &changes,
+    );
     assert_eq!(deletions.younger(), 0, "a later moment would be too late");
     let namespace = plan.writes().next().unwrap();
     assert_eq!(namespace.value, Some(encrypted(SHOP, "labelled").1.bytes));
@@ -697,7 +705,11 @@ fn an_encrypted_object_that_changed_just_before_its_deletion_is_unsure() {
         (20, Did::Delete(held)),
         (21, Did::Delete(quiet)),
     ];
-    let plan = undone(&initial, HistoryStart::Moment(Position(20)), &changes);
+    let plan = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(20)),
+        &changes,
+    );
     assert_eq!(Vec::from_iter(plan.unsure.iter().map(name)), ["held"]);
 }
 
@@ -761,7 +773,7 @@ fn a_long_list_has_the_newest_and_the_largest_groups() {
 
 #[test]
 fn a_long_replay_remembers_only_the_latest_deletions() {
-    let mut recent: RecentDeletions<usize> = RecentDeletions::default();
+    let mut recent: RecentDeletionGroups<usize> = RecentDeletionGroups::default();
     for key in 0..=2 * REMEMBERED {
         assert_eq!(recent.insert(key, 1), None);
     }
@@ -782,13 +794,17 @@ fn what_was_deleted_later_stays_deleted() {
         (50, Delete(job)),
         (51, Delete(binding)),
     ];
-    let plan = undone(&initial, HistoryStart::Moment(Position(10)), &changes);
+    let plan = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(10)),
+        &changes,
+    );
     assert_eq!(written(&plan), ["settings"]);
     assert!(plan.skipped.is_empty() && plan.deleted_later == 2);
     // An earlier group stays deleted, too.
     for start in [
-        HistoryStart::Moment(Position(50)),
-        HistoryStart::Window(Position(20)),
+        UndeleteHistoryStart::Moment(Position(50)),
+        UndeleteHistoryStart::Window(Position(20)),
     ] {
         assert_eq!(
             written(&undone(&initial, start, &changes)),
@@ -816,15 +832,27 @@ fn consequences_belong_to_their_cause_however_late() {
 
     let collected = [&[(1, Delete(parent))][..], &later[..]].concat();
     assert_eq!(groups(&initial, &collected), [(1, 2, 3), (510, 511, 1)]);
-    let plan = undone(&initial, HistoryStart::Moment(Position(1)), &collected);
+    let plan = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(1)),
+        &collected,
+    );
     assert_eq!(written(&plan), ["parent", "child", "grandchild"]);
 
     let begins = [(1, Put(deleting(SHOP))), (100, Delete(parent))];
     let emptied = [&begins[..], &later[..], &[(9000, Delete(SHOP))][..]].concat();
     assert_eq!(groups(&initial, &emptied), [(1, 2, 4), (510, 511, 1)]);
-    let plan = undone(&initial, HistoryStart::Moment(Position(1)), &emptied);
+    let plan = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(1)),
+        &emptied,
+    );
     assert_eq!(written(&plan), ["shop", "parent", "child", "grandchild"]);
-    let too_late = undone(&initial, HistoryStart::Moment(Position(100)), &emptied);
+    let too_late = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(100)),
+        &emptied,
+    );
     assert_refused(too_late, "at that moment already");
 }
 
@@ -840,12 +868,16 @@ fn a_clean_up_of_recreated_objects_is_never_proposed() {
     ];
     let (mistake, _) = replayed(&initial, WHOLE, &changes[..2]);
     assert!(mistake.only_group().is_some());
-    for start in [WHOLE, HistoryStart::Window(Position(50))] {
+    for start in [WHOLE, UndeleteHistoryStart::Window(Position(50))] {
         let (deletions, _) = replayed(&initial, start, &changes);
         assert!(deletions.only_group().is_none());
         assert_eq!(deletions.groups.last().unwrap().earlier, Some(Position(10)));
     }
-    let plan = undone(&initial, HistoryStart::Moment(Position(10)), &changes);
+    let plan = undone(
+        &initial,
+        UndeleteHistoryStart::Moment(Position(10)),
+        &changes,
+    );
     let values: Vec<_> = plan.writes().map(|it| it.value.clone()).collect();
     assert_eq!(values, [Some(Bytes::from("original"))]);
 }
@@ -903,7 +935,7 @@ async fn damage_in_the_oldest_history_spares_later_moments() {
         position: Position(2),
         end: piece.unwrap().next(),
         bytes: 1,
-        hash: ContentHash(0),
+        hash: CheckpointContentHash(0),
         registered_ms: 0,
         tail_bytes: 0,
     };

@@ -6,11 +6,11 @@ use tokio::time::Instant;
 
 use super::SharedApplyStatus;
 use crate::divergence::agreement::{AgreementVerdict, HashAgreement};
-use crate::divergence::history::{DisputeEvidence, ReplayDispute, ReplayVoteHistory};
+use crate::divergence::history::{ReplayDispute, ReplayEvidenceTally, ReplayVoteHistory};
 use crate::end::AdapterEndReason;
-use crate::env::{HashesAtPositions, ReplayCounter};
+use crate::env::{DivergenceReplayCounter, HashesAtPositions};
 use crate::view::ReadView;
-use etcd_state::command::{EntryBody, StatusReport};
+use etcd_state::command::{EntryBody, JournaledStatusReport};
 use etcd_state::mvcc::{ApplyResult, CommandAnswer, CommandReply, EntryOutcome, Member};
 
 /// Maximum number of replays in a row that this adapter tries in order to end a disagreement about
@@ -25,7 +25,7 @@ pub struct StateHashComparison {
     /// Compares the replayed state with the hashes that adapters reported earlier. Used until the
     /// adapter serves clients.
     history: ReplayVoteHistory,
-    pub(super) replays: ReplayCounter,
+    pub(super) replays: DivergenceReplayCounter,
     hashes: Option<HashesAtPositions>,
 }
 
@@ -33,7 +33,7 @@ impl StateHashComparison {
     pub(super) fn new(
         view: ReadView,
         apply_status: SharedApplyStatus,
-        replays: ReplayCounter,
+        replays: DivergenceReplayCounter,
     ) -> StateHashComparison {
         view.with_state(|state| StateHashComparison {
             view: view.clone(),
@@ -51,7 +51,7 @@ impl StateHashComparison {
         self.history.dispute()
     }
 
-    pub fn evidence(&self) -> DisputeEvidence {
+    pub fn evidence(&self) -> ReplayEvidenceTally {
         self.history.evidence()
     }
 
@@ -130,7 +130,7 @@ impl StateHashComparison {
         &mut self,
         own: Option<Position>,
         reporter: Position,
-        status_report: StatusReport,
+        status_report: JournaledStatusReport,
     ) -> Result<(), AdapterEndReason> {
         // Compare only reports of other producers, and only once this process's `Hello` has set
         // `own`. Older reports are the job of `compare_with_history`.

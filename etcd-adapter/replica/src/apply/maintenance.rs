@@ -22,7 +22,7 @@ use proto::Position;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Applier, ApplyOptions, STARVED_AFTER, SharedApplyStatus};
+use super::{Applier, ApplierContext, STARVED_AFTER, SharedApplyStatus};
 use crate::end::AdapterEndReason;
 use crate::env::BlockingMode;
 use crate::metrics::AdapterMetrics;
@@ -174,7 +174,7 @@ impl Compaction {
 }
 
 /// Garbage collection: drops the versions that compactions have made unreadable.
-pub struct GarbageCollector {
+pub struct MvccGarbageCollector {
     state: Arc<RwLock<MvccState>>,
     view: ReadView,
     blocking_mode: BlockingMode,
@@ -193,24 +193,24 @@ pub struct GarbageCollector {
     sweep: Option<AbortOnDropHandle<()>>,
     /// The floor of the last sweep that began with [`SweepDepth::Full`].
     full_sweep_floor: Revision,
-    /// The state's logical size in bytes after the last [`GarbageCollector::clear`].
+    /// The state's logical size in bytes after the last [`MvccGarbageCollector::clear`].
     cleared: u64,
     /// The disk space of the store. `None` if the store is not in a data directory.
     pub(super) store_space: Option<StoreSpace>,
 }
 
-impl GarbageCollector {
+impl MvccGarbageCollector {
     pub(super) fn new(
         state: Arc<RwLock<MvccState>>,
         view: ReadView,
         blocking_mode: BlockingMode,
-        options: &ApplyOptions,
-    ) -> GarbageCollector {
+        options: &ApplierContext,
+    ) -> MvccGarbageCollector {
         let mut compactions = VecDeque::new();
         if view.compact_revision() > 0 {
             compactions.push_back(Compaction::now(view.compact_revision()));
         }
-        GarbageCollector {
+        MvccGarbageCollector {
             cleared: view.logical_bytes(),
             state,
             view,
@@ -266,8 +266,9 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// Whether a replay should call [`GarbageCollector::clear`] now. Nothing else drops compacted
-    /// data until the adapter serves clients, so a long replay could otherwise fill the disk.
+    /// Whether a replay should call [`MvccGarbageCollector::clear`] now. Nothing else drops
+    /// compacted data until the adapter serves clients, so a long replay could otherwise fill the
+    /// disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
         !self.compactions.is_empty()

@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::STEP_KEYS;
 use super::comparison::StateHashComparison;
-use crate::checkpoint::note::CheckpointNote;
+use crate::checkpoint::note::CheckpointNoteCommand;
 use crate::checkpoint::votes::ContentHashVotes;
 use crate::end::AdapterEndReason;
 use crate::env::BlockingMode;
@@ -34,9 +34,9 @@ pub(super) fn marker(body: &EntryBody, applied: &ApplyResult) -> Option<JournalI
     }
     body.commands
         .iter()
-        .find_map(|command| match CheckpointNote::read(command)? {
-            CheckpointNote::Marker { checkpoint } => Some(checkpoint),
-            CheckpointNote::Content { .. } => None,
+        .find_map(|command| match CheckpointNoteCommand::read(command)? {
+            CheckpointNoteCommand::Marker { checkpoint } => Some(checkpoint),
+            CheckpointNoteCommand::Content { .. } => None,
         })
 }
 
@@ -126,7 +126,7 @@ impl MarkerHashes {
                     Ok(false) => {}
                     Ok(true) => {
                         return proposer.submit(
-                            CheckpointNote::Content {
+                            CheckpointNoteCommand::Content {
                                 marker,
                                 hash: hash.finish(),
                             }
@@ -156,8 +156,8 @@ impl MarkerHashes {
         own: Option<Position>,
         comparison: &mut StateHashComparison,
     ) -> Result<(), AdapterEndReason> {
-        for note in body.commands.iter().filter_map(CheckpointNote::read) {
-            let CheckpointNote::Content { marker, hash } = note else {
+        for note in body.commands.iter().filter_map(CheckpointNoteCommand::read) {
+            let CheckpointNoteCommand::Content { marker, hash } = note else {
                 continue;
             };
             let compared = self

@@ -7,7 +7,7 @@
 //! process. If an entry needs a higher feature level than this program supports, apply stops before
 //! that entry.
 //!
-//! The [`Applier`] has a part for each of its other jobs. `StoreFlusher` and `GarbageCollector`
+//! The [`Applier`] has a part for each of its other jobs. `StoreFlusher` and `MvccGarbageCollector`
 //! maintain the store, `StateHashComparison` compares the state with that of other adapters, and
 //! `MarkerHashes` takes part in checkpoints.
 
@@ -31,30 +31,30 @@ use tokio_util::sync::CancellationToken;
 use crate::config::FORGET_AFTER;
 use crate::divergence::history::ReplayDispute;
 use crate::end::AdapterEndReason;
-use crate::env::{BlockingMode, ChangeObserver, DataDirectory, ReplayCounter};
-use crate::failover::served::ServedPosition;
+use crate::env::{BlockingMode, ChangeObserver, DataDirectory, DivergenceReplayCounter};
+use crate::failover::served::ServedPositionWriter;
 use crate::lease_clock::LeaseClock;
-use crate::linearizable::ReadConfirmation;
+use crate::linearizable::ReadConfirmer;
 use crate::metrics::AdapterMetrics;
 use crate::process::liveness::ApplyWorkTracker;
 use crate::process::store_space::StoreSpace;
 use crate::process::tasks::RETRY;
-use crate::proposal::{AppliedEntry, Proposer};
+use crate::proposal::{OwnEntryReport, Proposer};
 use crate::record::JournalForked;
 use crate::snapshot::SnapshotRegistry;
-use crate::store::{StagedValues, Store, StoreBatch, StoreError, StoreOrigin};
+use crate::store::{Store, StoreBatch, StoreError, StoreJournalPosition, StoreWithBatch};
 use crate::view::{PublishedState, ReadView};
 use crate::watch::WatchHub;
 use alarms::LoggedAlarms;
 use comparison::StateHashComparison;
-use maintenance::{GarbageCollector, StoreFlusher};
+use maintenance::{MvccGarbageCollector, StoreFlusher};
 use markers::MarkerHashes;
-pub use source::JournalSource;
+pub use source::CrossRuntimeJournal;
 
 use etcd_state::command::{self, Command, DecodeError, EntryBody};
 use etcd_state::mvcc::{
-    ApplyResult, ApplyStep, CommandAnswer, CommandRefusal, EntryInProgress, EntryOutcome,
-    EntrySkipReason, MetaKey, MvccState, ValueLost,
+    ApplyResult, CommandAnswer, CommandRefusal, EntryInProgress, EntryOutcome, EntrySkipReason,
+    MetaKey, MvccState, NextApplyStep, ValueLost,
 };
 
 /// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply
@@ -129,7 +129,7 @@ pub struct ApplySubscribers {
     pub name: String,
     pub node: Option<NodeId>,
     pub proposer: Proposer,
-    pub reads: ReadConfirmation,
+    pub reads: ReadConfirmer,
     pub hub: WatchHub,
     pub leases: Arc<Mutex<LeaseClock>>,
     /// Called with this process's member ID when its `Hello` is applied. Returns `false` if this
@@ -138,42 +138,42 @@ pub struct ApplySubscribers {
 }
 
 /// What an [`Applier`] shares with the rest of its adapter. The default shares nothing.
-pub struct ApplyOptions {
+pub struct ApplierContext {
     pub metrics: Arc<AdapterMetrics>,
     pub work: ApplyWorkTracker,
-    pub replays: ReplayCounter,
+    pub replays: DivergenceReplayCounter,
     /// How long the index keeps the versions that a compaction has made unreadable.
     pub forget_after: Duration,
     /// The disk space of the store. `None` if the store is not in a data directory.
     pub store_space: Option<StoreSpace>,
-    pub served: ServedRecord,
+    pub served: ServedPositionRecorder,
 }
 
-impl Default for ApplyOptions {
-    fn default() -> ApplyOptions {
-        ApplyOptions {
+impl Default for ApplierContext {
+    fn default() -> ApplierContext {
+        ApplierContext {
             metrics: Arc::default(),
             work: ApplyWorkTracker::default(),
-            replays: ReplayCounter::default(),
+            replays: DivergenceReplayCounter::default(),
             forget_after: FORGET_AFTER,
             store_space: None,
-            served: ServedRecord::default(),
+            served: ServedPositionRecorder::default(),
         }
     }
 }
 
 /// Where apply records how far clients may have seen the journal.
 #[derive(Default)]
-pub struct ServedRecord {
+pub struct ServedPositionRecorder {
     /// The file that records the served position. Apply updates it before clients can see a new
     /// state. `None` for an ephemeral adapter, and if the environment (`AdapterEnv`) replaces the
     /// data directory, as tests do.
-    pub position: Option<ServedPosition>,
+    pub position: Option<ServedPositionWriter>,
     /// The environment's data directory, which records the marks if there is no `position`.
     pub data_directory: Option<Arc<dyn DataDirectory>>,
 }
 
-impl ServedRecord {
+impl ServedPositionRecorder {
     /// Notes how far this adapter has read the journal's branch, before clients can see any of it.
     fn note_mark(&mut self, journal: u64, mark: BranchMark) {
         match (&mut self.position, &self.data_directory) {
@@ -207,9 +207,9 @@ pub struct Applier {
     subscribers: Option<ApplySubscribers>,
     /// This adapter's newest producer.
     own: Option<Position>,
-    pub served: ServedRecord,
+    pub served: ServedPositionRecorder,
     flusher: StoreFlusher,
-    pub garbage: GarbageCollector,
+    pub garbage: MvccGarbageCollector,
     pub comparison: StateHashComparison,
     pub markers: MarkerHashes,
     alarms: LoggedAlarms,
@@ -231,7 +231,7 @@ impl Applier {
             store,
             journal,
             blocking_mode,
-            ApplyOptions::default(),
+            ApplierContext::default(),
         )
     }
 
@@ -240,7 +240,7 @@ impl Applier {
         store: Store,
         journal: u64,
         blocking_mode: BlockingMode,
-        options: ApplyOptions,
+        options: ApplierContext,
     ) -> Applier {
         let applied = state.applied();
         let hash = state.hash();
@@ -265,7 +265,12 @@ impl Applier {
         let view = ReadView::new(state.clone(), store.clone());
         Applier {
             flusher: StoreFlusher::new(blocking_mode),
-            garbage: GarbageCollector::new(state.clone(), view.clone(), blocking_mode, &options),
+            garbage: MvccGarbageCollector::new(
+                state.clone(),
+                view.clone(),
+                blocking_mode,
+                &options,
+            ),
             comparison: StateHashComparison::new(
                 view.clone(),
                 apply_status.clone(),
@@ -551,7 +556,7 @@ impl Applier {
             let published = PublishedState::of(&state);
             let hash = state.hash();
             if let Some((entry, checksum)) = origin {
-                let origin = StoreOrigin {
+                let origin = StoreJournalPosition {
                     journal: self.journal,
                     entry,
                     checksum,
@@ -704,7 +709,7 @@ impl Applier {
         body: &EntryBody,
         batch: &StoreBatch,
     ) -> Result<ApplyResult, ValueLost> {
-        let staged = StagedValues {
+        let staged = StoreWithBatch {
             store: &self.store,
             batch,
         };
@@ -712,14 +717,14 @@ impl Applier {
         loop {
             let mut state = self.state.write();
             match entry.advance(&mut state, &staged, STEP_KEYS)? {
-                ApplyStep::Finish => break,
-                ApplyStep::Advance => {
+                NextApplyStep::Finish => break,
+                NextApplyStep::Advance => {
                     // Unlock fairly, because otherwise this thread would lock the state again
                     // before the waiting threads wake up.
                     RwLockWriteGuard::unlock_fair(state);
                     self.work.advance(STEP_KEYS);
                 }
-                ApplyStep::Decide => {
+                NextApplyStep::Decide => {
                     drop(state);
                     entry.decide(&self.state.read(), &staged)?;
                 }
@@ -760,7 +765,7 @@ impl Applier {
         &mut self,
         body: EntryBody,
         applied: ApplyResult,
-        own_entries: &mut Vec<AppliedEntry>,
+        own_entries: &mut Vec<OwnEntryReport>,
     ) -> Result<(), AdapterEndReason> {
         let Some(subscribers) = &self.subscribers else {
             return Ok(());
@@ -787,7 +792,7 @@ impl Applier {
                             return Err(AdapterEndReason::Removed);
                         }
                     }
-                    own_entries.push(AppliedEntry::Started {
+                    own_entries.push(OwnEntryReport::Started {
                         nonce: hello.nonce,
                         position: applied.position,
                     });
@@ -804,7 +809,7 @@ impl Applier {
                     let current = state
                         .member_of(&hello.name, subscribers.node)
                         .and_then(|member| member.producer);
-                    own_entries.push(AppliedEntry::Refused {
+                    own_entries.push(OwnEntryReport::Refused {
                         nonce: hello.nonce,
                         current: current.unwrap_or(Position::NONE),
                     });
@@ -815,20 +820,20 @@ impl Applier {
             let seq = applied.seq;
             let position = applied.position;
             match applied.outcome {
-                EntryOutcome::Taken => own_entries.push(AppliedEntry::Applied {
+                EntryOutcome::Taken => own_entries.push(OwnEntryReport::Applied {
                     producer,
                     seq,
                     replies: applied.replies,
                 }),
                 EntryOutcome::Skipped(EntrySkipReason::NotLive) => {}
-                EntryOutcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped {
+                EntryOutcome::Skipped(_) => own_entries.push(OwnEntryReport::Skipped {
                     producer,
                     seq,
                     position,
                 }),
             }
         }
-        own_entries.extend(ended.map(|producer| AppliedEntry::Gone { producer }));
+        own_entries.extend(ended.map(|producer| OwnEntryReport::Gone { producer }));
         Ok(())
     }
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use etcd_state::command::EntryBody;
-use etcd_state::mvcc::{ApplyResult, Row, ValueLost, ValueReader, Version, VersionPlace};
+use etcd_state::mvcc::{ApplyResult, Row, ValueLost, ValueReader, Version, VersionId};
 use journal_client::TailEntry;
 
 use super::Applier;
 use crate::env::{ChangeObserver, KeyChange};
-use crate::store::{StagedValues, StoreBatch};
+use crate::store::{StoreBatch, StoreWithBatch};
 
 impl Applier {
     pub fn observe(&mut self, observer: Option<Arc<dyn ChangeObserver>>) {
@@ -32,8 +32,8 @@ impl Applier {
             .filter(|row| observer.wants(&row.key))
         {
             let before = match row.at.sub.checked_sub(1) {
-                Some(sub) => VersionPlace { sub, ..row.at },
-                None => VersionPlace::end_of(row.at.main - 1),
+                Some(sub) => VersionId { sub, ..row.at },
+                None => VersionId::end_of(row.at.main - 1),
             };
             // The index still has this version, because it forgets versions only between batches.
             let version = self
@@ -52,7 +52,7 @@ impl Applier {
                         }| {
                 let value = match applied.changes.binary_search_by_key(&at, |row| row.at) {
                     Ok(index) => applied.changes[index].value.clone(),
-                    Err(_) => StagedValues {
+                    Err(_) => StoreWithBatch {
                         store: &self.store,
                         batch,
                     }

@@ -18,15 +18,15 @@ use tokio_util::task::AbortOnDropHandle;
 const RUNS_AHEAD: usize = 16;
 
 /// Reads the tail on one runtime, for a reader on another.
-pub struct JournalSource {
+pub struct CrossRuntimeJournal {
     journal: Arc<dyn ReadJournal>,
     connections: Handle,
 }
 
-impl JournalSource {
+impl CrossRuntimeJournal {
     /// Call this on the runtime that should run the journal's connections.
-    pub fn new(journal: Arc<dyn ReadJournal>) -> JournalSource {
-        JournalSource {
+    pub fn new(journal: Arc<dyn ReadJournal>) -> CrossRuntimeJournal {
+        CrossRuntimeJournal {
             journal,
             connections: Handle::current(),
         }
@@ -34,7 +34,7 @@ impl JournalSource {
 }
 
 #[async_trait]
-impl ReadJournal for JournalSource {
+impl ReadJournal for CrossRuntimeJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let (runs, ahead) = mpsc::channel(RUNS_AHEAD);
         let journal = self.journal.clone();

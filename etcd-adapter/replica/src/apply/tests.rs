@@ -7,14 +7,14 @@ use proto::JournalId;
 
 use super::maintenance::{FORGET_EVERY, FORGET_STEPS, REST_MIN};
 use super::*;
-use crate::checkpoint::note::CheckpointNote;
-use crate::checkpoint::votes::ContentVerdict;
+use crate::checkpoint::note::CheckpointNoteCommand;
+use crate::checkpoint::votes::CheckpointHashVerdict;
 use crate::lease_clock::{GRACE, TICK};
 use crate::process::store_space::{FileSystemSpace, MeasureSpace};
-use crate::proposal::{ProposalTask, ProposeError};
+use crate::proposal::{ProposalSendingLoop, ProposeError};
 use crate::snapshot::SnapshotClosed;
 use crate::store::{MemoryEngine, RocksOptions};
-use etcd_state::command::{AlarmAction, AlarmKind, DeleteRange, Hello, Put, StatusReport};
+use etcd_state::command::{AlarmAction, AlarmKind, DeleteRange, Hello, JournaledStatusReport, Put};
 use etcd_state::mvcc::ContentHasher;
 use etcd_state::noise;
 
@@ -47,7 +47,7 @@ fn subscribers(proposer: &Proposer) -> ApplySubscribers {
         name: "a".into(),
         node: None,
         proposer: proposer.clone(),
-        reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
+        reads: ReadConfirmer::new(proposer.clone(), Position(1), answer, TIMEOUT),
         hub: WatchHub::new(
             applier(Arc::new(MemoryEngine::new())).view.clone(),
             etcd_memory::MemoryPool::new(usize::MAX),
@@ -192,7 +192,8 @@ async fn a_signed_entry_that_does_not_decompress_is_not_skipped() {
 /// One sweep should cover all compactions that are due, because each sweep walks the whole index.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {
-    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("sweeping")));
+    let (proposer, _proposals) =
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("sweeping")));
     let memory = Arc::new(MemoryEngine::new());
     let mut applier = applier(memory.clone());
     applier.notify(subscribers(&proposer));
@@ -220,7 +221,8 @@ async fn compactions_due_together_are_swept_once() {
 
 #[tokio::test(start_paused = true)]
 async fn maintenance_ticks_often_only_while_it_has_work() {
-    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("quiet")));
+    let (proposer, _proposals) =
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("quiet")));
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let is_busy = |applier: &Applier| applier.next_round() == Instant::now() + FORGET_EVERY;
@@ -238,7 +240,8 @@ async fn maintenance_ticks_often_only_while_it_has_work() {
 
 #[tokio::test(start_paused = true)]
 async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
-    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("sweeping")));
+    let (proposer, _proposals) =
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("sweeping")));
     let memory = Arc::new(MemoryEngine::new());
     let mut applier = applier(memory.clone());
     applier.notify(subscribers(&proposer));
@@ -267,7 +270,7 @@ async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
 #[tokio::test(start_paused = true)]
 async fn forgetting_pauses_while_entries_arrive() {
     let (proposer, _proposals) =
-        ProposalTask::for_tests(Arc::new(MemoryJournal::new("forgetting")));
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("forgetting")));
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let keys = 10 * FORGET_STEPS as u64;
@@ -367,7 +370,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
     let rocks = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
     for store in [Store::memory(Arc::new(MemoryEngine::new())), rocks] {
         let (proposer, _proposals) =
-            ProposalTask::for_tests(Arc::new(MemoryJournal::new("holding")));
+            ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("holding")));
         let mut applier = Applier::new(MvccState::new(1), store, 1, BlockingMode::Tasks);
         applier.notify(subscribers(&proposer));
         applier.garbage.forget_after = Duration::ZERO;
@@ -421,7 +424,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
             .store
             .scan(
                 Default::default(),
-                etcd_state::mvcc::VersionPlace::end_of(i64::MAX),
+                etcd_state::mvcc::VersionId::end_of(i64::MAX),
                 usize::MAX,
                 usize::MAX,
             )
@@ -443,7 +446,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
 
 #[tokio::test(start_paused = true)]
 async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
-    let (proposer, _) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("applying")));
+    let (proposer, _) = ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("applying")));
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     let subscribers = subscribers(&proposer);
     let leases = subscribers.leases.clone();
@@ -502,7 +505,7 @@ async fn a_producer_that_left_no_longer_disputes() {
             callers: vec![],
         })
     };
-    let wrong = StatusReport {
+    let wrong = JournaledStatusReport {
         applied: Position(2),
         hash: 7,
         revision: 1,
@@ -537,7 +540,7 @@ async fn a_producer_that_left_no_longer_disputes() {
 /// stores in turn for ever.
 #[tokio::test]
 async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
-    let replays = ReplayCounter::default();
+    let replays = DivergenceReplayCounter::default();
     let apply_report = |hash| {
         let mut applier = applier(Arc::new(MemoryEngine::new()));
         applier.comparison.replays = replays.clone();
@@ -553,7 +556,7 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
         } else {
             hash
         };
-        let status_report = StatusReport {
+        let status_report = JournaledStatusReport {
             applied: Position(2),
             hash,
             revision: 1,
@@ -620,7 +623,7 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let apply_report_of = |applier: &mut Applier, producer| {
         let applied = applier.view.applied();
         let hash = applier.apply_status.lock().hash;
-        let status_report = StatusReport {
+        let status_report = JournaledStatusReport {
             applied,
             hash,
             revision: 1,
@@ -657,7 +660,7 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
 /// If the process is killed, the next process must know that this store is disputed.
 #[tokio::test]
 async fn a_dispute_is_saved_in_the_store() {
-    let status_report = StatusReport {
+    let status_report = JournaledStatusReport {
         applied: Position(2),
         hash: 7,
         revision: 1,
@@ -698,7 +701,7 @@ async fn a_dispute_is_saved_in_the_store() {
 #[tokio::test]
 async fn a_replay_is_compared_with_registered_checkpoints() {
     let journal = MemoryJournal::new("proving");
-    let marker = CheckpointNote::Marker {
+    let marker = CheckpointNoteCommand::Marker {
         checkpoint: JournalId(7),
     }
     .command();
@@ -723,7 +726,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
             }),
         ),
     ] {
-        let hash = journal_client::ContentHash(hash);
+        let hash = journal_client::CheckpointContentHash(hash);
         let registered = RegisteredCheckpoint {
             position,
             end: Position(2),
@@ -761,16 +764,16 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
 #[tokio::test]
 async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let (proposer, _proposals) =
-        ProposalTask::for_tests(Arc::new(MemoryJournal::new("confirming")));
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("confirming")));
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let marker = Position(2);
     let hash = 7;
     let notes = [
-        CheckpointNote::Marker {
+        CheckpointNoteCommand::Marker {
             checkpoint: JournalId(7),
         },
-        CheckpointNote::Content { marker, hash },
+        CheckpointNoteCommand::Content { marker, hash },
     ];
     let replaces = Position(1);
     let next = Position(4);
@@ -794,7 +797,7 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     assert_eq!(live, [next]);
     assert_eq!(
         applier.markers.votes.lock().verdict(marker, next, &live),
-        ContentVerdict::Alone(hash)
+        CheckpointHashVerdict::Alone(hash)
     );
 }
 
@@ -834,7 +837,7 @@ async fn sent(proposer: &Proposer, entries: usize) {
 #[tokio::test(start_paused = true)]
 async fn applied_entries_are_answered_when_their_producer_ends() {
     let journal = Arc::new(MemoryJournal::new("applying"));
-    let (proposer, proposals) = ProposalTask::for_tests(journal.clone());
+    let (proposer, proposals) = ProposalSendingLoop::for_tests(journal.clone());
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
@@ -873,7 +876,7 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
 async fn the_timeout_of_a_stalled_tail_doubles() {
     let journal = Arc::new(MemoryJournal::new("slow"));
     journal.append(Entry::new("large")).await.unwrap();
-    let (proposer, _proposals) = ProposalTask::for_tests(journal.clone());
+    let (proposer, _proposals) = ProposalSendingLoop::for_tests(journal.clone());
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     let subscribers = subscribers(&proposer);
     tokio::spawn(
@@ -899,7 +902,7 @@ async fn the_timeout_of_a_stalled_tail_doubles() {
 #[tokio::test(start_paused = true)]
 async fn a_command_too_large_for_the_leader_is_refused_alone() {
     let journal = Arc::new(MemoryJournal::with_entry_bytes_max("applying", 128 << 10));
-    let (proposer, proposals) = ProposalTask::for_tests(journal.clone());
+    let (proposer, proposals) = ProposalSendingLoop::for_tests(journal.clone());
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
@@ -925,7 +928,7 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     let journal = Arc::new(MemoryJournal::new("room"));
-    let (proposer, proposals) = ProposalTask::for_tests(journal.clone());
+    let (proposer, proposals) = ProposalSendingLoop::for_tests(journal.clone());
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     tokio::spawn(proposals.run(CancellationToken::new()));
@@ -948,7 +951,8 @@ async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
 /// Each refused write raises the alarm again, but the alarm must be logged only once.
 #[tokio::test]
 async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
-    let (proposer, _proposals) = ProposalTask::for_tests(Arc::new(MemoryJournal::new("alarms")));
+    let (proposer, _proposals) =
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("alarms")));
     let mut applier = applier(Arc::new(MemoryEngine::new()));
     applier.notify(subscribers(&proposer));
     let alarm = |action| {

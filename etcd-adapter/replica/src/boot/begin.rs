@@ -30,14 +30,14 @@ use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
 use super::find::{is_unused, is_whole, recover_advice};
-use super::load::{self, CheckpointError, JournalMismatch};
+use super::load::{self, CheckpointLoadError, JournalMismatch};
 use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{BootProgress, BootStep, CheckpointLoadProgress};
 use crate::end::{AdapterEndReason, CannotContinue};
 use crate::env::{BlockingMode, DataDirectory, OpenStore};
 use crate::process::store_space::StoreSpace;
-use crate::record::{AdapterRecord, JournalForked};
-use crate::store::{Store, StoreError, StoreOrigin};
+use crate::record::{JournalForked, LocalJournalRecord};
+use crate::store::{Store, StoreError, StoreJournalPosition};
 
 /// Maximum attempts to find a source in the journal before the start fails, and the pause between
 /// attempts.
@@ -162,8 +162,8 @@ impl BootSources<'_> {
                     return Ok((store, state));
                 }
                 Err(
-                    why @ (CheckpointError::Deleted
-                    | CheckpointError::Mismatch(JournalMismatch::Behind { .. })),
+                    why @ (CheckpointLoadError::Deleted
+                    | CheckpointLoadError::Mismatch(JournalMismatch::Behind { .. })),
                 ) => {
                     tracing::warn!(
                         "the checkpoint at {position} is too old, asking for a newer one: {why}"
@@ -173,7 +173,7 @@ impl BootSources<'_> {
                 // Writing the new store failed, perhaps because the old store takes the space.
                 // Deleting the old store is safe, because this error is returned only after the
                 // whole checkpoint was read and verified.
-                Err(CheckpointError::Store(error)) if has_old => {
+                Err(CheckpointLoadError::Store(error)) if has_old => {
                     tracing::warn!(
                         "deleting the old store in {place} to make room for the new one: {error}"
                     );
@@ -182,7 +182,7 @@ impl BootSources<'_> {
                         .with_context(|| format!("cannot delete the store in {place}"))?;
                     has_old = false;
                 }
-                Err(CheckpointError::Store(error)) => {
+                Err(CheckpointLoadError::Store(error)) => {
                     if self.store_space.is_some_and(StoreSpace::delete_redundant) {
                         continue;
                     }
@@ -224,7 +224,7 @@ impl BootSources<'_> {
 
     /// Opens the local store, and checks that the adapter can follow the journal from the store's
     /// state.
-    async fn reopen(&self, record: Option<AdapterRecord>) -> Result<Local, AdapterEndReason> {
+    async fn reopen(&self, record: Option<LocalJournalRecord>) -> Result<Local, AdapterEndReason> {
         let place = self.data_directory.place();
         let reading = self.open(|data_directory| {
             let store = data_directory.open()?;
@@ -267,7 +267,7 @@ impl BootSources<'_> {
                     Err(why) => {
                         if let Some(record) = record {
                             let record = match why {
-                                JournalMismatch::Foreign => AdapterRecord {
+                                JournalMismatch::Foreign => LocalJournalRecord {
                                     is_ahead: true,
                                     ..record
                                 },
@@ -327,7 +327,7 @@ impl BootSources<'_> {
         id: JournalId,
         checkpoint: RegisteredCheckpoint,
         new: Store,
-    ) -> Result<MvccState, CheckpointError> {
+    ) -> Result<MvccState, CheckpointLoadError> {
         let RegisteredCheckpoint {
             position, bytes, ..
         } = checkpoint;
@@ -356,7 +356,7 @@ impl BootSources<'_> {
     /// next.
     async fn check_state_fits_journal(
         &self,
-        origin: StoreOrigin,
+        origin: StoreJournalPosition,
         state: &MvccState,
     ) -> Result<(), JournalMismatch> {
         self.progress.enter(BootStep::Finding);

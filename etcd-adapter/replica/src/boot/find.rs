@@ -1,10 +1,10 @@
 //! Finds the journal that an adapter may run on, and follows that journal's replacement.
 //!
 //! An adapter never creates its journal, because it cannot tell a first start from a start after
-//! the loss of all disks. An adapter with an [`AdapterRecord`] runs only on the recorded journal or
-//! on a later replacement of it. So it never serves an empty cluster or a copy in the place of its
-//! own, and never goes back a generation. An adapter without a record joins any journal, but begins
-//! no empty cluster if it sees a sign that a cluster has existed.
+//! the loss of all disks. An adapter with a [`LocalJournalRecord`] runs only on the recorded
+//! journal or on a later replacement of it. So it never serves an empty cluster or a copy in the
+//! place of its own, and never goes back a generation. An adapter without a record joins any
+//! journal, but begins no empty cluster if it sees a sign that a cluster has existed.
 //!
 //! The recorded journal must also hold the branch that the adapter has applied (ADR 40). Once it
 //! has failed to, only a replacement ends the wait.
@@ -18,7 +18,7 @@ use etcd_state::mvcc::MvccState;
 use futures::StreamExt;
 use journal_client::{
     ClientSettings, Cluster, Error, Journal, JournalDescription, JournalIdentity, LONG_DEADLINE,
-    MemoryJournal, ReadJournal, RefusalReason, TailError, TailFrom, TcpConnector,
+    MemoryJournal, ReadJournal, RefusalReason, TailError, TailSourceNode, TcpConnector,
 };
 use proto::tool::{JOURNAL_TOOL, TOOL};
 use proto::{BranchMark, Position, Trouble};
@@ -27,12 +27,12 @@ use tokio::time::sleep;
 use super::progress::{BootProgress, BootStep};
 use super::{LOOK_EVERY, data_directory, record_fork};
 use crate::Replica;
-use crate::config::{self, EntrySource, ReplicaConfig};
+use crate::config::{self, JournalBackendConfig, ReplicaConfig};
 use crate::end::{AdapterEndReason, CannotContinue};
-use crate::env::{AdapterEnv, OwnClusterIdSource};
+use crate::env::{AdapterEnv, OwnClusterIdGetter};
 use crate::metrics::AdapterMetrics;
 use crate::metrics::traffic::CountingConnector;
-use crate::record::{AdapterRecord, JournalForked};
+use crate::record::{JournalForked, LocalJournalRecord};
 
 /// Time limit for reading a few entries of a journal.
 pub(super) const READ_MAX: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ fn import_advice() -> String {
 #[derive(Debug, Clone)]
 enum Past {
     Nothing,
-    Recorded(AdapterRecord),
+    Recorded(LocalJournalRecord),
     /// The data directory holds the files of an etcd member.
     Etcd,
     /// The adapter was started with `--initial-cluster-state=existing`.
@@ -67,7 +67,7 @@ enum Past {
 pub enum JournalFinder {
     /// A journal that is open already. It has no replacements.
     Given(Arc<dyn Journal>),
-    Cluster(Box<(Cluster, config::JournalConfig, Option<OwnClusterIdSource>)>),
+    Cluster(Box<(Cluster, config::JournalConfig, Option<OwnClusterIdGetter>)>),
 }
 
 /// A journal that the adapter may run on.
@@ -86,7 +86,7 @@ impl JournalFinder {
         env: &AdapterEnv,
         metrics: Arc<AdapterMetrics>,
     ) -> anyhow::Result<JournalFinder> {
-        let EntrySource::Cluster(source) = &config.source else {
+        let JournalBackendConfig::Cluster(source) = &config.source else {
             return Ok(JournalFinder::Given(Arc::new(
                 MemoryJournal::with_entry_bytes_max("ephemeral", EPHEMERAL_ENTRY_BYTES),
             )));
@@ -108,9 +108,9 @@ impl JournalFinder {
         // A member lists its own node first.
         let tail_from = match (&config.node, source.endpoints.first()) {
             (Some(node), Some(address)) if !node.is_retiring => {
-                TailFrom::Own(journal_client::OwnNode::at(address.clone()))
+                TailSourceNode::Own(journal_client::OwnNode::at(address.clone()))
             }
-            _ => TailFrom::Nearest,
+            _ => TailSourceNode::Nearest,
         };
         let settings = ClientSettings {
             tail_from,
@@ -314,7 +314,7 @@ impl JournalFinder {
         self,
         replica: Arc<Replica>,
         journal: Arc<dyn Journal>,
-        record: AdapterRecord,
+        record: LocalJournalRecord,
         progress: Arc<BootProgress>,
     ) -> AdapterEndReason {
         if let JournalFinder::Given(_) = self {
@@ -360,7 +360,7 @@ impl JournalFinder {
 /// replacement for a copy of it.
 async fn fork_of_replaced(
     found: &FoundJournal,
-    record: &AdapterRecord,
+    record: &LocalJournalRecord,
     mark: Option<BranchMark>,
 ) -> Option<JournalForked> {
     let mark = mark
@@ -390,7 +390,7 @@ impl Past {
                 .context("cannot read the record in the data directory")?
             {
                 Some(record) => Past::Recorded(record),
-                None if matches!(config.source, EntrySource::Ephemeral) => Past::Nothing,
+                None if matches!(config.source, JournalBackendConfig::Ephemeral) => Past::Nothing,
                 None if data_directory.has_etcd_files() => Past::Etcd,
                 // A kind's adapter shares this flag with the main adapter, and its journal may be
                 // yet to come. It never begins an empty journal anyway.
@@ -437,7 +437,7 @@ impl Past {
 
 /// Checks that a journal is the recorded one, or a later replacement of it.
 pub(super) fn check_continues(
-    record: &AdapterRecord,
+    record: &LocalJournalRecord,
     description: &JournalDescription,
 ) -> Result<(), CannotContinue> {
     let name = &description.name;

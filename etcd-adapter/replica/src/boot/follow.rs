@@ -15,13 +15,16 @@ use super::begin::{BootSources, registered};
 use super::find::{READ_MAX, check_continues};
 use super::progress::BootStep;
 use crate::end::AdapterEndReason;
-use crate::record::AdapterRecord;
-use crate::store::StoreOrigin;
+use crate::record::LocalJournalRecord;
+use crate::store::StoreJournalPosition;
 
 impl BootSources<'_> {
     /// Sets aside the store of the journal in `earlier`, if it holds anything, and records the
     /// replacement.
-    pub(super) async fn follow(&self, earlier: &AdapterRecord) -> Result<(), AdapterEndReason> {
+    pub(super) async fn follow(
+        &self,
+        earlier: &LocalJournalRecord,
+    ) -> Result<(), AdapterEndReason> {
         check_continues(earlier, self.description).map_err(AdapterEndReason::CannotContinue)?;
         self.keep_earlier_stores()?;
         let place = self.data_directory.place();
@@ -80,12 +83,12 @@ impl BootSources<'_> {
             "following the replacement of the journal"
         );
         self.data_directory
-            .keep_record(&AdapterRecord::of(self.description))
+            .keep_record(&LocalJournalRecord::of(self.description))
             .context("cannot write the record")
     }
 
     /// Whether the old store may be deleted once space is short.
-    async fn is_redundant(&self, old: &AdapterRecord, origin: StoreOrigin) -> bool {
+    async fn is_redundant(&self, old: &LocalJournalRecord, origin: StoreJournalPosition) -> bool {
         if self.store_space.is_none() || old.is_ahead || origin.journal != old.identity.key {
             return false;
         }
@@ -94,7 +97,11 @@ impl BootSources<'_> {
     }
 
     /// The checksum that the closed journal has at the position of the store's last entry.
-    async fn checksum_in_closed(&self, old: &AdapterRecord, origin: StoreOrigin) -> Option<u32> {
+    async fn checksum_in_closed(
+        &self,
+        old: &LocalJournalRecord,
+        origin: StoreJournalPosition,
+    ) -> Option<u32> {
         if old.cluster_id != self.description.cluster_id {
             return None;
         }
@@ -111,7 +118,7 @@ impl BootSources<'_> {
     }
 
     /// Whether the replacement has a checkpoint with exactly the store's keys and values.
-    async fn replacement_holds(&self, origin: StoreOrigin) -> bool {
+    async fn replacement_holds(&self, origin: StoreJournalPosition) -> bool {
         let source = self.description.filled_from.as_ref();
         if !source.is_some_and(|it| it.key == origin.journal && origin.entry < it.position) {
             return false;

@@ -29,10 +29,10 @@ use journal_client::{
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
-use crate::apply::JournalSource;
+use crate::apply::CrossRuntimeJournal;
 use crate::boot::progress::CheckpointLoadProgress;
 use crate::env::BlockingMode;
-use crate::store::{Store, StoreBatch, StoreError, StoreOrigin};
+use crate::store::{Store, StoreBatch, StoreError, StoreJournalPosition};
 
 /// Bytes of keys and values that are written at once.
 const PART_BYTES: usize = 32 << 20;
@@ -44,7 +44,7 @@ const RETRY: Duration = Duration::from_millis(200);
 
 /// Why a checkpoint was not loaded.
 #[derive(Debug, thiserror::Error)]
-pub enum CheckpointError {
+pub enum CheckpointLoadError {
     /// The checkpoint was deleted, because there are newer ones.
     #[error("it was deleted meanwhile")]
     Deleted,
@@ -88,9 +88,9 @@ pub async fn load(
     journal: u64,
     blocking_mode: BlockingMode,
     loading: &CheckpointLoadProgress,
-) -> Result<(StoreOrigin, MvccState), CheckpointError> {
+) -> Result<(StoreJournalPosition, MvccState), CheckpointLoadError> {
     let mut pieces = Pieces {
-        journal: JournalSource::new(pieces),
+        journal: CrossRuntimeJournal::new(pieces),
         stream: None,
         next: Position::NONE.next(),
     };
@@ -123,30 +123,30 @@ pub async fn load(
 /// Runs work that takes long.
 async fn blocking<T: Send + 'static>(
     blocking_mode: BlockingMode,
-    work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
-) -> Result<T, CheckpointError> {
+    work: impl FnOnce() -> Result<T, CheckpointLoadError> + Send + 'static,
+) -> Result<T, CheckpointLoadError> {
     blocking_mode
         .run(work)
         .await
-        .unwrap_or(Err(CheckpointError::Interrupted))
+        .unwrap_or(Err(CheckpointLoadError::Interrupted))
 }
 
 /// The pieces of a checkpoint, in order. A stream that breaks is opened again where it broke.
 struct Pieces {
-    journal: JournalSource,
+    journal: CrossRuntimeJournal,
     stream: Option<TailStream>,
     next: Position,
 }
 
 impl Pieces {
     /// The next pieces below `end`.
-    async fn next(&mut self, end: Position) -> Result<Vec<Bytes>, CheckpointError> {
+    async fn next(&mut self, end: Position) -> Result<Vec<Bytes>, CheckpointLoadError> {
         timeout(PIECE_MAX, self.read(end))
             .await
-            .unwrap_or(Err(CheckpointError::Silent))
+            .unwrap_or(Err(CheckpointLoadError::Silent))
     }
 
-    async fn read(&mut self, end: Position) -> Result<Vec<Bytes>, CheckpointError> {
+    async fn read(&mut self, end: Position) -> Result<Vec<Bytes>, CheckpointLoadError> {
         while self.next < end {
             let run = match &mut self.stream {
                 Some(stream) => stream.next().await,
@@ -167,7 +167,7 @@ impl Pieces {
                         return Ok(pieces);
                     }
                 }
-                Some(Err(error)) if is_deleted(&error) => return Err(CheckpointError::Deleted),
+                Some(Err(error)) if is_deleted(&error) => return Err(CheckpointLoadError::Deleted),
                 // A checkpoint is never trimmed, so a gap means that pieces are lost.
                 Some(Err(TailError::Gap { .. })) => break,
                 ended => {
@@ -204,7 +204,7 @@ struct NewStore {
 }
 
 impl NewStore {
-    fn begin(store: Store, blocking_mode: BlockingMode) -> Result<NewStore, CheckpointError> {
+    fn begin(store: Store, blocking_mode: BlockingMode) -> Result<NewStore, CheckpointLoadError> {
         let decoder = CheckpointDecoder::new().map_err(UnreadableCheckpoint::from)?;
         let writer = Writer::begin(store, blocking_mode)?;
         Ok(NewStore {
@@ -223,7 +223,7 @@ impl NewStore {
     fn add_pieces(
         &mut self,
         pieces: &[Bytes],
-    ) -> Result<Option<CheckpointManifest>, CheckpointError> {
+    ) -> Result<Option<CheckpointManifest>, CheckpointLoadError> {
         let NewStore {
             decoder,
             restore,
@@ -250,7 +250,7 @@ impl NewStore {
                     }
                 }
             }
-            Ok::<_, CheckpointError>(())
+            Ok::<_, CheckpointLoadError>(())
         };
         for piece in pieces {
             if let Some(manifest) = decoder.piece(piece, &mut take)? {
@@ -266,7 +266,7 @@ impl NewStore {
         journal: u64,
         checkpoint: RegisteredCheckpoint,
         manifest: CheckpointManifest,
-    ) -> Result<(StoreOrigin, MvccState), CheckpointError> {
+    ) -> Result<(StoreJournalPosition, MvccState), CheckpointLoadError> {
         let NewStore {
             restore,
             records,
@@ -289,10 +289,10 @@ impl NewStore {
             ),
         ] {
             if !is_equal {
-                return Err(CheckpointError::Differs(what));
+                return Err(CheckpointLoadError::Differs(what));
             }
         }
-        let origin = StoreOrigin {
+        let origin = StoreJournalPosition {
             journal,
             entry: manifest.position,
             checksum: manifest.checksum,
@@ -320,7 +320,7 @@ enum Writer {
 }
 
 impl Writer {
-    fn begin(store: Store, blocking_mode: BlockingMode) -> Result<Writer, CheckpointError> {
+    fn begin(store: Store, blocking_mode: BlockingMode) -> Result<Writer, CheckpointLoadError> {
         if blocking_mode == BlockingMode::Tasks {
             return Ok(Writer::Here(Ok(store)));
         }
@@ -330,7 +330,7 @@ impl Writer {
             next.into_iter().try_for_each(|part| store.append(part))?;
             Ok(store)
         });
-        let thread = thread.map_err(|_| CheckpointError::Interrupted)?;
+        let thread = thread.map_err(|_| CheckpointLoadError::Interrupted)?;
         Ok(Writer::Thread {
             parts,
             thread: WriterThread(Some(thread)),

@@ -21,14 +21,14 @@ use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use crate::boot::progress::BootProgress;
-use crate::config::{EntrySource, ReplicaConfig, request_bytes_max};
+use crate::config::{JournalBackendConfig, ReplicaConfig, request_bytes_max};
 use crate::directory::{self, StoreDirectory};
 use crate::end::{AdapterEndReason, CannotContinue};
 use crate::env::{AdapterEnv, DataDirectory, InMemoryDirectory};
-use crate::failover::served::{self, PositionWriter, ServedPosition};
+use crate::failover::served::{self, ServedPositionWriter, ServedPositionWriterRole};
 use crate::name::DirectoryIdentity;
 use crate::process::store_space::{FileSystemSharing, StoreSpace};
-use crate::record::{AdapterRecord, JournalForked};
+use crate::record::{JournalForked, LocalJournalRecord};
 use crate::store::Store;
 use begin::BootSources;
 pub use begin::{newest, tail_of};
@@ -55,7 +55,7 @@ pub struct BootedStore {
     /// Only for a store in the data directory.
     pub store_space: Option<StoreSpace>,
     /// The served position. Only for a store in the data directory.
-    pub served_position: Option<ServedPosition>,
+    pub served_position: Option<ServedPositionWriter>,
 }
 
 /// Checks that the journal is trimmed only up to its checkpoints. Any other journal is unsafe,
@@ -77,7 +77,7 @@ pub fn check_policy(description: &JournalDescription) -> anyhow::Result<()> {
 /// else a main store. Any other would lack their objects.
 pub fn check_kind(config: &ReplicaConfig, state: &MvccState) -> Result<(), CannotContinue> {
     // An ephemeral adapter shows any archived state.
-    let EntrySource::Cluster(journal) = &config.source else {
+    let JournalBackendConfig::Cluster(journal) = &config.source else {
         return Ok(());
     };
     let name = &journal.name;
@@ -129,8 +129,8 @@ pub async fn boot(
         );
     }
     let store_space = match (&config.source, &env.data_directory) {
-        (EntrySource::Ephemeral, _) | (_, Some(_)) => None,
-        (EntrySource::Cluster(_), None) => {
+        (JournalBackendConfig::Ephemeral, _) | (_, Some(_)) => None,
+        (JournalBackendConfig::Cluster(_), None) => {
             std::fs::create_dir_all(&config.data_dir)
                 .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
             if config.file_system == FileSystemSharing::Own {
@@ -148,10 +148,10 @@ pub async fn boot(
     let served_position = match store_space {
         None => None,
         Some(_) => Some(
-            ServedPosition::open(
+            ServedPositionWriter::open(
                 &config.data_dir,
                 journal_key(description),
-                PositionWriter::Adapter,
+                ServedPositionWriterRole::Adapter,
             )
             .with_context(|| format!("cannot write to {}", config.data_dir.display()))?,
         ),
@@ -271,7 +271,7 @@ pub fn record(
     description: &JournalDescription,
 ) -> anyhow::Result<()> {
     data_directory(config, env)
-        .keep_record(&AdapterRecord::of(description))
+        .keep_record(&LocalJournalRecord::of(description))
         .context("cannot write the record")
 }
 
@@ -302,7 +302,7 @@ pub fn is_forked(data_dir: &std::path::Path) -> bool {
 pub async fn open_offline(
     config: &ReplicaConfig,
     env: &AdapterEnv,
-) -> anyhow::Result<Option<(AdapterRecord, Store, MvccState)>> {
+) -> anyhow::Result<Option<(LocalJournalRecord, Store, MvccState)>> {
     let data_directory = data_directory(config, env);
     let Some(record) = data_directory.record()? else {
         return Ok(None);
@@ -326,16 +326,16 @@ pub fn identity(config: &ReplicaConfig, env: &AdapterEnv) -> std::io::Result<Dir
     }
     let drawn = DirectoryIdentity(env.random.next() as u32);
     match &config.source {
-        EntrySource::Ephemeral => Ok(drawn),
-        EntrySource::Cluster(_) => data_directory(config, env).identity(drawn),
+        JournalBackendConfig::Ephemeral => Ok(drawn),
+        JournalBackendConfig::Cluster(_) => data_directory(config, env).identity(drawn),
     }
 }
 
 pub fn data_directory(config: &ReplicaConfig, env: &AdapterEnv) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
-        (None, EntrySource::Ephemeral) => Arc::new(InMemoryDirectory::default()),
-        (None, EntrySource::Cluster(_)) => Arc::new(
+        (None, JournalBackendConfig::Ephemeral) => Arc::new(InMemoryDirectory::default()),
+        (None, JournalBackendConfig::Cluster(_)) => Arc::new(
             StoreDirectory::below(&config.data_dir).with_record_dir(config.record_dir.clone()),
         ),
     }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::apply::{Applier, SharedApplyStatus};
 use crate::metrics::AdapterMetrics;
-use crate::process::progress_bar::{self, ProgressBar, UPDATE_EVERY, write_left};
+use crate::process::progress_bar::{self, TerminalProgressBar, UPDATE_EVERY, write_left};
 use crate::record::JournalForked;
 
 /// Interval between two progress lines in the log.
@@ -58,7 +58,7 @@ impl BootProgress {
     pub async fn follow<T>(&self, step: BootStep, work: impl Future<Output = T>) -> T {
         self.enter(step);
         let mut work = pin!(work);
-        let mut bar = stderr::terminal().map(ProgressBar);
+        let mut bar = stderr::terminal().map(TerminalProgressBar);
         let every = if bar.is_some() {
             UPDATE_EVERY
         } else {

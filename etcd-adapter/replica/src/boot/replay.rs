@@ -19,12 +19,12 @@ use journal_client::{CheckedTail, Journal, JournalDescription, ReadJournal};
 use proto::{Position, Trouble};
 use tokio::time::{Instant, sleep};
 
-use crate::apply::{Applier, ApplyOptions, JournalSource, ServedRecord};
+use crate::apply::{Applier, ApplierContext, CrossRuntimeJournal, ServedPositionRecorder};
 use crate::boot::generation;
 use crate::boot::progress::{BootProgress, BootStep, ReplayProgress};
 use crate::boot::{self, BootedStore, LOOK_EVERY, tail_of};
 use crate::config::ReplicaConfig;
-use crate::divergence::history::{DisputeEvidence, ReplayDispute};
+use crate::divergence::history::{ReplayDispute, ReplayEvidenceTally};
 use crate::end::AdapterEndReason;
 use crate::env::{AdapterEnv, BlockingMode, WallClock, WorkerThread};
 use crate::metrics::AdapterMetrics;
@@ -46,8 +46,8 @@ pub struct ReplayedReplica {
     pub cluster_id: u64,
     pub store_space: Option<StoreSpace>,
     pub tail: CheckedTail,
-    /// The same journal, for apply to read. In production it is a [`JournalSource`], which passes
-    /// the entries to apply's thread.
+    /// The same journal, for apply to read. In production it is a [`CrossRuntimeJournal`], which
+    /// passes the entries to apply's thread.
     pub entries: Arc<dyn ReadJournal>,
 }
 
@@ -63,7 +63,7 @@ pub async fn replay(
     worker: &WorkerThread,
 ) -> Result<ReplayedReplica, AdapterEndReason> {
     let entries: Arc<dyn ReadJournal> = match env.blocking_mode {
-        BlockingMode::Threads => Arc::new(JournalSource::new(journal.clone())),
+        BlockingMode::Threads => Arc::new(CrossRuntimeJournal::new(journal.clone())),
         BlockingMode::Tasks => journal.clone(),
     };
     let reader: Arc<dyn ReadJournal> = journal.clone();
@@ -77,13 +77,13 @@ pub async fn replay(
             served_position,
         } = boot::boot(config, env, &reader, &description, progress).await?;
         let dispute = store.origin()?.and_then(|origin| origin.dispute);
-        let options = ApplyOptions {
+        let options = ApplierContext {
             metrics: metrics.clone(),
             work: env.liveness.work.clone(),
             replays: env.replays.clone(),
             forget_after: config.forget_after,
             store_space: store_space.clone(),
-            served: ServedRecord {
+            served: ServedPositionRecorder {
                 position: served_position,
                 data_directory: env.data_directory.clone(),
             },
@@ -142,7 +142,7 @@ pub struct ReplayFindings {
     pub from: Position,
     /// The position after the last replayed one.
     pub to: Position,
-    pub evidence: DisputeEvidence,
+    pub evidence: ReplayEvidenceTally,
     /// The time and position of the entry that took longest.
     pub slowest: (Duration, Position),
 }
@@ -176,7 +176,7 @@ pub async fn replay_once(
     applier.comparison.note_hashes(env.hashes.clone());
     applier.observe(env.observer.clone());
     let target = journal.check_tail().await?.tail;
-    let entries: Arc<dyn ReadJournal> = Arc::new(JournalSource::new(journal));
+    let entries: Arc<dyn ReadJournal> = Arc::new(CrossRuntimeJournal::new(journal));
     let worker = WorkerThread::begin(env.blocking_mode, "apply")?;
     let step = BootStep::Replaying(Arc::new(ReplayProgress::new(&applier, target)));
     let applier = BootProgress::default()

@@ -575,7 +575,7 @@ async fn no_adapter_runs_on_a_journal_that_its_users_may_trim() {
 
 #[test]
 fn a_member_refuses_a_state_with_a_marker_or_a_label() {
-    use etcd_state::mvcc::{ImportedState, StateRestorer, VersionPlace};
+    use etcd_state::mvcc::{ImportedStateMetadata, StateRestorer, VersionId};
 
     let adapter = ReplicaConfig::on_journal("kubernetes", None);
     let node = crate::config::OwnNodeConfig {
@@ -587,7 +587,7 @@ fn a_member_refuses_a_state_with_a_marker_or_a_label() {
         ..adapter.clone()
     };
     let with_key = |key: &str| {
-        let mut restore = StateRestorer::import(ImportedState {
+        let mut restore = StateRestorer::import(ImportedStateMetadata {
             revision: 2,
             compact_revision: -1,
             leases: vec![],
@@ -595,7 +595,7 @@ fn a_member_refuses_a_state_with_a_marker_or_a_label() {
             auth: MvccState::new(1).auth().clone(),
         });
         let row = Row {
-            at: VersionPlace::start_of(2),
+            at: VersionId::start_of(2),
             key: key.as_bytes().into(),
             value: bytes::Bytes::new(),
             create: 2,

@@ -29,7 +29,7 @@ pub mod write;
 
 use std::io;
 
-use journal_client::{Error, PieceError, TailError};
+use journal_client::{CheckpointWriteError, Error, TailError};
 
 use crate::proposal;
 use crate::snapshot::SnapshotClosed;
@@ -51,7 +51,7 @@ pub struct CheckpointCounters {
 
 /// Why an attempt was given up.
 #[derive(Debug, thiserror::Error)]
-enum GiveUpReason {
+enum CheckpointGiveUpReason {
     #[error("its marker was not applied in time: {0:?}")]
     Marker(proposal::ProposeError),
     #[error(transparent)]
@@ -59,7 +59,7 @@ enum GiveUpReason {
     #[error("it cannot be compressed: {0}")]
     Compression(#[from] io::Error),
     #[error(transparent)]
-    Piece(#[from] PieceError),
+    Piece(#[from] CheckpointWriteError),
     #[error("too few adapters have reported the content hash at its position")]
     Unconfirmed,
     #[error("the adapters have different content hashes at its position")]

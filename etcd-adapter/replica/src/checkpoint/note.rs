@@ -10,7 +10,7 @@ const MARKER: u8 = 64;
 const CONTENT: u8 = 65;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckpointNote {
+pub enum CheckpointNoteCommand {
     /// The checkpoint holds the state after the entry with this note.
     Marker { checkpoint: JournalId },
     /// The adapter's content hash after the marker at this position. The note names the marker by
@@ -19,15 +19,15 @@ pub enum CheckpointNote {
     Content { marker: Position, hash: u128 },
 }
 
-impl CheckpointNote {
+impl CheckpointNoteCommand {
     pub fn command(self) -> Command {
         let mut body = Vec::new();
         let tag = match self {
-            CheckpointNote::Marker { checkpoint } => {
+            CheckpointNoteCommand::Marker { checkpoint } => {
                 put_uint(&mut body, checkpoint.0);
                 MARKER
             }
-            CheckpointNote::Content { marker, hash } => {
+            CheckpointNoteCommand::Content { marker, hash } => {
                 put_uint(&mut body, marker.0);
                 body.extend_from_slice(&hash.to_be_bytes());
                 CONTENT
@@ -41,19 +41,19 @@ impl CheckpointNote {
 
     /// The note in a command. `None` if it is another command, or a note that this program does not
     /// know.
-    pub fn read(command: &Command) -> Option<CheckpointNote> {
+    pub fn read(command: &Command) -> Option<CheckpointNoteCommand> {
         let Command::Note { tag, body } = command else {
             return None;
         };
         // Ignore bytes after the known fields, because later versions may add fields.
         let mut reader = FieldReader::new(body.clone());
         let note = match *tag {
-            MARKER => reader.uint().map(|id| CheckpointNote::Marker {
+            MARKER => reader.uint().map(|id| CheckpointNoteCommand::Marker {
                 checkpoint: JournalId(id),
             }),
             CONTENT => reader.uint().and_then(|marker| {
                 let hash = reader.u128()?;
-                Ok(CheckpointNote::Content {
+                Ok(CheckpointNoteCommand::Content {
                     marker: Position(marker),
                     hash,
                 })
@@ -71,10 +71,10 @@ mod tests {
     #[test]
     fn a_note_reads_back_as_it_was_written_and_ignores_what_follows() {
         for note in [
-            CheckpointNote::Marker {
+            CheckpointNoteCommand::Marker {
                 checkpoint: JournalId(300),
             },
-            CheckpointNote::Content {
+            CheckpointNoteCommand::Content {
                 marker: Position(u64::MAX),
                 hash: u128::MAX - 1,
             },
@@ -88,8 +88,8 @@ mod tests {
             };
             assert_eq!(
                 [
-                    CheckpointNote::read(&note.command()),
-                    CheckpointNote::read(&longer)
+                    CheckpointNoteCommand::read(&note.command()),
+                    CheckpointNoteCommand::read(&longer)
                 ],
                 [Some(note); 2]
             );
@@ -97,10 +97,10 @@ mod tests {
                 tag,
                 body: body.slice(..1),
             };
-            assert_eq!(CheckpointNote::read(&shorter), None);
+            assert_eq!(CheckpointNoteCommand::read(&shorter), None);
         }
         assert_eq!(
-            CheckpointNote::read(&Command::Note {
+            CheckpointNoteCommand::read(&Command::Note {
                 tag: 99,
                 body: "x".into()
             }),

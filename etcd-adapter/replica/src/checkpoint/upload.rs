@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CheckpointCounters, GiveUpReason};
+use super::{CheckpointCounters, CheckpointGiveUpReason};
 use crate::env::BlockingMode;
 use crate::snapshot::{Snapshot, SnapshotClosed};
 use crate::store::read_records;
@@ -44,7 +44,7 @@ const READ_BACK_MAX: Duration = Duration::from_secs(30);
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// Encodes a snapshot as the pieces of a checkpoint.
-pub struct SnapshotPieces {
+pub struct SnapshotPieceEncoder {
     snapshot: Snapshot,
     encoder: CheckpointEncoder,
     /// The manifest, which describes the checkpoint and is written at its end. Its content hash is
@@ -52,13 +52,13 @@ pub struct SnapshotPieces {
     pub manifest: CheckpointManifest,
 }
 
-impl SnapshotPieces {
+impl SnapshotPieceEncoder {
     /// Reads, checks and encodes the records (all state other than rows). Blocks for as long as
     /// that takes.
     pub fn open(
         snapshot: Snapshot,
         piece_bytes_max: usize,
-    ) -> Result<SnapshotPieces, GiveUpReason> {
+    ) -> Result<SnapshotPieceEncoder, CheckpointGiveUpReason> {
         let (origin, records) = read_records(snapshot.records()?).map_err(SnapshotClosed::from)?;
         let mut encoder = CheckpointEncoder::with_pieces_of(piece_bytes_max)?;
         let mut restore = StateRestorer::new();
@@ -86,7 +86,7 @@ impl SnapshotPieces {
             state_hash: snapshot.hash,
             ..CheckpointManifest::default()
         };
-        Ok(SnapshotPieces {
+        Ok(SnapshotPieceEncoder {
             snapshot,
             encoder,
             manifest,
@@ -99,7 +99,7 @@ impl SnapshotPieces {
 
     /// Encodes the next rows, and returns the pieces that they complete, which may be none. Returns
     /// `None` after the last row. Blocks.
-    fn next(&mut self) -> Result<Option<Vec<Bytes>>, GiveUpReason> {
+    fn next(&mut self) -> Result<Option<Vec<Bytes>>, CheckpointGiveUpReason> {
         let rows = self.snapshot.rows()?;
         if rows.is_empty() {
             return Ok(None);
@@ -155,7 +155,10 @@ impl CheckpointUpload {
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
-    pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GiveUpReason> {
+    pub async fn write(
+        &mut self,
+        mut source: SnapshotPieceEncoder,
+    ) -> Result<u128, CheckpointGiveUpReason> {
         loop {
             let began = Instant::now();
             let next = self.blocking_mode.run(move || {
@@ -169,7 +172,7 @@ impl CheckpointUpload {
             self.send(pieces).await?;
             self.rest_after(took).await;
         }
-        let SnapshotPieces {
+        let SnapshotPieceEncoder {
             encoder, manifest, ..
         } = source;
         self.send(encoder.finish(manifest)?).await?;
@@ -179,7 +182,7 @@ impl CheckpointUpload {
     }
 
     /// Sends pieces. Waits for answers only if the pipeline is full.
-    async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), GiveUpReason> {
+    async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), CheckpointGiveUpReason> {
         for piece in pieces {
             self.writer.take_answers().await?;
             self.note_progress();
@@ -192,7 +195,7 @@ impl CheckpointUpload {
     }
 
     /// Waits until all pieces are acknowledged, and then rests.
-    async fn drain(&mut self) -> Result<(), GiveUpReason> {
+    async fn drain(&mut self) -> Result<(), CheckpointGiveUpReason> {
         let began = Instant::now();
         self.writer.flush().await?;
         self.note_progress();
@@ -217,7 +220,7 @@ impl CheckpointUpload {
     }
 
     /// Reads all pieces from the journal, and checks that they hold rows of this content hash.
-    pub async fn read_back(&mut self, content_hash: u128) -> Result<(), GiveUpReason> {
+    pub async fn read_back(&mut self, content_hash: u128) -> Result<(), CheckpointGiveUpReason> {
         let start = self.journal.check_tail().await?.start;
         let mut tail = self.journal.tail(start).await?;
         let mut reading = PieceReader {
@@ -229,7 +232,7 @@ impl CheckpointUpload {
                 .await
                 .ok()
                 .flatten()
-                .ok_or(GiveUpReason::Silent)??;
+                .ok_or(CheckpointGiveUpReason::Silent)??;
             let began = Instant::now();
             let next = self.blocking_mode.run(move || {
                 let manifest = reading.read(&run.entries);
@@ -242,7 +245,7 @@ impl CheckpointUpload {
                 return if is_right {
                     Ok(())
                 } else {
-                    Err(GiveUpReason::Different)
+                    Err(CheckpointGiveUpReason::Different)
                 };
             }
             self.rest_after(began.elapsed()).await;
@@ -284,20 +287,20 @@ impl PieceReader {
 mod tests {
     use std::collections::BTreeSet;
 
-    use etcd_state::mvcc::{ImportedState, MetaKey, MvccState};
+    use etcd_state::mvcc::{ImportedStateMetadata, MetaKey, MvccState};
     use parking_lot::RwLock;
     use proto::JournalId;
 
     use super::*;
     use crate::snapshot::SnapshotRegistry;
-    use crate::store::{MemoryEngine, Store, StoreBatch, StoreOrigin};
+    use crate::store::{MemoryEngine, Store, StoreBatch, StoreJournalPosition};
     use crate::view::ReadView;
 
     #[test]
     fn no_checkpoint_is_made_of_a_damaged_record() {
         let with_lease = |ttl: i64| {
             let auth = MvccState::new(1).auth().clone();
-            let imported = ImportedState {
+            let imported = ImportedStateMetadata {
                 revision: 1,
                 compact_revision: -1,
                 leases: vec![(7, ttl)],
@@ -310,7 +313,7 @@ mod tests {
         let view = ReadView::new(Arc::new(RwLock::new(with_lease(60))), store.clone());
         let open_after_write = |written: &MvccState| {
             let records = StoreBatch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
-            let origin = StoreOrigin {
+            let origin = StoreJournalPosition {
                 journal: 1,
                 entry: Position(1),
                 checksum: 0,
@@ -321,14 +324,15 @@ mod tests {
             let checkpoint = JournalId(1);
             let opening = snapshots.open_after_marker(checkpoint);
             snapshots.serve(Some(checkpoint), &view).unwrap();
-            SnapshotPieces::open(futures::executor::block_on(opening).unwrap(), 1 << 20).map(drop)
+            SnapshotPieceEncoder::open(futures::executor::block_on(opening).unwrap(), 1 << 20)
+                .map(drop)
         };
         assert!(open_after_write(&with_lease(60)).is_ok());
         let refused = open_after_write(&with_lease(61));
         assert!(
             matches!(
                 refused,
-                Err(GiveUpReason::Snapshot(SnapshotClosed::Store(_)))
+                Err(CheckpointGiveUpReason::Snapshot(SnapshotClosed::Store(_)))
             ),
             "{refused:?}"
         );

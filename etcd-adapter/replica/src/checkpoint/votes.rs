@@ -37,7 +37,7 @@ impl Reports {
 
 /// Whether the adapters agree about the content at a marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContentVerdict {
+pub enum CheckpointHashVerdict {
     /// Too few adapters have reported their hashes.
     Open,
     /// Two adapters differ.
@@ -100,9 +100,14 @@ impl ContentHashVotes {
     }
 
     /// `own` is this adapter's producer, and `live` lists all producers that are live now.
-    pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> ContentVerdict {
+    pub fn verdict(
+        &self,
+        marker: Position,
+        own: Position,
+        live: &[Position],
+    ) -> CheckpointHashVerdict {
         let Some(reports) = self.0.get(&marker) else {
-            return ContentVerdict::Open;
+            return CheckpointHashVerdict::Open;
         };
         // Look for a difference in all reports, including those of ended producers. An adapter
         // whose hash is in the minority ends its producer in order to replay the journal, but its
@@ -110,19 +115,19 @@ impl ContentHashVotes {
         let mut hashes = reports.reported.values();
         let first = hashes.next();
         if hashes.any(|other| Some(other) != first) {
-            return ContentVerdict::Disputed;
+            return CheckpointHashVerdict::Disputed;
         }
         let Some(hash) = reports.of(own) else {
-            return ContentVerdict::Open;
+            return CheckpointHashVerdict::Open;
         };
         let confirm = live
             .iter()
             .filter(|producer| reports.of(**producer).is_some())
             .count();
         match live {
-            [only] if *only == own => ContentVerdict::Alone(hash),
-            _ if 2 * confirm > live.len() => ContentVerdict::Confirmed(hash),
-            _ => ContentVerdict::Open,
+            [only] if *only == own => CheckpointHashVerdict::Alone(hash),
+            _ if 2 * confirm > live.len() => CheckpointHashVerdict::Confirmed(hash),
+            _ => CheckpointHashVerdict::Open,
         }
     }
 }
@@ -149,32 +154,52 @@ mod tests {
 
     #[test]
     fn a_checkpoint_needs_an_undisputed_majority() {
-        type Case<'a> = (&'a [(Position, u128)], &'a [Position], ContentVerdict);
+        type Case<'a> = (
+            &'a [(Position, u128)],
+            &'a [Position],
+            CheckpointHashVerdict,
+        );
         let cases: &[Case<'_>] = &[
-            (&[], &[OWN], ContentVerdict::Open),
-            (&[(B, 7)], &[OWN, B], ContentVerdict::Open),
-            (&[(OWN, 7)], &[OWN], ContentVerdict::Alone(7)),
-            (&[(OWN, 7)], &[B], ContentVerdict::Open),
-            (&[(OWN, 7)], &[OWN, B], ContentVerdict::Open),
-            (&[(OWN, 7), (B, 7)], &[OWN, B], ContentVerdict::Confirmed(7)),
+            (&[], &[OWN], CheckpointHashVerdict::Open),
+            (&[(B, 7)], &[OWN, B], CheckpointHashVerdict::Open),
+            (&[(OWN, 7)], &[OWN], CheckpointHashVerdict::Alone(7)),
+            (&[(OWN, 7)], &[B], CheckpointHashVerdict::Open),
+            (&[(OWN, 7)], &[OWN, B], CheckpointHashVerdict::Open),
+            (
+                &[(OWN, 7), (B, 7)],
+                &[OWN, B],
+                CheckpointHashVerdict::Confirmed(7),
+            ),
             (
                 &[(OWN, 7), (B, 7)],
                 &[OWN, B, C],
-                ContentVerdict::Confirmed(7),
+                CheckpointHashVerdict::Confirmed(7),
             ),
-            (&[(OWN, 7), (B, 7)], &[OWN, B, C, D], ContentVerdict::Open),
-            (&[(OWN, 7), (B, 7)], &[OWN, C, D], ContentVerdict::Open),
+            (
+                &[(OWN, 7), (B, 7)],
+                &[OWN, B, C, D],
+                CheckpointHashVerdict::Open,
+            ),
+            (
+                &[(OWN, 7), (B, 7)],
+                &[OWN, C, D],
+                CheckpointHashVerdict::Open,
+            ),
             (
                 &[(OWN, 7), (B, 7), (C, 8)],
                 &[OWN, B, C],
-                ContentVerdict::Disputed,
+                CheckpointHashVerdict::Disputed,
             ),
             (
                 &[(OWN, 7), (B, 8), (C, 8)],
                 &[OWN],
-                ContentVerdict::Disputed,
+                CheckpointHashVerdict::Disputed,
             ),
-            (&[(B, 7), (C, 8)], &[OWN, B, C], ContentVerdict::Disputed),
+            (
+                &[(B, 7), (C, 8)],
+                &[OWN, B, C],
+                CheckpointHashVerdict::Disputed,
+            ),
         ];
         for (reports, live, verdict) in cases {
             assert_eq!(
@@ -208,12 +233,12 @@ mod tests {
         votes.replace_producer(B, D);
         assert_eq!(
             votes.verdict(MARKER, C, &[C, D]),
-            ContentVerdict::Confirmed(7)
+            CheckpointHashVerdict::Confirmed(7)
         );
         assert_eq!(votes.on_report(MARKER, E, 8, Some(C)), [(E, false)]);
         assert_eq!(
             votes.verdict(MARKER, C, &[C, D, E]),
-            ContentVerdict::Disputed
+            CheckpointHashVerdict::Disputed
         );
     }
 

@@ -16,10 +16,10 @@ use proto::{JournalId, Position};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::due::{CheckpointSchedule, SinceCheckpoint};
-use super::note::CheckpointNote;
-use super::upload::{CheckpointUpload, SnapshotPieces};
-use super::votes::{ContentHashVotes, ContentVerdict};
-use super::{CheckpointCounters, GiveUpReason};
+use super::note::CheckpointNoteCommand;
+use super::upload::{CheckpointUpload, SnapshotPieceEncoder};
+use super::votes::{CheckpointHashVerdict, ContentHashVotes};
+use super::{CheckpointCounters, CheckpointGiveUpReason};
 use crate::env::{BlockingMode, RandomSource, WallClock};
 use crate::proposal::Proposer;
 use crate::snapshot::{SnapshotClosed, SnapshotRegistry};
@@ -108,7 +108,7 @@ impl CheckpointTask {
             progress.given_up += 1;
             schedule.failed(id, began.elapsed(), Instant::now());
             tracing::info!(%id, "checkpoint given up, another one follows: {why}");
-            if let GiveUpReason::Snapshot(SnapshotClosed::Store(error)) = why {
+            if let CheckpointGiveUpReason::Snapshot(SnapshotClosed::Store(error)) = why {
                 // Mark the store as broken. This ends the process, as every error of the store
                 // does.
                 let _ = self.view.record_failure::<()>(Err(ReadError::Store(error)));
@@ -197,19 +197,19 @@ impl CheckpointTask {
     }
 
     /// Writes and registers the checkpoint that this adapter has begun.
-    async fn write_and_register(&self, id: JournalId) -> Result<(), GiveUpReason> {
+    async fn write_and_register(&self, id: JournalId) -> Result<(), CheckpointGiveUpReason> {
         let began = Instant::now();
         let opening = self.snapshots.open_after_marker(id);
-        let marker = CheckpointNote::Marker { checkpoint: id }.command();
+        let marker = CheckpointNoteCommand::Marker { checkpoint: id }.command();
         self.proposer
             .propose_here(marker)
             .await
-            .map_err(GiveUpReason::Marker)?;
+            .map_err(CheckpointGiveUpReason::Marker)?;
         let snapshot = opening.await?;
         let piece_bytes_max = self.piece_bytes_max;
         let source = self
             .blocking_mode
-            .run(move || SnapshotPieces::open(snapshot, piece_bytes_max));
+            .run(move || SnapshotPieceEncoder::open(snapshot, piece_bytes_max));
         let source = source.await.ok_or(SnapshotClosed::Stopped)??;
         let position = source.manifest.position;
         tracing::info!(%id, %position, rows = source.rows(), "checkpoint begun");
@@ -223,7 +223,7 @@ impl CheckpointTask {
         let written = upload.write(source);
         let (verdict, hash) = tokio::try_join!(self.wait_until_confirmed(position), written)?;
         match verdict {
-            ContentVerdict::Confirmed(expected) | ContentVerdict::Alone(expected)
+            CheckpointHashVerdict::Confirmed(expected) | CheckpointHashVerdict::Alone(expected)
                 if hash != expected =>
             {
                 let why = format!(
@@ -231,29 +231,30 @@ impl CheckpointTask {
                 );
                 return Err(SnapshotClosed::Store(StoreError::Damaged(why)).into());
             }
-            ContentVerdict::Alone(_) => upload.read_back(hash).await?,
+            CheckpointHashVerdict::Alone(_) => upload.read_back(hash).await?,
             _ => {}
         }
         // Check again, because a differing hash may have been reported after the majority confirmed
         // the content.
-        if self.verdict(position) == ContentVerdict::Disputed {
-            return Err(GiveUpReason::Disputed);
+        if self.verdict(position) == CheckpointHashVerdict::Disputed {
+            return Err(CheckpointGiveUpReason::Disputed);
         }
         // Also require equal state hashes, because content hashes do not cover leases, users and
         // members. If adapters differ in those, this adapter may be the wrong one. An adapter that
         // then rebuilds its store would load the wrong state from this checkpoint.
         if !(self.agrees)() {
-            return Err(GiveUpReason::Disagrees);
+            return Err(CheckpointGiveUpReason::Disagrees);
         }
         // The journal will be trimmed up to this checkpoint, which is then the only copy of writes.
         assert_promise!(
-            verdict == ContentVerdict::Confirmed(hash) || verdict == ContentVerdict::Alone(hash),
+            verdict == CheckpointHashVerdict::Confirmed(hash)
+                || verdict == CheckpointHashVerdict::Alone(hash),
             "the checkpoint at {position} is not confirmed: {verdict:?}"
         );
         let CheckpointUpload {
             bytes, end, rested, ..
         } = upload;
-        let hash = journal_client::ContentHash(hash);
+        let hash = journal_client::CheckpointContentHash(hash);
         self.register(
             id,
             RegisteredCheckpoint {
@@ -273,9 +274,9 @@ impl CheckpointTask {
         Ok(())
     }
 
-    fn verdict(&self, marker: Position) -> ContentVerdict {
+    fn verdict(&self, marker: Position) -> CheckpointHashVerdict {
         let Some(own) = self.proposer.producer() else {
-            return ContentVerdict::Open;
+            return CheckpointHashVerdict::Open;
         };
         let live: Vec<Position> = self
             .view
@@ -285,15 +286,18 @@ impl CheckpointTask {
 
     /// Waits until the adapters have confirmed the content, or until this adapter turns out to be
     /// the only live one.
-    async fn wait_until_confirmed(&self, marker: Position) -> Result<ContentVerdict, GiveUpReason> {
+    async fn wait_until_confirmed(
+        &self,
+        marker: Position,
+    ) -> Result<CheckpointHashVerdict, CheckpointGiveUpReason> {
         let began = Instant::now();
         loop {
             match self.verdict(marker) {
-                ContentVerdict::Open if began.elapsed() > REPORTS_MAX => {
-                    return Err(GiveUpReason::Unconfirmed);
+                CheckpointHashVerdict::Open if began.elapsed() > REPORTS_MAX => {
+                    return Err(CheckpointGiveUpReason::Unconfirmed);
                 }
-                ContentVerdict::Open => sleep(REPORTS_EVERY).await,
-                ContentVerdict::Disputed => return Err(GiveUpReason::Disputed),
+                CheckpointHashVerdict::Open => sleep(REPORTS_EVERY).await,
+                CheckpointHashVerdict::Disputed => return Err(CheckpointGiveUpReason::Disputed),
                 confirmed => return Ok(confirmed),
             }
         }
@@ -318,7 +322,7 @@ impl CheckpointTask {
 
 #[cfg(test)]
 mod tests {
-    use etcd_state::mvcc::{AuthState, ImportedState, MetaKey, Role, StateRestorer, User};
+    use etcd_state::mvcc::{AuthState, ImportedStateMetadata, MetaKey, Role, StateRestorer, User};
 
     use super::*;
 
@@ -334,7 +338,7 @@ mod tests {
             users,
             [("r".repeat(2 * MARGIN_BYTES as usize), Role::new(Vec::new()))],
         );
-        let imported = ImportedState {
+        let imported = ImportedStateMetadata {
             revision: 1,
             compact_revision: -1,
             leases: Vec::new(),

@@ -22,7 +22,7 @@ use std::time::Duration;
 use proto::Position;
 use tokio::time::Instant;
 
-use etcd_state::command::StatusReport;
+use etcd_state::command::JournaledStatusReport;
 
 /// Number of this adapter's state hashes that are remembered. Status reports about older positions
 /// cannot be compared.
@@ -91,7 +91,7 @@ impl HashAgreement {
 
     /// Whether the state hash in a status report equals this adapter's hash at the same position.
     /// `None` if the position is not remembered any more.
-    pub fn agrees(&self, status_report: StatusReport) -> Option<bool> {
+    pub fn agrees(&self, status_report: JournaledStatusReport) -> Option<bool> {
         // Positions without an entry change nothing, so use the last remembered hash at or below
         // the reported position.
         let after = self
@@ -107,7 +107,7 @@ impl HashAgreement {
         &mut self,
         own: Option<Position>,
         reporter: Position,
-        status_report: StatusReport,
+        status_report: JournaledStatusReport,
         now: Instant,
     ) -> AgreementVerdict {
         let Some(agrees) = self.agrees(status_report) else {
@@ -196,8 +196,8 @@ mod tests {
     const YOUNGER: Position = Position(7);
     const YOUNGEST: Position = Position(9);
 
-    fn status_report(applied: u64, hash: u128) -> StatusReport {
-        StatusReport {
+    fn status_report(applied: u64, hash: u128) -> JournaledStatusReport {
+        JournaledStatusReport {
             applied: Position(applied),
             hash,
             revision: 1,

@@ -73,7 +73,7 @@ struct Vote {
 
 /// All evidence that a replay has met, including disputes that have ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DisputeEvidence {
+pub struct ReplayEvidenceTally {
     /// Status reports with the replay's state hash.
     pub agreed: u64,
     /// Status reports with another state hash.
@@ -94,7 +94,7 @@ pub struct ReplayVoteHistory {
     hellos: BTreeSet<Position>,
     /// The first replayed entry whose producer never existed.
     foreign: Option<Position>,
-    evidence: DisputeEvidence,
+    evidence: ReplayEvidenceTally,
 }
 
 impl ReplayVoteHistory {
@@ -109,7 +109,7 @@ impl ReplayVoteHistory {
             dispute: None,
             hellos: BTreeSet::new(),
             foreign: None,
-            evidence: DisputeEvidence::default(),
+            evidence: ReplayEvidenceTally::default(),
         }
     }
 
@@ -208,7 +208,7 @@ impl ReplayVoteHistory {
         self.evidence.first_dispute.get_or_insert(dispute);
     }
 
-    pub fn evidence(&self) -> DisputeEvidence {
+    pub fn evidence(&self) -> ReplayEvidenceTally {
         self.evidence
     }
 
@@ -300,7 +300,7 @@ mod tests {
         assert!(first_dispute.is_some());
         assert_eq!(
             history.evidence(),
-            DisputeEvidence {
+            ReplayEvidenceTally {
                 agreed: 3,
                 differed: 2,
                 first_dispute

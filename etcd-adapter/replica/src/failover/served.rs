@@ -38,12 +38,12 @@ const EARLIER: u64 = 2 * RECORD_BYTES as u64;
 
 /// The process that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PositionWriter {
+pub enum ServedPositionWriterRole {
     Adapter = 0,
     Supervisor = 1,
 }
 
-impl PositionWriter {
+impl ServedPositionWriterRole {
     /// The offset of this writer's record in the file. A record begins with two fields of 8 bytes:
     /// the journal's key (a hash that identifies the journal) and the position.
     fn place(self) -> u64 {
@@ -52,9 +52,9 @@ impl PositionWriter {
 }
 
 /// The write handle for one of the two records. Each record has only one writer.
-pub struct ServedPosition {
+pub struct ServedPositionWriter {
     file: Arc<File>,
-    writer: PositionWriter,
+    writer: ServedPositionWriterRole,
     pub journal: u64,
     position: Position,
     /// The last mark of each term, in ascending order.
@@ -63,18 +63,22 @@ pub struct ServedPosition {
     has_new_term: bool,
 }
 
-impl ServedPosition {
+impl ServedPositionWriter {
     /// Opens the record of `writer`. Keeps the position that an earlier process recorded there,
     /// unless that position belongs to a different journal.
-    pub fn open(dir: &Path, journal: u64, writer: PositionWriter) -> io::Result<ServedPosition> {
+    pub fn open(
+        dir: &Path,
+        journal: u64,
+        writer: ServedPositionWriterRole,
+    ) -> io::Result<ServedPositionWriter> {
         let file = open(dir, File::options().create(true).write(true))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
         let position = left.map_or(Position::NONE, |(_, position)| position);
         let marks = match writer {
-            PositionWriter::Adapter => marks_in(&file, journal),
-            PositionWriter::Supervisor => Vec::new(),
+            ServedPositionWriterRole::Adapter => marks_in(&file, journal),
+            ServedPositionWriterRole::Supervisor => Vec::new(),
         };
-        let mut last = ServedPosition {
+        let mut last = ServedPositionWriter {
             file: Arc::new(file),
             writer,
             journal,
@@ -98,8 +102,8 @@ impl ServedPosition {
         Ok(())
     }
 
-    /// Sets the mark that the next [`ServedPosition::advance`] records, unless an earlier process
-    /// has come further.
+    /// Sets the mark that the next [`ServedPositionWriter::advance`] records, unless an earlier
+    /// process has come further.
     pub fn set_mark(&mut self, mark: BranchMark) {
         let last = self.marks.last();
         self.has_new_term |= last.is_some_and(|last| last.position < mark.since);
@@ -107,8 +111,8 @@ impl ServedPosition {
     }
 
     /// A handle that reads the supervisor's record.
-    pub fn forwarded(&self) -> ForwardedPosition {
-        ForwardedPosition {
+    pub fn forwarded(&self) -> StandbyServedPosition {
+        StandbyServedPosition {
             file: self.file.clone(),
             journal: self.journal,
         }
@@ -152,14 +156,14 @@ fn encode(journal: u64, position: Position, mark: BranchMark) -> [u8; RECORD_BYT
 }
 
 /// The position up to which standby adapters have served this adapter's clients.
-pub struct ForwardedPosition {
+pub struct StandbyServedPosition {
     file: Arc<File>,
     journal: u64,
 }
 
-impl ForwardedPosition {
+impl StandbyServedPosition {
     pub fn get(&self) -> Position {
-        let own = record(&self.file, PositionWriter::Supervisor)
+        let own = record(&self.file, ServedPositionWriterRole::Supervisor)
             .filter(|(whose, _)| *whose == self.journal);
         own.map_or(Position::NONE, |(_, served)| served)
     }
@@ -175,7 +179,7 @@ fn words(file: &File, offset: u64) -> Option<[u64; RECORD_BYTES / 8]> {
     Some(words.map(u64::from_le_bytes))
 }
 
-fn record(file: &File, writer: PositionWriter) -> Option<(u64, Position)> {
+fn record(file: &File, writer: ServedPositionWriterRole) -> Option<(u64, Position)> {
     words(file, writer.place()).map(|[journal, position, ..]| (journal, Position(position)))
 }
 
@@ -191,7 +195,7 @@ fn mark_in(file: &File, offset: u64, journal: u64) -> Option<BranchMark> {
 }
 
 fn marks_in(file: &File, journal: u64) -> Vec<BranchMark> {
-    let Some(last) = mark_in(file, PositionWriter::Adapter.place(), journal) else {
+    let Some(last) = mark_in(file, ServedPositionWriterRole::Adapter.place(), journal) else {
         return Vec::new();
     };
     let offsets = (EARLIER..)
@@ -209,7 +213,7 @@ fn marks_in(file: &File, journal: u64) -> Vec<BranchMark> {
 /// Reads the mark up to which the adapter with this data directory has applied that journal.
 pub fn mark(dir: &Path, journal: u64) -> Option<BranchMark> {
     let file = open(dir, &mut File::options()).ok()?;
-    mark_in(&file, PositionWriter::Adapter.place(), journal)
+    mark_in(&file, ServedPositionWriterRole::Adapter.place(), journal)
 }
 
 /// Reads the last mark of each of the latest terms of that journal that the adapter with this data
@@ -224,9 +228,9 @@ pub fn marks(dir: &Path, journal: u64) -> Vec<BranchMark> {
 /// adapter has never found a journal.
 pub fn read(dir: &Path) -> Option<(u64, Position)> {
     let file = open(dir, &mut File::options()).ok()?;
-    let (journal, here) = record(&file, PositionWriter::Adapter)?;
+    let (journal, here) = record(&file, ServedPositionWriterRole::Adapter)?;
     let elsewhere =
-        record(&file, PositionWriter::Supervisor).filter(|(whose, _)| *whose == journal);
+        record(&file, ServedPositionWriterRole::Supervisor).filter(|(whose, _)| *whose == journal);
     Some((
         journal,
         elsewhere.map_or(here, |(_, elsewhere)| elsewhere.max(here)),
@@ -240,7 +244,8 @@ mod tests {
     #[test]
     fn a_position_that_was_not_written_is_not_taken_for_recorded() {
         let dir = tempfile::tempdir().unwrap();
-        let mut served = ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
+        let mut served =
+            ServedPositionWriter::open(dir.path(), 7, ServedPositionWriterRole::Adapter).unwrap();
         served.file = File::open(dir.path().join(FILE)).unwrap().into();
         assert!(
             served.advance(Position(500)).is_err(),
@@ -261,7 +266,8 @@ mod tests {
         // Each call stands for a process.
         let read_up_to = |journal, read: &[BranchMark]| {
             let mut served =
-                ServedPosition::open(dir.path(), journal, PositionWriter::Adapter).unwrap();
+                ServedPositionWriter::open(dir.path(), journal, ServedPositionWriterRole::Adapter)
+                    .unwrap();
             for mark in read {
                 served.set_mark(*mark);
                 served.advance(mark.position.next()).unwrap();
@@ -283,15 +289,16 @@ mod tests {
     #[test]
     fn the_served_position_is_durable_and_never_falls() {
         let dir = tempfile::tempdir().unwrap();
-        let open = |journal, writer| ServedPosition::open(dir.path(), journal, writer).unwrap();
+        let open =
+            |journal, writer| ServedPositionWriter::open(dir.path(), journal, writer).unwrap();
         assert_eq!(read(dir.path()), None);
-        let mut here = open(7, PositionWriter::Adapter);
+        let mut here = open(7, ServedPositionWriterRole::Adapter);
         assert_eq!(read(dir.path()), Some((7, Position::NONE)));
         here.advance(Position(500)).unwrap();
-        let mut here = open(7, PositionWriter::Adapter);
+        let mut here = open(7, ServedPositionWriterRole::Adapter);
         here.advance(Position(3)).unwrap();
         assert_eq!(read(dir.path()), Some((7, Position(500))));
-        let mut elsewhere = open(7, PositionWriter::Supervisor);
+        let mut elsewhere = open(7, ServedPositionWriterRole::Supervisor);
         elsewhere.advance(Position(900)).unwrap();
         here.advance(Position(600)).unwrap();
         assert_eq!(
@@ -299,7 +306,7 @@ mod tests {
             Some((7, Position(900))),
             "neither writer undoes what the other one wrote"
         );
-        open(8, PositionWriter::Adapter);
+        open(8, ServedPositionWriterRole::Adapter);
         assert_eq!(read(dir.path()), Some((8, Position::NONE)));
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 const RELOAD_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub struct PresentedCertificates(Mutex<Vec<Certificate>>);
+pub struct OwnCertificates(Mutex<Vec<Certificate>>);
 
 #[derive(Clone)]
 struct Certificate {
@@ -20,7 +20,7 @@ struct Certificate {
     status: Option<CertificateStatus>,
 }
 
-impl PresentedCertificates {
+impl OwnCertificates {
     pub fn add(&self, flag: &'static str, shown: Arc<dyn PresentsCertificate>) {
         let status = shown.certificate();
         self.0.lock().push(Certificate {

@@ -13,7 +13,7 @@ pub mod writers;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use crate::metrics::certificates::PresentedCertificates;
+use crate::metrics::certificates::OwnCertificates;
 use crate::metrics::recent::RecentRates;
 use crate::metrics::slow_requests::SlowRequestLog;
 use crate::metrics::writers::WritesByClient;
@@ -186,7 +186,7 @@ pub struct AdapterMetrics {
     pub commands: AtomicCount,
     pub panics: AtomicCount,
     pub forgotten: AtomicCount,
-    pub certificates: PresentedCertificates,
+    pub certificates: OwnCertificates,
     /// Connections that ended during the TLS handshake.
     pub tls_failures: AtomicCount,
     /// Traffic with clients.
@@ -252,7 +252,7 @@ impl Default for AdapterMetrics {
             commands: AtomicCount::default(),
             panics: AtomicCount::default(),
             forgotten: AtomicCount::default(),
-            certificates: PresentedCertificates::default(),
+            certificates: OwnCertificates::default(),
             tls_failures: AtomicCount::default(),
             clients: TrafficCounters::default(),
             journal: TrafficCounters::default(),

@@ -13,14 +13,14 @@ const SAMPLES_MAX: usize = 12;
 
 /// Totals since the start of the process.
 #[derive(Clone, Copy)]
-pub struct TotalsSample {
+pub struct ApplyTotalsSample {
     pub at: Instant,
     pub changes: u64,
     pub put_bytes: u64,
     pub applying: Duration,
 }
 
-/// How much each total of a [`TotalsSample`] grows in a second.
+/// How much each total of an [`ApplyTotalsSample`] grows in a second.
 #[derive(Debug, Default, PartialEq)]
 pub struct Rates {
     pub changes: f64,
@@ -30,10 +30,10 @@ pub struct Rates {
 }
 
 #[derive(Default)]
-pub struct RecentRates(Mutex<VecDeque<TotalsSample>>);
+pub struct RecentRates(Mutex<VecDeque<ApplyTotalsSample>>);
 
 impl RecentRates {
-    pub fn record(&self, sample: TotalsSample) {
+    pub fn record(&self, sample: ApplyTotalsSample) {
         let mut samples = self.0.lock();
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
@@ -42,7 +42,7 @@ impl RecentRates {
     }
 
     /// The rates from the oldest sample until `now`.
-    pub fn rates(&self, now: TotalsSample) -> Rates {
+    pub fn rates(&self, now: ApplyTotalsSample) -> Rates {
         let oldest = self.0.lock().front().copied().unwrap_or(now);
         let seconds = now
             .at
@@ -66,7 +66,7 @@ mod tests {
     fn rates_leave_out_the_replay_and_forget_after_a_minute() {
         let recent = RecentRates::default();
         let start = Instant::now();
-        let sample = |tick: u32, changes, seconds| TotalsSample {
+        let sample = |tick: u32, changes, seconds| ApplyTotalsSample {
             at: start + tick * SAMPLE_EVERY,
             changes,
             put_bytes: 100 * changes,

@@ -21,12 +21,12 @@ const KEY_BYTES: usize = 256;
 
 pub struct SlowRequestLog {
     from: Duration,
-    limit: Mutex<LogLimit>,
+    limit: Mutex<LogLineRateLimiter>,
 }
 
 /// A rate limit of one log line per second.
 #[derive(Default)]
-pub struct LogLimit {
+pub struct LogLineRateLimiter {
     last: Option<Instant>,
     /// Number of requests since the last log line.
     unlogged: u64,
@@ -53,7 +53,7 @@ impl SlowRequestLog {
     }
 }
 
-impl LogLimit {
+impl LogLineRateLimiter {
     /// If the rate limit allows a line now, returns the number of requests that were skipped since
     /// the last line. Otherwise returns `None`.
     pub fn due(&mut self, now: Instant) -> Option<u64> {
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn slow_requests_are_logged_once_a_second_with_a_count() {
-        let mut limit = LogLimit::default();
+        let mut limit = LogLineRateLimiter::default();
         let began = Instant::now();
         let mut at = |millis| limit.due(began + Duration::from_millis(millis));
         assert_eq!(

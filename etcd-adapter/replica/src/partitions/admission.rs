@@ -33,7 +33,8 @@ use etcd_state::mvcc::{KeyRange, VERSION_BYTES};
 
 use super::deletion;
 use super::in_force::{
-    Partition, PartitionCounters, PartitionSize, PartitionsHandle, TableInForce, WriteOp, writes,
+    Partition, PartitionSize, PartitionTableInForce, PartitionWriteCounters, PartitionsHandle,
+    WriteOp, writes,
 };
 use super::table::{COMPACTOR_KEY, PartitionTable, TABLE_KEY};
 use crate::view::ReadView;
@@ -62,7 +63,7 @@ pub struct QuotaAdmission {
 /// this is dropped, which must not happen before the entry is applied or given up. If callers held
 /// it, they could free it by canceling.
 #[derive(Default)]
-pub struct PendingGrowth(Vec<(Arc<PartitionCounters>, u64)>);
+pub struct PendingGrowth(Vec<(Arc<PartitionWriteCounters>, u64)>);
 
 impl PendingGrowth {
     fn add(&mut self, partition: &Partition, bytes: u64) {
@@ -89,7 +90,7 @@ impl QuotaAdmission {
     /// The check on arrival. Counts a refusal.
     pub fn may_queue(
         &self,
-        in_force: Option<&TableInForce>,
+        in_force: Option<&PartitionTableInForce>,
         command: &Command,
         caller: &Caller,
     ) -> bool {
@@ -102,7 +103,7 @@ impl QuotaAdmission {
     /// its entry.
     pub fn may_send(
         &self,
-        in_force: Option<&TableInForce>,
+        in_force: Option<&PartitionTableInForce>,
         command: &Command,
         caller: &Caller,
         growth: &mut PendingGrowth,
@@ -130,13 +131,13 @@ impl QuotaAdmission {
     /// argument.
     fn admits(
         &self,
-        in_force: Option<&TableInForce>,
+        in_force: Option<&PartitionTableInForce>,
         command: &Command,
         caller: &Caller,
         size_of: &dyn Fn(&Partition, u64) -> u64,
     ) -> bool {
         if let Command::LeaseGrant { .. } = command {
-            return self.admits_lease(in_force.map(TableInForce::system), caller);
+            return self.admits_lease(in_force.map(PartitionTableInForce::system), caller);
         }
         let Some(in_force) = in_force else {
             return true;
@@ -304,16 +305,16 @@ fn range_of(delete: &DeleteRange) -> KeyRange {
 
 /// What a command may do to the table's key, in any branch.
 #[derive(Default)]
-pub struct TableWrites<'a> {
+pub struct PartitionTableWrites<'a> {
     pub puts: Vec<&'a Put>,
     pub deletes: bool,
     /// The command writes other keys, too.
     pub has_others: bool,
 }
 
-impl<'a> TableWrites<'a> {
-    pub fn of(command: &'a Command) -> TableWrites<'a> {
-        let mut found = TableWrites::default();
+impl<'a> PartitionTableWrites<'a> {
+    pub fn of(command: &'a Command) -> PartitionTableWrites<'a> {
+        let mut found = PartitionTableWrites::default();
         writes(command, &mut |write| match write {
             WriteOp::Put(put) if put.key == TABLE_KEY => found.puts.push(put),
             WriteOp::Put(_) => found.has_others = true,

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use etcd_state::command::{Command, DeleteRange, LEASE_BYTES, Op, Put, Txn};
-use etcd_state::mvcc::{MvccState, Revision, VersionPlace};
+use etcd_state::mvcc::{MvccState, Revision, VersionId};
 use parking_lot::{Mutex, RwLock};
 
-use super::lookup::{KeySpan, PartitionLookup};
+use super::lookup::{KeySpan, PartitionRangeMap};
 use super::table::{
-    COMPACTOR_KEY, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, PartitionDefinition,
+    COMPACTOR_KEY, EVENTS, InvalidPartitionTable, KUBERNETES_KEY, OTHER, PartitionDefinition,
     PartitionQuota, PartitionTable, SYSTEM, TABLE_KEY,
 };
 
@@ -27,22 +27,22 @@ pub struct PartitionsHandle(Arc<RwLock<Loaded>>);
 
 #[derive(Default)]
 struct Loaded {
-    source: TableSource,
-    in_force: Option<Arc<TableInForce>>,
+    source: PartitionTableSource,
+    in_force: Option<Arc<PartitionTableInForce>>,
 }
 
 impl PartitionsHandle {
     /// `None` if the store has no partitions, and so behaves as etcd does.
-    pub fn in_force(&self) -> Option<Arc<TableInForce>> {
+    pub fn in_force(&self) -> Option<Arc<PartitionTableInForce>> {
         self.0.read().in_force.clone()
     }
 
     /// What the store held when the table in force was read.
-    pub fn source(&self) -> TableSource {
+    pub fn source(&self) -> PartitionTableSource {
         self.0.read().source
     }
 
-    pub fn set(&self, source: TableSource, in_force: Option<Arc<TableInForce>>) {
+    pub fn set(&self, source: PartitionTableSource, in_force: Option<Arc<PartitionTableInForce>>) {
         *self.0.write() = Loaded { source, in_force };
     }
 }
@@ -50,48 +50,48 @@ impl PartitionsHandle {
 /// The part of a store that decides its table. It is cheap to find, and changes whenever the table
 /// does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TableSource {
+pub enum PartitionTableSource {
     #[default]
     Nothing,
     /// The table's key is absent, and the store holds a Kubernetes cluster, or one of its kinds.
     Kubernetes,
     /// The place of the table's key.
-    Key(VersionPlace),
+    Key(VersionId),
 }
 
-impl TableSource {
-    pub fn at(state: &MvccState, revision: Revision) -> TableSource {
+impl PartitionTableSource {
+    pub fn at(state: &MvccState, revision: Revision) -> PartitionTableSource {
         let live = |key: &str| {
             state
                 .index()
-                .at(key.as_bytes(), VersionPlace::end_of(revision))
+                .at(key.as_bytes(), VersionId::end_of(revision))
                 .filter(|it| !it.is_tombstone())
         };
         match live(TABLE_KEY) {
-            Some(version) => TableSource::Key(version.at),
+            Some(version) => PartitionTableSource::Key(version.at),
             None if live(KUBERNETES_KEY).is_some() || state.label().is_some() => {
-                TableSource::Kubernetes
+                PartitionTableSource::Kubernetes
             }
-            None => TableSource::Nothing,
+            None => PartitionTableSource::Nothing,
         }
     }
 }
 
 /// Where the table in force comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TableOrigin {
+pub enum PartitionTableOrigin {
     /// The table's key is absent, and the store holds a Kubernetes cluster.
     BuiltIn,
     /// The table's key, as this revision wrote it.
     Key(Revision),
     /// The table's key holds no table, so the built-in one is in force. Admission refuses such a
     /// value, so it came by an import or from another release.
-    Invalid(InvalidTable),
+    Invalid(InvalidPartitionTable),
 }
 
 /// What a table leaves to the adapter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TableDefaults {
+pub struct PartitionQuotaDefaults {
     /// `--quota-backend-bytes`. `None`: no limit.
     pub quota: Option<u64>,
     /// The size of the store's file system, if the store has a directory.
@@ -99,15 +99,15 @@ pub struct TableDefaults {
 }
 
 /// A table, ready for lookups. A change of the table makes a new one.
-pub struct TableInForce {
+pub struct PartitionTableInForce {
     /// If the table's key names only a tier, this has the built-in partitions filled in.
     pub table: PartitionTable,
-    pub origin: TableOrigin,
+    pub origin: PartitionTableOrigin,
     /// The quota that `default` means. `None`: no limit.
     pub default_quota: Option<u64>,
     /// `system`, the table's partitions in its order, and `other`.
     partitions: Vec<Partition>,
-    lookup: PartitionLookup,
+    lookup: PartitionRangeMap,
 }
 
 pub struct Partition {
@@ -122,7 +122,7 @@ pub struct Partition {
     size: Mutex<PartitionSize>,
     /// Shared with the partition of the same name in earlier tables, so that a change of the table
     /// resets no counter.
-    pub(super) counters: Arc<PartitionCounters>,
+    pub(super) counters: Arc<PartitionWriteCounters>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -176,7 +176,7 @@ impl PartitionSize {
 }
 
 #[derive(Default)]
-pub(super) struct PartitionCounters {
+pub(super) struct PartitionWriteCounters {
     writes: AtomicU64,
     refusals: AtomicU64,
     overloads: AtomicU64,
@@ -184,33 +184,36 @@ pub(super) struct PartitionCounters {
     pub in_flight: AtomicU64,
 }
 
-impl TableInForce {
+impl PartitionTableInForce {
     /// The table of a store. `value` is that of the table's key, with the revision that wrote it.
     pub fn of_store(
         value: Option<(Revision, &[u8])>,
         is_kubernetes: bool,
-        defaults: TableDefaults,
-        earlier: Option<&TableInForce>,
-    ) -> Option<TableInForce> {
+        defaults: PartitionQuotaDefaults,
+        earlier: Option<&PartitionTableInForce>,
+    ) -> Option<PartitionTableInForce> {
         let (table, origin) = match value
             .map(|(revision, text)| (revision, PartitionTable::parse(text)))
         {
-            Some((revision, Ok(table))) => (table, TableOrigin::Key(revision)),
-            Some((_, Err(invalid))) => (PartitionTable::built_in(), TableOrigin::Invalid(invalid)),
-            None if is_kubernetes => (PartitionTable::built_in(), TableOrigin::BuiltIn),
+            Some((revision, Ok(table))) => (table, PartitionTableOrigin::Key(revision)),
+            Some((_, Err(invalid))) => (
+                PartitionTable::built_in(),
+                PartitionTableOrigin::Invalid(invalid),
+            ),
+            None if is_kubernetes => (PartitionTable::built_in(), PartitionTableOrigin::BuiltIn),
             None => return None,
         };
-        TableInForce::new(table, origin, defaults, earlier)
+        PartitionTableInForce::new(table, origin, defaults, earlier)
     }
 
     /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is
     /// the table that this one replaces.
     pub fn new(
         mut table: PartitionTable,
-        origin: TableOrigin,
-        defaults: TableDefaults,
-        earlier: Option<&TableInForce>,
-    ) -> Option<TableInForce> {
+        origin: PartitionTableOrigin,
+        defaults: PartitionQuotaDefaults,
+        earlier: Option<&PartitionTableInForce>,
+    ) -> Option<PartitionTableInForce> {
         if table.partitions.is_empty() {
             table = PartitionTable {
                 tier: Some(table.tier?),
@@ -252,14 +255,14 @@ impl TableInForce {
         let prefixes = (0..)
             .zip(&definitions)
             .flat_map(|(i, it)| it.prefixes.iter().map(move |it| (it.as_str(), i)));
-        let lookup = PartitionLookup::new(
+        let lookup = PartitionRangeMap::new(
             prefixes.collect(),
             &[(TABLE_KEY, 0), (COMPACTOR_KEY, 0)],
             definitions.len() - 1,
         );
-        let counters: BTreeMap<&str, &Arc<PartitionCounters>> = earlier
+        let counters: BTreeMap<&str, &Arc<PartitionWriteCounters>> = earlier
             .into_iter()
-            .flat_map(TableInForce::all)
+            .flat_map(PartitionTableInForce::all)
             .map(|it| (&*it.name, &it.counters))
             .collect();
         let partition = |definition: &PartitionDefinition| Partition {
@@ -279,7 +282,7 @@ impl TableInForce {
         lookup
             .spans()
             .for_each(|(span, owner)| partitions[owner].spans.push(span));
-        Some(TableInForce {
+        Some(PartitionTableInForce {
             table,
             origin,
             default_quota,

@@ -49,16 +49,16 @@ pub(super) struct KeySpan {
 
 /// The first key of each range with the range's owner, in key order. The first range begins with
 /// the empty key.
-pub(super) struct PartitionLookup(Vec<(Bytes, Owner)>);
+pub(super) struct PartitionRangeMap(Vec<(Bytes, Owner)>);
 
-impl PartitionLookup {
+impl PartitionRangeMap {
     /// A key belongs to its owner in `keys`, or else to the owner of its longest prefix, or else to
     /// `rest`.
     pub fn new(
         prefixes: Vec<(&str, usize)>,
         keys: &[(&str, usize)],
         rest: usize,
-    ) -> PartitionLookup {
+    ) -> PartitionRangeMap {
         let mut prefixes: Vec<_> = prefixes
             .into_iter()
             .map(|(prefix, owner)| {
@@ -74,7 +74,7 @@ impl PartitionLookup {
         // In this order a prefix comes before all prefixes that extend it, so these are cut out of
         // its range.
         prefixes.sort_unstable();
-        let mut lookup = PartitionLookup(vec![(Bytes::new(), Owner::only(rest))]);
+        let mut lookup = PartitionRangeMap(vec![(Bytes::new(), Owner::only(rest))]);
         for (prefix, has_groups, owner) in prefixes {
             if has_groups {
                 let partition = lookup.owner(prefix.as_bytes());

@@ -6,7 +6,7 @@
 //! without changing a replay (ADR 33). A store without that key has the built-in table if it holds
 //! a Kubernetes cluster or has a kind's label, and otherwise no partitions.
 //!
-//! A [`PartitionsHandle`] gives the [`TableInForce`], with each [`Partition`]'s quota,
+//! A [`PartitionsHandle`] gives the [`PartitionTableInForce`], with each [`Partition`]'s quota,
 //! size and counters. [`PartitionRefresher`] keeps it up to date. [`QuotaAdmission`] has the rules,
 //! which `api/quota.rs` and the proposal task apply.
 
@@ -22,16 +22,17 @@ mod tests;
 mod tier;
 
 pub use admission::{
-    DELETED_KEYS_MAX, PARTITION_BYTES_MAX, PendingGrowth, QuotaAdmission, TableWrites,
+    DELETED_KEYS_MAX, PARTITION_BYTES_MAX, PartitionTableWrites, PendingGrowth, QuotaAdmission,
     deleted_keys, only_frees_space,
 };
 pub use in_force::{
-    Partition, PartitionSize, PartitionsHandle, TableDefaults, TableInForce, TableOrigin,
-    TableSource, WriteOp, writes,
+    Partition, PartitionQuotaDefaults, PartitionSize, PartitionTableInForce, PartitionTableOrigin,
+    PartitionTableSource, PartitionsHandle, WriteOp, writes,
 };
 pub use refresh::{PartitionRefresher, source};
 pub use table::{
-    COMPACTOR_KEY, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX,
-    PartitionDefinition, PartitionQuota, PartitionTable, SYSTEM, TABLE_BYTES_MAX, TABLE_KEY,
+    COMPACTOR_KEY, EVENTS, InvalidPartitionTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX,
+    PREFIXES_MAX, PartitionDefinition, PartitionQuota, PartitionTable, SYSTEM, TABLE_BYTES_MAX,
+    TABLE_KEY,
 };
-pub use tier::{SizeTier, TIERS, TierUsage};
+pub use tier::{ClusterSizeTier, SizeTierUsage, TIERS};

@@ -1,9 +1,9 @@
 //! What a tier needs of a machine, and sizes as people read them.
 
-use super::{SizeTier, TIERS};
+use super::{ClusterSizeTier, TIERS};
 
 /// Parses the name of a tier on the command line.
-pub fn tier_named(name: &str) -> Result<&'static SizeTier, String> {
+pub fn tier_named(name: &str) -> Result<&'static ClusterSizeTier, String> {
     let names = || {
         TIERS
             .iter()
@@ -11,13 +11,13 @@ pub fn tier_named(name: &str) -> Result<&'static SizeTier, String> {
             .collect::<Vec<_>>()
             .join(", ")
     };
-    SizeTier::named(name).ok_or_else(|| format!("write one of: {}", names()))
+    ClusterSizeTier::named(name).ok_or_else(|| format!("write one of: {}", names()))
 }
 
 /// What an adapter's machine lacks for a tier. `store_bytes` is `None` for a store without a
 /// directory.
 pub fn of_adapter(
-    tier: &SizeTier,
+    tier: &ClusterSizeTier,
     memory_bytes: Option<u64>,
     store_bytes: Option<u64>,
 ) -> Vec<String> {
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn each_lack_of_a_machine_is_named() {
-        let tier = SizeTier {
+        let tier = ClusterSizeTier {
             memory_bytes: 3 << 30,
             store_bytes: 2 << 30,
             ..TIERS[0]

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_memory::MemoryClaim;
+use etcd_memory::ResponseMemoryClaim;
 use etcd_state::command::Range;
 use proto::Trouble;
 
 use super::in_force::{
-    Partition, PartitionSize, PartitionsHandle, TableDefaults, TableInForce, TableOrigin,
-    TableSource,
+    Partition, PartitionQuotaDefaults, PartitionSize, PartitionTableInForce, PartitionTableOrigin,
+    PartitionTableSource, PartitionsHandle,
 };
 use super::table::TABLE_KEY;
 use crate::view::{ReadError, ReadView};
@@ -32,7 +32,7 @@ const RANGES_PER_STEP: usize = 32;
 pub struct PartitionRefresher {
     view: ReadView,
     partitions: PartitionsHandle,
-    defaults: TableDefaults,
+    defaults: PartitionQuotaDefaults,
     /// Ranges measured since this task last yielded.
     ranges: usize,
     /// The partitions that the log has reported as full.
@@ -45,7 +45,7 @@ impl PartitionRefresher {
     pub fn new(
         view: ReadView,
         partitions: PartitionsHandle,
-        defaults: TableDefaults,
+        defaults: PartitionQuotaDefaults,
     ) -> PartitionRefresher {
         PartitionRefresher {
             view,
@@ -71,18 +71,18 @@ impl PartitionRefresher {
         };
         let page = self
             .view
-            .range(&request, &mut MemoryClaim::unbounded())
+            .range(&request, &mut ResponseMemoryClaim::unbounded())
             .await?;
         let value = page.kvs.first().map(|kv| (kv.mod_revision, &kv.value[..]));
         let earlier = self.partitions.in_force();
-        let in_force = TableInForce::of_store(
+        let in_force = PartitionTableInForce::of_store(
             value,
-            source == TableSource::Kubernetes,
+            source == PartitionTableSource::Kubernetes,
             self.defaults,
             earlier.as_deref(),
         );
         if let Some(in_force) = &in_force {
-            if let TableOrigin::Invalid(why) = &in_force.origin {
+            if let PartitionTableOrigin::Invalid(why) = &in_force.origin {
                 tracing::error!(trouble = %Trouble::PARTITION_TABLE, "using the built-in partitions: {why}");
             }
             let partitions = in_force.all().len();
@@ -194,7 +194,7 @@ impl PartitionRefresher {
 }
 
 /// What decides the table at the published revision.
-pub fn source(view: &ReadView) -> TableSource {
+pub fn source(view: &ReadView) -> PartitionTableSource {
     let revision = view.revision();
-    view.with_state(|state| TableSource::at(state, revision))
+    view.with_state(|state| PartitionTableSource::at(state, revision))
 }

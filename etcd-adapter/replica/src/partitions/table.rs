@@ -17,7 +17,7 @@ use std::fmt;
 
 use journal_service::values;
 
-use super::tier::{SizeTier, TIERS};
+use super::tier::{ClusterSizeTier, TIERS};
 
 /// The key whose value is the table.
 pub const TABLE_KEY: &str = "/etcd-adapter/partitions";
@@ -52,7 +52,7 @@ pub const EVENTS: &str = "events";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionTable {
-    pub tier: Option<&'static SizeTier>,
+    pub tier: Option<&'static ClusterSizeTier>,
     /// In the order of their lines. If there are none, a table with a tier has the built-in
     /// partitions, and a table without one turns partitions off.
     pub partitions: Vec<PartitionDefinition>,
@@ -78,7 +78,7 @@ pub enum PartitionQuota {
 /// Why a text is not a table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid partition table: line {line}: {reason}")]
-pub struct InvalidTable {
+pub struct InvalidPartitionTable {
     /// Counted from 1.
     pub line: usize,
     pub reason: String,
@@ -115,7 +115,7 @@ impl PartitionTable {
         }
     }
 
-    pub fn parse(text: &[u8]) -> Result<PartitionTable, InvalidTable> {
+    pub fn parse(text: &[u8]) -> Result<PartitionTable, InvalidPartitionTable> {
         let mut parser = Parser::default();
         let mut bytes = 0;
         for (line, text) in (1..).zip(text.split_inclusive(|byte| *byte == b'\n')) {
@@ -127,7 +127,7 @@ impl PartitionTable {
                 Ok(text) => parser.line(line, text),
                 Err(_) => Err("the line is not UTF-8".into()),
             };
-            parsed.map_err(|reason| InvalidTable { line, reason })?;
+            parsed.map_err(|reason| InvalidPartitionTable { line, reason })?;
         }
         let Parser { table, names, .. } = parser;
         match table
@@ -135,7 +135,7 @@ impl PartitionTable {
             .iter()
             .find(|it| it.prefixes.is_empty() && it.name != OTHER)
         {
-            Some(PartitionDefinition { name, .. }) => Err(InvalidTable {
+            Some(PartitionDefinition { name, .. }) => Err(InvalidPartitionTable {
                 line: names[name.as_str()],
                 reason: format!("`{name}` has no prefix"),
             }),
@@ -188,7 +188,7 @@ impl<'a> Parser<'a> {
                 .join(", ")
         };
         let tier = name
-            .and_then(SizeTier::named)
+            .and_then(ClusterSizeTier::named)
             .ok_or_else(|| format!("write `tier` and one of: {}", names()))?;
         if self.table.tier.replace(tier).is_some() {
             Err("the table has a tier already".into())

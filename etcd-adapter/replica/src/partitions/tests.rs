@@ -5,7 +5,7 @@ use etcd_state::command::{
     AuthCommand, Caller, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn,
 };
 use etcd_state::mvcc::{
-    self, ApplyResult, MetaKey, MvccState, StateRestorer, ValueLost, ValueReader, VersionPlace,
+    self, ApplyResult, MetaKey, MvccState, StateRestorer, ValueLost, ValueReader, VersionId,
 };
 use parking_lot::RwLock;
 use proptest::collection::{btree_map, vec};
@@ -16,16 +16,16 @@ use super::*;
 use crate::store::{MemoryEngine, Store};
 use crate::view::{PublishedState, ReadView};
 
-const DEFAULTS: TableDefaults = TableDefaults {
+const DEFAULTS: PartitionQuotaDefaults = PartitionQuotaDefaults {
     quota: Some(1 << 30),
     file_system_bytes: Some(400 << 20),
 };
 
-fn of(text: &str) -> Option<TableInForce> {
-    TableInForce::of_store(Some((2, text.as_bytes())), false, DEFAULTS, None)
+fn of(text: &str) -> Option<PartitionTableInForce> {
+    PartitionTableInForce::of_store(Some((2, text.as_bytes())), false, DEFAULTS, None)
 }
 
-fn quota(in_force: &TableInForce, key: &str) -> u64 {
+fn quota(in_force: &PartitionTableInForce, key: &str) -> u64 {
     in_force.of_key(key.as_bytes()).quota.unwrap()
 }
 
@@ -115,9 +115,9 @@ fn a_wrong_table_gets_its_line_and_the_reason() {
 
 #[test]
 fn the_store_decides_which_table_is_in_force() {
-    assert!(TableInForce::of_store(None, false, DEFAULTS, None).is_none());
+    assert!(PartitionTableInForce::of_store(None, false, DEFAULTS, None).is_none());
     assert!(of("# none").is_none());
-    let built_in = TableInForce::of_store(None, true, DEFAULTS, None).unwrap();
+    let built_in = PartitionTableInForce::of_store(None, true, DEFAULTS, None).unwrap();
     assert_eq!(
         (
             quota(&built_in, "/registry/pods/a"),
@@ -128,7 +128,7 @@ fn the_store_decides_which_table_is_in_force() {
 
     let invalid = of("nonsense").unwrap();
     assert!(
-        matches!(invalid.origin, TableOrigin::Invalid(_))
+        matches!(invalid.origin, PartitionTableOrigin::Invalid(_))
             && invalid.table == PartitionTable::built_in()
     );
 
@@ -155,7 +155,7 @@ fn the_store_decides_which_table_is_in_force() {
 
 #[test]
 fn custom_resources_have_a_built_in_partition() {
-    let in_force = TableInForce::of_store(None, true, DEFAULTS, None).unwrap();
+    let in_force = PartitionTableInForce::of_store(None, true, DEFAULTS, None).unwrap();
     for (key, name) in [
         ("/registry/example.com/widgets/default/w", "custom"),
         (
@@ -239,7 +239,7 @@ impl World {
         applied
     }
 
-    fn may_queue(&self, in_force: &TableInForce, command: Command) -> bool {
+    fn may_queue(&self, in_force: &PartitionTableInForce, command: Command) -> bool {
         self.quotas
             .may_queue(Some(in_force), &command, &Caller::default())
     }
@@ -412,7 +412,7 @@ fn a_txn_is_essential_only_if_all_its_writes_are() {
 struct NoValues;
 
 impl ValueReader for NoValues {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         assert!(places.is_empty(), "no command reads a value");
         Ok(Vec::new())
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// partition. The other numbers are an envelope, and assume that all partitions together hold
 /// `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SizeTier {
+pub struct ClusterSizeTier {
     pub name: &'static str,
     /// The logical size of all versions.
     pub bytes: u64,
@@ -35,8 +35,8 @@ const GIB: u64 = 1 << 30;
 const MB: u64 = 1_000_000;
 
 /// All tiers, from the smallest to the largest.
-pub const TIERS: &[SizeTier] = &[
-    SizeTier {
+pub const TIERS: &[ClusterSizeTier] = &[
+    ClusterSizeTier {
         name: "small",
         bytes: 2 * GIB,
         objects: 500_000,
@@ -47,7 +47,7 @@ pub const TIERS: &[SizeTier] = &[
         store_bytes: 2 * GIB,
         disk_bytes: 8 * GIB,
     },
-    SizeTier {
+    ClusterSizeTier {
         name: "medium",
         bytes: 8 * GIB,
         objects: 2_000_000,
@@ -58,7 +58,7 @@ pub const TIERS: &[SizeTier] = &[
         store_bytes: 5 * GIB,
         disk_bytes: 24 * GIB,
     },
-    SizeTier {
+    ClusterSizeTier {
         name: "large",
         bytes: 16 * GIB,
         objects: 4_000_000,
@@ -71,8 +71,8 @@ pub const TIERS: &[SizeTier] = &[
     },
 ];
 
-impl SizeTier {
-    pub fn named(name: &str) -> Option<&'static SizeTier> {
+impl ClusterSizeTier {
+    pub fn named(name: &str) -> Option<&'static ClusterSizeTier> {
         TIERS.iter().find(|tier| tier.name == name)
     }
 
@@ -82,7 +82,7 @@ impl SizeTier {
     }
 
     /// Each dimension of the envelope, with the part of it that is used.
-    pub fn ratios(&self, usage: &TierUsage) -> [(&'static str, f64); 5] {
+    pub fn ratios(&self, usage: &SizeTierUsage) -> [(&'static str, f64); 5] {
         [
             ("bytes", usage.bytes as f64 / self.bytes as f64),
             ("objects", usage.objects as f64 / self.objects as f64),
@@ -98,7 +98,7 @@ impl SizeTier {
 
 /// What a cluster uses of an envelope, as one adapter sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct TierUsage {
+pub struct SizeTierUsage {
     pub bytes: u64,
     pub objects: u64,
     /// Changes of keys through all adapters, averaged over the last minute.
@@ -117,10 +117,10 @@ mod tests {
 
     #[test]
     fn large_pods_use_up_a_tier_long_before_its_writes() {
-        let usage = TierUsage {
+        let usage = SizeTierUsage {
             writes_per_second: 100.0,
             churn_bytes: 100.0 * 30e3,
-            ..TierUsage::default()
+            ..SizeTierUsage::default()
         };
         let ratios = TIERS[0].ratios(&usage);
         assert!(ratios.contains(&("writes", 0.1)) && ratios.contains(&("churn", 1.5)));

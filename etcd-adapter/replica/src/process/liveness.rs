@@ -26,7 +26,7 @@ const STUCK_CHECKS: u32 = 10;
 
 /// The watched loops of a process, and the progress of apply. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct LivenessMonitor {
+pub struct ProcessLivenessMonitor {
     loops: Arc<Mutex<Vec<WatchedTask>>>,
     pub work: ApplyWorkTracker,
 }
@@ -54,10 +54,10 @@ pub fn advanced() {
     }
 }
 
-impl LivenessMonitor {
-    /// Registers the calling thread's loop for the checks of [`LivenessMonitor::find_stuck`]. The
-    /// future never completes. It reports progress each time that the loop polls it, and the checks
-    /// end when it is dropped. `name` is for logs.
+impl ProcessLivenessMonitor {
+    /// Registers the calling thread's loop for the checks of
+    /// [`ProcessLivenessMonitor::find_stuck`]. The future never completes. It reports progress each
+    /// time that the loop polls it, and the checks end when it is dropped. `name` is for logs.
     pub async fn watch(self, name: String) {
         let own = Arc::new(Loop {
             name,
@@ -150,7 +150,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stuck_loop_is_reported_by_name() {
-        let liveness = LivenessMonitor::default();
+        let liveness = ProcessLivenessMonitor::default();
         let moving = tokio::spawn(liveness.clone().watch("moving".into()));
         for _ in 0..3 * STUCK_CHECKS {
             tokio::time::sleep(EVERY).await;
@@ -186,7 +186,7 @@ mod tests {
     /// Only the calls of `advanced` show that the loop is alive.
     #[tokio::test(start_paused = true)]
     async fn long_work_that_reports_progress_is_alive() {
-        let liveness = LivenessMonitor::default();
+        let liveness = ProcessLivenessMonitor::default();
         let _moving = tokio::spawn(liveness.clone().watch("reading".into()));
         tokio::task::yield_now().await;
         for _ in 0..3 * STUCK_CHECKS {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// Amounts of memory in bytes. `None` means that no limit is known.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct MemoryLimits {
+pub struct SystemMemoryLimits {
     /// The machine's memory, or the tightest limit if that is lower.
     pub total: Option<u64>,
     /// The page cache counts as available, here and below.
@@ -15,12 +15,12 @@ pub struct MemoryLimits {
     pub available_in_cgroups: Option<u64>,
 }
 
-impl MemoryLimits {
-    pub fn read() -> MemoryLimits {
-        MemoryLimits::below(Path::new("/"))
+impl SystemMemoryLimits {
+    pub fn read() -> SystemMemoryLimits {
+        SystemMemoryLimits::below(Path::new("/"))
     }
 
-    fn below(root: &Path) -> MemoryLimits {
+    fn below(root: &Path) -> SystemMemoryLimits {
         let machine = read(&root.join("proc/meminfo"));
         let of_machine = |name| field(&machine, name).map(|kibibytes| kibibytes << 10);
         let cgroups = cgroups(root);
@@ -30,7 +30,7 @@ impl MemoryLimits {
         let available = cgroups
             .iter()
             .filter_map(|(dir, files)| files.available_in(dir));
-        MemoryLimits {
+        SystemMemoryLimits {
             total: limits.chain(of_machine("MemTotal:")).min(),
             available_on_machine: of_machine("MemAvailable:"),
             available_in_cgroups: available.min(),
@@ -194,14 +194,18 @@ mod tests {
             (&container_of_v1[..], 5000, Some(2500)),
         ] {
             let root = root_with(&[&machine[..], files].concat());
-            let expected = MemoryLimits {
+            let expected = SystemMemoryLimits {
                 total: Some(total),
                 available_on_machine: Some(3072),
                 available_in_cgroups,
             };
-            assert_eq!(MemoryLimits::below(root.path()), expected, "{files:?}");
+            assert_eq!(
+                SystemMemoryLimits::below(root.path()),
+                expected,
+                "{files:?}"
+            );
         }
-        let unknown = MemoryLimits::below(root_with(&[]).path());
-        assert_eq!(unknown, MemoryLimits::default());
+        let unknown = SystemMemoryLimits::below(root_with(&[]).path());
+        assert_eq!(unknown, SystemMemoryLimits::default());
     }
 }

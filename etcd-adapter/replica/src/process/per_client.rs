@@ -17,7 +17,7 @@ const PRUNE_FROM: usize = 64;
 
 /// One semaphore for each client. A semaphore exists only while a request holds or awaits its
 /// permits. `K` identifies a client.
-pub struct PerClient<K = String> {
+pub struct PerClientSemaphores<K = String> {
     permits: usize,
     clients: Mutex<Clients<K>>,
 }
@@ -28,9 +28,9 @@ struct Clients<K> {
     active: usize,
 }
 
-impl<K: Ord> PerClient<K> {
+impl<K: Ord> PerClientSemaphores<K> {
     pub fn new(permits: usize) -> Self {
-        PerClient {
+        PerClientSemaphores {
             permits,
             clients: Mutex::new(Clients {
                 semaphores: BTreeMap::new(),
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn idle_clients_are_forgotten_and_active_ones_are_not() {
-        let limits: PerClient = PerClient::new(1);
+        let limits: PerClientSemaphores = PerClientSemaphores::new(1);
         let _held = limits.of("active").try_acquire_owned().unwrap();
         for client in 0..10 * PRUNE_FROM {
             assert!(limits.of(&client.to_string()).try_acquire_owned().is_ok());

@@ -56,9 +56,9 @@ pub fn write_left(f: &mut fmt::Formatter<'_>, took: f64, done: u64, left: u64) -
 }
 
 /// A progress bar on a terminal. Dropping it clears the line.
-pub struct ProgressBar<W: Write>(pub W);
+pub struct TerminalProgressBar<W: Write>(pub W);
 
-impl<W: Write> ProgressBar<W> {
+impl<W: Write> TerminalProgressBar<W> {
     pub fn draw(&mut self, progress: &ProgressLine) {
         self.write(&progress.to_string());
     }
@@ -71,7 +71,7 @@ impl<W: Write> ProgressBar<W> {
     }
 }
 
-impl<W: Write> Drop for ProgressBar<W> {
+impl<W: Write> Drop for TerminalProgressBar<W> {
     fn drop(&mut self) {
         self.write("");
     }
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn a_bar_has_percent_rate_and_remaining_time_and_is_cleared() {
         let mut terminal = Vec::new();
-        let mut bar = ProgressBar(&mut terminal);
+        let mut bar = TerminalProgressBar(&mut terminal);
         let took = Duration::from_secs(2);
         let unit = ("MB", 1_000_000);
         let mut progress = ProgressLine {

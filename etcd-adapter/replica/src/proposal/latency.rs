@@ -15,9 +15,9 @@ const SAMPLES: usize = 4;
 
 /// How long this adapter's last entries took from being sent to being applied.
 #[derive(Default)]
-pub struct ApplyLatency([Duration; SAMPLES]);
+pub struct SendToApplyLatency([Duration; SAMPLES]);
 
-impl ApplyLatency {
+impl SendToApplyLatency {
     pub fn observe(&mut self, latency: Duration) {
         self.0.rotate_left(1);
         self.0[SAMPLES - 1] = latency;

@@ -2,10 +2,10 @@
 //! apply computes.
 //!
 //! [`Proposer`] is the handle: it takes commands and waits for their replies. One task
-//! ([`ProposalTask`]) packs waiting commands into entries and sends them; the applier reports their
-//! outcomes. A command gets its reply only when this adapter applies it, and not when the journal
-//! acknowledges the append. A command takes effect at most once, whatever happens to connections,
-//! leaders and processes.
+//! ([`ProposalSendingLoop`]) packs waiting commands into entries and sends them; the applier
+//! reports their outcomes. A command gets its reply only when this adapter applies it, and not when
+//! the journal acknowledges the append. A command takes effect at most once, whatever happens to
+//! connections, leaders and processes.
 //!
 //! Backpressure: a client's command uses a share of the write path, and waits in that share's queue
 //! while the share is in flight (`shares.rs`). Before that, a user without the role `root` must
@@ -30,13 +30,13 @@ use proto::Position;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use latency::ApplyLatency;
-pub use outbox::AppliedEntry;
-use outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, SentEntry};
-use queues::{PartitionQueues, QueueAdmission};
-pub use shares::WriteShare;
+use latency::SendToApplyLatency;
+pub use outbox::OwnEntryReport;
+use outbox::{PendingCommand, ProposalOutbox, ProposalSenderAction, ReplyWaiter, SentEntry};
+use queues::{PartitionQueues, QueueAdmissionOutcome};
+pub use shares::WriteShareId;
 use task::BATCH_BYTES_MAX;
-pub use task::{ProposalTask, SelfDescription};
+pub use task::{ProposalSendingLoop, SelfDescription};
 use users::UserWriteLimits;
 
 use crate::partitions::{WriteOp, writes};
@@ -124,7 +124,7 @@ struct ProposalInbox {
     report_due: bool,
     /// What the task must do next because of entries that were applied, such as sending a new
     /// `Hello`.
-    action: Option<SenderAction>,
+    action: Option<ProposalSenderAction>,
     /// Until this time, the adapter itself refuses ordinary commands, because the journal has just
     /// reported a lack of space.
     out_of_space_until: Option<Instant>,
@@ -132,7 +132,7 @@ struct ProposalInbox {
     /// applies an ordinary command that it sent after the refusal.
     out_of_space: Option<Instant>,
     last_applied: Option<Instant>,
-    latency: ApplyLatency,
+    latency: SendToApplyLatency,
     stopped: bool,
     /// Clients are served by another adapter.
     failed_over: bool,
@@ -152,7 +152,7 @@ impl Proposer {
     /// Proposes a command, and waits until this adapter has applied it, for at most the request
     /// timeout. `caller` is the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
-        self.propose_for(command, caller, false, WriteShare::Store)
+        self.propose_for(command, caller, false, WriteShareId::Store)
             .await
     }
 
@@ -164,7 +164,7 @@ impl Proposer {
         command: Command,
         caller: Option<Caller>,
         is_limited: bool,
-        share: WriteShare,
+        share: WriteShareId,
     ) -> ProposeResult {
         self.ask(
             command,
@@ -189,7 +189,7 @@ impl Proposer {
         command: Command,
         caller: Option<Caller>,
         is_limited: bool,
-        share: Option<WriteShare>,
+        share: Option<WriteShareId>,
         waiter: fn(Instant, oneshot::Sender<ProposeResult>) -> ReplyWaiter,
     ) -> ProposeResult {
         let deadline = Instant::now() + self.shared.timeout;
@@ -231,14 +231,14 @@ impl Proposer {
             match share {
                 None => inbox.waiting.push_back(pending),
                 Some(share) => match self.shared.partitions.offer(share, bytes, pending) {
-                    QueueAdmission::Admitted(pending, permit) => {
+                    QueueAdmissionOutcome::Admitted(pending, permit) => {
                         inbox.waiting.push_back(PendingCommand {
                             share_permit: Some(permit),
                             ..pending
                         });
                     }
-                    QueueAdmission::Queued(queued) => place = Some(queued),
-                    QueueAdmission::Refused => return Err(ProposeError::TooMany),
+                    QueueAdmissionOutcome::Queued(queued) => place = Some(queued),
+                    QueueAdmissionOutcome::Refused => return Err(ProposeError::TooMany),
                 },
             }
         }
@@ -320,21 +320,21 @@ impl Proposer {
 
     /// Takes the applier's reports about this adapter's entries, in the order of the journal, once
     /// reads can see the entries' effects. Answers the callers that wait for them.
-    pub fn on_applied(&self, reports: Vec<AppliedEntry>) {
+    pub fn on_applied(&self, reports: Vec<OwnEntryReport>) {
         let mut answered = Vec::new();
-        let mut action = SenderAction::None;
+        let mut action = ProposalSenderAction::None;
         {
             let mut outbox = self.shared.outbox.lock();
             for report in reports {
                 match outbox.on_applied(report, &mut answered) {
-                    SenderAction::None => {}
+                    ProposalSenderAction::None => {}
                     // A later action replaces an earlier one, unless the earlier one is final.
                     next if !is_final(action) => action = next,
                     _ => {}
                 }
             }
         }
-        if !answered.is_empty() || action != SenderAction::None {
+        if !answered.is_empty() || action != ProposalSenderAction::None {
             let mut inbox = self.shared.inbox.lock();
             if let Some((sent, _)) = answered.last() {
                 inbox.last_applied = Some(sent.first_sent);
@@ -350,7 +350,9 @@ impl Proposer {
                     inbox.out_of_space = None;
                 }
             }
-            if action != SenderAction::None && !inbox.leaving && !inbox.action.is_some_and(is_final)
+            if action != ProposalSenderAction::None
+                && !inbox.leaving
+                && !inbox.action.is_some_and(is_final)
             {
                 inbox.action = Some(action);
             }
@@ -461,10 +463,10 @@ impl Proposer {
 }
 
 /// Whether the action is final: no later report replaces it.
-fn is_final(action: SenderAction) -> bool {
+fn is_final(action: ProposalSenderAction) -> bool {
     matches!(
         action,
-        SenderAction::Replaced | SenderAction::Contradiction { .. }
+        ProposalSenderAction::Replaced | ProposalSenderAction::Contradiction { .. }
     )
 }
 
@@ -591,14 +593,15 @@ mod tests {
             ProposeError::FailedOver,
             ProposeError::Stopped,
         ] {
-            let (proposer, _proposals) =
-                ProposalTask::for_tests(Arc::new(journal_client::MemoryJournal::new("shares")));
+            let (proposer, _proposals) = ProposalSendingLoop::for_tests(Arc::new(
+                journal_client::MemoryJournal::new("shares"),
+            ));
             let put = || {
                 let put = Command::Put(Put {
                     value: vec![7; 1 << 20].into(),
                     ..Default::default()
                 });
-                let share = WriteShare::Partition {
+                let share = WriteShareId::Partition {
                     name: "events".into(),
                     is_essential: false,
                 };

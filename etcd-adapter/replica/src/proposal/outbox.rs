@@ -106,7 +106,7 @@ impl SentEntry {
 
 /// The applier's report about an entry that concerns this adapter.
 #[derive(Debug)]
-pub enum AppliedEntry {
+pub enum OwnEntryReport {
     /// An entry of this adapter took effect.
     Applied {
         producer: Position,
@@ -127,9 +127,9 @@ pub enum AppliedEntry {
     Gone { producer: Position },
 }
 
-/// What the sending task must do because of an [`AppliedEntry`].
+/// What the sending task must do because of an [`OwnEntryReport`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SenderAction {
+pub enum ProposalSenderAction {
     None,
     /// This process's `Hello` was applied: no unresolved entry ever took effect.
     Started,
@@ -161,8 +161,9 @@ pub struct ProposalOutbox {
     /// Bytes of the unresolved entries.
     bytes: usize,
     /// The sequence number and position of each entry of this adapter that apply skipped. No entry
-    /// may be both here and in `acknowledged`: that would be a [`SenderAction::Contradiction`].
-    /// Both lists are kept, because either the skip or the acknowledgement may be reported first.
+    /// may be both here and in `acknowledged`: that would be a
+    /// [`ProposalSenderAction::Contradiction`]. Both lists are kept, because either the skip or the
+    /// acknowledgement may be reported first.
     skipped: VecDeque<(u64, Position)>,
     /// This adapter's entries that were acknowledged when they were first sent. All earlier entries
     /// of the same stream were acknowledged, too.
@@ -260,8 +261,8 @@ impl ProposalOutbox {
 
     /// Takes the unresolved entries, unless they belong to the present producer and so may still
     /// take effect. That happens if a second `Hello` is applied while the sending task acts on the
-    /// first, because the task then gets another [`SenderAction::Started`] after it has sent
-    /// entries.
+    /// first, because the task then gets another [`ProposalSenderAction::Started`] after it has
+    /// sent entries.
     pub fn take_of_ended_producer(&mut self) -> VecDeque<SentEntry> {
         if self.unsettled {
             self.take_unresolved()
@@ -273,11 +274,11 @@ impl ProposalOutbox {
     /// Processes a report of the applier. Replies to applied entries are appended to `answered`.
     pub fn on_applied(
         &mut self,
-        report: AppliedEntry,
+        report: OwnEntryReport,
         answered: &mut Vec<(SentEntry, Vec<CommandReply>)>,
-    ) -> SenderAction {
+    ) -> ProposalSenderAction {
         match report {
-            AppliedEntry::Applied {
+            OwnEntryReport::Applied {
                 producer,
                 seq,
                 replies,
@@ -295,24 +296,24 @@ impl ProposalOutbox {
                     debug_assert_eq!(self.bytes == 0, self.unresolved.is_empty());
                     answered.push((sent, replies));
                 }
-                SenderAction::None
+                ProposalSenderAction::None
             }
-            AppliedEntry::Skipped {
+            OwnEntryReport::Skipped {
                 producer,
                 seq,
                 position,
             } => {
                 if self.producer != Some(producer) {
-                    return SenderAction::None;
+                    return ProposalSenderAction::None;
                 }
                 remember(&mut self.skipped, (seq, position));
                 if self.acknowledged.contains(&(seq, position)) {
-                    SenderAction::Contradiction { seq, position }
+                    ProposalSenderAction::Contradiction { seq, position }
                 } else {
-                    SenderAction::None
+                    ProposalSenderAction::None
                 }
             }
-            AppliedEntry::Started { nonce, position } => {
+            OwnEntryReport::Started { nonce, position } => {
                 self.current = position;
                 if self.nonces.contains(&nonce) {
                     self.producer = Some(position);
@@ -323,34 +324,34 @@ impl ProposalOutbox {
                     if self.pending_hello == Some(nonce) {
                         self.pending_hello = None;
                     }
-                    return SenderAction::Started;
+                    return ProposalSenderAction::Started;
                 }
                 match self.producer.take() {
                     // The nonce has this data directory's identity, so this is a delayed `Hello` of
                     // the process that ran before the restart. That process is dead, so take the
                     // name from it.
-                    None if self.identity.drew(nonce) => SenderAction::NeedsHello,
-                    _ => SenderAction::Replaced,
+                    None if self.identity.drew(nonce) => ProposalSenderAction::NeedsHello,
+                    _ => ProposalSenderAction::Replaced,
                 }
             }
-            AppliedEntry::Refused { nonce, current } => {
+            OwnEntryReport::Refused { nonce, current } => {
                 self.current = current;
                 if self.pending_hello == Some(nonce) && self.producer != Some(current) {
                     self.pending_hello = None;
-                    SenderAction::NeedsHello
+                    ProposalSenderAction::NeedsHello
                 } else {
-                    SenderAction::None
+                    ProposalSenderAction::None
                 }
             }
-            AppliedEntry::Gone { producer } => {
+            OwnEntryReport::Gone { producer } => {
                 if self.current == producer {
                     self.current = Position::NONE;
                 }
                 if self.producer == Some(producer) {
                     self.producer = None;
-                    SenderAction::NeedsHello
+                    ProposalSenderAction::NeedsHello
                 } else {
-                    SenderAction::None
+                    ProposalSenderAction::None
                 }
             }
         }
@@ -359,12 +360,12 @@ impl ProposalOutbox {
     /// Records that this entry was acknowledged when it was first sent, as were all earlier entries
     /// of its stream. So no sequence number is missing before this entry, and apply must execute it
     /// as long as its producer lives. Returns a contradiction if apply has skipped it.
-    pub fn acknowledge(&mut self, seq: u64, position: Position) -> SenderAction {
+    pub fn acknowledge(&mut self, seq: u64, position: Position) -> ProposalSenderAction {
         remember(&mut self.acknowledged, (seq, position));
         if self.skipped.contains(&(seq, position)) {
-            SenderAction::Contradiction { seq, position }
+            ProposalSenderAction::Contradiction { seq, position }
         } else {
-            SenderAction::None
+            ProposalSenderAction::None
         }
     }
 }
@@ -400,19 +401,19 @@ mod tests {
         outbox.begin_hello(7);
         assert_eq!(
             outbox.on_applied(
-                AppliedEntry::Started {
+                OwnEntryReport::Started {
                     nonce: 7,
                     position: Position(3)
                 },
                 &mut Vec::new()
             ),
-            SenderAction::Started
+            ProposalSenderAction::Started
         );
         outbox
     }
 
-    fn applied(producer: u64, seq: u64) -> AppliedEntry {
-        AppliedEntry::Applied {
+    fn applied(producer: u64, seq: u64) -> OwnEntryReport {
+        OwnEntryReport::Applied {
             producer: Position(producer),
             seq,
             replies: Vec::new(),
@@ -452,7 +453,7 @@ mod tests {
             outbox.push(sent(seq));
         }
         outbox.begin_hello(8);
-        let started = AppliedEntry::Started {
+        let started = OwnEntryReport::Started {
             nonce: 8,
             position: Position(9),
         };
@@ -461,21 +462,21 @@ mod tests {
             applied(3, 1),
             applied(3, 2),
             started,
-            AppliedEntry::Gone {
+            OwnEntryReport::Gone {
                 producer: Position(3),
             },
         ];
-        let actions: Vec<SenderAction> = reports
+        let actions: Vec<ProposalSenderAction> = reports
             .into_iter()
             .map(|report| outbox.on_applied(report, &mut answered))
             .collect();
         assert_eq!(
             actions,
             [
-                SenderAction::None,
-                SenderAction::None,
-                SenderAction::Started,
-                SenderAction::None
+                ProposalSenderAction::None,
+                ProposalSenderAction::None,
+                ProposalSenderAction::Started,
+                ProposalSenderAction::None
             ]
         );
         assert_eq!(answered.len(), 2);
@@ -491,7 +492,7 @@ mod tests {
         let theirs = DirectoryIdentity(5).nonce(99);
         let action_of = |mut outbox: ProposalOutbox, nonce| {
             outbox.on_applied(
-                AppliedEntry::Started {
+                OwnEntryReport::Started {
                     nonce,
                     position: Position(9),
                 },
@@ -500,14 +501,17 @@ mod tests {
         };
         assert_eq!(
             [action_of(started(), 99), action_of(started(), theirs)],
-            [SenderAction::Replaced; 2]
+            [ProposalSenderAction::Replaced; 2]
         );
         assert_eq!(
             [
                 action_of(not_started(), 99),
                 action_of(not_started(), theirs)
             ],
-            [SenderAction::NeedsHello, SenderAction::Replaced]
+            [
+                ProposalSenderAction::NeedsHello,
+                ProposalSenderAction::Replaced
+            ]
         );
     }
 
@@ -515,25 +519,25 @@ mod tests {
     async fn a_refused_hello_is_sent_again_with_the_current_producer() {
         let mut outbox = not_started();
         outbox.begin_hello(7);
-        let refused = || AppliedEntry::Refused {
+        let refused = || OwnEntryReport::Refused {
             nonce: 7,
             current: Position(5),
         };
         assert_eq!(
             outbox.on_applied(refused(), &mut Vec::new()),
-            SenderAction::NeedsHello
+            ProposalSenderAction::NeedsHello
         );
         assert_eq!(outbox.current(), Position(5));
         // If a `Hello` is in the journal twice, apply accepts the first copy and refuses the
         // second. That refusal needs no action.
         let mut outbox = started();
-        let duplicate = AppliedEntry::Refused {
+        let duplicate = OwnEntryReport::Refused {
             nonce: 7,
             current: Position(3),
         };
         assert_eq!(
             outbox.on_applied(duplicate, &mut Vec::new()),
-            SenderAction::None
+            ProposalSenderAction::None
         );
     }
 
@@ -547,34 +551,40 @@ mod tests {
 
     #[tokio::test]
     async fn an_acknowledged_entry_cannot_be_skipped() {
-        let skipped = || AppliedEntry::Skipped {
+        let skipped = || OwnEntryReport::Skipped {
             producer: Position(3),
             seq: 1,
             position: Position(5),
         };
-        let contradiction = SenderAction::Contradiction {
+        let contradiction = ProposalSenderAction::Contradiction {
             seq: 1,
             position: Position(5),
         };
         let mut outbox = started();
         assert_eq!(
             outbox.on_applied(skipped(), &mut Vec::new()),
-            SenderAction::None
+            ProposalSenderAction::None
         );
         assert_eq!(outbox.acknowledge(1, Position(5)), contradiction);
         let mut outbox = started();
-        assert_eq!(outbox.acknowledge(1, Position(5)), SenderAction::None);
+        assert_eq!(
+            outbox.acknowledge(1, Position(5)),
+            ProposalSenderAction::None
+        );
         assert_eq!(outbox.on_applied(skipped(), &mut Vec::new()), contradiction);
         // A duplicate of the entry at another position must be skipped, so that skip is no
         // contradiction.
         let mut outbox = started();
         outbox.acknowledge(1, Position(5));
-        let copy = AppliedEntry::Skipped {
+        let copy = OwnEntryReport::Skipped {
             producer: Position(3),
             seq: 1,
             position: Position(6),
         };
-        assert_eq!(outbox.on_applied(copy, &mut Vec::new()), SenderAction::None);
+        assert_eq!(
+            outbox.on_applied(copy, &mut Vec::new()),
+            ProposalSenderAction::None
+        );
     }
 
     #[tokio::test]
@@ -583,12 +593,12 @@ mod tests {
         assert_eq!(outbox.next_sequence_number(), 1);
         assert_eq!(
             outbox.on_applied(
-                AppliedEntry::Gone {
+                OwnEntryReport::Gone {
                     producer: Position(3)
                 },
                 &mut Vec::new()
             ),
-            SenderAction::NeedsHello
+            ProposalSenderAction::NeedsHello
         );
         assert_eq!(
             (outbox.producer(), outbox.current()),
@@ -597,13 +607,13 @@ mod tests {
         outbox.begin_hello(8);
         assert_eq!(
             outbox.on_applied(
-                AppliedEntry::Started {
+                OwnEntryReport::Started {
                     nonce: 8,
                     position: Position(12)
                 },
                 &mut Vec::new()
             ),
-            SenderAction::Started
+            ProposalSenderAction::Started
         );
         assert_eq!(outbox.next_sequence_number(), 1);
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::shares::{ShareAdmission, WriteShare, WriteShares};
+use super::shares::{ShareAdmission, WriteShareId, WriteShares};
 
 /// No other lock is taken under its lock, so a [`SharePermit`] may be dropped anywhere else.
 pub struct PartitionQueues<T>(Arc<Locked<T>>);
@@ -26,21 +26,21 @@ struct Locked<T> {
 /// applied or dropped. If the caller held it, a client could free it early by canceling its call.
 pub struct SharePermit<T> {
     queues: Arc<Locked<T>>,
-    share: WriteShare,
+    share: WriteShareId,
     bytes: usize,
 }
 
 /// A command's place in its partition's queue. Dropping it withdraws the command, unless that was
 /// admitted.
-pub struct Place<T> {
+pub struct QueuedCommandGuard<T> {
     queues: Arc<Locked<T>>,
-    share: WriteShare,
+    share: WriteShareId,
     ticket: u64,
 }
 
-pub enum QueueAdmission<T> {
+pub enum QueueAdmissionOutcome<T> {
     Admitted(T, SharePermit<T>),
-    Queued(Place<T>),
+    Queued(QueuedCommandGuard<T>),
     Refused,
 }
 
@@ -66,9 +66,9 @@ impl<T> PartitionQueues<T> {
         }))
     }
 
-    pub fn offer(&self, share: WriteShare, bytes: usize, command: T) -> QueueAdmission<T> {
+    pub fn offer(&self, share: WriteShareId, bytes: usize, command: T) -> QueueAdmissionOutcome<T> {
         match self.0.change(|shares| shares.offer(&share, bytes, command)) {
-            ShareAdmission::Admitted(command) => QueueAdmission::Admitted(
+            ShareAdmission::Admitted(command) => QueueAdmissionOutcome::Admitted(
                 command,
                 SharePermit {
                     queues: self.0.clone(),
@@ -76,12 +76,12 @@ impl<T> PartitionQueues<T> {
                     bytes,
                 },
             ),
-            ShareAdmission::Queued(ticket) => QueueAdmission::Queued(Place {
+            ShareAdmission::Queued(ticket) => QueueAdmissionOutcome::Queued(QueuedCommandGuard {
                 queues: self.0.clone(),
                 share,
                 ticket,
             }),
-            ShareAdmission::Refused(_) => QueueAdmission::Refused,
+            ShareAdmission::Refused(_) => QueueAdmissionOutcome::Refused,
         }
     }
 
@@ -115,7 +115,7 @@ impl<T> Drop for SharePermit<T> {
     }
 }
 
-impl<T> Place<T> {
+impl<T> QueuedCommandGuard<T> {
     /// Returns whether the command still waited. If so, it will never be sent.
     pub fn withdraw(&self) -> bool {
         self.queues
@@ -124,7 +124,7 @@ impl<T> Place<T> {
     }
 }
 
-impl<T> Drop for Place<T> {
+impl<T> Drop for QueuedCommandGuard<T> {
     fn drop(&mut self) {
         self.withdraw();
     }

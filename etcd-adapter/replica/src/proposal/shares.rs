@@ -12,8 +12,8 @@
 //! for bytes in flight and in queues, so no flood of ordinary commands can use the reserve of the
 //! essential ones. Within a class, partitions take turns (round robin).
 //!
-//! A store without partitions has two shares: [`WriteShare::Renewals`] is essential, and
-//! [`WriteShare::Store`] is ordinary. Below, each [`WriteShare`] counts as a partition.
+//! A store without partitions has two shares: [`WriteShareId::Renewals`] is essential, and
+//! [`WriteShareId::Store`] is ordinary. Below, each [`WriteShareId`] counts as a partition.
 //!
 //! This module does no I/O, reads no clock, and does not know the table. A partition has state only
 //! while it has commands. So a change of the table needs no step here: each command returns its
@@ -39,7 +39,7 @@ const SMALL_COMMAND_BYTES: usize = 4 << 10;
 
 /// The share of the write path that a command uses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WriteShare {
+pub enum WriteShareId {
     /// The lease renewals of a store without partitions.
     Renewals,
     /// All other commands of a store without partitions.
@@ -51,18 +51,18 @@ pub enum WriteShare {
     TenantLeases { user: Arc<str> },
 }
 
-impl WriteShare {
+impl WriteShareId {
     fn is_essential(&self) -> bool {
         match self {
-            WriteShare::Renewals => true,
-            WriteShare::Store | WriteShare::TenantLeases { .. } => false,
-            WriteShare::Partition { is_essential, .. } => *is_essential,
+            WriteShareId::Renewals => true,
+            WriteShareId::Store | WriteShareId::TenantLeases { .. } => false,
+            WriteShareId::Partition { is_essential, .. } => *is_essential,
         }
     }
 
     /// Whether this is one of the two shares of a store without partitions.
     pub(super) fn is_of_store(&self) -> bool {
-        matches!(self, WriteShare::Renewals | WriteShare::Store)
+        matches!(self, WriteShareId::Renewals | WriteShareId::Store)
     }
 
     /// Bytes that a command of `bytes` counts in a queue. The queues are small, so that a flood
@@ -91,9 +91,9 @@ impl WriteShare {
     /// yields, because only the renewals of etcd's own leases are essential there.
     fn yields(&self) -> bool {
         match self {
-            WriteShare::Store => true,
-            WriteShare::Partition { name, is_essential } => !is_essential && &**name == EVENTS,
-            WriteShare::Renewals | WriteShare::TenantLeases { .. } => false,
+            WriteShareId::Store => true,
+            WriteShareId::Partition { name, is_essential } => !is_essential && &**name == EVENTS,
+            WriteShareId::Renewals | WriteShareId::TenantLeases { .. } => false,
         }
     }
 
@@ -117,16 +117,16 @@ pub enum ShareAdmission<T> {
 pub struct WriteShares<T> {
     /// Bytes that the queues of one class may hold together.
     queued_bytes_max: usize,
-    /// Indexed by [`WriteShare::is_essential`].
+    /// Indexed by [`WriteShareId::is_essential`].
     classes: [Class<T>; 2],
     tickets: u64,
 }
 
 struct Class<T> {
-    partitions: BTreeMap<WriteShare, Partition<T>>,
+    partitions: BTreeMap<WriteShareId, Partition<T>>,
     /// The partitions that wait for a turn. A partition with queued commands is here, unless it is
     /// at its own limit. It then has bytes in flight, and their release brings it back.
-    turns: VecDeque<WriteShare>,
+    turns: VecDeque<WriteShareId>,
     in_flight: usize,
     queued: usize,
 }
@@ -144,7 +144,7 @@ struct Partition<T> {
 struct Queue<T> {
     /// The waiting commands and their bytes, by ticket.
     commands: BTreeMap<u64, (usize, T)>,
-    /// The sum of [`WriteShare::held_bytes`] over the commands.
+    /// The sum of [`WriteShareId::held_bytes`] over the commands.
     held: usize,
 }
 
@@ -162,7 +162,7 @@ impl<T> Queue<T> {
         Some((*ticket, *bytes))
     }
 
-    fn remove(&mut self, share: &WriteShare, ticket: u64) -> Option<(usize, T)> {
+    fn remove(&mut self, share: &WriteShareId, ticket: u64) -> Option<(usize, T)> {
         let (bytes, command) = self.commands.remove(&ticket)?;
         self.held -= share.held_bytes(bytes);
         Some((bytes, command))
@@ -204,14 +204,14 @@ impl<T> Partition<T> {
         }
     }
 
-    fn remove(&mut self, share: &WriteShare, ticket: u64) -> Option<(usize, T)> {
+    fn remove(&mut self, share: &WriteShareId, ticket: u64) -> Option<(usize, T)> {
         let small = self.small.remove(share, ticket);
         small.or_else(|| self.large.remove(share, ticket))
     }
 
     /// Puts the next command in flight, if there is room for it. That is the oldest command, unless
     /// a small one may overtake it.
-    fn admit_next(&mut self, share: &WriteShare, limit: usize) -> Option<(usize, T)> {
+    fn admit_next(&mut self, share: &WriteShareId, limit: usize) -> Option<(usize, T)> {
         let small = self.small.first();
         let oldest = small.into_iter().chain(self.large.first()).min();
         let overtaking = small.filter(|(_, bytes)| *bytes <= self.may_overtake);
@@ -270,7 +270,7 @@ impl<T> Class<T> {
     /// it is idle.
     fn change<R>(
         &mut self,
-        share: &WriteShare,
+        share: &WriteShareId,
         change: impl FnOnce(&mut Partition<T>) -> R,
     ) -> Option<R> {
         let partition = self.partitions.get_mut(share)?;
@@ -304,7 +304,7 @@ impl<T> WriteShares<T> {
     /// A queue may hold as many bytes as its class has left (a dynamic threshold). So one
     /// flood takes half of the space, and any number of floods leave a newcomer as much as each of
     /// them has. An empty queue takes any command.
-    pub fn offer(&mut self, share: &WriteShare, bytes: usize, command: T) -> ShareAdmission<T> {
+    pub fn offer(&mut self, share: &WriteShareId, bytes: usize, command: T) -> ShareAdmission<T> {
         debug_assert!(
             bytes > 0,
             "a command of no bytes would leave its partition idle"
@@ -350,7 +350,7 @@ impl<T> WriteShares<T> {
     /// Gives partitions their turns, the essential ones first. Returns the commands that are now in
     /// flight, with their bytes. In its turn, a partition fills its whole limit, so that small
     /// commands get as many bytes as large ones.
-    pub fn admit(&mut self) -> Vec<(WriteShare, usize, T)> {
+    pub fn admit(&mut self) -> Vec<(WriteShareId, usize, T)> {
         let mut admitted = Vec::new();
         for is_essential in [true, false] {
             let has_essential_in_flight = self.has_essential_in_flight();
@@ -381,7 +381,7 @@ impl<T> WriteShares<T> {
     }
 
     /// Returns the bytes of an admitted command, because it was applied or dropped.
-    pub fn release(&mut self, share: &WriteShare, bytes: usize) {
+    pub fn release(&mut self, share: &WriteShareId, bytes: usize) {
         let class = &mut self.classes[usize::from(share.is_essential())];
         class.in_flight -= bytes;
         class
@@ -390,7 +390,7 @@ impl<T> WriteShares<T> {
     }
 
     /// Takes a command out of its queue. Returns `None` if it is no longer there.
-    pub fn withdraw(&mut self, share: &WriteShare, ticket: u64) -> Option<T> {
+    pub fn withdraw(&mut self, share: &WriteShareId, ticket: u64) -> Option<T> {
         let class = &mut self.classes[usize::from(share.is_essential())];
         let take = |partition: &mut Partition<T>| partition.remove(share, ticket);
         let (bytes, command) = class.change(share, take)??;
@@ -437,22 +437,22 @@ mod tests {
     const MIB: usize = 1 << 20;
     const PARTITIONS_AT_ONCE: usize = CLASS_BYTES_MAX / PARTITION_BYTES_MAX;
 
-    fn ordinary(name: impl ToString) -> WriteShare {
-        WriteShare::Partition {
+    fn ordinary(name: impl ToString) -> WriteShareId {
+        WriteShareId::Partition {
             name: name.to_string().into(),
             is_essential: false,
         }
     }
 
-    fn essential(name: impl ToString) -> WriteShare {
-        WriteShare::Partition {
+    fn essential(name: impl ToString) -> WriteShareId {
+        WriteShareId::Partition {
             name: name.to_string().into(),
             is_essential: true,
         }
     }
 
     /// Offers commands until one is refused. Returns how many were admitted, and how many queued.
-    fn flood(shares: &mut WriteShares<()>, share: &WriteShare, bytes: usize) -> (usize, usize) {
+    fn flood(shares: &mut WriteShares<()>, share: &WriteShareId, bytes: usize) -> (usize, usize) {
         let mut admitted = 0;
         let mut queued = 0;
         loop {
@@ -485,21 +485,21 @@ mod tests {
     fn without_partitions_a_burst_of_large_commands_waits() {
         let mut shares = WriteShares::new(4 * MIB);
         for _ in 0..100 {
-            let offer = shares.offer(&WriteShare::Store, MIB, ());
+            let offer = shares.offer(&WriteShareId::Store, MIB, ());
             assert_ne!(offer, ShareAdmission::Refused(()));
         }
     }
 
     #[test]
     fn events_yield_to_essential_commands_but_pods_do_not() {
-        let admitted_beside_a_lease = |share: WriteShare| {
+        let admitted_beside_a_lease = |share: WriteShareId| {
             let mut shares = WriteShares::new(MIB);
             let lease = shares.offer(&essential("leases"), KIB, ());
             assert_eq!(lease, ShareAdmission::Admitted(()));
             flood(&mut shares, &share, 16 * KIB).0
         };
         assert_eq!(admitted_beside_a_lease(ordinary("events")), 16);
-        assert_eq!(admitted_beside_a_lease(WriteShare::Store), 16);
+        assert_eq!(admitted_beside_a_lease(WriteShareId::Store), 16);
         assert_eq!(admitted_beside_a_lease(ordinary("pods")), 64);
         assert_eq!(admitted_beside_a_lease(essential("nodes")), 64);
     }
@@ -521,7 +521,7 @@ mod tests {
     fn each_of_a_thousand_partitions_gets_a_largest_request_in_turn() {
         let mut shares = WriteShares::new(MIB);
         let mut in_flight = VecDeque::new();
-        let mut offer = |shares: &mut WriteShares<()>, share: WriteShare| match shares.offer(
+        let mut offer = |shares: &mut WriteShares<()>, share: WriteShareId| match shares.offer(
             &share,
             2 * MIB,
             (),
@@ -578,7 +578,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_large_commands_lets_small_ones_pass() {
-        for share in [WriteShare::Store, ordinary("other")] {
+        for share in [WriteShareId::Store, ordinary("other")] {
             let mut shares = WriteShares::new(32 * MIB);
             flood(&mut shares, &share, 20 * KIB);
             for _ in 0..100 {
@@ -607,9 +607,9 @@ mod tests {
                     0..50 => {
                         let is_essential = rng.random_bool(0.3);
                         let share = match rng.random_range(0..8) {
-                            0 if is_essential => WriteShare::Renewals,
-                            0 => WriteShare::Store,
-                            1 => WriteShare::TenantLeases { user: "a".into() },
+                            0 if is_essential => WriteShareId::Renewals,
+                            0 => WriteShareId::Store,
+                            1 => WriteShareId::TenantLeases { user: "a".into() },
                             name if is_essential => essential(name),
                             name => ordinary(name),
                         };

@@ -14,7 +14,7 @@ use proto::{Position, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::outbox::{PendingCommand, ProposalOutbox, ReplyWaiter, SenderAction, SentEntry};
+use super::outbox::{PendingCommand, ProposalOutbox, ProposalSenderAction, ReplyWaiter, SentEntry};
 use super::queues::PartitionQueues;
 use super::users::UserWriteLimits;
 use super::{
@@ -25,7 +25,7 @@ use crate::end::AdapterEndReason;
 use crate::metrics::AdapterMetrics;
 use crate::name::DirectoryIdentity;
 use crate::partitions::{PARTITION_BYTES_MAX, PendingGrowth, QuotaAdmission};
-use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
+use etcd_state::command::{self, EntryBody, Hello, HelloNode, JournaledStatusReport};
 
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on
 /// entries. A single command may be larger. The limit is a partition's whole share, so that one
@@ -52,7 +52,7 @@ const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
 /// Shortest interval between two log lines about a lack of space. The lines are limited because the
 /// lack may last for days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
-/// Bytes of memory for requests in [`ProposalTask::for_tests`].
+/// Bytes of memory for requests in [`ProposalSendingLoop::for_tests`].
 #[cfg(test)]
 const REQUEST_MEMORY_OF_TESTS: usize = 1 << 30;
 
@@ -83,11 +83,11 @@ struct InFlight {
     ticket: AppendTicket,
 }
 
-type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
+type StatusReports = Box<dyn Fn() -> JournaledStatusReport + Send + Sync>;
 type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
 
-/// The state of the task that [`ProposalTask::run`] runs.
-pub struct ProposalTask {
+/// The state of the task that [`ProposalSendingLoop::run`] runs.
+pub struct ProposalSendingLoop {
     shared: Arc<ProposerShared>,
     journal: Arc<dyn Journal>,
     description: SelfDescription,
@@ -120,7 +120,7 @@ fn contradiction(seq: u64, position: Position) -> AdapterEndReason {
     ))
 }
 
-impl ProposalTask {
+impl ProposalSendingLoop {
     /// `current` is the producer that the store has for this name. `status_report` makes a status
     /// report, and `nonce` draws a random number. `request_memory_bytes` is the memory for all
     /// requests of clients.
@@ -130,9 +130,9 @@ impl ProposalTask {
         current: Position,
         timeout: Duration,
         request_memory_bytes: usize,
-        status_report: impl Fn() -> StatusReport + Send + Sync + 'static,
+        status_report: impl Fn() -> JournaledStatusReport + Send + Sync + 'static,
         nonce: impl FnMut() -> u64 + Send + Sync + 'static,
-    ) -> (Proposer, ProposalTask) {
+    ) -> (Proposer, ProposalSendingLoop) {
         let wake = Arc::new(tokio::sync::Notify::new());
         let queued_bytes_max = request_memory_bytes / REQUEST_MEMORY_PER_QUEUES;
         let shared = Arc::new(ProposerShared {
@@ -147,7 +147,7 @@ impl ProposalTask {
             command_bytes_max: AtomicUsize::new(usize::MAX),
             timeout,
         });
-        let proposals = ProposalTask {
+        let proposals = ProposalSendingLoop {
             shared: shared.clone(),
             journal,
             description,
@@ -165,7 +165,7 @@ impl ProposalTask {
 
     /// The proposals of an adapter `a` that has never sent an entry, with nonces from 1 on.
     #[cfg(test)]
-    pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, ProposalTask) {
+    pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, ProposalSendingLoop) {
         let description = SelfDescription {
             name: "a".into(),
             identity: DirectoryIdentity::default(),
@@ -173,7 +173,7 @@ impl ProposalTask {
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
         };
-        let status_report = || StatusReport {
+        let status_report = || JournaledStatusReport {
             applied: Position(1),
             hash: 0,
             revision: 1,
@@ -188,7 +188,7 @@ impl ProposalTask {
             nonces += 1;
             nonces
         };
-        ProposalTask::new(
+        ProposalSendingLoop::new(
             journal,
             description,
             Position::NONE,
@@ -229,13 +229,13 @@ impl ProposalTask {
     }
 
     /// Records measurements in `metrics`.
-    pub fn measured_by(mut self, metrics: Arc<AdapterMetrics>) -> ProposalTask {
+    pub fn measured_by(mut self, metrics: Arc<AdapterMetrics>) -> ProposalSendingLoop {
         self.metrics = metrics;
         self
     }
 
     /// Checks each command of a client against `quotas` before it is sent.
-    pub fn limited_by(mut self, quotas: QuotaAdmission) -> ProposalTask {
+    pub fn limited_by(mut self, quotas: QuotaAdmission) -> ProposalSendingLoop {
         self.quotas = Some(quotas);
         self
     }
@@ -380,7 +380,9 @@ impl ProposalTask {
             return None;
         };
         match self.shared.outbox.lock().acknowledge(seq, position) {
-            SenderAction::Contradiction { .. } => Some(Break::Fatal(contradiction(seq, position))),
+            ProposalSenderAction::Contradiction { .. } => {
+                Some(Break::Fatal(contradiction(seq, position)))
+            }
             _ => None,
         }
     }
@@ -452,13 +454,13 @@ impl ProposalTask {
     fn take_action(&mut self) -> Option<Break> {
         let action = self.shared.inbox.lock().action.take()?;
         match action {
-            SenderAction::None => None,
-            SenderAction::Replaced => Some(Break::Fatal(AdapterEndReason::NameTaken)),
-            SenderAction::Contradiction { seq, position } => {
+            ProposalSenderAction::None => None,
+            ProposalSenderAction::Replaced => Some(Break::Fatal(AdapterEndReason::NameTaken)),
+            ProposalSenderAction::Contradiction { seq, position } => {
                 Some(Break::Fatal(contradiction(seq, position)))
             }
-            SenderAction::NeedsHello => Some(Break::NeedsHello),
-            SenderAction::Started => {
+            ProposalSenderAction::NeedsHello => Some(Break::NeedsHello),
+            ProposalSenderAction::Started => {
                 self.hello = None;
                 self.shared.inbox.lock().report_due = true;
                 self.propose_again();
@@ -773,22 +775,22 @@ mod tests {
     use journal_client::MemoryJournal;
 
     use super::*;
-    use crate::proposal::{AppliedEntry, SUBMIT_TIMEOUT, WriteShare};
+    use crate::proposal::{OwnEntryReport, SUBMIT_TIMEOUT, WriteShareId};
     use etcd_state::command::{Command, Compare, CompareResult, CompareTarget, Op, Put, Txn};
 
-    fn alone() -> (Proposer, ProposalTask) {
-        ProposalTask::for_tests(Arc::new(MemoryJournal::new("saying")))
+    fn alone() -> (Proposer, ProposalSendingLoop) {
+        ProposalSendingLoop::for_tests(Arc::new(MemoryJournal::new("saying")))
     }
 
-    fn next_batch(proposals: &ProposalTask) -> Vec<PendingCommand> {
+    fn next_batch(proposals: &ProposalSendingLoop) -> Vec<PendingCommand> {
         proposals.take_batch(&mut proposals.shared.inbox.lock())
     }
 
     /// A proposer whose `Hello` was applied at position 1.
-    fn started() -> (Proposer, ProposalTask) {
+    fn started() -> (Proposer, ProposalSendingLoop) {
         let (proposer, mut proposals) = alone();
         proposals.shared.outbox.lock().begin_hello(1);
-        proposer.on_applied(vec![AppliedEntry::Started {
+        proposer.on_applied(vec![OwnEntryReport::Started {
             nonce: 1,
             position: Position(1),
         }]);
@@ -801,7 +803,7 @@ mod tests {
     async fn an_entry_of_the_live_producer_is_not_proposed_again() {
         let (proposer, mut proposals) = started();
         proposals.shared.outbox.lock().begin_hello(2);
-        proposer.on_applied(vec![AppliedEntry::Started {
+        proposer.on_applied(vec![OwnEntryReport::Started {
             nonce: 2,
             position: Position(2),
         }]);
@@ -1025,7 +1027,7 @@ mod tests {
                 drop(proposer.report());
                 proposals.next_entry().unwrap();
                 tokio::time::advance(Duration::from_millis(latency)).await;
-                proposer.on_applied(vec![AppliedEntry::Applied {
+                proposer.on_applied(vec![OwnEntryReport::Applied {
                     producer: Position(1),
                     seq,
                     replies: Vec::new(),
@@ -1037,7 +1039,7 @@ mod tests {
                     ..Default::default()
                 })
             };
-            let share = WriteShare::Store;
+            let share = WriteShareId::Store;
             let ahead = put(if is_queued { PARTITION_BYTES_MAX } else { 0 });
             let mut ahead = Box::pin(proposer.propose_for(ahead, None, false, share));
             assert!(futures::poll!(&mut ahead).is_pending());
@@ -1079,7 +1081,7 @@ mod tests {
                 ..Default::default()
             }));
         }
-        let next = |proposals: &mut ProposalTask| {
+        let next = |proposals: &mut ProposalSendingLoop| {
             let entry = proposals
                 .next_entry()
                 .map(|(_, entry)| command::decode(entry.payload).unwrap());
@@ -1091,7 +1093,7 @@ mod tests {
         assert_eq!(next(&mut proposals), None);
         drop(proposer.report());
         assert_eq!(next(&mut proposals), Some(0));
-        proposer.on_applied(vec![AppliedEntry::Applied {
+        proposer.on_applied(vec![OwnEntryReport::Applied {
             producer: Position(1),
             seq: 1,
             replies: Vec::new(),

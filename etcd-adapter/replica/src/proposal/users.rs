@@ -13,8 +13,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::ProposeError;
-use super::shares::WriteShare;
-use crate::process::per_client::PerClient;
+use super::shares::WriteShareId;
+use crate::process::per_client::PerClientSemaphores;
 
 /// Bytes of one user's commands that may be proposed and not yet applied. Enough for two requests
 /// of the largest default size, or thousands of small ones, so that the limit does not slow down a
@@ -33,22 +33,22 @@ const GRANT_BYTES: usize = USER_BYTES_MAX / 1024;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     User(String),
-    UserInShare(String, WriteShare),
+    UserInShare(String, WriteShareId),
 }
 
 pub struct UserWriteLimits {
     /// One permit stands for one byte of [`USER_BYTES_MAX`].
-    proposed: PerClient<Scope>,
+    proposed: PerClientSemaphores<Scope>,
     /// Limits the bytes of the commands that wait for `proposed`.
-    queued: PerClient<Scope>,
+    queued: PerClientSemaphores<Scope>,
 }
 
 impl UserWriteLimits {
     /// `partition_queue_bytes_max` is what the queue of one partition can hold.
     pub fn new(partition_queue_bytes_max: usize) -> UserWriteLimits {
         UserWriteLimits {
-            proposed: PerClient::new(USER_BYTES_MAX),
-            queued: PerClient::new(partition_queue_bytes_max.max(USER_BYTES_MAX)),
+            proposed: PerClientSemaphores::new(USER_BYTES_MAX),
+            queued: PerClientSemaphores::new(partition_queue_bytes_max.max(USER_BYTES_MAX)),
         }
     }
 
@@ -58,7 +58,7 @@ impl UserWriteLimits {
     pub async fn admit(
         &self,
         user: &str,
-        share: &WriteShare,
+        share: &WriteShareId,
         command: &Command,
         bytes: usize,
         deadline: Instant,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::regions::row_bytes;
-use super::sweep::{KnownRows, SweepState};
+use super::sweep::{IndexedRows, SweepState};
 use etcd_state::command::wire::MalformedBytes;
-use etcd_state::mvcc::{Key, MvccState, Revision, Row, RowRef, UnusableState, VersionPlace};
+use etcd_state::mvcc::{Key, MvccState, Revision, Row, RowRef, UnusableState, VersionId};
 
 /// A failure of the store. The process must end. [`StoreError::is_damage`] tells whether the store
 /// should be deleted and filled anew.
@@ -27,12 +27,9 @@ pub enum StoreError {
     #[error("the store's files are damaged: {0}")]
     Damaged(String),
     #[error("the row {0} is missing")]
-    Missing(VersionPlace),
+    Missing(VersionId),
     #[error("the row {at} is malformed: {why}")]
-    Row {
-        at: VersionPlace,
-        why: MalformedBytes,
-    },
+    Row { at: VersionId, why: MalformedBytes },
     #[error("a record is malformed: {0}")]
     Record(MalformedBytes),
     #[error(transparent)]
@@ -56,8 +53,8 @@ impl StoreError {
 /// waits for that lock.
 const KEYS_AT_ONCE: usize = 256;
 
-impl KnownRows for parking_lot::RwLock<MvccState> {
-    fn each(&self, visitor: &mut dyn FnMut(VersionPlace, u64)) {
+impl IndexedRows for parking_lot::RwLock<MvccState> {
+    fn each(&self, visitor: &mut dyn FnMut(VersionId, u64)) {
         let mut versions = Vec::new();
         let mut next = Some(Key::from([]));
         while let Some(from) = next {
@@ -66,7 +63,7 @@ impl KnownRows for parking_lot::RwLock<MvccState> {
             next = self.read().index().content(
                 &from,
                 0,
-                VersionPlace::end_of(Revision::MAX),
+                VersionId::end_of(Revision::MAX),
                 KEYS_AT_ONCE,
                 &mut |key, it| {
                     versions.push((it.at, row_bytes(key.len(), it.size as usize)));
@@ -103,13 +100,13 @@ pub(super) trait StorageEngine: Send + Sync {
     /// row is an error. Before an error, `visitor` may have been called for some of the rows.
     fn visit(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError>;
     fn scan(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError>;
@@ -144,8 +141,8 @@ pub(super) trait StorageEngine: Send + Sync {
     /// compaction failed, for example for lack of space; the rows are still there then.
     fn compact(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         sweeps: &SweepState,
     ) -> Result<bool, StoreError>;
 }

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use super::engine::{StorageEngine, StoreError};
-use etcd_state::mvcc::{Key, Revision, Version, VersionPlace};
+use etcd_state::mvcc::{Key, Revision, Version, VersionId};
 
 /// Limits on the rows that are read at once.
 const BATCH_ROWS: usize = 1024;
@@ -83,12 +83,12 @@ pub(super) fn each_version(
 
 /// The batches of one piece. The last one is empty, or an error.
 fn batches(engine: &dyn StorageEngine, piece: &Range<Revision>) -> impl Iterator<Item = Batch> {
-    let mut from = Some(VersionPlace::start_of(piece.start));
-    let end = VersionPlace::start_of(piece.end);
+    let mut from = Some(VersionId::start_of(piece.start));
+    let end = VersionId::start_of(piece.end);
     std::iter::from_fn(move || {
         let rows = engine.scan(from.take()?, end, BATCH_ROWS, BATCH_BYTES);
         Some(rows.map(|rows| {
-            from = rows.last().map(|last| VersionPlace {
+            from = rows.last().map(|last| VersionId {
                 main: last.at.main,
                 sub: last.at.sub + 1,
             });
@@ -110,8 +110,8 @@ mod tests {
     fn filled() -> (MemoryEngine, Vec<Row>) {
         let places = [(1, 1), (2, 5), (3, 2500), (9, 1), (10, 7)].into_iter();
         let places =
-            places.flat_map(|(main, rows)| (0..rows).map(move |sub| VersionPlace { main, sub }));
-        let row = |at: VersionPlace| {
+            places.flat_map(|(main, rows)| (0..rows).map(move |sub| VersionId { main, sub }));
+        let row = |at: VersionId| {
             let key = at.to_string().as_bytes().into();
             let value = at.to_string().into();
             Row {
@@ -161,7 +161,7 @@ mod tests {
         assert!(
             matches!(
                 read,
-                Err(StoreError::Missing(VersionPlace { main: 1, sub: 0 }))
+                Err(StoreError::Missing(VersionId { main: 1, sub: 0 }))
             ),
             "{read:?}"
         );

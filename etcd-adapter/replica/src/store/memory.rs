@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 
 use super::engine::{EngineSnapshot, MetaChange, StorageEngine, StoreError};
 use super::sweep::SweepState;
-use etcd_state::mvcc::{Revision, Row, RowRef, VersionPlace};
+use etcd_state::mvcc::{Revision, Row, RowRef, VersionId};
 
 /// A sweep drops obsolete rows one piece at a time. A piece has at most this many rows, because all
 /// reads and writes wait while it is swept. A single revision with more rows is still one piece.
@@ -23,7 +23,7 @@ pub struct MemoryEngine {
 
 #[derive(Debug, Default)]
 struct Content {
-    log: BTreeMap<VersionPlace, Row>,
+    log: BTreeMap<VersionId, Row>,
     meta: BTreeMap<Vec<u8>, Bytes>,
     /// How to undo what was written since the last flush, oldest first.
     undo: Vec<Undo>,
@@ -32,7 +32,7 @@ struct Content {
 
 #[derive(Debug, Clone)]
 enum Undo {
-    Row(VersionPlace),
+    Row(VersionId),
     Record(Vec<u8>, Option<Bytes>),
 }
 
@@ -69,7 +69,7 @@ impl MemoryEngine {
     }
 
     /// Simulates a fault: removes a row, even if the index still refers to it.
-    pub fn lose(&self, at: VersionPlace) {
+    pub fn lose(&self, at: VersionId) {
         self.content.write().log.remove(&at);
     }
 
@@ -110,7 +110,7 @@ impl StorageEngine for MemoryEngine {
 
     fn visit(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         let content = self.content.read();
@@ -139,8 +139,8 @@ impl StorageEngine for MemoryEngine {
 
     fn scan(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
@@ -205,20 +205,20 @@ impl StorageEngine for MemoryEngine {
         let content = self.content.read();
         let next = content
             .log
-            .range(VersionPlace::start_of(from)..VersionPlace::start_of(end))
+            .range(VersionId::start_of(from)..VersionId::start_of(end))
             .nth(PIECE_ROWS);
         next.map_or(end, |(at, _)| at.main.max(from + 1))
     }
 
     fn compact(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         sweeps: &SweepState,
     ) -> Result<bool, StoreError> {
         let mut content = self.content.write();
         let rows = content.log.range(from..to);
-        let dropped: Vec<VersionPlace> = rows
+        let dropped: Vec<VersionId> = rows
             .filter(|(at, row)| sweeps.may_drop(**at, row.is_tombstone()))
             .map(|(at, _)| *at)
             .collect();
@@ -232,7 +232,7 @@ impl StorageEngine for MemoryEngine {
 /// A snapshot of the maps. It is a copy, because the maps change.
 struct MemorySnapshot {
     records: Vec<(Vec<u8>, Bytes)>,
-    rows: btree_map::IntoValues<VersionPlace, Row>,
+    rows: btree_map::IntoValues<VersionId, Row>,
 }
 
 impl EngineSnapshot for MemorySnapshot {

@@ -43,21 +43,21 @@ pub use engine::{EngineSnapshot, StoreError};
 pub use memory::MemoryEngine;
 pub use regions::{SweepDepth, row_bytes};
 pub use rocks::{RocksEngine, RocksOptions};
-pub use sweep::KnownRows;
+pub use sweep::IndexedRows;
 
 use crate::divergence::history::ReplayDispute;
 use engine::{MetaChange, StorageEngine};
 use etcd_state::command::wire::{FieldReader, MalformedBytes, put_uint};
 use etcd_state::mvcc::{
-    MetaKey, MvccState, Revision, Row, RowRef, StateRestorer, ValueLost, ValueReader, VersionPlace,
+    MetaKey, MvccState, Revision, Row, RowRef, StateRestorer, ValueLost, ValueReader, VersionId,
 };
-use regions::GarbageRegions;
+use regions::GarbageRevisionRegions;
 use sweep::SweepState;
 
 /// Which journal a store was filled from, and up to which entry. Both are checked when the store is
 /// reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreOrigin {
+pub struct StoreJournalPosition {
     /// The hash that identifies the journal: [`crate::boot::journal_key`].
     pub journal: u64,
     /// The position of the last entry applied.
@@ -81,8 +81,8 @@ pub struct Flushed {
 /// Maximum number of rows in one write. Limited because readers may have to wait for a write.
 const PART_ROWS: usize = 10_000;
 
-/// Key of the record in `meta` that holds the [`StoreOrigin`]. All other records belong to the
-/// replicated [`MvccState`].
+/// Key of the record in `meta` that holds the [`StoreJournalPosition`]. All other records belong to
+/// the replicated [`MvccState`].
 const ORIGIN: &[u8] = b"j";
 
 /// The store of one adapter, on either engine. Clones share it.
@@ -154,7 +154,7 @@ impl StoreBatch {
     }
 
     /// Encodes the batch. `state` must be the state right after the batch's last entry.
-    pub fn seal(self, state: &MvccState, origin: StoreOrigin) -> EncodedBatch {
+    pub fn seal(self, state: &MvccState, origin: StoreJournalPosition) -> EncodedBatch {
         debug_assert!(state.is_whole(), "a batch ends between two entries");
         let keys = self.dirty.into_iter().chain([MetaKey::Scalars]);
         let mut records: Vec<_> = keys
@@ -215,7 +215,7 @@ impl Store {
 
     /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None`
     /// if the store is empty.
-    pub fn load(&self) -> Result<Option<(StoreOrigin, MvccState)>, StoreError> {
+    pub fn load(&self) -> Result<Option<(StoreJournalPosition, MvccState)>, StoreError> {
         let records = self.engine.records()?;
         if records.is_empty() {
             return Ok(None);
@@ -228,7 +228,7 @@ impl Store {
         // Skip the rows above the revision that the records name. They belong to a batch whose
         // records were lost, so that batch never took effect.
         let pieces = load::pieces(&*self.engine, restore.revision());
-        let mut regions = GarbageRegions::default();
+        let mut regions = GarbageRevisionRegions::default();
         load::each_version(
             &*self.engine,
             &pieces,
@@ -248,7 +248,7 @@ impl Store {
 
     /// Lets the engine drop what `index` no longer knows. Before this call the engine drops
     /// nothing, because only the fully rebuilt index can tell which rows are still needed.
-    pub fn attach(&self, index: Arc<dyn KnownRows>) {
+    pub fn attach(&self, index: Arc<dyn IndexedRows>) {
         self.sweeps.attach(index);
         self.engine.attached();
     }
@@ -277,7 +277,7 @@ impl Store {
     }
 
     /// The rows at these places, in this order. All of them must be there.
-    pub fn rows(&self, places: &[VersionPlace]) -> Result<Vec<Row>, StoreError> {
+    pub fn rows(&self, places: &[VersionId]) -> Result<Vec<Row>, StoreError> {
         let mut rows = vec![None; places.len()];
         self.visit(places, &mut |i, row| rows[i] = Some(row.to_row(places[i])))?;
         Ok(rows.into_iter().flatten().collect())
@@ -287,7 +287,7 @@ impl Store {
     /// copying. All of the rows must be there.
     pub fn visit(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         self.engine.visit(places, visitor)
@@ -298,8 +298,8 @@ impl Store {
     /// is missing; below it, the result lacks the rows that were dropped already.
     pub fn scan(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
@@ -348,8 +348,8 @@ impl Store {
         }))
     }
 
-    /// The [`StoreOrigin`] that would be found if the process died now.
-    pub fn origin(&self) -> Result<Option<StoreOrigin>, StoreError> {
+    /// The [`StoreJournalPosition`] that would be found if the process died now.
+    pub fn origin(&self) -> Result<Option<StoreJournalPosition>, StoreError> {
         let record = self.engine.flushed_record(ORIGIN)?;
         record
             .map(read_origin)
@@ -363,7 +363,7 @@ impl Store {
     }
 
     /// Compacts `[from, to)` of `log` now. The engine may do the same by itself at any time.
-    pub fn compact(&self, from: VersionPlace, to: VersionPlace) -> Result<(), StoreError> {
+    pub fn compact(&self, from: VersionId, to: VersionId) -> Result<(), StoreError> {
         self.engine.compact(from, to, &self.sweeps).map(drop)
     }
 
@@ -432,13 +432,13 @@ impl Store {
 
 /// The written rows together with those of a batch that is not written yet. Apply reads these
 /// values to compute the outcome of a command.
-pub struct StagedValues<'a> {
+pub struct StoreWithBatch<'a> {
     pub store: &'a Store,
     pub batch: &'a StoreBatch,
 }
 
-impl StagedValues<'_> {
-    fn staged(&self, at: VersionPlace) -> Option<&Bytes> {
+impl StoreWithBatch<'_> {
+    fn staged(&self, at: VersionId) -> Option<&Bytes> {
         let i = self
             .batch
             .rows
@@ -448,9 +448,9 @@ impl StagedValues<'_> {
     }
 }
 
-impl ValueReader for StagedValues<'_> {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
-        let value = |at: &VersionPlace| {
+impl ValueReader for StoreWithBatch<'_> {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
+        let value = |at: &VersionId| {
             self.staged(*at)
                 .map_or_else(|| one(self.store, *at), |value| Ok(value.clone()))
         };
@@ -459,7 +459,7 @@ impl ValueReader for StagedValues<'_> {
 
     fn for_each_value(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ValueLost> {
         let mut written = Vec::new();
@@ -473,7 +473,7 @@ impl ValueReader for StagedValues<'_> {
     }
 }
 
-fn one(store: &Store, at: VersionPlace) -> Result<Bytes, ValueLost> {
+fn one(store: &Store, at: VersionId) -> Result<Bytes, ValueLost> {
     let mut values = store.values(&[at])?;
     values.pop().ok_or_else(|| ValueLost {
         at,
@@ -482,7 +482,7 @@ fn one(store: &Store, at: VersionPlace) -> Result<Bytes, ValueLost> {
 }
 
 impl ValueReader for Store {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         let mut values = vec![Bytes::new(); places.len()];
         self.visit(places, &mut |i, row| {
             values[i] = Bytes::copy_from_slice(row.value)
@@ -493,7 +493,7 @@ impl ValueReader for Store {
 
     fn for_each_value(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ValueLost> {
         self.visit(places, &mut |_, row| visitor(row.value))
@@ -501,7 +501,7 @@ impl ValueReader for Store {
     }
 }
 
-fn lost(places: &[VersionPlace]) -> impl FnOnce(StoreError) -> ValueLost {
+fn lost(places: &[VersionId]) -> impl FnOnce(StoreError) -> ValueLost {
     let at = places.first().copied().unwrap_or_default();
     move |error| ValueLost {
         at,
@@ -512,7 +512,7 @@ fn lost(places: &[VersionPlace]) -> impl FnOnce(StoreError) -> ValueLost {
 /// Separates the store's own record in `meta` from those of the state.
 pub fn read_records(
     records: Vec<(Vec<u8>, Bytes)>,
-) -> Result<(StoreOrigin, Vec<(MetaKey, Bytes)>), StoreError> {
+) -> Result<(StoreJournalPosition, Vec<(MetaKey, Bytes)>), StoreError> {
     let mut origin = None;
     let mut of_state = Vec::with_capacity(records.len());
     for (key, value) in records {
@@ -530,13 +530,13 @@ pub fn read_records(
     ))
 }
 
-/// The [`StoreOrigin`] among the records of a store. `None` if it is missing or malformed.
-pub fn origin_among(records: &[(Vec<u8>, Bytes)]) -> Option<StoreOrigin> {
+/// The [`StoreJournalPosition`] among the records of a store. `None` if it is missing or malformed.
+pub fn origin_among(records: &[(Vec<u8>, Bytes)]) -> Option<StoreJournalPosition> {
     let (_, record) = records.iter().find(|(key, _)| key == ORIGIN)?;
     read_origin(record.clone()).ok()
 }
 
-fn origin_record(origin: StoreOrigin) -> Vec<u8> {
+fn origin_record(origin: StoreJournalPosition) -> Vec<u8> {
     let mut out = vec![1];
     put_uint(&mut out, origin.journal);
     put_uint(&mut out, origin.entry.0);
@@ -552,12 +552,12 @@ fn origin_record(origin: StoreOrigin) -> Vec<u8> {
     out
 }
 
-fn read_origin(record: Bytes) -> Result<StoreOrigin, MalformedBytes> {
+fn read_origin(record: Bytes) -> Result<StoreJournalPosition, MalformedBytes> {
     let mut reader = FieldReader::new(record);
     if reader.byte()? != 1 {
         return Err(MalformedBytes::Unknown("format"));
     }
-    let origin = StoreOrigin {
+    let origin = StoreJournalPosition {
         journal: reader.uint()?,
         entry: Position(reader.uint()?),
         checksum: reader.u32()?,

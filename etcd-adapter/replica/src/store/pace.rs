@@ -12,7 +12,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use rocksdb::Options;
 
-use super::rate_limiter::RateLimiter;
+use super::rate_limiter::RocksDbRateLimiter;
 
 /// The lowest pace, in bytes a second. It is a fifth of what a cloud's default volume writes.
 const SLOWEST: u64 = 25_000_000;
@@ -25,7 +25,7 @@ const LOAD_FACTOR: f64 = 3.0;
 const SAMPLES_PER_MEMTABLE: usize = 16;
 
 pub(super) struct FlushPace {
-    limiter: RateLimiter,
+    limiter: RocksDbRateLimiter,
     sample_bytes: usize,
     demand: Mutex<Demand>,
 }
@@ -60,7 +60,7 @@ impl FlushPace {
             waiting: 0,
         };
         FlushPace {
-            limiter: RateLimiter::attach(options, demand.pace()),
+            limiter: RocksDbRateLimiter::attach(options, demand.pace()),
             sample_bytes: memtable_bytes / SAMPLES_PER_MEMTABLE,
             demand: Mutex::new(demand),
         }

@@ -30,23 +30,23 @@ unsafe extern "C" {
     fn set_bytes_per_second(limiter: *mut c_void, rate: i64);
 }
 
-pub(super) struct RateLimiter(*mut Handle);
+pub(super) struct RocksDbRateLimiter(*mut Handle);
 
 // SAFETY: the handle never changes, and the limiter is made to be shared by threads.
-unsafe impl Send for RateLimiter {}
+unsafe impl Send for RocksDbRateLimiter {}
 // SAFETY: as above.
-unsafe impl Sync for RateLimiter {}
+unsafe impl Sync for RocksDbRateLimiter {}
 
-impl RateLimiter {
+impl RocksDbRateLimiter {
     /// Limits the flushes and compactions of the database that is opened with these options.
-    pub fn attach(options: &mut Options, bytes_per_second: u64) -> RateLimiter {
+    pub fn attach(options: &mut Options, bytes_per_second: u64) -> RocksDbRateLimiter {
         let rate = valid_rate(bytes_per_second);
         // SAFETY: nothing else uses the options meanwhile. They get a reference of their own to the
         // limiter, so they and the database may outlive the handle.
         unsafe {
             let handle = rocksdb_ratelimiter_create(rate, REFILL_MICROS, FAIRNESS);
             rocksdb_options_set_ratelimiter(options.as_raw_ptr().cast(), handle);
-            RateLimiter(handle)
+            RocksDbRateLimiter(handle)
         }
     }
 
@@ -57,7 +57,7 @@ impl RateLimiter {
     }
 }
 
-impl Drop for RateLimiter {
+impl Drop for RocksDbRateLimiter {
     fn drop(&mut self) {
         // SAFETY: this value owns the handle.
         unsafe { rocksdb_ratelimiter_destroy(self.0) }
@@ -83,7 +83,7 @@ mod tests {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_compression_type(DBCompressionType::None);
-        let limiter = RateLimiter::attach(&mut options, 1000);
+        let limiter = RocksDbRateLimiter::attach(&mut options, 1000);
         let db = DB::open(&options, dir.path()).unwrap();
         db.put("key", vec![0; 4 << 20]).unwrap();
         let (done, is_done) = std::sync::mpsc::channel();

@@ -53,7 +53,7 @@ struct Region {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct GarbageRegions {
+pub(super) struct GarbageRevisionRegions {
     /// In the order of revisions. The first one begins at revision 0.
     all: Vec<Region>,
     /// The revision after the newest row.
@@ -64,7 +64,7 @@ pub(super) struct GarbageRegions {
 
 /// What one sweep rewrites.
 #[derive(Debug, Default)]
-pub(super) struct SweepSelection {
+pub(super) struct SweepRevisionRanges {
     /// Sorted, not adjacent, and not above the floor.
     pub ranges: Vec<Range<Revision>>,
     /// The first revision and the garbage of each selected region that lies wholly at or below the
@@ -72,7 +72,7 @@ pub(super) struct SweepSelection {
     garbage: Vec<(Revision, u64)>,
 }
 
-impl GarbageRegions {
+impl GarbageRevisionRegions {
     /// Counts rows that were written. They must not be older than those counted before.
     pub fn add(&mut self, rows: &[Row]) {
         for row in rows {
@@ -104,7 +104,7 @@ impl GarbageRegions {
     }
 
     /// Ends the last region, and returns a copy that later writes do not change.
-    pub fn seal(&mut self) -> GarbageRegions {
+    pub fn seal(&mut self) -> GarbageRevisionRegions {
         self.is_sealed = true;
         self.clone()
     }
@@ -125,7 +125,7 @@ impl GarbageRegions {
 
     /// Chooses what a sweep up to `floor` rewrites. `known` has, for each region, the bytes that
     /// the index knows.
-    pub fn select(&self, known: &[u64], floor: Revision, depth: SweepDepth) -> SweepSelection {
+    pub fn select(&self, known: &[u64], floor: Revision, depth: SweepDepth) -> SweepRevisionRanges {
         let is_below = |number: usize| self.end_of(number) <= floor + 1;
         let tombstones: u64 = (0..self.count())
             .filter(|n| is_below(*n))
@@ -144,7 +144,7 @@ impl GarbageRegions {
         } else {
             GARBAGE_PERCENT
         };
-        let mut selection = SweepSelection::default();
+        let mut selection = SweepRevisionRanges::default();
         for (number, (region, known)) in self.all.iter().zip(known).enumerate() {
             let garbage = region.bytes.saturating_sub(*known);
             // Tombstones that an earlier sweep had to keep no longer count in `bytes`, but would be
@@ -182,7 +182,12 @@ impl GarbageRegions {
 
     /// Records that a sweep up to `floor` has rewritten `selection`, and could drop tombstones up
     /// to `tombstones_to`.
-    pub fn swept(&mut self, selection: &SweepSelection, floor: Revision, tombstones_to: Revision) {
+    pub fn swept(
+        &mut self,
+        selection: &SweepRevisionRanges,
+        floor: Revision,
+        tombstones_to: Revision,
+    ) {
         for (first, garbage) in &selection.garbage {
             let Some(number) = self.number_of(*first) else {
                 continue;
@@ -217,13 +222,13 @@ impl GarbageRegions {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use etcd_state::mvcc::VersionPlace;
+    use etcd_state::mvcc::VersionId;
 
     use super::*;
 
     fn row(main: Revision, value: &Bytes) -> Row {
         Row {
-            at: VersionPlace::start_of(main),
+            at: VersionId::start_of(main),
             key: [].into(),
             value: value.clone(),
             create: 1,
@@ -235,7 +240,7 @@ mod tests {
     #[test]
     fn the_depth_decides_which_regions_are_rewritten() {
         let value = Bytes::from(vec![0; (REGION_BYTES / 16 - ROW_BYTES) as usize]);
-        let mut regions = GarbageRegions::default();
+        let mut regions = GarbageRevisionRegions::default();
         regions.add(&(1..=80).map(|main| row(main, &value)).collect::<Vec<_>>());
         let known = [16, 12, 2, 15, 0].map(|rows| rows * REGION_BYTES / 16);
         let ranges = |depth| {
@@ -252,7 +257,7 @@ mod tests {
 
     #[test]
     fn regions_do_not_pile_up_with_the_number_of_sweeps() {
-        let mut regions = GarbageRegions::default();
+        let mut regions = GarbageRevisionRegions::default();
         for main in 1..1000 {
             regions.add(&[row(main, &Bytes::new())]);
             let selection =

@@ -35,7 +35,7 @@ use super::merge::neighbours_to_merge;
 use super::pace::FlushPace;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
 use super::sweep::SweepState;
-use etcd_state::mvcc::{Revision, Row, RowRef, VersionPlace};
+use etcd_state::mvcc::{Revision, Row, RowRef, VersionId};
 
 /// Settings for operators.
 #[derive(Clone, Copy, Debug)]
@@ -192,7 +192,7 @@ impl RocksEngine {
     }
 
     /// An iterator over `[from, to)`, at its first row.
-    fn cursor(&self, from: VersionPlace, to: VersionPlace) -> DBRawIterator<'_> {
+    fn cursor(&self, from: VersionId, to: VersionId) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(put_place(to));
         let mut cursor = self.db.raw_iterator_cf_opt(self.log(), options);
@@ -205,14 +205,14 @@ impl RocksEngine {
     /// place.
     fn walk(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         order: &[usize],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         let (Some(first), Some(last)) = (order.first(), order.last()) else {
             return Ok(());
         };
-        let mut cursor = self.cursor(places[*first], VersionPlace::end_of(places[*last].main));
+        let mut cursor = self.cursor(places[*first], VersionId::end_of(places[*last].main));
         for i in order {
             let place = places[*i];
             let mut skipped = 0;
@@ -235,7 +235,7 @@ impl RocksEngine {
     /// Visits places with a lookup for each, for places that lie far apart.
     fn look_up(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         order: &[usize],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
@@ -255,7 +255,7 @@ impl RocksEngine {
 /// The row at the cursor, or `None` at its end.
 fn current_row<'a>(
     cursor: &'a DBRawIterator<'_>,
-) -> Result<Option<(VersionPlace, &'a [u8])>, StoreError> {
+) -> Result<Option<(VersionId, &'a [u8])>, StoreError> {
     match cursor.item() {
         Some((place, value)) => {
             let at = read_place(place).map_err(|why| StoreError::Row {
@@ -268,7 +268,7 @@ fn current_row<'a>(
     }
 }
 
-fn read(at: VersionPlace, value: Option<&[u8]>) -> Result<RowRef<'_>, StoreError> {
+fn read(at: VersionId, value: Option<&[u8]>) -> Result<RowRef<'_>, StoreError> {
     read_row(value.ok_or(StoreError::Missing(at))?).map_err(|why| StoreError::Row { at, why })
 }
 
@@ -417,7 +417,7 @@ impl StorageEngine for RocksEngine {
 
     fn visit(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         if let [at] = places {
@@ -444,8 +444,8 @@ impl StorageEngine for RocksEngine {
 
     fn scan(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Row>, StoreError> {
@@ -548,7 +548,7 @@ impl StorageEngine for RocksEngine {
     }
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {
-        let place = |revision| put_place(VersionPlace::start_of(revision));
+        let place = |revision| put_place(VersionId::start_of(revision));
         let is_small = |to: Revision| {
             let sizes = self
                 .db
@@ -571,8 +571,8 @@ impl StorageEngine for RocksEngine {
 
     fn compact(
         &self,
-        from: VersionPlace,
-        to: VersionPlace,
+        from: VersionId,
+        to: VersionId,
         _sweeps: &SweepState,
     ) -> Result<bool, StoreError> {
         // `compact_range` does not report failures, so compare RocksDB's count of background errors
@@ -631,7 +631,7 @@ impl EngineSnapshot for Iterators {
 impl RocksEngine {
     fn serve_held(&self, opened: &SyncSender<()>, requests: &Receiver<IteratorRequest>) {
         let mut records = self.db.raw_iterator_cf(self.meta());
-        let mut log = self.cursor(VersionPlace::default(), VersionPlace::end_of(Revision::MAX));
+        let mut log = self.cursor(VersionId::default(), VersionId::end_of(Revision::MAX));
         let _ = opened.send(());
         while let Ok(request) = requests.recv() {
             // Sending fails if the requester is gone, which is no error.
@@ -687,7 +687,7 @@ mod tests {
         let rocks =
             RocksEngine::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let row = |main: Revision, bytes| Row {
-            at: VersionPlace::start_of(main),
+            at: VersionId::start_of(main),
             key: "k".as_bytes().into(),
             value: (0..bytes)
                 .map(|i: usize| (i.wrapping_mul(main as usize + 7) >> 3) as u8)
@@ -725,7 +725,7 @@ mod tests {
         let revisions = (PIECE_BYTES / VALUE_BYTES) as Revision;
         let end = 2 * revisions;
         for main in 1..end {
-            let at = VersionPlace::start_of(main);
+            let at = VersionId::start_of(main);
             let key = "k".as_bytes().into();
             rocks
                 .write(
@@ -752,7 +752,7 @@ mod tests {
     /// Writes one row, and flushes it into a file of its own.
     fn pass_minute(rocks: &RocksEngine, main: Revision) {
         let row = Row {
-            at: VersionPlace::start_of(main),
+            at: VersionId::start_of(main),
             key: "k".as_bytes().into(),
             value: Bytes::from_static(b"v"),
             create: 1,
@@ -767,8 +767,8 @@ mod tests {
     /// The files of `log`, after a check that they hold one row for each of these minutes.
     fn files_after(rocks: &RocksEngine, minutes: Revision) -> usize {
         let rows = rocks.scan(
-            VersionPlace::default(),
-            VersionPlace::end_of(minutes),
+            VersionId::default(),
+            VersionId::end_of(minutes),
             usize::MAX,
             usize::MAX,
         );
@@ -816,7 +816,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let rocks =
             RocksEngine::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
-        let torn = put_place(VersionPlace { main: 7, sub: 9 });
+        let torn = put_place(VersionId { main: 7, sub: 9 });
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         rocks
@@ -824,7 +824,7 @@ mod tests {
             .put_cf_opt(rocks.log(), &torn[..11], b"row", &options)
             .unwrap();
         let damage = rocks
-            .scan(VersionPlace::default(), VersionPlace::end_of(100), 10, 1000)
+            .scan(VersionId::default(), VersionId::end_of(100), 10, 1000)
             .unwrap_err();
         assert!(damage.is_damage());
         assert_eq!(

@@ -7,33 +7,33 @@
 //! ```
 
 use etcd_state::command::wire::{FieldReader, MalformedBytes, put_bytes, put_int, put_uint};
-use etcd_state::mvcc::{Row, RowRef, VersionPlace};
+use etcd_state::mvcc::{Row, RowRef, VersionId};
 
 pub(super) const PLACE_LEN: usize = 12;
 
 const VERSION: u8 = 1;
 const TOMBSTONE: u8 = 2;
 
-pub(super) fn put_place(at: VersionPlace) -> [u8; PLACE_LEN] {
+pub(super) fn put_place(at: VersionId) -> [u8; PLACE_LEN] {
     let mut place = [0; PLACE_LEN];
     place[..8].copy_from_slice(&at.main.to_be_bytes());
     place[8..].copy_from_slice(&at.sub.to_be_bytes());
     place
 }
 
-pub(super) fn read_place(place: &[u8]) -> Result<VersionPlace, MalformedBytes> {
+pub(super) fn read_place(place: &[u8]) -> Result<VersionId, MalformedBytes> {
     let (main, sub) = place
         .split_first_chunk::<8>()
         .ok_or(MalformedBytes::Short)?;
     let sub = sub.try_into().map_err(|_| MalformedBytes::Number)?;
-    Ok(VersionPlace {
+    Ok(VersionId {
         main: i64::from_be_bytes(*main),
         sub: u32::from_be_bytes(sub),
     })
 }
 
 /// For error messages: the valid place that sorts closest to a malformed key of `log`.
-pub(super) fn nearest_place(bytes: &[u8]) -> VersionPlace {
+pub(super) fn nearest_place(bytes: &[u8]) -> VersionId {
     let mut place = [0; PLACE_LEN];
     let length = bytes.len().min(PLACE_LEN);
     place[..length].copy_from_slice(&bytes[..length]);
@@ -103,7 +103,7 @@ mod tests {
             main in 0..i64::MAX, sub: u32, key in proptest::collection::vec(any::<u8>(), 0..300),
             value: Vec<u8>, create: i64, version in 0..i64::MAX, lease: i64,
         ) {
-            let at = VersionPlace { main, sub };
+            let at = VersionId { main, sub };
             let mut row = Row { at, key: Key::from(key), value: value.into(), create, version, lease };
             if version == 0 {
                 row = Row { value: Bytes::new(), create: 0, lease: 0, ..row };
@@ -122,17 +122,14 @@ mod tests {
 
     #[test]
     fn a_malformed_key_maps_to_the_nearest_place() {
-        let whole = put_place(VersionPlace { main: 7, sub: 9 });
+        let whole = put_place(VersionId { main: 7, sub: 9 });
         assert_eq!(read_place(&whole[..10]), Err(MalformedBytes::Number));
-        assert_eq!(
-            nearest_place(&whole[..10]),
-            VersionPlace { main: 7, sub: 0 }
-        );
+        assert_eq!(nearest_place(&whole[..10]), VersionId { main: 7, sub: 0 });
         assert_eq!(
             nearest_place(&[&whole[..], b"more"].concat()),
-            VersionPlace { main: 7, sub: 9 }
+            VersionId { main: 7, sub: 9 }
         );
-        assert_eq!(nearest_place(b""), VersionPlace::default());
+        assert_eq!(nearest_place(b""), VersionId::default());
     }
 
     #[test]
@@ -141,7 +138,7 @@ mod tests {
         let bytes: Vec<_> = places
             .iter()
             .map(|(main, sub)| {
-                put_place(VersionPlace {
+                put_place(VersionId {
                     main: *main,
                     sub: *sub,
                 })

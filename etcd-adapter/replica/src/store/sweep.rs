@@ -32,23 +32,23 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use journal_client::assert_promise;
 use parking_lot::{Mutex, RwLock};
 
-use super::regions::{GarbageRegions, SweepDepth, SweepSelection};
-use etcd_state::mvcc::{Revision, Row, VersionPlace};
+use super::regions::{GarbageRevisionRegions, SweepDepth, SweepRevisionRanges};
+use etcd_state::mvcc::{Revision, Row, VersionId};
 
 /// The store's view of the index, which lists the versions of each key. The store must keep every
 /// row that the index knows.
-pub trait KnownRows: Send + Sync {
+pub trait IndexedRows: Send + Sync {
     /// Calls `visitor` for each version in the index, in any order, with its place (revision and
     /// sub-revision) and its [`row_bytes`](super::row_bytes). Versions that are added or forgotten
     /// during the call may be left out.
-    fn each(&self, visitor: &mut dyn FnMut(VersionPlace, u64));
+    fn each(&self, visitor: &mut dyn FnMut(VersionId, u64));
 }
 
 #[derive(Default)]
 pub(super) struct SweepState {
-    index: RwLock<Option<Arc<dyn KnownRows>>>,
+    index: RwLock<Option<Arc<dyn IndexedRows>>>,
     /// Every write locks this, so it is never held for long.
-    regions: Mutex<GarbageRegions>,
+    regions: Mutex<GarbageRevisionRegions>,
     /// Set by [`SweepState::forgot`], and cleared at the end of a sweep.
     known: RwLock<Option<Known>>,
     /// The floor of the last sweep that has ended.
@@ -68,13 +68,13 @@ pub(super) struct SweepState {
 /// The places that the index knows in `ranges`. Both lists are sorted.
 struct Known {
     ranges: Vec<Range<Revision>>,
-    places: Vec<VersionPlace>,
+    places: Vec<VersionId>,
 }
 
 struct Sweep {
     number: u64,
     floor: Revision,
-    selection: SweepSelection,
+    selection: SweepRevisionRanges,
     /// The first revision that is not swept yet.
     next: Revision,
     /// End of the piece that begins at `next`. Equal to `next` until a caller asks for that piece.
@@ -85,16 +85,16 @@ struct Sweep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     sweep: u64,
-    pub from: VersionPlace,
-    pub to: VersionPlace,
+    pub from: VersionId,
+    pub to: VersionId,
 }
 
 impl Sweep {
     fn piece(&self) -> Piece {
         Piece {
             sweep: self.number,
-            from: VersionPlace::start_of(self.next),
-            to: VersionPlace::start_of(self.to),
+            from: VersionId::start_of(self.next),
+            to: VersionId::start_of(self.to),
         }
     }
 
@@ -117,7 +117,7 @@ fn contains(ranges: &[Range<Revision>], revision: Revision) -> bool {
 }
 
 impl SweepState {
-    pub fn attach(&self, index: Arc<dyn KnownRows>) {
+    pub fn attach(&self, index: Arc<dyn IndexedRows>) {
         *self.index.write() = Some(index);
     }
 
@@ -127,7 +127,7 @@ impl SweepState {
     }
 
     /// Replaces the counts with those of all rows in the store.
-    pub fn loaded(&self, regions: GarbageRegions) {
+    pub fn loaded(&self, regions: GarbageRevisionRegions) {
         *self.regions.lock() = regions;
     }
 
@@ -151,7 +151,7 @@ impl SweepState {
     }
 
     /// Whether a row may be dropped.
-    pub fn may_drop(&self, at: VersionPlace, tombstone: bool) -> bool {
+    pub fn may_drop(&self, at: VersionId, tombstone: bool) -> bool {
         self.examined.fetch_add(1, Ordering::Relaxed);
         let known = self.known.read();
         let Some(Known { ranges, places }) = &*known else {
@@ -294,8 +294,8 @@ mod tests {
 
     struct Nothing;
 
-    impl KnownRows for Nothing {
-        fn each(&self, _visitor: &mut dyn FnMut(VersionPlace, u64)) {}
+    impl IndexedRows for Nothing {
+        fn each(&self, _visitor: &mut dyn FnMut(VersionId, u64)) {}
     }
 
     /// Two tasks get the same piece, and one reports it late. If that report advanced the sweep,

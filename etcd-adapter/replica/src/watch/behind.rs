@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::WatcherKey;
-use etcd_state::mvcc::{Revision, VersionPlace};
+use etcd_state::mvcc::{Revision, VersionId};
 
 /// For each group, the most revisions that its watchers may be behind. A watcher belongs to the
 /// first group that fits.
@@ -20,26 +20,26 @@ const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX
 /// the session's number. The second is the ID of the session's watcher that is receiving a large
 /// revision in parts, if there is one. Until that watcher has all parts, no other watcher of the
 /// session may be served.
-pub type ReadySession = (u64, Option<i64>);
+pub type WatchSessionWithSpace = (u64, Option<i64>);
 
 #[derive(Debug, Default)]
 pub struct WatchersBehind {
     /// For each session, its watchers that are behind: the place that each needs next, and its ID.
-    sessions: BTreeMap<u64, BTreeSet<(VersionPlace, i64)>>,
+    sessions: BTreeMap<u64, BTreeSet<(VersionId, i64)>>,
     count: usize,
     /// The group that was served last.
     turn: usize,
 }
 
 impl WatchersBehind {
-    pub fn insert(&mut self, key: WatcherKey, from: VersionPlace) {
+    pub fn insert(&mut self, key: WatcherKey, from: VersionId) {
         let places = self.sessions.entry(key.session).or_default();
         let is_new = places.insert((from, key.id));
         debug_assert!(is_new, "a watcher is listed once");
         self.count += usize::from(is_new);
     }
 
-    pub fn remove(&mut self, key: WatcherKey, from: VersionPlace) {
+    pub fn remove(&mut self, key: WatcherKey, from: VersionId) {
         let Some(places) = self.sessions.get_mut(&key.session) else {
             return;
         };
@@ -63,10 +63,10 @@ impl WatchersBehind {
     /// The watchers of these sessions that need a place in `[from, to)` next.
     pub fn within(
         &self,
-        ready: &[ReadySession],
-        from: VersionPlace,
-        to: VersionPlace,
-    ) -> impl Iterator<Item = (WatcherKey, VersionPlace)> {
+        ready: &[WatchSessionWithSpace],
+        from: VersionId,
+        to: VersionId,
+    ) -> impl Iterator<Item = (WatcherKey, VersionId)> {
         let range = (from.min(to), i64::MIN)..(to, i64::MIN);
         ready.iter().flat_map(move |(session, only)| {
             let places = self.sessions.get(session).into_iter().flat_map({
@@ -91,17 +91,17 @@ impl WatchersBehind {
     /// count.
     pub fn next(
         &mut self,
-        ready: &[ReadySession],
+        ready: &[WatchSessionWithSpace],
         newest: Revision,
-        end: VersionPlace,
-    ) -> Option<VersionPlace> {
+        end: VersionId,
+    ) -> Option<VersionId> {
         let (turn, lowest) = (1..=GROUPS.len()).find_map(|step| {
             let group = (self.turn + step) % GROUPS.len();
-            let from = VersionPlace::start_of(newest.saturating_sub(GROUPS[group]));
+            let from = VersionId::start_of(newest.saturating_sub(GROUPS[group]));
             let to = if group == 0 {
                 end
             } else {
-                VersionPlace::start_of(newest.saturating_sub(GROUPS[group - 1])).min(end)
+                VersionId::start_of(newest.saturating_sub(GROUPS[group - 1])).min(end)
             };
             let lowest = ready
                 .iter()
@@ -125,10 +125,11 @@ mod tests {
         let mut behind = WatchersBehind::default();
         let places = [5, 9, newest - 2_000_000, newest - 20, newest - 10];
         for (from, session) in places.into_iter().zip(1..) {
-            behind.insert(WatcherKey { session, id: 0 }, VersionPlace::start_of(from));
+            behind.insert(WatcherKey { session, id: 0 }, VersionId::start_of(from));
         }
-        let ready: Vec<ReadySession> = behind.sessions().map(|session| (session, None)).collect();
-        let end = VersionPlace::start_of(newest);
+        let ready: Vec<WatchSessionWithSpace> =
+            behind.sessions().map(|session| (session, None)).collect();
+        let end = VersionId::start_of(newest);
         let turns: Vec<_> = (0..6)
             .map(|_| behind.next(&ready, newest, end).unwrap().main)
             .collect();
@@ -145,11 +146,11 @@ mod tests {
         );
         assert_eq!(
             behind.next(&ready[3..], newest, end),
-            Some(VersionPlace::start_of(newest - 20)),
+            Some(VersionId::start_of(newest - 20)),
             "the others are not ready"
         );
         assert_eq!(
-            behind.next(&ready[3..], newest, VersionPlace::start_of(newest - 20)),
+            behind.next(&ready[3..], newest, VersionId::start_of(newest - 20)),
             None
         );
     }

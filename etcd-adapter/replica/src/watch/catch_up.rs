@@ -37,14 +37,16 @@ use journal_client::assert_promise;
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
-use super::behind::ReadySession;
+use super::behind::WatchSessionWithSpace;
 use super::queue::{WatchQueue, WatchQueueItem};
 use super::rotation::CatchUpRotation;
 use super::staging::{EventStaging, ITEM_BYTES, PLACE_BYTES};
-use super::{HubState, IntervalMap, SyncState, WatchEvent, WatchHub, WatchOptions, WatcherKey};
+use super::{
+    HubState, IntervalMap, WatchEvent, WatchHub, WatchOptions, WatcherKey, WatcherSyncState,
+};
 use crate::view::ReadError;
 use crate::watch::past::PastEvents;
-use etcd_state::mvcc::{Revision, Row, VersionPlace};
+use etcd_state::mvcc::{Revision, Row, VersionId};
 
 /// Maximum number of watchers that are served at once, as members of one [`Group`]. Limited because
 /// the reader holds the hub's lock while it lists them.
@@ -83,7 +85,7 @@ pub struct CatchUpReader {
 /// A watcher that is behind, as it was when the reader listed it.
 struct Member {
     key: WatcherKey,
-    from: VersionPlace,
+    from: VersionId,
     options: Arc<WatchOptions>,
 }
 
@@ -160,7 +162,7 @@ impl Group {
 
 /// The result of one turn of the reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadRound {
+pub enum CatchUpTurnOutcome {
     Advanced,
     /// There is no memory for more.
     Full,
@@ -183,9 +185,11 @@ impl CatchUpReader {
     pub async fn run(mut self) -> Result<(), ReadError> {
         loop {
             match self.run_round()? {
-                ReadRound::Advanced => tokio::task::yield_now().await,
-                ReadRound::Idle if self.hub.counts().1 == 0 => self.hub.reader.notified().await,
-                ReadRound::Full | ReadRound::Idle => {
+                CatchUpTurnOutcome::Advanced => tokio::task::yield_now().await,
+                CatchUpTurnOutcome::Idle if self.hub.counts().1 == 0 => {
+                    self.hub.reader.notified().await
+                }
+                CatchUpTurnOutcome::Full | CatchUpTurnOutcome::Idle => {
                     drop(tokio::time::timeout(MEMORY_EVERY, self.hub.reader.notified()).await);
                 }
             }
@@ -193,11 +197,15 @@ impl CatchUpReader {
     }
 
     /// Serves all watchers that need only recent events, and reads one piece of the log for others.
-    pub fn run_round(&mut self) -> Result<ReadRound, ReadError> {
+    pub fn run_round(&mut self) -> Result<CatchUpTurnOutcome, ReadError> {
         self.hub.end_compacted(self.hub.view.compact_revision());
         let recent = self.deliver_recent()?;
         let turn = self.read_piece()?;
-        Ok(if recent { ReadRound::Advanced } else { turn })
+        Ok(if recent {
+            CatchUpTurnOutcome::Advanced
+        } else {
+            turn
+        })
     }
 
     /// Serves the watchers whose missing events are all in the ring of recent events. Returns
@@ -205,8 +213,8 @@ impl CatchUpReader {
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let (members, visits_max) = {
             let state = self.hub.state.lock();
-            let from = VersionPlace::start_of(state.ring.from());
-            let to = VersionPlace::end_of(Revision::MAX);
+            let from = VersionId::start_of(state.ring.from());
+            let to = VersionId::end_of(Revision::MAX);
             // A session is served alone in its turn, because other watchers would use up the cost
             // of the walk.
             let members = match state.next_turn(&mut self.ring_turns, from, to) {
@@ -222,7 +230,7 @@ impl CatchUpReader {
         let mut group = Group::new(members, visits_max);
         let mut guard = self.hub.state.lock();
         let state = &mut *guard;
-        let mut next = VersionPlace::start_of(state.revision + 1);
+        let mut next = VersionId::start_of(state.revision + 1);
         let mut cost = 0;
         let mut last = 0;
         let mut grown = 0;
@@ -230,7 +238,7 @@ impl CatchUpReader {
         for event in state.ring.since(first) {
             let main = event.row.at.main;
             if main > last && cost + group.all_visits >= WALK_COST_MAX {
-                next = VersionPlace::start_of(main);
+                next = VersionId::start_of(main);
                 break;
             }
             last = main;
@@ -244,7 +252,7 @@ impl CatchUpReader {
             cost += 1;
             takers.clear();
         }
-        let complete = VersionPlace::start_of(state.ring.from());
+        let complete = VersionId::start_of(state.ring.from());
         let woken = state.deliver(group, complete, next);
         state.ring.grow(grown);
         // Unlock fairly, so that apply gets the lock next if it waits to publish.
@@ -254,20 +262,20 @@ impl CatchUpReader {
     }
 
     /// Reads one piece of the log for the watchers that need it.
-    fn read_piece(&mut self) -> Result<ReadRound, ReadError> {
+    fn read_piece(&mut self) -> Result<CatchUpTurnOutcome, ReadError> {
         let memory = {
             let state = self.hub.state.lock();
             if state
                 .behind
                 .within(
                     &state.ready(),
-                    VersionPlace::default(),
-                    VersionPlace::start_of(state.ring.from()),
+                    VersionId::default(),
+                    VersionId::start_of(state.ring.from()),
                 )
                 .next()
                 .is_none()
             {
-                return Ok(ReadRound::Idle);
+                return Ok(CatchUpTurnOutcome::Idle);
             }
             state.memory.clone()
         };
@@ -277,7 +285,7 @@ impl CatchUpReader {
         if memory.is_full()
             && self.full_since.get_or_insert_with(Instant::now).elapsed() < READ_TIMEOUT
         {
-            return Ok(ReadRound::Full);
+            return Ok(CatchUpTurnOutcome::Full);
         }
         self.full_since = None;
         // Choose the place only now, so that no session loses its turn to a wait for memory.
@@ -285,11 +293,11 @@ impl CatchUpReader {
             let mut state = self.hub.state.lock();
             let turn = state.next_turn(
                 &mut self.log_turns,
-                VersionPlace::default(),
-                VersionPlace::start_of(state.ring.from()),
+                VersionId::default(),
+                VersionId::start_of(state.ring.from()),
             );
             let Some(from) = turn.map(|(_, from)| from).or_else(|| state.next_place()) else {
-                return Ok(ReadRound::Idle);
+                return Ok(CatchUpTurnOutcome::Idle);
             };
             (turn.map(|((session, _), _)| session), from, state.revision)
         };
@@ -325,7 +333,7 @@ impl CatchUpReader {
             // that lacks one. End the piece before the revision of `left`. If the piece began in
             // that revision, end it just before `left` instead, so that the piece still advances.
             next = if left.at.main > from.main {
-                VersionPlace::start_of(left.at.main)
+                VersionId::start_of(left.at.main)
             } else {
                 left.at
             };
@@ -340,10 +348,10 @@ impl CatchUpReader {
             group.add(&event, &takers);
         }
 
-        let complete = VersionPlace::start_of(self.hub.view.compact_revision());
+        let complete = VersionId::start_of(self.hub.view.compact_revision());
         let woken = self.hub.state.lock().deliver(group, complete, next);
         woken.iter().for_each(|queue| queue.wake());
-        Ok(ReadRound::Advanced)
+        Ok(CatchUpTurnOutcome::Advanced)
     }
 }
 
@@ -351,18 +359,14 @@ impl WatchHub {
     /// Ends the watchers that still need a revision below the compact revision `compacted`.
     fn end_compacted(&self, compacted: Revision) {
         let mut state = self.state.lock();
-        let all: Vec<ReadySession> = state
+        let all: Vec<WatchSessionWithSpace> = state
             .behind
             .sessions()
             .map(|session| (session, None))
             .collect();
         let late: Vec<_> = state
             .behind
-            .within(
-                &all,
-                VersionPlace::default(),
-                VersionPlace::start_of(compacted),
-            )
+            .within(&all, VersionId::default(), VersionId::start_of(compacted))
             .collect();
         for (key, _) in late {
             state.end_compacted(key, compacted);
@@ -372,7 +376,7 @@ impl WatchHub {
 
 impl HubState {
     /// The sessions that have a watcher that is behind, and space in their queue.
-    fn ready(&self) -> Vec<ReadySession> {
+    fn ready(&self) -> Vec<WatchSessionWithSpace> {
         let sessions = self
             .behind
             .sessions()
@@ -383,13 +387,10 @@ impl HubState {
     }
 
     /// The place from which the log is read next.
-    fn next_place(&mut self) -> Option<VersionPlace> {
+    fn next_place(&mut self) -> Option<VersionId> {
         let ready = self.ready();
-        self.behind.next(
-            &ready,
-            self.revision,
-            VersionPlace::start_of(self.ring.from()),
-        )
+        self.behind
+            .next(&ready, self.revision, VersionId::start_of(self.ring.from()))
     }
 
     /// Begins a round among the sessions that need a place in `[from, to)`. If the round belongs to
@@ -397,10 +398,10 @@ impl HubState {
     fn next_turn(
         &self,
         rotation: &mut CatchUpRotation,
-        from: VersionPlace,
-        to: VersionPlace,
-    ) -> Option<(ReadySession, VersionPlace)> {
-        let lowest = |one: ReadySession| {
+        from: VersionId,
+        to: VersionId,
+    ) -> Option<(WatchSessionWithSpace, VersionId)> {
+        let lowest = |one: WatchSessionWithSpace| {
             self.behind
                 .within(&[one], from, to)
                 .next()
@@ -417,7 +418,12 @@ impl HubState {
     }
 
     /// The watchers of the `ready` sessions whose next place is in `[from, to)`.
-    fn members(&self, ready: &[ReadySession], from: VersionPlace, to: VersionPlace) -> Vec<Member> {
+    fn members(
+        &self,
+        ready: &[WatchSessionWithSpace],
+        from: VersionId,
+        to: VersionId,
+    ) -> Vec<Member> {
         let places = self.behind.within(ready, from, to).take(MEMBERS_MAX);
         places
             .map(|(key, from)| Member {
@@ -434,11 +440,11 @@ impl HubState {
     fn deliver(
         &mut self,
         group: Group,
-        complete: VersionPlace,
-        next: VersionPlace,
+        complete: VersionId,
+        next: VersionId,
     ) -> Vec<Arc<WatchQueue>> {
         assert_promise!(
-            next <= VersionPlace::start_of(self.revision + 1),
+            next <= VersionId::start_of(self.revision + 1),
             "the catch-up reader at {next} has passed the hub's revision {}",
             self.revision
         );
@@ -452,7 +458,7 @@ impl HubState {
                 continue;
             };
             let is_same = Arc::ptr_eq(&watcher.options, &options)
-                && watcher.sync_state == SyncState::Behind(from);
+                && watcher.sync_state == WatcherSyncState::Behind(from);
             if from < complete || !is_same {
                 continue;
             }
@@ -508,7 +514,7 @@ impl HubState {
                     debug_assert!(staged.last.is_none(), "one watcher receives parts");
                     staged.last = Some(item(part, true));
                 } else {
-                    reached = VersionPlace::start_of(next.main);
+                    reached = VersionId::start_of(next.main);
                 }
             } else if ends {
                 finished.push(key);
@@ -516,9 +522,9 @@ impl HubState {
             self.set_sync_state(
                 key,
                 if reached.main > self.revision {
-                    SyncState::Synced
+                    WatcherSyncState::Synced
                 } else {
-                    SyncState::Behind(reached)
+                    WatcherSyncState::Behind(reached)
                 },
             );
         }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use etcd_memory::{MemoryPool, PoolShare};
+use etcd_memory::{MemoryPool, PoolCharge};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use proto::etcd::WatchResponse;
@@ -27,7 +27,7 @@ const SHARED_BYTES_MIN: usize = 16 << 10;
 /// memory budget of watches. They count only once, however many queues hold the event.
 pub struct WatchEvent {
     pub row: Row,
-    share: PoolShare,
+    share: PoolCharge,
     without_prev: OnceLock<Encoded>,
     /// The encoding with the previous version. It contains that version's whole value, so it can be
     /// large even for a deletion.
@@ -204,10 +204,10 @@ impl Message for WatchResponseFrame {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use etcd_state::mvcc::VersionPlace;
+    use etcd_state::mvcc::VersionId;
 
     fn row(main: i64, value: &'static str, version: i64) -> Row {
-        let at = VersionPlace { main, sub: 0 };
+        let at = VersionId { main, sub: 0 };
         Row {
             at,
             key: b"key"[..].into(),

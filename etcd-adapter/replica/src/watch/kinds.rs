@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_state::kind::ObjectKind;
 
-use super::{SyncState, WatchHub};
+use super::{WatchHub, WatcherSyncState};
 
 /// The name and the prefix of a resource that every API server watches in the main store. It shows
 /// the API servers for a kind without a watch cache, such as events.
@@ -23,7 +23,7 @@ impl WatchHub {
             let mut resources = kinds.into_iter().chain([NAMESPACES]);
             if let Some((name, _)) = resources.find(|it| start.starts_with(it.1.as_bytes()))
                 && let Some(address) = state.addresses.get(&key.session)
-                && watcher.sync_state != SyncState::Ended
+                && watcher.sync_state != WatcherSyncState::Ended
             {
                 found.entry(name).or_default().insert(address);
             }

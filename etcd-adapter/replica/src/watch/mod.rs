@@ -45,7 +45,7 @@ pub use session::{CreateResult, WatchSession};
 use staging::EventStaging;
 
 use crate::view::{ReadError, ReadView};
-use etcd_state::mvcc::{Key, Revision, Row, VersionPlace};
+use etcd_state::mvcc::{Key, Revision, Row, VersionId};
 
 /// The ring keeps at most this many bytes of recent events, for watchers that are a little behind.
 /// It also keeps at most a quarter of the memory budget of watches. These events may come to use
@@ -124,11 +124,11 @@ impl WatchOptions {
 
 /// Whether a watcher is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SyncState {
+enum WatcherSyncState {
     /// The watcher gets every event when the event is published.
     Synced,
     /// The watcher has all events before this place, and gets the rest from the catch-up reader.
-    Behind(VersionPlace),
+    Behind(VersionId),
     /// A compaction ended the watcher. Its ID stays taken until the client cancels the
     /// watcher.
     Ended,
@@ -137,7 +137,7 @@ enum SyncState {
 #[derive(Debug)]
 struct Watcher {
     options: Arc<WatchOptions>,
-    sync_state: SyncState,
+    sync_state: WatcherSyncState,
     /// The revision of the last event or progress notification that was queued for the watcher.
     handed: Revision,
     /// Lowest revision that a progress notification to the watcher may name. This is the requested
@@ -149,7 +149,7 @@ struct Watcher {
 impl Watcher {
     /// Whether the watcher may get a progress notification for this revision.
     fn may_report_progress(&self, revision: Revision) -> bool {
-        self.sync_state == SyncState::Synced && self.progress_from <= revision
+        self.sync_state == WatcherSyncState::Synced && self.progress_from <= revision
     }
 }
 
@@ -255,14 +255,14 @@ impl WatchHub {
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
         let compacted = self.view.compact_revision();
         // Walk backwards, because only the check of the first place needs the lock.
-        let mut first = VersionPlace::start_of(revision + 1);
+        let mut first = VersionId::start_of(revision + 1);
         for row in rows.iter().rev() {
             assert_no_gap(row.at, first, compacted);
             first = row.at;
         }
         let parts = self.parts(rows);
         let mut state = self.state.lock();
-        assert_no_gap(VersionPlace::end_of(state.revision), first, compacted);
+        assert_no_gap(VersionId::end_of(state.revision), first, compacted);
         let mut staging = EventStaging::new(&state.memory);
         for part in parts {
             let rows = match part {
@@ -362,9 +362,9 @@ impl WatchHub {
 
 /// Asserts that no change lies between the places `earlier` and `next`. Every revision has a
 /// change, except for the revisions that a restore skips, which are compacted.
-fn assert_no_gap(earlier: VersionPlace, next: VersionPlace, compacted: Revision) {
+fn assert_no_gap(earlier: VersionId, next: VersionId, compacted: Revision) {
     let follows = match next.sub.checked_sub(1) {
-        Some(sub) => earlier == VersionPlace { sub, ..next },
+        Some(sub) => earlier == VersionId { sub, ..next },
         None => {
             let previous = next.main - 1;
             earlier.main <= previous && previous <= earlier.main.max(compacted)
@@ -435,7 +435,7 @@ impl HubState {
             // `set_sync_state` changes both together, whatever a client requests. A watcher that is
             // behind would get this event a second time from the catch-up reader.
             assert_promise!(
-                watcher.sync_state == SyncState::Synced,
+                watcher.sync_state == WatcherSyncState::Synced,
                 "a watcher in `synced` is not synced"
             );
             if !staging.visit(key.session) {
@@ -473,7 +473,7 @@ impl HubState {
         let synced = self
             .watchers
             .iter()
-            .filter(|(_, watcher)| watcher.sync_state == SyncState::Synced);
+            .filter(|(_, watcher)| watcher.sync_state == WatcherSyncState::Synced);
         let wanting: Vec<_> = synced
             .filter(|(_, watcher)| wants(watcher))
             .map(|(key, _)| *key)
@@ -492,7 +492,7 @@ impl HubState {
     ) {
         for key in watchers {
             let watcher = &self.watchers[&key];
-            debug_assert_eq!(watcher.sync_state, SyncState::Synced);
+            debug_assert_eq!(watcher.sync_state, WatcherSyncState::Synced);
             let staged = staging.of(key.session);
             if watcher.handed == revision {
                 staged.taken_back.insert(key.id, revision);
@@ -501,9 +501,9 @@ impl HubState {
             // end it.
             let from = revision.max(watcher.options.from);
             let newest_only = watcher.options.newest_only;
-            self.set_back(key, VersionPlace::start_of(from));
+            self.set_back(key, VersionId::start_of(from));
             if newest_only {
-                self.set_sync_state(key, SyncState::Ended);
+                self.set_sync_state(key, WatcherSyncState::Ended);
                 staging.paused.push(key);
             }
         }
@@ -512,11 +512,11 @@ impl HubState {
     /// Marks a watcher as behind at `from`, because its events from there on were not queued, or
     /// were dropped from the queue. A `newest_only` watcher stays synced, and its session only
     /// learns that events were lost.
-    fn set_back(&mut self, key: WatcherKey, from: VersionPlace) {
+    fn set_back(&mut self, key: WatcherKey, from: VersionId) {
         let Some(watcher) = self
             .watchers
             .get_mut(&key)
-            .filter(|one| one.sync_state != SyncState::Ended)
+            .filter(|one| one.sync_state != WatcherSyncState::Ended)
         else {
             return;
         };
@@ -524,7 +524,7 @@ impl HubState {
         if watcher.options.newest_only {
             self.sessions[&key.session].record_dropped_events();
         } else {
-            self.set_sync_state(key, SyncState::Behind(from));
+            self.set_sync_state(key, WatcherSyncState::Behind(from));
         }
     }
 
@@ -533,7 +533,7 @@ impl HubState {
         staging
             .paused
             .into_iter()
-            .for_each(|key| self.set_sync_state(key, SyncState::Synced));
+            .for_each(|key| self.set_sync_state(key, WatcherSyncState::Synced));
         let mut woken = Vec::with_capacity(staging.sessions.len());
         for (session, staged) in staging.sessions {
             let queue = &self.sessions[&session];
@@ -582,18 +582,18 @@ impl HubState {
 
     /// Changes the sync state of a watcher. Every change must go through this function, because it
     /// also updates `synced` and `behind`.
-    fn set_sync_state(&mut self, key: WatcherKey, sync_state: SyncState) {
+    fn set_sync_state(&mut self, key: WatcherKey, sync_state: WatcherSyncState) {
         let Some(watcher) = self.watchers.get_mut(&key) else {
             return;
         };
         match std::mem::replace(&mut watcher.sync_state, sync_state) {
-            SyncState::Synced => self.synced.remove(&watcher.options.keys, key),
-            SyncState::Behind(from) => self.behind.remove(key, from),
-            SyncState::Ended => {}
+            WatcherSyncState::Synced => self.synced.remove(&watcher.options.keys, key),
+            WatcherSyncState::Behind(from) => self.behind.remove(key, from),
+            WatcherSyncState::Ended => {}
         }
         match sync_state {
-            SyncState::Synced => self.synced.insert(&watcher.options.keys, key),
-            SyncState::Behind(from) => {
+            WatcherSyncState::Synced => self.synced.insert(&watcher.options.keys, key),
+            WatcherSyncState::Behind(from) => {
                 // A new watcher has `handed` at 0, whatever revision its client has asked for.
                 assert_promise!(
                     watcher.handed == 0 || watcher.handed < from.main,
@@ -603,7 +603,7 @@ impl HubState {
                 self.behind.insert(key, from);
                 self.reader.notify_one();
             }
-            SyncState::Ended => {}
+            WatcherSyncState::Ended => {}
         }
     }
 
@@ -620,7 +620,7 @@ impl HubState {
         self.watchers.insert(
             key,
             Watcher {
-                sync_state: SyncState::Ended,
+                sync_state: WatcherSyncState::Ended,
                 ..watcher
             },
         );
@@ -628,7 +628,7 @@ impl HubState {
     }
 
     fn remove(&mut self, key: WatcherKey) -> bool {
-        self.set_sync_state(key, SyncState::Ended);
+        self.set_sync_state(key, WatcherSyncState::Ended);
         let Some(watcher) = self.watchers.remove(&key) else {
             return false;
         };
@@ -670,7 +670,7 @@ impl HubState {
 
     /// Ends a watcher that may get no event below the revision `compacted`.
     fn end_compacted(&mut self, key: WatcherKey, compacted: Revision) {
-        self.set_sync_state(key, SyncState::Ended);
+        self.set_sync_state(key, WatcherSyncState::Ended);
         let watcher = key.id;
         self.end(key, WatchQueueItem::Compacted { watcher, compacted });
     }

@@ -2,7 +2,7 @@
 //! versions that these rows replaced.
 
 use crate::view::{ReadError, ReadView};
-use etcd_state::mvcc::{MvccState, Revision, Row, Version, VersionPlace};
+use etcd_state::mvcc::{MvccState, Revision, Row, Version, VersionId};
 
 /// Maximum number of rows in one piece of history.
 const HISTORY_ROWS: usize = 4096;
@@ -17,7 +17,7 @@ pub struct PastEvents {
     /// The place (revision and sub-revision) where the next piece begins. `rows` has everything
     /// from the requested place up to `next`. `next` lies in the middle of a revision only if that
     /// revision is larger than a piece.
-    pub next: VersionPlace,
+    pub next: VersionId,
 }
 
 impl ReadView {
@@ -26,17 +26,17 @@ impl ReadView {
     /// and then the piece holds just a part of that revision.
     pub fn history(
         &self,
-        from: VersionPlace,
+        from: VersionId,
         upto: Revision,
         bytes_max: usize,
     ) -> Result<PastEvents, ReadError> {
         let scan = |from, upto, rows_max| {
-            let rows =
-                self.store()
-                    .scan(from, VersionPlace::start_of(upto + 1), rows_max, bytes_max);
+            let rows = self
+                .store()
+                .scan(from, VersionId::start_of(upto + 1), rows_max, bytes_max);
             self.record_failure(rows.map_err(ReadError::from))
         };
-        let after = |row: &Row| VersionPlace {
+        let after = |row: &Row| VersionId {
             sub: row.at.sub + 1,
             ..row.at
         };
@@ -44,7 +44,7 @@ impl ReadView {
         let Some(last) = rows.last() else {
             return Ok(PastEvents {
                 rows,
-                next: VersionPlace::start_of(upto + 1),
+                next: VersionId::start_of(upto + 1),
             });
         };
         let revision = last.at.main;
@@ -52,7 +52,7 @@ impl ReadView {
         if scan(next, revision, 1)?.is_empty() {
             return Ok(PastEvents {
                 rows,
-                next: VersionPlace::start_of(revision + 1),
+                next: VersionId::start_of(revision + 1),
             });
         }
         // The scan stopped within a revision. Leave that revision to the next piece, unless it is
@@ -62,7 +62,7 @@ impl ReadView {
             rows.truncate(before);
             return Ok(PastEvents {
                 rows,
-                next: VersionPlace::start_of(revision),
+                next: VersionId::start_of(revision),
             });
         }
         let mut bytes: usize = rows.iter().map(size_of_row).sum();
@@ -71,7 +71,7 @@ impl ReadView {
             let Some(last) = more.last() else {
                 return Ok(PastEvents {
                     rows,
-                    next: VersionPlace::start_of(revision + 1),
+                    next: VersionId::start_of(revision + 1),
                 });
             };
             next = after(last);
@@ -88,7 +88,7 @@ impl ReadView {
         if row.create == row.at.main {
             return Ok(None);
         }
-        let before = VersionPlace::end_of(row.at.main - 1);
+        let before = VersionId::end_of(row.at.main - 1);
         let version = self.with_state(|state| replaced(state, row));
         let read = version.map_or(Ok(Vec::new()), |version| self.store().rows(&[version.at]));
         match self.unless_swept(before, read.map_err(ReadError::from)) {
@@ -122,7 +122,7 @@ impl ReadView {
                 break;
             }
         }
-        let existing: Vec<VersionPlace> = places.iter().flatten().copied().collect();
+        let existing: Vec<VersionId> = places.iter().flatten().copied().collect();
         match self.store().rows(&existing) {
             Ok(found) => {
                 let mut found = found.into_iter();
@@ -157,7 +157,7 @@ impl ReadView {
 fn replaced(state: &MvccState, row: &Row) -> Option<Version> {
     let version = state
         .index()
-        .at(&row.key, VersionPlace::end_of(row.at.main - 1));
+        .at(&row.key, VersionId::end_of(row.at.main - 1));
     version
         .filter(|version| row.create != row.at.main && !version.is_tombstone())
         .copied()

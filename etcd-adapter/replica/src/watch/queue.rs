@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use etcd_memory::{MemoryPool, PoolShare};
+use etcd_memory::{MemoryPool, PoolCharge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{WatchEvent, WatchOptions};
-use etcd_state::mvcc::{Revision, VersionPlace};
+use etcd_state::mvcc::{Revision, VersionId};
 
 /// Bytes of events that one session may have queued. Beyond that its watchers fall behind.
 pub const QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -23,7 +23,7 @@ pub const LISTS_BYTES_MIN: usize = 4 << 10;
 
 /// What items are charged until they are sent: their lists in the memory budget, and all their
 /// bytes in the limit of the session's tenant.
-pub type QueueCharge = [Option<PoolShare>; 2];
+pub type WatchQueueCharge = [Option<PoolCharge>; 2];
 
 /// One message for the client of a stream. Items are sent in order.
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ pub struct WatchQueue {
 #[derive(Default)]
 struct Content {
     items: Vec<WatchQueueItem>,
-    charged: QueueCharge,
+    charged: WatchQueueCharge,
     missed: bool,
     awaited: bool,
     /// The stream has taken a part of a revision whose rest was not queued yet.
@@ -112,7 +112,7 @@ struct Content {
 /// The items and flags that a stream takes from its queue.
 pub struct TakenItems {
     pub items: Vec<WatchQueueItem>,
-    pub charged: QueueCharge,
+    pub charged: WatchQueueCharge,
     /// Events for a `newest_only` watcher were dropped.
     pub missed: bool,
     /// The catch-up reader waits for space in this queue.
@@ -152,7 +152,12 @@ impl WatchQueue {
         }));
     }
 
-    pub fn push_all(&self, more: Vec<WatchQueueItem>, bytes: usize, more_charged: QueueCharge) {
+    pub fn push_all(
+        &self,
+        more: Vec<WatchQueueItem>,
+        bytes: usize,
+        more_charged: WatchQueueCharge,
+    ) {
         let mut content = self.content.lock();
         let Content { items, charged, .. } = &mut *content;
         for (held, more) in charged.iter_mut().zip(more_charged) {
@@ -163,7 +168,7 @@ impl WatchQueue {
             }
         }
         self.lists_bytes.store(
-            charged[0].as_ref().map_or(0, PoolShare::bytes),
+            charged[0].as_ref().map_or(0, PoolCharge::bytes),
             Ordering::Relaxed,
         );
         // Update the count under the lock, because `take_items` resets it to zero.
@@ -231,7 +236,7 @@ impl WatchQueue {
     /// Returns the watchers that lost events, each with the place of its first lost event. Leaves
     /// the queue unchanged while the client has only a part of a revision, because the rest of that
     /// revision must come next.
-    pub fn drop_events(&self) -> BTreeMap<i64, VersionPlace> {
+    pub fn drop_events(&self) -> BTreeMap<i64, VersionId> {
         let mut dropped = BTreeMap::new();
         let mut content = self.content.lock();
         if content.unfinished {
@@ -264,7 +269,7 @@ impl WatchQueue {
     }
 
     /// Counts the queue as empty, and returns what it was charged.
-    fn reset(&self, content: &mut Content) -> QueueCharge {
+    fn reset(&self, content: &mut Content) -> WatchQueueCharge {
         self.bytes.store(0, Ordering::Relaxed);
         self.lists_bytes.store(0, Ordering::Relaxed);
         std::mem::take(&mut content.charged)
@@ -303,7 +308,7 @@ mod tests {
                             revision: 1,
                         }],
                         1,
-                        QueueCharge::default(),
+                        WatchQueueCharge::default(),
                     );
                 }
             });

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::WatchEvent;
-use etcd_state::mvcc::{Revision, VersionPlace};
+use etcd_state::mvcc::{Revision, VersionId};
 
 #[derive(Debug)]
 pub struct EventRing {
@@ -63,7 +63,7 @@ impl EventRing {
 
     /// The events from this place on. They are complete if the place is in revision
     /// [`EventRing::from`] or later.
-    pub fn since(&self, from: VersionPlace) -> impl Iterator<Item = &Arc<WatchEvent>> {
+    pub fn since(&self, from: VersionId) -> impl Iterator<Item = &Arc<WatchEvent>> {
         let first = self.events.partition_point(|event| event.row.at < from);
         self.events.range(first..)
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use etcd_memory::MemoryPool;
 use parking_lot::MutexGuard;
 
-use super::queue::{QueueCharge, TakenItems, WatchQueue, WatchQueueItem};
-use super::{HubState, SyncState, WatchHub, WatchOptions, Watcher, WatcherKey};
-use etcd_state::mvcc::VersionPlace;
+use super::queue::{TakenItems, WatchQueue, WatchQueueCharge, WatchQueueItem};
+use super::{HubState, WatchHub, WatchOptions, Watcher, WatcherKey, WatcherSyncState};
+use etcd_state::mvcc::VersionId;
 
 /// A dropped session removes its watchers in groups of this size. It releases the hub's lock after
 /// each group, so that apply can publish events in between.
@@ -98,11 +98,11 @@ impl WatchSession {
             options.from = revision + 1;
             progress_from = revision;
         }
-        let from = VersionPlace::start_of(options.from);
+        let from = VersionId::start_of(options.from);
         let sync_state = if from.main > state.revision {
-            SyncState::Synced
+            WatcherSyncState::Synced
         } else {
-            SyncState::Behind(from)
+            WatcherSyncState::Behind(from)
         };
         state.answer(
             self.number,
@@ -162,7 +162,7 @@ impl WatchSession {
         let revision = state.revision;
         let live = self
             .own(&state)
-            .filter(|(_, watcher)| watcher.sync_state != SyncState::Ended);
+            .filter(|(_, watcher)| watcher.sync_state != WatcherSyncState::Ended);
         let (keys, up_to_date): (Vec<_>, Vec<_>) = live
             .map(|(key, watcher)| (*key, watcher.may_report_progress(revision)))
             .unzip();
@@ -213,7 +213,7 @@ impl WatchSession {
 
     /// Takes the queued items, with their charge. The caller must keep the charge until it has sent
     /// them.
-    pub fn take_charged(&self) -> (Vec<WatchQueueItem>, QueueCharge) {
+    pub fn take_charged(&self) -> (Vec<WatchQueueItem>, WatchQueueCharge) {
         let TakenItems { items, charged, .. } = self.take_all();
         (items, charged)
     }

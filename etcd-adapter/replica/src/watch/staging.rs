@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd_memory::{MemoryPool, PoolShare};
+use etcd_memory::{MemoryPool, PoolCharge};
 
 use super::queue::{LISTS_BYTES_MIN, WatchQueue, WatchQueueItem};
 use super::{WatchEvent, Watcher, WatcherKey};
@@ -56,7 +56,7 @@ pub struct StagedEvents {
     /// The sizes of the events, counted once for each watcher.
     bytes: usize,
     lists_bytes: usize,
-    of_tenant: Option<PoolShare>,
+    of_tenant: Option<PoolCharge>,
     late_visits: usize,
 }
 

@@ -7,10 +7,10 @@ use parking_lot::RwLock;
 use proptest::prelude::*;
 use proto::Position;
 
-use super::catch_up::ReadRound;
+use super::catch_up::CatchUpTurnOutcome;
 use super::queue::QUEUE_BYTES_MAX;
 use super::*;
-use crate::store::{MemoryEngine, StagedValues, Store, StoreBatch, StoreOrigin};
+use crate::store::{MemoryEngine, Store, StoreBatch, StoreJournalPosition, StoreWithBatch};
 use crate::view::{PublishedState, ReadView};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
 use etcd_state::mvcc::{MvccState, apply};
@@ -24,7 +24,7 @@ fn keys(start: &str, end: &str) -> WatchedKeys {
 }
 
 /// The watchers that are behind, each with the place that it needs next.
-fn behind(hub: &WatchHub) -> Vec<(WatcherKey, VersionPlace)> {
+fn behind(hub: &WatchHub) -> Vec<(WatcherKey, VersionId)> {
     let state = hub.state.lock();
     let all: Vec<_> = state
         .behind
@@ -33,11 +33,7 @@ fn behind(hub: &WatchHub) -> Vec<(WatcherKey, VersionPlace)> {
         .collect();
     state
         .behind
-        .within(
-            &all,
-            VersionPlace::default(),
-            VersionPlace::end_of(Revision::MAX),
-        )
+        .within(&all, VersionId::default(), VersionId::end_of(Revision::MAX))
         .collect()
 }
 
@@ -93,14 +89,14 @@ impl World {
             &mut content,
             position,
             &body,
-            &StagedValues {
+            &StoreWithBatch {
                 store: &self.store,
                 batch: &batch,
             },
         )
         .unwrap();
         batch.add(applied.changes, &applied.dirty);
-        let origin = StoreOrigin {
+        let origin = StoreJournalPosition {
             journal: 1,
             entry: position,
             checksum: 0,
@@ -163,7 +159,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     hub.prompt(&keys("b/", "b0"), 2);
     assert!(session.take_items().is_empty());
     let row = |main, key: &'static str| Row {
-        at: VersionPlace::start_of(main),
+        at: VersionId::start_of(main),
         key: key.as_bytes().into(),
         value: Bytes::new(),
         create: main,
@@ -217,7 +213,7 @@ fn a_revision_without_its_events_fails_an_assertion() {
 
 #[test]
 fn the_revisions_that_a_restore_skips_are_no_gap() {
-    assert_no_gap(VersionPlace::end_of(7), VersionPlace::start_of(1001), 1000);
+    assert_no_gap(VersionId::end_of(7), VersionId::start_of(1001), 1000);
 }
 
 /// A revision is readable before it is published to watchers. A client that has read it and then
@@ -285,7 +281,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
     );
     session.take_items();
     let row = |main, bytes| Row {
-        at: VersionPlace::start_of(main),
+        at: VersionId::start_of(main),
         key: "a".as_bytes().into(),
         value: vec![0; bytes].into(),
         create: 2,
@@ -353,7 +349,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
         session.take_items();
     }
     let row = |main: i64| Row {
-        at: VersionPlace::start_of(main),
+        at: VersionId::start_of(main),
         key: format!("{:02}", main % 30).into_bytes().into(),
         value: vec![0; BYTES].into(),
         create: main,
@@ -394,7 +390,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
     };
     let queued: usize = sessions[2].take_items().iter().map(events).sum();
     let slow = WatcherKey { session: 3, id: 0 };
-    assert!(behind(&hub).contains(&(slow, VersionPlace::start_of(2 + 30 * queued as i64))));
+    assert!(behind(&hub).contains(&(slow, VersionId::start_of(2 + 30 * queued as i64))));
 }
 
 /// Clients that do not read their events may use up the memory budget. That must not affect a
@@ -408,7 +404,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
         session.take_items();
     }
     for main in 2..10 {
-        let at = VersionPlace::start_of(main);
+        let at = VersionId::start_of(main);
         let key = "a".as_bytes().into();
         let row = Row {
             at,
@@ -428,7 +424,7 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     assert!(sleeper.take_items().is_empty());
     assert_eq!(
         behind(&hub),
-        [(WatcherKey { session: 2, id: 0 }, VersionPlace::start_of(2))]
+        [(WatcherKey { session: 2, id: 0 }, VersionId::start_of(2))]
     );
 }
 
@@ -449,7 +445,7 @@ fn dropped_events_do_not_move_a_new_watcher_of_the_same_id() {
     session.create(2, WatchOptions { from: 2, ..options });
     world.put("other", Bytes::new());
     assert_eq!(world.hub.state.lock().sessions[&1].oldest(), None);
-    assert_eq!(behind(&world.hub), [(key(2), VersionPlace::start_of(2))]);
+    assert_eq!(behind(&world.hub), [(key(2), VersionId::start_of(2))]);
 }
 
 /// The watchers of a very large revision fall behind, and get it from the catch-up reader. If it
@@ -499,7 +495,7 @@ fn a_very_large_revision_is_read_from_the_store() {
             success,
             ..Txn::default()
         }));
-        let newest = VersionPlace::start_of(world.view.revision());
+        let newest = VersionId::start_of(world.view.revision());
         let late: Vec<_> = behind(&world.hub)
             .into_iter()
             .map(|(key, at)| (key.id, at))
@@ -536,7 +532,7 @@ fn a_blocked_session_is_skipped_and_resumes() {
     };
     for session in [&reader, &sleeper] {
         let mut got = 0;
-        while world.reader.run_round().unwrap() != ReadRound::Idle || got < CHANGES {
+        while world.reader.run_round().unwrap() != CatchUpTurnOutcome::Idle || got < CHANGES {
             got += session.take_items().iter().map(events).sum::<usize>();
         }
         assert_eq!(got, CHANGES);
@@ -577,7 +573,7 @@ fn the_reader_reads_a_row_once_for_all_sessions() {
             );
         }
         let mut turns = 0_usize;
-        while reader.run_round().unwrap() != ReadRound::Idle {
+        while reader.run_round().unwrap() != CatchUpTurnOutcome::Idle {
             turns += 1;
         }
         let events = |item: WatchQueueItem| {
@@ -660,7 +656,7 @@ fn act() -> impl Strategy<Value = Act> {
 struct Received {
     keys: WatchedKeys,
     from: Revision,
-    got: Vec<VersionPlace>,
+    got: Vec<VersionId>,
     ended: bool,
 }
 
@@ -754,7 +750,7 @@ impl Client {
 }
 
 impl Received {
-    fn wanted(&self, rows: &[Row]) -> Vec<VersionPlace> {
+    fn wanted(&self, rows: &[Row]) -> Vec<VersionId> {
         let wanted = rows
             .iter()
             .filter(|row| row.at.main >= self.from && self.keys.contains(&row.key));
@@ -832,7 +828,7 @@ proptest! {
         // only a turn after the clients' turn shows that the reader is idle.
         loop {
             let taken = clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count();
-            if world.reader.run_round().unwrap() == ReadRound::Idle && taken == 0 {
+            if world.reader.run_round().unwrap() == CatchUpTurnOutcome::Idle && taken == 0 {
                 break;
             }
         }
@@ -856,7 +852,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
     const OF_ALL: usize = 20;
     const REVISIONS: i64 = 25_000;
     // Each revision has two changes, and each key a watcher of its own.
-    let at = |change: usize| VersionPlace {
+    let at = |change: usize| VersionId {
         main: change as i64 / 2,
         sub: change as u32 % 2,
     };
@@ -938,7 +934,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
                     .all(|received| received.len() % 2 == 0),
                 "a revision is split"
             );
-            let is_idle = reader.run_round().unwrap() == ReadRound::Idle;
+            let is_idle = reader.run_round().unwrap() == CatchUpTurnOutcome::Idle;
             turns += usize::from(!is_idle);
             if is_idle && is_quiet && is_last {
                 return publishing.join().unwrap();

@@ -5,7 +5,7 @@ use etcd_replica::store::{Store, SweepDepth};
 use etcd_state::command::{AuthCommand, Command, decode, encode};
 use etcd_state::mvcc::{
     ApplyResult, CommandRefusal, ContentHasher, MetaKey, MvccState, Revision, Row, StateRestorer,
-    UnusableState, VersionPlace,
+    UnusableState, VersionId,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -88,10 +88,7 @@ fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Ve
             let from = (steps * 7) as i64 % revision;
             replica
                 .store
-                .compact(
-                    VersionPlace::start_of(from),
-                    VersionPlace::start_of(from + 3),
-                )
+                .compact(VersionId::start_of(from), VersionId::start_of(from + 3))
                 .unwrap();
         }
         // Crashes get rarer, so that the replica makes progress between them.
@@ -135,8 +132,8 @@ fn copy(replica: &Replica, results: &[ApplyResult]) -> (Records, Vec<Row>) {
         replica
             .store
             .scan(
-                VersionPlace::default(),
-                VersionPlace::end_of(Revision::MAX),
+                VersionId::default(),
+                VersionId::end_of(Revision::MAX),
                 usize::MAX,
                 usize::MAX,
             )
@@ -374,12 +371,12 @@ fn a_tombstone_outlives_the_value_that_it_hides() {
             .state
             .read()
             .index()
-            .knows(b"gone", VersionPlace { main: 4, sub: 0 })
+            .knows(b"gone", VersionId { main: 4, sub: 0 })
     );
     replica.store.forgot(5);
     replica
         .store
-        .compact(VersionPlace::start_of(4), VersionPlace::start_of(5))
+        .compact(VersionId::start_of(4), VersionId::start_of(5))
         .unwrap();
     memory.crash();
     let reopened = Replica::open(Store::memory(memory.clone()));
@@ -393,7 +390,7 @@ fn a_tombstone_outlives_the_value_that_it_hides() {
     reopened.store.forgot(5);
     reopened
         .store
-        .compact(VersionPlace::start_of(4), VersionPlace::start_of(5))
+        .compact(VersionId::start_of(4), VersionId::start_of(5))
         .unwrap();
     assert_eq!(memory.len(), 1);
 }

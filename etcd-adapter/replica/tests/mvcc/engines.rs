@@ -4,11 +4,11 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use etcd_memory::MemoryClaim;
+use etcd_memory::ResponseMemoryClaim;
 use etcd_replica::store::{MemoryEngine, RocksOptions, Store, StoreBatch, StoreError, SweepDepth};
 use etcd_replica::view::{ReadError, ReadView};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};
-use etcd_state::mvcc::{CommandAnswer, Revision, Row, VersionPlace};
+use etcd_state::mvcc::{CommandAnswer, Revision, Row, VersionId};
 use futures::executor::block_on;
 use local_cluster::PATIENCE;
 use proptest::collection::vec;
@@ -32,13 +32,13 @@ fn rocks(dir: &Path) -> Store {
 
 fn all_rows(store: &Store) -> Vec<Row> {
     let mut rows = Vec::new();
-    let mut from = VersionPlace::default();
+    let mut from = VersionId::default();
     loop {
         let some = store
-            .scan(from, VersionPlace::end_of(Revision::MAX), 3, 1 << 20)
+            .scan(from, VersionId::end_of(Revision::MAX), 3, 1 << 20)
             .unwrap();
         let Some(last) = some.last() else { return rows };
-        from = VersionPlace {
+        from = VersionId {
             sub: last.at.sub + 1,
             ..last.at
         };
@@ -86,8 +86,8 @@ proptest! {
         plain.write();
         other.write();
         prop_assert_eq!(all_rows(&plain.store), all_rows(&other.store));
-        let places: Vec<VersionPlace> = all_rows(&plain.store).iter().rev().map(|row| row.at).collect();
-        let sparse: Vec<VersionPlace> = places.iter().step_by(20).copied().collect();
+        let places: Vec<VersionId> = all_rows(&plain.store).iter().rev().map(|row| row.at).collect();
+        let sparse: Vec<VersionId> = places.iter().step_by(20).copied().collect();
         for places in [places, sparse] {
             prop_assert_eq!(plain.store.rows(&places).unwrap(), other.store.rows(&places).unwrap());
         }
@@ -128,8 +128,8 @@ fn every_kind_of_lookup_reports_a_missing_row() {
             replica.apply(position, &body);
         }
         replica.write();
-        let at = |main| VersionPlace { main, sub: 0 };
-        let missing = VersionPlace { main: 150, sub: 1 };
+        let at = |main| VersionId { main, sub: 0 };
+        let missing = VersionId { main: 150, sub: 1 };
         for places in [
             vec![missing],
             vec![at(151), missing, at(149)],
@@ -206,8 +206,12 @@ fn previous_values_of_a_delete_come_in_key_order() {
             panic!("{replies:?}")
         };
         let view = ReadView::new(replica.state.clone(), replica.store.clone());
-        let kvs = block_on(view.replaced(prev, replies[0].revision, &mut MemoryClaim::unbounded()))
-            .unwrap();
+        let kvs = block_on(view.replaced(
+            prev,
+            replies[0].revision,
+            &mut ResponseMemoryClaim::unbounded(),
+        ))
+        .unwrap();
         assert_eq!(
             kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(),
             [b"a", b"b"]
@@ -234,10 +238,10 @@ fn a_lost_row_fails_the_read_and_marks_the_view_broken() {
         range_end: "l".into(),
         ..Default::default()
     };
-    let range = || block_on(view.range(&all, &mut MemoryClaim::unbounded()));
+    let range = || block_on(view.range(&all, &mut ResponseMemoryClaim::unbounded()));
     assert_eq!(range().unwrap().kvs.len(), 3);
     assert_eq!(view.broken(), None);
-    memory.lose(VersionPlace { main: 3, sub: 0 });
+    memory.lose(VersionId { main: 3, sub: 0 });
     let read = range();
     assert!(
         matches!(read, Err(ReadError::Store(StoreError::Missing(_)))),
@@ -352,7 +356,7 @@ fn rows_are_dropped_without_the_index_lock() {
         let store = replica.store.clone();
         let (done, ended) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
-            done.send(store.compact(VersionPlace::default(), VersionPlace::start_of(200)))
+            done.send(store.compact(VersionId::default(), VersionId::start_of(200)))
         });
         ended
             .recv_timeout(PATIENCE)

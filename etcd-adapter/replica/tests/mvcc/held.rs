@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::MemoryClaim;
-use etcd_memory::answers::AnswerMemory;
-use etcd_replica::store::StagedValues;
-use etcd_replica::view::{PublishedState, ReadError, ReadView, TxnRead};
+use etcd_memory::ResponseMemoryClaim;
+use etcd_memory::answers::ResponseMemoryBudget;
+use etcd_replica::store::StoreWithBatch;
+use etcd_replica::view::{PublishedState, ReadError, ReadOnlyTxnAnswer, ReadView};
 use etcd_state::command::{
     Command, Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, Range, SortOrder,
     SortTarget, Txn,
 };
 use etcd_state::mvcc::{
-    ApplyStep, CommandAnswer, CommandRefusal, EntryInProgress, FoundKey, ValueLost, ValueReader,
-    VersionPlace, apply,
+    CommandAnswer, CommandRefusal, EntryInProgress, FoundKey, NextApplyStep, ValueLost,
+    ValueReader, VersionId, apply,
 };
 use futures::FutureExt;
 use futures::executor::block_on;
@@ -71,7 +71,7 @@ fn a_comparison_skips_deleted_keys() {
             ..Default::default()
         };
         assert_eq!(
-            block_on(view.txn(&txn, &mut MemoryClaim::unbounded()))
+            block_on(view.txn(&txn, &mut ResponseMemoryClaim::unbounded()))
                 .unwrap()
                 .succeeded,
             holds,
@@ -98,7 +98,7 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     }
     replica.write();
     let view = ReadView::new(replica.state.clone(), replica.store.clone());
-    let answers = AnswerMemory::new(64 << 20);
+    let answers = ResponseMemoryBudget::new(64 << 20);
     block_on(async {
         let mut claim = answers.claim();
         let all = Range {
@@ -155,7 +155,7 @@ fn a_sort_by_value_reads_the_values_in_steps() {
             sort_target,
             ..Range::default()
         };
-        let mut claim = MemoryClaim::unbounded();
+        let mut claim = ResponseMemoryClaim::unbounded();
         let mut read = std::pin::pin!(view.range(&range, &mut claim));
         (1..)
             .find_map(|steps| Some((steps, read.as_mut().now_or_never()?.unwrap())))
@@ -212,7 +212,7 @@ fn a_long_read_continues_after_a_compaction() {
     };
     let now = all(0);
     let past = all(newest);
-    let mut claims = [(); 3].map(|()| MemoryClaim::unbounded());
+    let mut claims = [(); 3].map(|()| ResponseMemoryClaim::unbounded());
     let [first, second, third] = &mut claims;
     block_on(async {
         let mut reads = std::pin::pin!(futures::future::join(
@@ -229,7 +229,7 @@ fn a_long_read_continues_after_a_compaction() {
         replica.write();
         view.publish(PublishedState::of(&replica.state.read()));
         let (now, past) = reads.await;
-        let TxnRead {
+        let ReadOnlyTxnAnswer {
             revision,
             mut pages,
             ..
@@ -242,7 +242,7 @@ fn a_long_read_continues_after_a_compaction() {
                 .all(|page| page.revision == newest && page.kvs.len() == KEYS)
         );
         assert!(matches!(
-            view.range(&all(newest), &mut MemoryClaim::unbounded())
+            view.range(&all(newest), &mut ResponseMemoryClaim::unbounded())
                 .await,
             Err(ReadError::Refused(_))
         ));
@@ -302,7 +302,7 @@ fn a_txn_over_too_many_keys_is_refused() {
     // comparisons to exceed the limit on visited keys.
     let view = ReadView::new(replica.state.clone(), replica.store.clone());
     let read = |txn: &Txn| {
-        block_on(view.txn(txn, &mut MemoryClaim::unbounded())).map(|read| read.succeeded)
+        block_on(view.txn(txn, &mut ResponseMemoryClaim::unbounded())).map(|read| read.succeeded)
     };
     let more = Txn {
         compare: [&excessive.compare[..], &excessive.compare].concat(),
@@ -343,18 +343,18 @@ fn a_late_answer_is_refused() {
     replica.write();
     replica.store.flush().unwrap();
     let view = ReadView::new(replica.state.clone(), replica.store.clone());
-    let claim = &mut MemoryClaim::unbounded();
+    let claim = &mut ResponseMemoryClaim::unbounded();
     assert_eq!(
         block_on(view.replaced(&replaced[..1], 3, claim)).unwrap()[0].value,
         "1"
     );
-    let before = VersionPlace { main: 3, sub: 0 };
+    let before = VersionId { main: 3, sub: 0 };
     let range = || Range {
         key: "k".into(),
         ..Default::default()
     };
     assert_eq!(
-        block_on(view.range_in_txn(range(), VersionPlace::end_of(2), claim))
+        block_on(view.range_in_txn(range(), VersionId::end_of(2), claim))
             .unwrap()
             .kvs[0]
             .value,
@@ -375,7 +375,7 @@ fn a_late_answer_is_refused() {
         "a write that replaced no version is still answered"
     );
     assert_eq!(
-        block_on(view.range_in_txn(range(), VersionPlace::end_of(3), claim))
+        block_on(view.range_in_txn(range(), VersionId::end_of(3), claim))
             .unwrap()
             .kvs[0]
             .value,
@@ -402,7 +402,7 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
     }
     replica.write();
     let view = ReadView::new(replica.state.clone(), replica.store.clone());
-    let places = [2, 3, 4].map(VersionPlace::start_of);
+    let places = [2, 3, 4].map(VersionId::start_of);
     let rows = replica.store.rows(&places).unwrap();
     assert_eq!(view.previous(&rows[1]).unwrap().unwrap().value, "1");
     view.will_forget(3);
@@ -437,7 +437,7 @@ fn a_read_of_the_current_revision_never_fails_as_compacted() {
             ..Default::default()
         };
         while !done.load(Ordering::Acquire) {
-            block_on(view.range(&current, &mut MemoryClaim::unbounded())).unwrap();
+            block_on(view.range(&current, &mut ResponseMemoryClaim::unbounded())).unwrap();
         }
     });
 }
@@ -477,10 +477,10 @@ fn a_small_value_does_not_keep_its_entry_in_memory() {
 }
 
 /// Records how many values each call requests.
-struct CountingValues<'a>(StagedValues<'a>, RefCell<Vec<usize>>);
+struct CountingValues<'a>(StoreWithBatch<'a>, RefCell<Vec<usize>>);
 
 impl ValueReader for CountingValues<'_> {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         self.1.borrow_mut().push(places.len());
         self.0.values(places)
     }
@@ -528,7 +528,7 @@ fn a_writing_txn_reads_compared_values_in_batches() {
     replica.write();
     for ((position, body), (result, value, holds, expected)) in txns.iter().zip(cases) {
         let counting = CountingValues(
-            StagedValues {
+            StoreWithBatch {
                 store: &replica.store,
                 batch: &replica.batch,
             },
@@ -547,7 +547,7 @@ fn a_writing_txn_reads_compared_values_in_batches() {
 }
 
 /// To decide a Txn is to compute its outcome without changing the state yet. A large Txn gets a
-/// separate step for this (`ApplyStep::Decide`), which needs only a read lock, because the
+/// separate step for this (`NextApplyStep::Decide`), which needs only a read lock, because the
 /// exclusive index lock would block all reads.
 #[test]
 fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
@@ -571,14 +571,14 @@ fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
         success: (0..50).map(nested).collect(),
         ..Default::default()
     };
-    for (txn, expected) in [(few, ApplyStep::Finish), (many, ApplyStep::Decide)] {
+    for (txn, expected) in [(few, NextApplyStep::Finish), (many, NextApplyStep::Decide)] {
         let (mut replica, _memory) = Replica::memory();
         let journal = entries([vec![Command::Txn(txn)]]);
         let [(first, hello), (second, body)] = &journal[..] else {
             panic!("{journal:?}")
         };
         replica.apply(*first, hello);
-        let values = StagedValues {
+        let values = StoreWithBatch {
             store: &replica.store,
             batch: &replica.batch,
         };
@@ -634,7 +634,7 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         let view = view.clone();
         let revision = replica.state.read().revision();
         let reader = std::thread::spawn(move || {
-            block_on(view.txn(&txn, &mut MemoryClaim::unbounded())).unwrap()
+            block_on(view.txn(&txn, &mut ResponseMemoryClaim::unbounded())).unwrap()
         });
         // Until `stall` is dropped, the reader waits inside the store. It must not hold the index
         // lock meanwhile.

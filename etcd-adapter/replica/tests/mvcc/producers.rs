@@ -11,7 +11,7 @@ use proto::Position;
 struct NoValues;
 
 impl ValueReader for NoValues {
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         Err(ValueLost {
             at: places[0],
             why: "nothing here compares values".to_owned(),
@@ -549,8 +549,8 @@ fn apply_reports_the_producers_that_an_entry_ended() {
 
 // --- members ------------------------------------------------------------------------------------
 
-fn status_report(ready: bool, level: u32) -> StatusReport {
-    StatusReport {
+fn status_report(ready: bool, level: u32) -> JournaledStatusReport {
+    JournaledStatusReport {
         applied: Position(1),
         hash: 0,
         revision: 1,
@@ -950,7 +950,7 @@ fn clearing_an_alarm_needs_the_matching_member_id() {
 struct Bug;
 
 impl ValueReader for Bug {
-    fn values(&self, _: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost> {
+    fn values(&self, _: &[VersionId]) -> Result<Vec<Bytes>, ValueLost> {
         panic!("a bug")
     }
 }
@@ -1014,7 +1014,7 @@ fn a_lost_value_fails_apply_instead_of_the_command() {
         &NoValues,
     )
     .unwrap_err();
-    assert_eq!(lost.at, VersionPlace { main: 2, sub: 0 });
+    assert_eq!(lost.at, VersionId { main: 2, sub: 0 });
 }
 
 #[test]

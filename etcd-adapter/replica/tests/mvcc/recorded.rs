@@ -265,7 +265,7 @@ impl Recorder {
             let hash = state.hash();
             let revision = state.revision();
             let time_ms = 1_700_000_000_000 + 1000 * applied.0;
-            StatusReport {
+            JournaledStatusReport {
                 applied,
                 hash,
                 revision,

@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_memory::MemoryClaim;
-use etcd_replica::store::{MemoryEngine, StagedValues, Store, StoreBatch, StoreOrigin, SweepDepth};
-use etcd_replica::view::{ReadError, ReadView, TxnRead};
+use etcd_memory::ResponseMemoryClaim;
+use etcd_replica::store::{
+    MemoryEngine, Store, StoreBatch, StoreJournalPosition, StoreWithBatch, SweepDepth,
+};
+use etcd_replica::view::{ReadError, ReadOnlyTxnAnswer, ReadView};
 use etcd_state::command::{Command, EntryBody, Hello, Range, Txn};
 use etcd_state::mvcc::*;
 use futures::executor::block_on;
@@ -23,8 +25,8 @@ pub struct Replica {
     pub batch: StoreBatch,
 }
 
-pub fn origin(entry: Position) -> StoreOrigin {
-    StoreOrigin {
+pub fn origin(entry: Position) -> StoreJournalPosition {
+    StoreJournalPosition {
         journal: 1,
         entry,
         checksum: 0,
@@ -82,7 +84,7 @@ impl Replica {
     }
 
     pub fn apply(&mut self, position: Position, body: &EntryBody) -> ApplyResult {
-        let values = StagedValues {
+        let values = StoreWithBatch {
             store: &self.store,
             batch: &self.batch,
         };
@@ -102,7 +104,7 @@ impl Replica {
         let published = self.state.read().revision();
         self.state.write().set_published(published);
         let before = self.live(published);
-        let values = StagedValues {
+        let values = StoreWithBatch {
             store: &self.store,
             batch: &self.batch,
         };
@@ -112,9 +114,9 @@ impl Replica {
                 .advance(&mut self.state.write(), &values, keys)
                 .unwrap();
             match step {
-                ApplyStep::Finish => break,
-                ApplyStep::Decide => entry.decide(&self.state.read(), &values).unwrap(),
-                ApplyStep::Advance => assert!(!self.state.read().is_whole()),
+                NextApplyStep::Finish => break,
+                NextApplyStep::Decide => entry.decide(&self.state.read(), &values).unwrap(),
+                NextApplyStep::Advance => assert!(!self.state.read().is_whole()),
             }
             assert_eq!(
                 self.live(published),
@@ -130,10 +132,10 @@ impl Replica {
     }
 
     /// The places of the versions that are live at a revision.
-    pub fn live(&self, revision: Revision) -> Vec<VersionPlace> {
+    pub fn live(&self, revision: Revision) -> Vec<VersionId> {
         let state = self.state.read();
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-        let bound = VersionPlace::end_of(revision);
+        let bound = VersionId::end_of(revision);
         let mut places = Vec::new();
         state
             .index()
@@ -192,8 +194,8 @@ impl Replica {
         let rows = self
             .store
             .scan(
-                VersionPlace::default(),
-                VersionPlace::end_of(Revision::MAX),
+                VersionId::default(),
+                VersionId::end_of(Revision::MAX),
                 usize::MAX,
                 usize::MAX,
             )
@@ -204,17 +206,17 @@ impl Replica {
     /// A plain read.
     pub fn range(&self, request: &Range) -> Result<Seen, CommandRefusal> {
         let revision = self.state.read().readable(request.revision)?;
-        Ok(self.read(request, VersionPlace::end_of(revision)))
+        Ok(self.read(request, VersionId::end_of(revision)))
     }
 
     /// Answers a read-only Txn from the view, without the journal.
     pub fn read_txn(&self, txn: &Txn) -> Result<Seen, CommandRefusal> {
         let view = ReadView::new(self.state.clone(), self.store.clone());
-        let TxnRead {
+        let ReadOnlyTxnAnswer {
             revision,
             succeeded,
             pages,
-        } = match block_on(view.txn(txn, &mut MemoryClaim::unbounded())) {
+        } = match block_on(view.txn(txn, &mut ResponseMemoryClaim::unbounded())) {
             Ok(read) => read,
             Err(ReadError::Refused(refusal)) => return Err(refusal),
             Err(error) => panic!("{error}"),
@@ -240,7 +242,7 @@ impl Replica {
         Ok(Seen::Txn(succeeded, seen.collect()))
     }
 
-    fn read(&self, request: &Range, bound: VersionPlace) -> Seen {
+    fn read(&self, request: &Range, bound: VersionId) -> Seen {
         let state = self.state.read();
         let mut scan = RangeScan::new(request.clone(), bound);
         while !scan.step(state.index(), 2) {}
@@ -273,7 +275,7 @@ impl Replica {
         }
     }
 
-    fn kv(&self, at: VersionPlace) -> Kv {
+    fn kv(&self, at: VersionId) -> Kv {
         kv(&self.store.rows(&[at]).unwrap()[0])
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use etcd_replica::store::{RocksOptions, Store, SweepDepth};
 use etcd_state::command::{Command, DeleteRange, Put};
-use etcd_state::mvcc::{ContentHasher, Revision, Row, VersionPlace};
+use etcd_state::mvcc::{ContentHasher, Revision, Row, VersionId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proto::Position;
@@ -62,8 +62,8 @@ fn rows(replica: &Replica) -> Vec<Row> {
     replica
         .store
         .scan(
-            VersionPlace::default(),
-            VersionPlace::end_of(Revision::MAX),
+            VersionId::default(),
+            VersionId::end_of(Revision::MAX),
             usize::MAX,
             usize::MAX,
         )
@@ -79,7 +79,7 @@ fn fill(replica: &mut Replica, objects: usize) {
     apply(replica, (0..objects).map(old).map(put));
     replica
         .store
-        .compact(VersionPlace::default(), VersionPlace::end_of(Revision::MAX))
+        .compact(VersionId::default(), VersionId::end_of(Revision::MAX))
         .unwrap();
     assert_eq!(
         sweep(replica, SweepDepth::Normal),

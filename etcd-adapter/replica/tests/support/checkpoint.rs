@@ -99,7 +99,7 @@ impl Checkpoints {
             own.append(Entry::new(piece)).await.unwrap();
         }
         let end = own.check_tail().await.unwrap().tail;
-        let hash = journal_client::ContentHash(content_hash);
+        let hash = journal_client::CheckpointContentHash(content_hash);
         let registered = RegisteredCheckpoint {
             position,
             end,

@@ -16,11 +16,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::leadership::require_leader;
-use super::lock::LockContender;
+use super::lock::LockContenderGuard;
 use super::session::{
     contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier, watch_for,
 };
-use super::{BuiltResponse, SharedApiState, drain_of, status};
+use super::{ResponseWithMemoryClaim, SharedApiState, drain_of, status};
 use crate::auth::Credentials;
 
 /// An observer is charged this many times the size of its largest response, until its stream ends.
@@ -53,7 +53,7 @@ impl ElectionService {
         &self,
         client: &Credentials,
         prefix: &[u8],
-    ) -> Result<BuiltResponse<LeaderResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<LeaderResponse>, Status> {
         let response = self.0.range(client, first_created(prefix)).await?;
         Ok(response.map(|mut range| LeaderResponse {
             header: range.header,
@@ -232,7 +232,7 @@ impl Election for ElectionService {
                 return Err(status);
             }
         }
-        let contender = LockContender::new(shared.clone(), key);
+        let contender = LockContenderGuard::new(shared.clone(), key);
         // Keep no stored values during the wait, because they are not charged.
         let header = response.header;
         drop((response, own));

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use etcd_memory::answers::with_current_payer;
-use etcd_memory::{MemoryClaim, ResponseMemory, SendProgress};
+use etcd_memory::{HeldResponseMemory, ResponseMemoryClaim, SendProgress};
 use etcd_replica::metrics::RequestKind;
 use etcd_replica::metrics::slow_requests;
-use etcd_replica::view::{RangePage, TxnRead};
+use etcd_replica::view::{RangePage, ReadOnlyTxnAnswer};
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use prost::Message;
@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    BuiltResponse, ResponseAttempt, SharedApiState, answer_of, convert, status, status_of_invalid,
-    status_of_read, unexpected, watch_cache,
+    ResponseAttempt, ResponseWithMemoryClaim, SharedApiState, answer_of, convert, status,
+    status_of_invalid, status_of_read, unexpected, watch_cache,
 };
 use crate::auth::Credentials;
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
@@ -75,7 +75,7 @@ impl SharedApiState {
         &self,
         client: &Credentials,
         request: RangeRequest,
-    ) -> Result<BuiltResponse<RangeResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<RangeResponse>, Status> {
         if !request.serializable && self.replica.is_learner() {
             return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
         }
@@ -97,7 +97,7 @@ impl SharedApiState {
         &self,
         client: &Credentials,
         request: RangeRequest,
-    ) -> Result<BuiltResponse<RangeResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<RangeResponse>, Status> {
         let consistency = Consistency::of_range(&request);
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
@@ -173,7 +173,7 @@ impl SharedApiState {
         &self,
         client: &Credentials,
         request: PutRequest,
-    ) -> Result<BuiltResponse<PutResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<PutResponse>, Status> {
         let bytes = request.encoded_len();
         match answer_of(
             self.propose(client, Command::Put(convert::put(request)), bytes)
@@ -203,7 +203,7 @@ impl SharedApiState {
         &self,
         client: &Credentials,
         request: DeleteRangeRequest,
-    ) -> Result<BuiltResponse<DeleteRangeResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<DeleteRangeResponse>, Status> {
         let bytes = request.encoded_len();
         let command = Command::DeleteRange(convert::delete_range(request));
         match answer_of(self.propose(client, command, bytes).await?)? {
@@ -237,7 +237,7 @@ impl SharedApiState {
         &self,
         client: &Credentials,
         request: TxnRequest,
-    ) -> Result<BuiltResponse<TxnResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<TxnResponse>, Status> {
         let bytes = request.encoded_len();
         let consistency = Consistency::of_txn(&request);
         let txn = convert::txn(request);
@@ -288,7 +288,7 @@ impl SharedApiState {
         client: &Credentials,
         txn: &Txn,
         consistency: Consistency,
-    ) -> Result<BuiltResponse<TxnResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<TxnResponse>, Status> {
         self.confirm_before_read(client, consistency).await?;
         let caller = self
             .permitted(client, |state, caller| state.check_txn(caller, txn))
@@ -315,7 +315,7 @@ impl SharedApiState {
             assert_snapshot(page);
         }
         Ok(response.map(
-            |TxnRead {
+            |ReadOnlyTxnAnswer {
                  revision,
                  succeeded,
                  pages,
@@ -364,7 +364,7 @@ impl SharedApiState {
         &self,
         revision: Revision,
         answer: &TxnAnswer,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<TxnResponse, Status> {
         Ok(TxnResponse {
             header: Some(self.header(revision)),
@@ -376,7 +376,7 @@ impl SharedApiState {
         &self,
         revision: Revision,
         answer: &TxnAnswer,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<TxnResponse, Status> {
         let mut responses = Vec::with_capacity(answer.ops.len());
         for op in &answer.ops {
@@ -394,7 +394,7 @@ impl SharedApiState {
         &'a self,
         revision: Revision,
         answer: &'a TxnAnswer,
-        claim: &'a mut MemoryClaim,
+        claim: &'a mut ResponseMemoryClaim,
     ) -> BoxFuture<'a, Result<TxnResponse, Status>> {
         self.txn_body(revision, answer, claim).boxed()
     }
@@ -405,7 +405,7 @@ impl SharedApiState {
         &self,
         revision: Revision,
         answer: &OpAnswer,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Result<ResponseOp, Status> {
         let header = Some(ResponseHeader {
             revision: answer.revision,
@@ -503,7 +503,7 @@ impl Kv for KvService {
         self.0
             .range(&Credentials::of(&request), request.into_inner())
             .await
-            .map(BuiltResponse::into_response)
+            .map(ResponseWithMemoryClaim::into_response)
     }
 
     type RangeStreamStream = Pieces;
@@ -532,7 +532,7 @@ impl Kv for KvService {
         let mut response = Response::new(Pieces { pieces, held: None });
         response
             .extensions_mut()
-            .insert(ResponseMemory::by_pieces(&sending));
+            .insert(HeldResponseMemory::by_pieces(&sending));
         tokio::spawn(with_current_payer(async move {
             let served = tokio::select! {
                 biased;
@@ -551,7 +551,7 @@ impl Kv for KvService {
         self.0
             .put(&Credentials::of(&request), request.into_inner())
             .await
-            .map(BuiltResponse::into_response)
+            .map(ResponseWithMemoryClaim::into_response)
     }
 
     async fn delete_range(
@@ -561,14 +561,14 @@ impl Kv for KvService {
         self.0
             .delete_range(&Credentials::of(&request), request.into_inner())
             .await
-            .map(BuiltResponse::into_response)
+            .map(ResponseWithMemoryClaim::into_response)
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         self.0
             .txn(&Credentials::of(&request), request.into_inner())
             .await
-            .map(BuiltResponse::into_response)
+            .map(ResponseWithMemoryClaim::into_response)
     }
 
     async fn compact(
@@ -583,14 +583,14 @@ impl Kv for KvService {
 }
 
 /// A piece of a streamed range, and the memory that it holds until it is sent.
-type Piece = (RangeStreamResponse, Option<ResponseMemory>);
+type Piece = (RangeStreamResponse, Option<HeldResponseMemory>);
 
 /// The stream of pieces to the client. The next piece is taken from the channel only when the
 /// previous one is completely or nearly sent. The channel is bounded, so a slow client slows down
 /// the task that reads the range.
 pub struct Pieces {
     pieces: mpsc::Receiver<Result<Piece, Status>>,
-    held: Option<ResponseMemory>,
+    held: Option<HeldResponseMemory>,
 }
 
 impl Stream for Pieces {
@@ -621,7 +621,7 @@ async fn stream_range(
             shared
                 .replica
                 .view
-                .range(&range, &mut MemoryClaim::unbounded())
+                .range(&range, &mut ResponseMemoryClaim::unbounded())
                 .await
                 .map_err(status_of_read)?,
         );
@@ -707,7 +707,7 @@ async fn stream_range(
                 sent + shared
                     .replica
                     .view
-                    .range(&rest, &mut MemoryClaim::unbounded())
+                    .range(&rest, &mut ResponseMemoryClaim::unbounded())
                     .await
                     .map_err(status_of_read)?
                     .count

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::{FairShareHold, MemoryClaim, RequestCharge};
+use etcd_memory::{FairShareHold, RequestCharge, ResponseMemoryClaim};
 use futures::StreamExt;
 use proto::etcd::lease_server::Lease;
 use proto::etcd::*;
@@ -15,7 +15,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::leadership::require_leader;
 use super::{
-    BuiltResponse, SharedApiState, answer_of, drain_of, status, status_of_refusal, unexpected,
+    ResponseWithMemoryClaim, SharedApiState, answer_of, drain_of, status, status_of_refusal,
+    unexpected,
 };
 use crate::auth::Credentials;
 use etcd_state::command::{AlarmKind, Caller, Command};
@@ -117,7 +118,7 @@ impl SharedApiState {
         &self,
         client: &Credentials,
         request: LeaseTimeToLiveRequest,
-    ) -> Result<BuiltResponse<LeaseTimeToLiveResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<LeaseTimeToLiveResponse>, Status> {
         let until = Instant::now() + self.config.limits.request_timeout();
         self.check_known(client).await?;
         self.confirm().await?;
@@ -145,7 +146,7 @@ impl SharedApiState {
         &self,
         caller: &Caller,
         request: &LeaseTimeToLiveRequest,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Option<Result<LeaseTimeToLiveResponse, Status>> {
         let LeaseTimeToLiveRequest { id, keys } = *request;
         let header = Some(self.header(self.replica.view.revision()));
@@ -208,7 +209,7 @@ impl SharedApiState {
     pub async fn all_leases(
         &self,
         client: &Credentials,
-    ) -> Result<BuiltResponse<LeaseLeasesResponse>, Status> {
+    ) -> Result<ResponseWithMemoryClaim<LeaseLeasesResponse>, Status> {
         self.check_known(client).await?;
         let caller = if self.replica.view.has_auth() {
             Some(self.may_list_leases(client).await?)
@@ -237,7 +238,7 @@ impl SharedApiState {
     async fn lease_expiries(
         &self,
         caller: Option<&Caller>,
-        claim: &mut MemoryClaim,
+        claim: &mut ResponseMemoryClaim,
     ) -> Vec<(Duration, i64)> {
         let mut ends = Vec::new();
         let mut next = Some(i64::MIN);
@@ -397,7 +398,7 @@ impl Lease for LeaseService {
         self.0
             .time_to_live(&Credentials::of(&request), request.into_inner())
             .await
-            .map(BuiltResponse::into_response)
+            .map(ResponseWithMemoryClaim::into_response)
     }
 
     async fn lease_leases(
@@ -407,6 +408,6 @@ impl Lease for LeaseService {
         self.0
             .all_leases(&Credentials::of(&request))
             .await
-            .map(BuiltResponse::into_response)
+            .map(ResponseWithMemoryClaim::into_response)
     }
 }

@@ -25,14 +25,14 @@ pub struct LockService(pub Arc<SharedApiState>);
 ///
 /// The adapter deletes the key on its own behalf, without checking the client's permissions,
 /// because the client had write permission when it created the key.
-pub struct LockContender {
+pub struct LockContenderGuard {
     shared: Arc<SharedApiState>,
     key: Option<Bytes>,
 }
 
-impl LockContender {
-    pub fn new(shared: Arc<SharedApiState>, key: Bytes) -> LockContender {
-        LockContender {
+impl LockContenderGuard {
+    pub fn new(shared: Arc<SharedApiState>, key: Bytes) -> LockContenderGuard {
+        LockContenderGuard {
             shared,
             key: Some(key),
         }
@@ -44,7 +44,7 @@ impl LockContender {
     }
 }
 
-impl Drop for LockContender {
+impl Drop for LockContenderGuard {
     fn drop(&mut self) {
         if let Some(key) = self.key.take() {
             let delete = etcd_state::command::DeleteRange {
@@ -72,7 +72,7 @@ impl Lock for LockService {
         let prefix = prefix_of(&name);
         let (response, _, own) =
             contend(shared, &client, &key, Bytes::new(), lease, &prefix).await?;
-        let contender = LockContender::new(shared.clone(), key.clone());
+        let contender = LockContenderGuard::new(shared.clone(), key.clone());
         let first = response.responses.last().and_then(|op| match &op.response {
             Some(proto::etcd::response_op::Response::ResponseRange(range)) => range.kvs.first(),
             _ => None,

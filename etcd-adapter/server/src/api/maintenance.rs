@@ -20,9 +20,9 @@ use super::{
 };
 use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
-use crate::nodes::{JournalNodes, ShownLeader};
+use crate::nodes::{JournalNodeManager, ShownLeader};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
-use etcd_state::mvcc::{Alarm, CommandAnswer, KvHash, KvHasher, MvccState, Revision, VersionPlace};
+use etcd_state::mvcc::{Alarm, CommandAnswer, KvHash, KvHasher, MvccState, Revision, VersionId};
 
 /// Maximum number of rows, and of bytes, that are hashed before the task yields.
 const HASH_ROWS: usize = 1000;
@@ -75,7 +75,7 @@ impl MaintenanceService {
     /// Moves the journal's leadership to the node of the member `target`.
     async fn move_leader_of_members(
         &self,
-        nodes: &JournalNodes,
+        nodes: &JournalNodeManager,
         target: u64,
     ) -> Result<(), Status> {
         let replica = &self.0.replica;
@@ -114,12 +114,12 @@ impl MaintenanceService {
                 return Err(status::COMPACTED.into());
             }
             let mut hash = KvHasher::new(revision, compacted);
-            let mut from = VersionPlace::default();
+            let mut from = VersionId::default();
             loop {
                 let rows = view
                     .record_failure(
                         view.store()
-                            .scan(from, VersionPlace::end_of(revision), HASH_ROWS, HASH_BYTES)
+                            .scan(from, VersionId::end_of(revision), HASH_ROWS, HASH_BYTES)
                             .map_err(ReadError::from),
                     )
                     .map_err(status_of_read)?;
@@ -127,7 +127,7 @@ impl MaintenanceService {
                     break;
                 };
                 view.with_state(|state| rows.iter().for_each(|row| hash.row(state.index(), row)));
-                from = VersionPlace {
+                from = VersionId {
                     main: last.main,
                     sub: last.sub + 1,
                 };

@@ -39,24 +39,24 @@ use proto::etcd::ResponseHeader;
 use tokio::time::Instant;
 use tonic::Status;
 
-use etcd_memory::{MemoryBudget, MemoryClaim, NoMemory};
+use etcd_memory::{MemoryBudget, NoMemory, ResponseMemoryClaim};
 use etcd_replica::Replica;
 use etcd_replica::boot::progress::BootProgress;
 use etcd_replica::env::{AdapterEnv, BlockingMode, RandomSource};
-use etcd_replica::linearizable::UnconfirmedRead;
-use etcd_replica::metrics::slow_requests::{self, LogLimit};
+use etcd_replica::linearizable::ReadConfirmationError;
+use etcd_replica::metrics::slow_requests::{self, LogLineRateLimiter};
 use etcd_replica::metrics::{AdapterMetrics, AtomicCount, RequestKind};
 use etcd_replica::partitions::Partition;
-use etcd_replica::proposal::{ProposeError, WriteShare};
+use etcd_replica::proposal::{ProposeError, WriteShareId};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{CommandRefusal, CommandReply, Revision};
-use refusals::RefusalRateLimiter;
+use refusals::QuotaRefusalThrottle;
 use status::{answer_of, status_of_invalid, status_of_read, status_of_refusal, unexpected};
 
 use crate::auth::Credentials;
 use crate::config::Config;
 use crate::drain::Drain;
-use crate::nodes::JournalNodes;
+use crate::nodes::JournalNodeManager;
 
 pub use auth::{PasswordHasher, TokenIssuer};
 pub use calls::CallCounters;
@@ -72,21 +72,21 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 pub struct SharedApiState {
     pub replica: Arc<Replica>,
     /// `None` unless the journal is on nodes that this adapter has found itself.
-    nodes: Option<Arc<JournalNodes>>,
+    nodes: Option<Arc<JournalNodeManager>>,
     pub(crate) config: Config,
     pub(crate) calls: Arc<CallCounters>,
     pub memory: MemoryBudget,
     pub metrics: Arc<AdapterMetrics>,
     pub(crate) tokens: TokenIssuer,
-    local_tokens: auth::LocalTokens,
+    local_tokens: auth::LocalTokenSigner,
     pub(crate) passwords: PasswordHasher,
     pub(crate) blocking_mode: BlockingMode,
     /// The rate limit of the log lines about failed logins.
-    failed_logins: Mutex<LogLimit>,
+    failed_logins: Mutex<LogLineRateLimiter>,
     /// The rate limit of the log lines about writes that overload refuses.
-    overloads: Mutex<LogLimit>,
+    overloads: Mutex<LogLineRateLimiter>,
     random: RandomSource,
-    refusals: RefusalRateLimiter,
+    refusals: QuotaRefusalThrottle,
     progress: Arc<BootProgress>,
     /// The times of the first and the last request in the latest series for moved kinds.
     misdirected: Mutex<Option<(Instant, Instant)>>,
@@ -95,7 +95,7 @@ pub struct SharedApiState {
 impl SharedApiState {
     pub(crate) fn new(
         replica: Arc<Replica>,
-        nodes: Option<Arc<JournalNodes>>,
+        nodes: Option<Arc<JournalNodeManager>>,
         config: &Config,
         env: &AdapterEnv,
         memory: MemoryBudget,
@@ -107,7 +107,7 @@ impl SharedApiState {
             nodes,
             config: config.clone(),
             calls: Arc::new(CallCounters::new(config.extensive_metrics)),
-            refusals: RefusalRateLimiter::new(memory.connections.bytes_max()),
+            refusals: QuotaRefusalThrottle::new(memory.connections.bytes_max()),
             memory,
             metrics,
             tokens: TokenIssuer::new(
@@ -115,7 +115,7 @@ impl SharedApiState {
                 env.random.clone(),
                 env.wall_clock.clone(),
             ),
-            local_tokens: auth::LocalTokens::new(&env.random),
+            local_tokens: auth::LocalTokenSigner::new(&env.random),
             passwords: PasswordHasher::new(
                 config.auth.bcrypt_cost,
                 env.blocking_mode,
@@ -300,16 +300,16 @@ impl SharedApiState {
             .confirm()
             .await
             .map_err(|unconfirmed| match unconfirmed {
-                UnconfirmedRead::Timeout => self.timed_out(),
-                UnconfirmedRead::TooMany => status::TOO_MANY_REQUESTS.into(),
-                UnconfirmedRead::Stopped => status::STOPPED.into(),
-                UnconfirmedRead::FailedOver => status::elsewhere(),
+                ReadConfirmationError::Timeout => self.timed_out(),
+                ReadConfirmationError::TooMany => status::TOO_MANY_REQUESTS.into(),
+                ReadConfirmationError::Stopped => status::STOPPED.into(),
+                ReadConfirmationError::FailedOver => status::elsewhere(),
             })
     }
 
     /// Starts building a response. `otherwise` is the error to return if the wait for memory times
     /// out.
-    fn attempt(&self, claim: MemoryClaim, otherwise: status::EtcdError) -> ResponseAttempt {
+    fn attempt(&self, claim: ResponseMemoryClaim, otherwise: status::EtcdError) -> ResponseAttempt {
         ResponseAttempt {
             claim,
             otherwise,
@@ -325,7 +325,7 @@ fn share_of(
     command: &Command,
     partition: Option<&Partition>,
     tenant: Option<&Caller>,
-) -> WriteShare {
+) -> WriteShareId {
     let is_renewal = matches!(command, Command::KeepAlive { .. });
     let is_grant_or_revoke = matches!(
         command,
@@ -334,17 +334,17 @@ fn share_of(
     if let Some(tenant) = tenant
         && (is_renewal || is_grant_or_revoke)
     {
-        return WriteShare::TenantLeases {
+        return WriteShareId::TenantLeases {
             user: tenant.user.as_str().into(),
         };
     }
     match partition {
-        Some(partition) => WriteShare::Partition {
+        Some(partition) => WriteShareId::Partition {
             name: partition.name.clone(),
             is_essential: partition.is_essential,
         },
-        None if is_renewal => WriteShare::Renewals,
-        None => WriteShare::Store,
+        None if is_renewal => WriteShareId::Renewals,
+        None => WriteShareId::Store,
     }
 }
 
@@ -362,7 +362,7 @@ impl Drop for CountOnDrop<'_> {
 /// exhausted, `finish` drops the partial response and waits for memory, and the caller builds the
 /// response again.
 struct ResponseAttempt {
-    claim: MemoryClaim,
+    claim: ResponseMemoryClaim,
     otherwise: status::EtcdError,
     timeout: Duration,
     /// Deadline for the wait for memory. Set by the first wait, because most responses never wait.
@@ -371,17 +371,20 @@ struct ResponseAttempt {
 
 impl ResponseAttempt {
     /// Resets the claim and returns it, for building the response from scratch.
-    fn claim(&mut self) -> &mut MemoryClaim {
+    fn claim(&mut self) -> &mut ResponseMemoryClaim {
         self.claim.restart();
         &mut self.claim
     }
 
     /// Completes the response. If the claim was refused, waits until the memory is available and
     /// returns `None`. The caller must then build the response again.
-    async fn finish<T>(&mut self, message: T) -> Result<Option<BuiltResponse<T>>, Status> {
+    async fn finish<T>(
+        &mut self,
+        message: T,
+    ) -> Result<Option<ResponseWithMemoryClaim<T>>, Status> {
         if !self.claim.is_refused() {
-            let claim = std::mem::replace(&mut self.claim, MemoryClaim::unbounded());
-            return Ok(Some(BuiltResponse { message, claim }));
+            let claim = std::mem::replace(&mut self.claim, ResponseMemoryClaim::unbounded());
+            return Ok(Some(ResponseWithMemoryClaim { message, claim }));
         }
         drop(message);
         let until = *self
@@ -403,22 +406,22 @@ impl ResponseAttempt {
 }
 
 /// A response message, with the claim on the memory that it uses.
-pub struct BuiltResponse<T> {
+pub struct ResponseWithMemoryClaim<T> {
     pub message: T,
-    claim: MemoryClaim,
+    claim: ResponseMemoryClaim,
 }
 
-impl<T> BuiltResponse<T> {
+impl<T> ResponseWithMemoryClaim<T> {
     /// A message that is too short to be charged to the memory budget.
-    fn free(message: T) -> BuiltResponse<T> {
-        BuiltResponse {
+    fn free(message: T) -> ResponseWithMemoryClaim<T> {
+        ResponseWithMemoryClaim {
             message,
-            claim: MemoryClaim::unbounded(),
+            claim: ResponseMemoryClaim::unbounded(),
         }
     }
 
-    fn map<U>(self, change: impl FnOnce(T) -> U) -> BuiltResponse<U> {
-        BuiltResponse {
+    fn map<U>(self, change: impl FnOnce(T) -> U) -> ResponseWithMemoryClaim<U> {
+        ResponseWithMemoryClaim {
             message: change(self.message),
             claim: self.claim,
         }

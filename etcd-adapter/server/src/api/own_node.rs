@@ -3,11 +3,11 @@
 use etcd_state::mvcc::MvccState;
 
 use super::SharedApiState;
-use crate::nodes::{JournalNodes, MissingVote, ShownLeader};
+use crate::nodes::{JournalNodeManager, MissingVote, ShownLeader};
 
 impl SharedApiState {
     /// The journal's nodes, if this adapter's member has one of them.
-    pub(crate) fn nodes_of_member(&self) -> Option<&JournalNodes> {
+    pub(crate) fn nodes_of_member(&self) -> Option<&JournalNodeManager> {
         self.nodes.as_deref().filter(|nodes| nodes.has_own_node())
     }
 
@@ -15,12 +15,12 @@ impl SharedApiState {
         self.nodes_of_member().is_some()
     }
 
-    /// See [`JournalNodes::missing_vote`].
+    /// See [`JournalNodeManager::missing_vote`].
     pub(crate) fn missing_vote(&self) -> Option<MissingVote> {
         self.nodes.as_ref()?.missing_vote(&self.replica)
     }
 
-    /// See [`JournalNodes::wait_for_own_vote`].
+    /// See [`JournalNodeManager::wait_for_own_vote`].
     pub(crate) async fn wait_for_own_vote(&self) {
         if let Some(nodes) = &self.nodes {
             nodes.wait_for_own_vote(&self.replica).await;

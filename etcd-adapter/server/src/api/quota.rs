@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use etcd_replica::partitions::{
-    self, DELETED_KEYS_MAX, Partition, TableInForce, TableSource, TableWrites,
+    self, DELETED_KEYS_MAX, Partition, PartitionTableInForce, PartitionTableSource,
+    PartitionTableWrites,
 };
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -27,9 +28,9 @@ impl SharedApiState {
         client: &Credentials,
         command: &Command,
         bytes: usize,
-        in_force: Option<(&TableInForce, &Partition)>,
+        in_force: Option<(&PartitionTableInForce, &Partition)>,
     ) -> Result<Caller, Status> {
-        let table = TableWrites::of(command);
+        let table = PartitionTableWrites::of(command);
         let is_tenants_grant = matches!(command, Command::LeaseGrant { .. })
             && self.is_tenant(&self.caller(client).await?);
         let is_essential = match in_force {
@@ -81,7 +82,7 @@ impl SharedApiState {
     async fn check_table(
         &self,
         client: &Credentials,
-        table: &TableWrites<'_>,
+        table: &PartitionTableWrites<'_>,
     ) -> Result<(), Status> {
         let view = &self.replica.view;
         if !table.puts.is_empty() {
@@ -90,7 +91,7 @@ impl SharedApiState {
             // Without a table, a range that covers its key is an ordinary one. Catch up first,
             // because another adapter may just have set the table.
             self.confirm().await?;
-            if matches!(partitions::source(view), TableSource::Key(_)) {
+            if matches!(partitions::source(view), PartitionTableSource::Key(_)) {
                 self.check_root(client).await?;
             }
         }

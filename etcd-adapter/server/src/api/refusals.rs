@@ -26,17 +26,17 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// is a third of one connection's share, so that the connection's other requests still get memory.
 const MEMORY_PART: usize = 32;
 
-pub(super) struct RefusalRateLimiter {
+pub(super) struct QuotaRefusalThrottle {
     /// The turn of the next refusal, if that is in the future.
     next: Mutex<Instant>,
     /// One permit for each byte that may wait.
     waiting: Semaphore,
 }
 
-impl RefusalRateLimiter {
+impl QuotaRefusalThrottle {
     /// `memory_bytes` is the size of the connections' part of the memory budget.
-    pub fn new(memory_bytes: usize) -> RefusalRateLimiter {
-        RefusalRateLimiter {
+    pub fn new(memory_bytes: usize) -> QuotaRefusalThrottle {
+        QuotaRefusalThrottle {
             next: Mutex::new(Instant::now()),
             waiting: Semaphore::new(memory_bytes / MEMORY_PART),
         }
@@ -72,7 +72,7 @@ mod tests {
     const REQUEST_BYTES: usize = 12 << 10;
 
     /// How long each of this many simultaneous refusals waits.
-    async fn waits(refusals: &RefusalRateLimiter, count: usize) -> Vec<Duration> {
+    async fn waits(refusals: &QuotaRefusalThrottle, count: usize) -> Vec<Duration> {
         let began = Instant::now();
         let wait = |_| async move {
             refusals.wait_for_turn(REQUEST_BYTES).await;
@@ -83,7 +83,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_that_retry_at_once_are_held_to_the_rate() {
-        let refusals = &RefusalRateLimiter::new(1 << 30);
+        let refusals = &QuotaRefusalThrottle::new(1 << 30);
         let began = Instant::now();
         let retry = |_| async move {
             for _ in 0..40 {
@@ -100,7 +100,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_burst_does_not_wait_and_a_flood_waits_a_second_at_most() {
-        let refusals = RefusalRateLimiter::new(4 << 30);
+        let refusals = QuotaRefusalThrottle::new(4 << 30);
         for _ in 0..2 {
             let waits = waits(&refusals, 3000).await;
             assert!(waits[..100].iter().all(Duration::is_zero));
@@ -110,7 +110,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_bounded_number_of_bytes_waits() {
-        let refusals = RefusalRateLimiter::new(10 * (REQUEST_BYTES + CALL_BYTES) * MEMORY_PART);
+        let refusals = QuotaRefusalThrottle::new(10 * (REQUEST_BYTES + CALL_BYTES) * MEMORY_PART);
         for _ in 0..2 {
             assert_eq!(
                 waits(&refusals, 500)

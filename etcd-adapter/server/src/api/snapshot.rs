@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_file::{DatabaseWriter, RunningChecksum, SnapshotStamp};
 use etcd_memory::answers::with_current_payer;
-use etcd_memory::{MemoryClaim, ResponseMemory, SendProgress};
-use etcd_replica::snapshot::{PIECE_BYTES, Snapshot, SnapshotClosed, SnapshotVersion};
+use etcd_memory::{HeldResponseMemory, ResponseMemoryClaim, SendProgress};
+use etcd_replica::snapshot::{KeyVersionInSnapshot, PIECE_BYTES, Snapshot, SnapshotClosed};
 use etcd_replica::store::{StoreError, origin_among};
 use etcd_replica::view::ReadError;
 use proto::etcd::SnapshotResponse;
@@ -49,7 +49,7 @@ pub fn stream(
     let mut response = Response::new(ReceiverStream::new(messages));
     response
         .extensions_mut()
-        .insert(ResponseMemory::by_pieces(&sending));
+        .insert(HeldResponseMemory::by_pieces(&sending));
     tokio::spawn(with_current_payer(async move {
         let sent = tokio::select! {
             biased;
@@ -161,7 +161,7 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
 async fn claim(
     shared: &SharedApiState,
     sending: &Arc<SendProgress>,
-) -> Result<MemoryClaim, Status> {
+) -> Result<ResponseMemoryClaim, Status> {
     let versions = shared
         .replica
         .view
@@ -174,7 +174,7 @@ async fn claim(
     loop {
         attempt
             .claim()
-            .grow(versions * size_of::<SnapshotVersion>() + PIECES * piece);
+            .grow(versions * size_of::<KeyVersionInSnapshot>() + PIECES * piece);
         if let Some(built) = attempt.finish(()).await? {
             return Ok(built.claim);
         }

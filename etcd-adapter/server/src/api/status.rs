@@ -221,7 +221,7 @@ pub(super) fn status_of_refusal(refusal: CommandRefusal) -> Status {
         CommandRefusal::BadTransferee => BAD_LEADER_TRANSFEREE,
         CommandRefusal::NotLeader => NOT_LEADER,
         CommandRefusal::DowngradeInProgress => DOWNGRADE_IN_PROGRESS,
-        CommandRefusal::Auth(refusal) => known_of_auth(refusal),
+        CommandRefusal::Auth(refusal) => error_of_auth(refusal),
         CommandRefusal::MemberHasNode => UNHEALTHY,
         CommandRefusal::HelloOutdated
         | CommandRefusal::HelloRemoved
@@ -258,7 +258,7 @@ pub fn status_of_read(error: ReadError) -> Status {
     }
 }
 
-fn known_of_auth(refusal: AuthRefusal) -> EtcdError {
+fn error_of_auth(refusal: AuthRefusal) -> EtcdError {
     match refusal {
         AuthRefusal::RootUserMissing => ROOT_USER_MISSING,
         AuthRefusal::RootRoleMissing => ROOT_ROLE_MISSING,

@@ -17,7 +17,7 @@ use proto::etcd::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
-use super::{BuiltResponse, GrpcServices, SharedApiState, calls, headers, status};
+use super::{GrpcServices, ResponseWithMemoryClaim, SharedApiState, calls, headers, status};
 use crate::auth::{Credentials, token_of};
 
 /// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and
@@ -168,7 +168,7 @@ impl GrpcServices {
                 shared
                     .compact(&client, request)
                     .await
-                    .map(BuiltResponse::free)
+                    .map(ResponseWithMemoryClaim::free)
             }),
             Method::Grant => respond(
                 shared,
@@ -178,7 +178,7 @@ impl GrpcServices {
                     shared
                         .grant(&client, request.id, request.ttl)
                         .await
-                        .map(BuiltResponse::free)
+                        .map(ResponseWithMemoryClaim::free)
                 },
             ),
             Method::Revoke => respond(
@@ -189,7 +189,7 @@ impl GrpcServices {
                     shared
                         .revoke(&client, request.id)
                         .await
-                        .map(BuiltResponse::free)
+                        .map(ResponseWithMemoryClaim::free)
                 },
             ),
             Method::TimeToLive => respond(shared, call, message, async move |shared, request| {
@@ -214,7 +214,7 @@ fn respond<Request, Response, Running>(
 where
     Request: Message + Default + 'static,
     Response: Message,
-    Running: Future<Output = Result<BuiltResponse<Response>, Status>> + Send,
+    Running: Future<Output = Result<ResponseWithMemoryClaim<Response>, Status>> + Send,
 {
     Box::pin(async move {
         let started = shared.calls.begun(call.metrics, call.timeout);
@@ -264,7 +264,7 @@ fn decode<Request: Message + Default + 'static>(
 
 /// Encodes a response, and keeps only the memory that the encoded message needs.
 fn encode(
-    BuiltResponse { message, claim }: BuiltResponse<impl Message>,
+    ResponseWithMemoryClaim { message, claim }: ResponseWithMemoryClaim<impl Message>,
 ) -> Result<etcd_http2::UnaryResponse, Status> {
     let mut bytes = Vec::new();
     write_message(&message, &mut bytes)?;

@@ -17,7 +17,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use etcd_memory::{
-    MemoryPool, PoolShare, READ_TIMEOUT, RequestCharge, ResponseMemory, SendProgress, TenantMemory,
+    HeldResponseMemory, MemoryPool, PoolCharge, READ_TIMEOUT, RequestCharge, SendProgress,
+    TenantMemory,
 };
 use etcd_replica::watch::{
     CreateResult, WatchEvent, WatchOptions, WatchQueueItem, WatchResponseFrame, WatchSession,
@@ -38,7 +39,7 @@ use tonic::{Code, Status};
 
 use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
-use super::watch_body::{self, EventMemoryShare, WatchResponses};
+use super::watch_body::{self, HeldEventMemoryShare, WatchResponses};
 use super::watch_order::WatchOrderCheck;
 use super::{SharedApiState, drain_of};
 use crate::auth::Credentials;
@@ -120,7 +121,7 @@ impl WatchService {
         );
         response
             .extensions_mut()
-            .insert(ResponseMemory::uncounted(&sending));
+            .insert(HeldResponseMemory::uncounted(&sending));
         Ok(response)
     }
 }
@@ -130,7 +131,7 @@ impl WatchService {
 type QueuedResponse = (
     Result<WatchResponseFrame, Status>,
     OwnedSemaphorePermit,
-    EventMemoryShare,
+    HeldEventMemoryShare,
 );
 
 /// The bounded queue of responses to the client.
@@ -248,10 +249,10 @@ struct Stream {
     order: WatchOrderCheck,
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`,
     /// which counts only watchers, and `watches`, which counts watchers and events.
-    watchers_memory: [PoolShare; 2],
+    watchers_memory: [PoolCharge; 2],
     /// The same memory in the pool `root_watchers`, or in the pool of a tenant, if a user created
     /// the first watcher.
-    user_memory: Option<PoolShare>,
+    user_memory: Option<PoolCharge>,
     /// Number of progress requests that still need an answer. Answering needs a check that all
     /// watchers of the stream are up to date, so the requests are collected and share one check.
     progress_requests: usize,
@@ -506,13 +507,13 @@ impl Stream {
     async fn send_queued(&mut self) -> Result<(), End> {
         let began = Instant::now();
         let sent = self.events_sent;
-        let pumped = self.send_queued_unmeasured().await;
+        let result = self.send_queued_unmeasured().await;
         if self.events_sent > sent {
             self.shared
                 .metrics
                 .watched(self.events_sent - sent, began.elapsed());
         }
-        pumped
+        result
     }
 
     async fn send_queued_unmeasured(&mut self) -> Result<(), End> {
@@ -731,7 +732,7 @@ impl Stream {
         let began = Instant::now();
         let sent = self.send(head).await;
         self.shared.metrics.watch_control.observe(began.elapsed());
-        sent
+        result
     }
 
     async fn send_progress(&mut self, watch_id: i64, revision: Revision) -> Result<(), End> {
@@ -743,7 +744,7 @@ impl Stream {
             })
             .await;
         self.shared.metrics.watch_progress.observe(began.elapsed());
-        sent
+        result
     }
 
     async fn send(&mut self, head: WatchResponse) -> Result<(), End> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Poll, Wake, ready};
 
 use bytes::Bytes;
-use etcd_memory::{ChargedBytes, ConnectionCharges, PoolShare, RequestCharge, SendProgress};
+use etcd_memory::{ChargedBytes, ConnectionCharges, PoolCharge, RequestCharge, SendProgress};
 use etcd_replica::watch::WatchResponseFrame;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -29,10 +29,10 @@ const CHUNK_BYTES: usize = 32 << 10;
 const UNRESERVED_BYTES_MAX: usize = 128 << 10;
 
 /// A response's share of the memory for events, and of its tenant's limit.
-pub type EventMemoryShare = (PoolShare, Option<PoolShare>);
+pub type HeldEventMemoryShare = (PoolCharge, Option<PoolCharge>);
 /// The responses of a stream.
 pub type WatchResponses =
-    BoxStream<'static, (Result<WatchResponseFrame, Status>, EventMemoryShare)>;
+    BoxStream<'static, (Result<WatchResponseFrame, Status>, HeldEventMemoryShare)>;
 
 /// Ends the stream when its reservation is evicted.
 struct GiveUp(Arc<SendProgress>);
@@ -103,7 +103,7 @@ pub fn body(
 /// `_counted` keeps the events counted during the wait.
 async fn encode_large(
     frame: WatchResponseFrame,
-    _counted: EventMemoryShare,
+    _counted: HeldEventMemoryShare,
     charge: RequestCharge,
 ) -> Result<Bytes, Status> {
     charge.reserve(frame.encoded_len()).await;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use etcd_state::mvcc::{Revision, VersionPlace};
+use etcd_state::mvcc::{Revision, VersionId};
 use journal_client::assert_promise;
 
 /// The place up to which each watcher of a stream was served.
@@ -17,7 +17,7 @@ use journal_client::assert_promise;
 #[derive(Default)]
 pub struct WatchOrderCheck {
     /// The place is `None` until the watcher's first event or notification.
-    served: BTreeMap<i64, Option<VersionPlace>>,
+    served: BTreeMap<i64, Option<VersionId>>,
 }
 
 impl WatchOrderCheck {
@@ -30,7 +30,7 @@ impl WatchOrderCheck {
         self.served.remove(&watcher);
     }
 
-    pub fn on_events(&mut self, watcher: i64, places: impl IntoIterator<Item = VersionPlace>) {
+    pub fn on_events(&mut self, watcher: i64, places: impl IntoIterator<Item = VersionId>) {
         let served = self.of(watcher);
         for at in places {
             assert_promise!(
@@ -51,7 +51,7 @@ impl WatchOrderCheck {
         }
     }
 
-    fn of(&mut self, watcher: i64) -> &mut Option<VersionPlace> {
+    fn of(&mut self, watcher: i64) -> &mut Option<VersionId> {
         debug_assert!(
             self.served.contains_key(&watcher),
             "a watcher is served before its creation or after its end"
@@ -60,8 +60,8 @@ impl WatchOrderCheck {
     }
 }
 
-fn advance(served: &mut Option<VersionPlace>, revision: Revision) {
-    let end = Some(VersionPlace::end_of(revision));
+fn advance(served: &mut Option<VersionId>, revision: Revision) {
+    let end = Some(VersionId::end_of(revision));
     assert_promise!(
         *served <= end,
         "progress goes back: {revision} after {served:?}"
@@ -76,7 +76,7 @@ mod tests {
     fn served_up_to(revision: Revision) -> WatchOrderCheck {
         let mut order = WatchOrderCheck::default();
         order.on_created(1);
-        order.on_events(1, [VersionPlace::start_of(revision)]);
+        order.on_events(1, [VersionId::start_of(revision)]);
         order
     }
 
@@ -85,7 +85,7 @@ mod tests {
     fn no_event_follows_the_progress_that_covers_it() {
         let mut order = served_up_to(5);
         order.on_progress_of_all(6);
-        order.on_events(1, [VersionPlace::start_of(6)]);
+        order.on_events(1, [VersionId::start_of(6)]);
     }
 
     #[test]
@@ -99,6 +99,6 @@ mod tests {
         let mut order = served_up_to(5);
         order.on_ended(1);
         order.on_created(1);
-        order.on_events(1, [VersionPlace::start_of(2)]);
+        order.on_events(1, [VersionId::start_of(2)]);
     }
 }

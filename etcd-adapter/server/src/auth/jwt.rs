@@ -79,7 +79,7 @@ pub struct VerifyOnly;
 
 impl fmt::Debug for JwtSigner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Jwt({})", self.method)
+        write!(f, "JwtSigner({})", self.method)
     }
 }
 

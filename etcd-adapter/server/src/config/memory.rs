@@ -1,6 +1,6 @@
 //! The memory budget for clients, derived from the memory of this machine or container.
 
-use etcd_replica::process::memory_limits::MemoryLimits;
+use etcd_replica::process::memory_limits::SystemMemoryLimits;
 
 /// The budget is the size of the memory divided by this number.
 const SHARE: usize = 4;
@@ -14,5 +14,5 @@ pub fn for_clients() -> usize {
 
 /// The memory of this machine, container or service, in bytes.
 pub fn machine_memory() -> Option<usize> {
-    MemoryLimits::read().total?.try_into().ok()
+    SystemMemoryLimits::read().total?.try_into().ok()
 }

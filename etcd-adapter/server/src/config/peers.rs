@@ -4,11 +4,11 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use journal_client::tls::{ServerTlsFiles, TlsOptions};
+use journal_client::tls::{ServerTlsFiles, ServerTlsOptions};
 
 use super::tls::{self, SelfSignedCertificate};
 use super::values::{self, AddressExposure};
-use super::{EntrySource, GivenValues, Url};
+use super::{GivenValues, JournalBackendConfig, Url};
 
 /// The adapters on other machines. Each is a standby adapter for the clients of the others.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,9 +112,9 @@ impl PeerConfig {
 pub struct PeerConfigContext<'a> {
     pub name: &'a str,
     pub data_dir: &'a Path,
-    pub source: &'a EntrySource,
+    pub source: &'a JournalBackendConfig,
     pub clients: &'a [Url],
-    pub options: TlsOptions,
+    pub options: ServerTlsOptions,
     pub local_address: Option<IpAddr>,
 }
 
@@ -128,7 +128,7 @@ pub fn build(g: &mut GivenValues, context: PeerConfigContext<'_>) -> PeerConfig 
         local_address,
     } = context;
     let mut urls = g.list("listen-peer-urls", values::url);
-    if matches!(source, EntrySource::Ephemeral) && !urls.is_empty() {
+    if matches!(source, JournalBackendConfig::Ephemeral) && !urls.is_empty() {
         urls.clear();
         g.ignored
             .push("listen-peer-urls (an ephemeral journal has no other adapters)".into());

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use journal_client::tls::{
-    CertificateRole, ClientRequirements, ServerTlsFiles, TlsIdentity, TlsOptions,
+    CertificateRole, ClientCertRequirements, ServerTlsFiles, ServerTlsOptions, TlsIdentity,
 };
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
@@ -117,7 +117,7 @@ pub fn build_peers(
     g: &mut GivenValues,
     needed: bool,
     self_signed: Option<&SelfSignedCertificate>,
-    options: TlsOptions,
+    options: ServerTlsOptions,
 ) -> Option<ServerTlsFiles> {
     let (names, common_names) =
         build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
@@ -145,8 +145,8 @@ pub fn build_peers(
     // `servers_only` refuses certificates that are valid only for client authentication. Clients
     // must stay out, even if their certificates come from the same CA as those of peers, because a
     // peer is trusted to name the user of each client that it forwards. Clients may have other
-    // usages, too, so `StandbyService` also checks the peer's host.
-    let clients = ca.map(|ca| ClientRequirements {
+    // usages, too, so `ForwardedClientService` also checks the peer's host.
+    let clients = ca.map(|ca| ClientCertRequirements {
         ca,
         revoked,
         names,
@@ -189,7 +189,7 @@ fn name(text: &str) -> Result<ServerName<'static>, String> {
 /// Without a CA, etcd ignores `client-cert-auth` unless it `serves_cert_file`. Then it trusts the
 /// system's authorities, which would admit the holder of any public certificate, so that is refused
 /// here.
-fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<ClientRequirements> {
+fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<ClientCertRequirements> {
     let ca = g.text("trusted-ca-file").map(PathBuf::from);
     let revoked = g.text("client-crl-file").map(PathBuf::from);
     let (names, common_names) =
@@ -204,7 +204,7 @@ fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<ClientRe
             "client-cert-auth (without trusted-ca-file, no client needs a certificate)".into(),
         );
     }
-    ca.map(|ca| ClientRequirements {
+    ca.map(|ca| ClientCertRequirements {
         ca,
         revoked,
         names,
@@ -214,7 +214,7 @@ fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<ClientRe
     })
 }
 
-fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
+fn build_tls_options(g: &mut GivenValues) -> ServerTlsOptions {
     let least = g
         .get("tls-min-version", version)
         .flatten()
@@ -234,9 +234,9 @@ fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
     }
     let named = g.list("cipher-suites", suite);
     if g.text("cipher-suites").is_none() {
-        return TlsOptions {
+        return ServerTlsOptions {
             versions,
-            ..TlsOptions::default()
+            ..ServerTlsOptions::default()
         };
     }
     if least == &TLS13 {
@@ -251,7 +251,7 @@ fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
         .into_iter()
         .filter_map(Result::ok)
         .filter(|suite| suite.tls13().is_none());
-    let own = TlsOptions::default()
+    let own = ServerTlsOptions::default()
         .suites
         .into_iter()
         .filter(|suite| suite.tls13().is_some());
@@ -263,7 +263,7 @@ fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
         g.problems
             .push("cipher-suites: none of them is supported, and TLS1.3 is disabled".into());
     }
-    TlsOptions { versions, suites }
+    ServerTlsOptions { versions, suites }
 }
 
 /// Parses a TLS version. `None` for an empty string.
@@ -279,7 +279,7 @@ fn version(text: &str) -> Result<Option<&'static SupportedProtocolVersion>, Stri
 /// Looks up a cipher suite by name. The outer error means that the name is unknown. The inner error
 /// holds the name of a suite that is too weak, which the caller skips.
 fn suite(text: &str) -> Result<Result<SupportedCipherSuite, String>, String> {
-    let all = TlsOptions::default().suites;
+    let all = ServerTlsOptions::default().suites;
     // Names that Go used before the suites were standardized.
     let settled = match text {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" => "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",

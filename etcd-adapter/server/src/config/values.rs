@@ -13,11 +13,11 @@ pub struct Url {
     /// The URL as the operator wrote it.
     pub text: String,
     pub tls: bool,
-    pub place: SocketPlace,
+    pub place: SocketAddress,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SocketPlace {
+pub enum SocketAddress {
     /// `host:port`.
     Tcp(String),
     Unix(PathBuf),
@@ -39,24 +39,26 @@ impl Url {
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
         };
         match &self.place {
-            SocketPlace::Unix(_) => AddressExposure::File,
-            SocketPlace::Tcp(address) if is_loopback(host_of(address)) => AddressExposure::Machine,
-            SocketPlace::Tcp(_) => AddressExposure::Network,
+            SocketAddress::Unix(_) => AddressExposure::File,
+            SocketAddress::Tcp(address) if is_loopback(host_of(address)) => {
+                AddressExposure::Machine
+            }
+            SocketAddress::Tcp(_) => AddressExposure::Network,
         }
     }
 
     /// The host, as a certificate names it. As in etcd, a socket's file name counts as `host:port`.
     pub fn host(&self) -> Option<ServerName<'static>> {
         let address = match &self.place {
-            SocketPlace::Tcp(address) => address.as_str(),
-            SocketPlace::Unix(path) => path.file_name()?.to_str()?,
+            SocketAddress::Tcp(address) => address.as_str(),
+            SocketAddress::Unix(path) => path.file_name()?.to_str()?,
         };
         ServerName::try_from(host_of(address).to_owned()).ok()
     }
 
     /// The host, if it is written as an IP address.
     pub fn ip(&self) -> Option<IpAddr> {
-        let SocketPlace::Tcp(address) = &self.place else {
+        let SocketAddress::Tcp(address) = &self.place else {
             return None;
         };
         host_of(address).parse().ok()
@@ -71,13 +73,13 @@ impl Url {
     /// Resolves the URL to TCP socket addresses. Empty for a Unix socket.
     pub fn sockets(&self) -> std::io::Result<Vec<SocketAddr>> {
         match &self.place {
-            SocketPlace::Tcp(address) => {
+            SocketAddress::Tcp(address) => {
                 let mut found: Vec<_> = address.to_socket_addrs()?.collect();
                 found.sort();
                 found.dedup();
                 Ok(found)
             }
-            SocketPlace::Unix(_) => Ok(Vec::new()),
+            SocketAddress::Unix(_) => Ok(Vec::new()),
         }
     }
 }
@@ -106,9 +108,9 @@ pub fn url(text: &str) -> Result<Url, String> {
             {
                 return Err(advice());
             }
-            SocketPlace::Tcp(address.to_owned())
+            SocketAddress::Tcp(address.to_owned())
         }
-        "unix" | "unixs" if !rest.is_empty() => SocketPlace::Unix(PathBuf::from(rest)),
+        "unix" | "unixs" if !rest.is_empty() => SocketAddress::Unix(PathBuf::from(rest)),
         _ => return Err(advice()),
     };
     Ok(Url {
@@ -152,12 +154,12 @@ mod tests {
     fn a_url_determines_tls_and_the_address() {
         assert_eq!(
             url("http://localhost:2379").unwrap().place,
-            SocketPlace::Tcp("localhost:2379".into())
+            SocketAddress::Tcp("localhost:2379".into())
         );
         assert!(url("https://[::1]:2379").unwrap().tls);
         assert_eq!(
             url("unix:///run/a.sock").unwrap().place,
-            SocketPlace::Unix("/run/a.sock".into())
+            SocketAddress::Unix("/run/a.sock".into())
         );
         assert!(url("unixs:///run/a.sock").unwrap().tls);
         for bad in [

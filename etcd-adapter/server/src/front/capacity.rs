@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use etcd_replica::metrics::recent::{SAMPLE_EVERY, TotalsSample};
-use etcd_replica::partitions::{Partition, SizeTier, TableOrigin, TierUsage};
+use etcd_replica::metrics::recent::{ApplyTotalsSample, SAMPLE_EVERY};
+use etcd_replica::partitions::{ClusterSizeTier, Partition, PartitionTableOrigin, SizeTierUsage};
 use proto::Trouble;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::api::SharedApiState;
-use crate::config::{self, EntrySource};
+use crate::config::{self, JournalBackendConfig};
 
 /// From this part of any dimension of its tier on, an adapter warns. The alert in
 /// `deploy/alerts.yaml` follows it.
@@ -26,7 +26,7 @@ pub struct CapacityPage {
     pub member: u64,
     pub name: String,
     pub tier: Option<String>,
-    pub usage: TierUsage,
+    pub usage: SizeTierUsage,
     /// The memory of the machine or container. `None` if it cannot be read.
     pub memory_bytes: Option<u64>,
     /// The size of the store's file system. `None` if the store has no directory.
@@ -56,11 +56,11 @@ impl CapacityPage {
         let in_force = shared.replica.partitions.in_force();
         let origin = match in_force.as_ref().map(|in_force| &in_force.origin) {
             None => "There are no partitions: one quota limits the whole store, as in etcd.".into(),
-            Some(TableOrigin::BuiltIn) => "The built-in table is in force.".into(),
-            Some(TableOrigin::Key(revision)) => {
+            Some(PartitionTableOrigin::BuiltIn) => "The built-in table is in force.".into(),
+            Some(PartitionTableOrigin::Key(revision)) => {
                 format!("The table of revision {revision} is in force.")
             }
-            Some(TableOrigin::Invalid(why)) => {
+            Some(PartitionTableOrigin::Invalid(why)) => {
                 format!("The built-in table is in force, because of an {why}")
             }
         };
@@ -75,8 +75,10 @@ impl CapacityPage {
             refusals: partition.refusals(),
         };
         let store_bytes = match shared.config.source {
-            EntrySource::Ephemeral => None,
-            EntrySource::Cluster(_) => Some((shared.config.space)(&shared.config.data_dir)?.total),
+            JournalBackendConfig::Ephemeral => None,
+            JournalBackendConfig::Cluster(_) => {
+                Some((shared.config.space)(&shared.config.data_dir)?.total)
+            }
         };
         let mut leases = Vec::from_iter(
             shared
@@ -108,12 +110,12 @@ impl CapacityPage {
     }
 }
 
-fn tier(shared: &SharedApiState) -> Option<&'static SizeTier> {
+fn tier(shared: &SharedApiState) -> Option<&'static ClusterSizeTier> {
     shared.replica.partitions.in_force()?.table.tier
 }
 
-fn sample(shared: &SharedApiState) -> TotalsSample {
-    TotalsSample {
+fn sample(shared: &SharedApiState) -> ApplyTotalsSample {
+    ApplyTotalsSample {
         at: Instant::now(),
         changes: shared.metrics.events.get(),
         put_bytes: shared.metrics.put_bytes.get(),
@@ -121,13 +123,13 @@ fn sample(shared: &SharedApiState) -> TotalsSample {
     }
 }
 
-fn usage(shared: &SharedApiState) -> TierUsage {
+fn usage(shared: &SharedApiState) -> SizeTierUsage {
     let (bytes, objects) = shared
         .replica
         .view
         .with_state(|state| (state.logical_bytes(), state.index().live()));
     let rates = shared.metrics.recent.rates(sample(shared));
-    TierUsage {
+    SizeTierUsage {
         bytes,
         objects,
         writes_per_second: rates.changes,

@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response, header};
 use journal_client::LONG_DEADLINE;
 use journal_client::tls::{
-    PendingHandshakes, ReadAhead, Reloading, ServerTlsFiles, TlsError, log_refused,
+    PendingHandshakes, ReadAheadConnection, Reloading, ServerTlsFiles, TlsError, log_refused,
 };
 use journal_client::transport::Io;
 use rustls::pki_types::CertificateDer;
@@ -30,7 +30,7 @@ use tonic::body::Body;
 
 use super::pages::AdapterPages;
 use super::replaying::PrefixedIo;
-use super::standby_service::StandbyService;
+use super::standby_service::ForwardedClientService;
 use super::{access, guests, http1};
 use crate::api::{GrpcServices, UnaryCall, is_of_service};
 use crate::auth::{CommonName, Credentials};
@@ -111,7 +111,7 @@ pub struct ClientFrontend {
     pub guests_stay: Duration,
     /// Set only for the peer listener, to which the supervisors of other machines connect. Each
     /// connection there is a tunnel that carries one forwarded client.
-    pub standby_service: Option<StandbyService>,
+    pub standby_service: Option<ForwardedClientService>,
 }
 
 /// Answers the requests of one connection.
@@ -323,7 +323,7 @@ pub async fn admitted(
     let secured = async {
         let config = tls.for_connection().await;
         tokio_rustls::TlsAcceptor::from(config)
-            .accept(ReadAhead::new(stream))
+            .accept(ReadAheadConnection::new(stream))
             .await
     };
     let secured = tokio::time::timeout(LONG_DEADLINE, HANDSHAKES.run(address, secured)).await;

@@ -9,9 +9,9 @@ use etcd_replica::apply::ApplyStatus;
 use etcd_replica::boot::progress::{BootProgress, BootStep};
 use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::linearizable::UnconfirmedRead;
+use etcd_replica::linearizable::ReadConfirmationError;
 use etcd_replica::metrics::AdapterMetrics;
-use etcd_replica::partitions::{Partition, TableInForce, TableOrigin};
+use etcd_replica::partitions::{Partition, PartitionTableInForce, PartitionTableOrigin};
 use journal_service::metrics::MetricsPage;
 use journal_view::live::{LiveView, page_data};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::capacity::{self, CapacityPage};
 use super::kinds::KindStatus;
 use super::metrics;
-use super::pages::{HealthCheckKind, HealthSource};
+use super::pages::{HttpPageSource, NamedHealthCheck};
 use super::status::{AdapterReport, SystemStatus};
 use super::usage::UsagePage;
 use crate::api::SharedApiState;
@@ -111,7 +111,9 @@ impl HealthResponder {
                     || shared.replica.own_alarm().is_some()
                     || shared.replica.is_below_reserve();
                 let in_force = shared.replica.partitions.in_force();
-                let partitions = in_force.as_deref().map_or(&[][..], TableInForce::all);
+                let partitions = in_force
+                    .as_deref()
+                    .map_or(&[][..], PartitionTableInForce::all);
                 let is_near = |bytes: u64, quota: Option<u64>| {
                     quota.is_some_and(|quota| bytes > quota / 10 * 8)
                 };
@@ -127,7 +129,7 @@ impl HealthResponder {
                 };
                 let is_invalid = in_force
                     .as_ref()
-                    .is_some_and(|it| matches!(it.origin, TableOrigin::Invalid(_)));
+                    .is_some_and(|it| matches!(it.origin, PartitionTableOrigin::Invalid(_)));
                 // `NO_STANDBY` is reported only while the journal answers. Without the journal no
                 // standby adapter can be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
@@ -171,17 +173,17 @@ impl HealthResponder {
 }
 
 #[async_trait]
-impl HealthSource for HealthResponder {
-    async fn check(&self, check: HealthCheckKind) -> Result<(), String> {
+impl HttpPageSource for HealthResponder {
+    async fn check(&self, check: NamedHealthCheck) -> Result<(), String> {
         let Some(shared) = self.shared.get() else {
             // While the adapter is starting, the checks listed below pass, and all others fail.
             return match check {
-                HealthCheckKind::Applying
-                | HealthCheckKind::NoSpaceAlarm
-                | HealthCheckKind::CorruptAlarm
-                | HealthCheckKind::NonLearner => Ok(()),
-                HealthCheckKind::SerializableRead | HealthCheckKind::Level => Ok(()),
-                HealthCheckKind::Vote if !self.has_node => Ok(()),
+                NamedHealthCheck::Applying
+                | NamedHealthCheck::NoSpaceAlarm
+                | NamedHealthCheck::CorruptAlarm
+                | NamedHealthCheck::NonLearner => Ok(()),
+                NamedHealthCheck::SerializableRead | NamedHealthCheck::Level => Ok(()),
+                NamedHealthCheck::Vote if !self.has_node => Ok(()),
                 _ => {
                     let step = self.progress.step();
                     Err(format!("{}: {step}", step.trouble()))
@@ -190,7 +192,7 @@ impl HealthSource for HealthResponder {
         };
         let apply_status = *shared.replica.apply_status.lock();
         match check {
-            HealthCheckKind::Applying => match shared.replica.stuck_for() {
+            NamedHealthCheck::Applying => match shared.replica.stuck_for() {
                 Some(stuck_for) => Err(format!(
                     "{}: nothing was applied for {} s",
                     Trouble::STALE,
@@ -201,7 +203,7 @@ impl HealthSource for HealthResponder {
             // A differing state hash fails this check only if this adapter is `doubtful`, which
             // means that no majority of the adapters shares its hash. Otherwise one corrupt adapter
             // would make all adapters fail the check.
-            HealthCheckKind::DataCorruption => {
+            NamedHealthCheck::DataCorruption => {
                 match apply_status.disagrees.filter(|_| apply_status.doubtful) {
                     Some(position) => Err(format!(
                         "{}: another adapter has another state at {position}",
@@ -216,21 +218,21 @@ impl HealthSource for HealthResponder {
                     }
                 }
             }
-            HealthCheckKind::SerializableRead => match shared.replica.view.broken() {
+            NamedHealthCheck::SerializableRead => match shared.replica.view.broken() {
                 Some(why) => Err(format!(
                     "{}: the store cannot be read: {why}",
                     Trouble::RESTARTS
                 )),
                 None => Ok(()),
             },
-            HealthCheckKind::Level => match apply_status.stopped_by_level {
+            NamedHealthCheck::Level => match apply_status.stopped_by_level {
                 Some(level) => Err(format!(
                     "{}: an entry needs level {level}",
                     Trouble::UPGRADE_NEEDED
                 )),
                 None => Ok(()),
             },
-            HealthCheckKind::LinearizableRead => {
+            NamedHealthCheck::LinearizableRead => {
                 if let Some(why) = self.refusal(shared) {
                     return Err(format!("{}: {why}", Trouble::CANNOT_CONTINUE));
                 }
@@ -254,16 +256,16 @@ impl HealthSource for HealthResponder {
                             )
                         }
                         Ok(Ok(())) => return Ok(()),
-                        Ok(Err(UnconfirmedRead::FailedOver)) => {
+                        Ok(Err(ReadConfirmationError::FailedOver)) => {
                             (Trouble::FAILED_OVER, "another adapter serves the clients")
                         }
-                        Ok(Err(UnconfirmedRead::Stopped)) => {
+                        Ok(Err(ReadConfirmationError::Stopped)) => {
                             (Trouble::STOPPING, "this adapter is stopping")
                         }
-                        Ok(Err(UnconfirmedRead::TooMany)) => {
+                        Ok(Err(ReadConfirmationError::TooMany)) => {
                             (Trouble::NO_JOURNAL, "too many reads wait for the journal")
                         }
-                        Ok(Err(UnconfirmedRead::Timeout)) | Err(_) => {
+                        Ok(Err(ReadConfirmationError::Timeout)) | Err(_) => {
                             if shared
                                 .replica
                                 .reads
@@ -282,24 +284,24 @@ impl HealthSource for HealthResponder {
                 Err(format!("{trouble}: {why}"))
             }
             // etcd's message, word for word.
-            HealthCheckKind::NonLearner => {
+            NamedHealthCheck::NonLearner => {
                 if shared.replica.is_learner() {
                     Err("not supported for learner".into())
                 } else {
                     Ok(())
                 }
             }
-            HealthCheckKind::Vote => shared
+            NamedHealthCheck::Vote => shared
                 .missing_vote()
                 .map_or(Ok(()), |missing| Err(missing.to_string())),
-            HealthCheckKind::Leader => {
+            NamedHealthCheck::Leader => {
                 if shared.replica.has_leader() {
                     Ok(())
                 } else {
                     Err("no leader".into())
                 }
             }
-            HealthCheckKind::NoSpaceAlarm => {
+            NamedHealthCheck::NoSpaceAlarm => {
                 if shared.replica.view.has_alarm(AlarmKind::NoSpace)
                     || shared.replica.own_alarm().is_some()
                 {
@@ -308,7 +310,7 @@ impl HealthSource for HealthResponder {
                     Ok(())
                 }
             }
-            HealthCheckKind::CorruptAlarm => {
+            NamedHealthCheck::CorruptAlarm => {
                 if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
                     Err("CORRUPT".into())
                 } else {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_memory::answers::{MemoryPayer, PAYER};
-use etcd_memory::{ChargedBytes, ConnectionCharges, RequestCharge, ResponseMemory};
+use etcd_memory::{ChargedBytes, ConnectionCharges, HeldResponseMemory, RequestCharge};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Limited};
@@ -171,7 +171,7 @@ impl Drop for RequestBody {
 /// The body of a response. It reports to the memory budget how many bytes were sent.
 struct SentBody {
     body: Body,
-    held: Option<ResponseMemory>,
+    held: Option<HeldResponseMemory>,
     charge: RequestCharge,
     /// Length of the last frame. It counts as sent when hyper polls for the next one.
     frame_bytes: usize,
@@ -185,7 +185,7 @@ impl SentBody {
         charge: RequestCharge,
         overdue: CancellationToken,
     ) -> Response<SentBody> {
-        let held: Option<ResponseMemory> = response.extensions_mut().remove();
+        let held: Option<HeldResponseMemory> = response.extensions_mut().remove();
         if let Some(held) = &held {
             held.sending().on_lost(Arc::new(Cancelling(overdue)).into());
         }
@@ -223,7 +223,10 @@ impl http_body::Body for SentBody {
         };
         self.frame_bytes = frame.data_ref().map_or(0, Bytes::len);
         if self.frame_bytes <= PIECE_BYTES_FREE
-            || self.held.as_ref().is_some_and(ResponseMemory::is_counted)
+            || self
+                .held
+                .as_ref()
+                .is_some_and(HeldResponseMemory::is_counted)
         {
             return Poll::Ready(Some(Ok(frame)));
         }

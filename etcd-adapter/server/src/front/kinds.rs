@@ -138,15 +138,15 @@ mod tests {
     use journal_view::live::PollResult;
 
     use super::*;
-    use crate::front::status::AdapterState::{self, Down, Ready, Unknown, Unready};
+    use crate::front::status::AdapterReadiness::{self, Down, Ready, Unknown, Unready};
     use crate::front::status::tests::{nodes, report};
 
     /// The nodes of these tests have only the journal `k`.
     fn asked(
         journal: &str,
         nodes: PollResult,
-        own: AdapterState,
-        other: AdapterState,
+        own: AdapterReadiness,
+        other: AdapterReadiness,
     ) -> SystemStatus {
         SystemStatus::of(journal, nodes, &[report(own, &[], other)], &BTreeMap::new())
     }

@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_replica::process::liveness::LivenessMonitor;
+use etcd_replica::process::liveness::ProcessLivenessMonitor;
 use journal_client::transport::{self, Io};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 
 use super::connection::{AcceptedStream, ClientFrontend};
 use super::passed;
-use crate::config::{SocketPlace, Url};
+use crate::config::{SocketAddress, Url};
 use crate::drain::Drain;
 
 /// Accepted connections that may wait for each serving thread.
@@ -85,7 +85,7 @@ enum Socket {
     Tcp(TcpListener),
     Unix(UnixListener, SocketFile),
     /// Connections that another process has accepted.
-    Passed(passed::SocketReceiver),
+    Passed(passed::PassedSocketReceiver),
     /// Connections that are accepted elsewhere and passed on.
     Given(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Io>>>),
 }
@@ -140,7 +140,7 @@ impl ClientListener {
     /// Binds all addresses of one URL.
     async fn open(url: &Url) -> io::Result<Vec<ClientListener>> {
         match &url.place {
-            SocketPlace::Tcp(_) => {
+            SocketAddress::Tcp(_) => {
                 let mut listeners = Vec::new();
                 let mut failed = None;
                 // Resolve names on a blocking thread, because DNS may take long.
@@ -168,7 +168,7 @@ impl ClientListener {
                     (false, _) => Ok(listeners),
                 }
             }
-            SocketPlace::Unix(path) => {
+            SocketAddress::Unix(path) => {
                 remove_stale_socket(path)?;
                 let listener = UnixListener::bind(path)?;
                 let file = SocketFile {
@@ -188,10 +188,10 @@ impl ClientListener {
     pub fn inherited(socket: OwnedFd, url: Url, role: ListenerRole) -> io::Result<ClientListener> {
         let socket = match &url.place {
             _ if role == ListenerRole::Peers => {
-                Socket::Passed(passed::SocketReceiver::new(socket)?)
+                Socket::Passed(passed::PassedSocketReceiver::new(socket)?)
             }
-            SocketPlace::Tcp(_) => Socket::Tcp(TcpListener::from_std(socket.into())?),
-            SocketPlace::Unix(path) => Socket::Unix(
+            SocketAddress::Tcp(_) => Socket::Tcp(TcpListener::from_std(socket.into())?),
+            SocketAddress::Unix(path) => Socket::Unix(
                 UnixListener::from_std(socket.into())?,
                 SocketFile {
                     path: path.clone(),
@@ -378,7 +378,7 @@ impl ServingThreads {
     pub fn start(
         count: usize,
         grace: Duration,
-        liveness: &LivenessMonitor,
+        liveness: &ProcessLivenessMonitor,
     ) -> io::Result<ServingThreads> {
         let stop = CancellationToken::new();
         let mut queues = Vec::new();
@@ -553,7 +553,7 @@ mod tests {
         let url = Url {
             text: "http://127.0.0.1:0".into(),
             tls: false,
-            place: SocketPlace::Tcp("127.0.0.1:0".into()),
+            place: SocketAddress::Tcp("127.0.0.1:0".into()),
         };
         let listener = ClientListener::open(&url).await.unwrap().remove(0);
         let (_client, accepted) =

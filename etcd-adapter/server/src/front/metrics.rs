@@ -19,7 +19,7 @@ use super::capacity;
 use super::health::HealthResponder;
 use crate::api::{NOT_PROMOTED, SharedApiState};
 use crate::config::VERSION;
-use crate::nodes::JournalNodes;
+use crate::nodes::JournalNodeManager;
 use etcd_state::command::{AlarmKind, LEVEL};
 use etcd_state::mvcc::MvccState;
 
@@ -263,7 +263,7 @@ fn store(page: &mut MetricsPage, shared: &SharedApiState) {
     // etcd syncs its disk for both its log and its database, and its alerts on these two find a
     // slow disk. On a member, only the node syncs. Without a node, an append to the journal takes
     // the place of etcd's WAL sync, because the journal makes entries durable.
-    let syncs = shared.nodes_of_member().map(JournalNodes::own_syncs);
+    let syncs = shared.nodes_of_member().map(JournalNodeManager::own_syncs);
     page.one(
         etcd_disk_wal_fsync_duration_seconds,
         syncs.as_ref().unwrap_or(&m.append),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etcd_replica::env::BlockingMode;
 use etcd_replica::failover::supervisor_stats;
-use etcd_replica::process::liveness::LivenessMonitor;
+use etcd_replica::process::liveness::ProcessLivenessMonitor;
 use etcd_replica::process::tasks::TaskSet;
 use etcd_replica::{ProcessResources, Replica};
 use tokio::time::sleep;
@@ -74,7 +74,7 @@ impl OfflineServer {
         let threads = Arc::new(ServingThreads::start(
             count,
             Duration::ZERO,
-            &LivenessMonitor::default(),
+            &ProcessLivenessMonitor::default(),
         )?);
         for (listener, front) in listeners {
             let front = ClientFrontend {

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use etcd_replica::env::ReadMetrics;
+use etcd_replica::env::MetricsPageReader;
 use etcd_replica::failover::supervisor_stats;
 use etcd_replica::metrics::AtomicCount;
 use etcd_replica::metrics::declared::*;
@@ -33,9 +33,9 @@ use crate::config::{STORAGE_VERSION, VERSION};
 
 /// The state of the adapter that the pages show.
 #[async_trait]
-pub trait HealthSource: Send + Sync + 'static {
+pub trait HttpPageSource: Send + Sync + 'static {
     /// Runs one check. The error says what is wrong.
-    async fn check(&self, check: HealthCheckKind) -> Result<(), String>;
+    async fn check(&self, check: NamedHealthCheck) -> Result<(), String>;
     /// If `with_users` is set, metrics that contain user names are included even if authentication
     /// is enabled.
     fn metrics(&self, page: &mut MetricsPage, with_users: bool);
@@ -77,7 +77,7 @@ pub trait HealthSource: Send + Sync + 'static {
 
 /// All health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HealthCheckKind {
+pub enum NamedHealthCheck {
     /// Apply makes progress while there are entries.
     Applying,
     /// There is no CORRUPT alarm, and a majority of the adapters agrees with this one's state hash.
@@ -98,19 +98,19 @@ pub enum HealthCheckKind {
     CorruptAlarm,
 }
 
-impl HealthCheckKind {
+impl NamedHealthCheck {
     fn name(self) -> &'static str {
         match self {
-            HealthCheckKind::Applying => "applying",
-            HealthCheckKind::DataCorruption => "data_corruption",
-            HealthCheckKind::SerializableRead => "serializable_read",
-            HealthCheckKind::Level => "level",
-            HealthCheckKind::LinearizableRead => "linearizable_read",
-            HealthCheckKind::NonLearner => "non_learner",
-            HealthCheckKind::Vote => "vote",
-            HealthCheckKind::Leader => "leader",
-            HealthCheckKind::NoSpaceAlarm => "nospace_alarm",
-            HealthCheckKind::CorruptAlarm => "corrupt_alarm",
+            NamedHealthCheck::Applying => "applying",
+            NamedHealthCheck::DataCorruption => "data_corruption",
+            NamedHealthCheck::SerializableRead => "serializable_read",
+            NamedHealthCheck::Level => "level",
+            NamedHealthCheck::LinearizableRead => "linearizable_read",
+            NamedHealthCheck::NonLearner => "non_learner",
+            NamedHealthCheck::Vote => "vote",
+            NamedHealthCheck::Leader => "leader",
+            NamedHealthCheck::NoSpaceAlarm => "nospace_alarm",
+            NamedHealthCheck::CorruptAlarm => "corrupt_alarm",
         }
     }
 }
@@ -128,15 +128,18 @@ const FOR_MONITORING: [&str; 7] = [
     "status.json",
 ];
 
-const LIVE: &[HealthCheckKind] = &[HealthCheckKind::SerializableRead, HealthCheckKind::Applying];
-const READY: &[HealthCheckKind] = &[
-    HealthCheckKind::DataCorruption,
-    HealthCheckKind::SerializableRead,
-    HealthCheckKind::LinearizableRead,
-    HealthCheckKind::NonLearner,
-    HealthCheckKind::Applying,
-    HealthCheckKind::Level,
-    HealthCheckKind::Vote,
+const LIVE: &[NamedHealthCheck] = &[
+    NamedHealthCheck::SerializableRead,
+    NamedHealthCheck::Applying,
+];
+const READY: &[NamedHealthCheck] = &[
+    NamedHealthCheck::DataCorruption,
+    NamedHealthCheck::SerializableRead,
+    NamedHealthCheck::LinearizableRead,
+    NamedHealthCheck::NonLearner,
+    NamedHealthCheck::Applying,
+    NamedHealthCheck::Level,
+    NamedHealthCheck::Vote,
 ];
 
 /// Begins the answer to a request for the metrics of another process, if that process is down.
@@ -145,17 +148,17 @@ pub const PROCESS_SILENT: &str = "the process does not answer";
 /// All pages of one adapter. Cheap to clone.
 #[derive(Clone)]
 pub struct AdapterPages {
-    source: Arc<dyn HealthSource>,
+    source: Arc<dyn HttpPageSource>,
     counts: Arc<PageCounts>,
     /// Whether the listener serves only [`FOR_MONITORING`]. Such a listener is not meant for
     /// clients, so its `/metrics` shows user names even while authentication is enabled.
     alone: bool,
     hosts: PageHosts,
-    other_metrics: Arc<BTreeMap<&'static str, ReadMetrics>>,
+    other_metrics: Arc<BTreeMap<&'static str, MetricsPageReader>>,
 }
 
 impl AdapterPages {
-    pub fn new(source: Arc<dyn HealthSource>) -> Self {
+    pub fn new(source: Arc<dyn HttpPageSource>) -> Self {
         AdapterPages {
             source,
             counts: Arc::default(),
@@ -166,7 +169,7 @@ impl AdapterPages {
     }
 
     /// Also serves the metrics of other processes, each at its path.
-    pub fn with_metrics(self, others: BTreeMap<&'static str, ReadMetrics>) -> Self {
+    pub fn with_metrics(self, others: BTreeMap<&'static str, MetricsPageReader>) -> Self {
         AdapterPages {
             other_metrics: Arc::new(others),
             ..self
@@ -328,10 +331,10 @@ impl AdapterPages {
     async fn checks(
         &self,
         page_name: &str,
-        checks: &[HealthCheckKind],
+        checks: &[NamedHealthCheck],
         query: &[(String, String)],
     ) -> Response<Body> {
-        let excluded = |check: &HealthCheckKind| {
+        let excluded = |check: &NamedHealthCheck| {
             query
                 .iter()
                 .any(|(key, value)| key == "exclude" && value == check.name())
@@ -388,28 +391,28 @@ impl AdapterPages {
 
     async fn reason(&self, excluded: &(dyn Fn(&str) -> bool + Sync), serializable: bool) -> String {
         let alarms = [
-            (HealthCheckKind::NoSpaceAlarm, "NOSPACE"),
-            (HealthCheckKind::CorruptAlarm, "CORRUPT"),
+            (NamedHealthCheck::NoSpaceAlarm, "NOSPACE"),
+            (NamedHealthCheck::CorruptAlarm, "CORRUPT"),
         ];
         for (check, alarm) in alarms {
             if !excluded(alarm) && self.source.check(check).await.is_err() {
                 return format!("ALARM {alarm}");
             }
         }
-        if !serializable && self.source.check(HealthCheckKind::Leader).await.is_err() {
+        if !serializable && self.source.check(NamedHealthCheck::Leader).await.is_err() {
             return "RAFT NO LEADER".into();
         }
         let read = if serializable {
-            HealthCheckKind::SerializableRead
+            NamedHealthCheck::SerializableRead
         } else {
-            HealthCheckKind::LinearizableRead
+            NamedHealthCheck::LinearizableRead
         };
         if let Err(why) = self.source.check(read).await {
             return format!("RANGE ERROR:{why}");
         }
         // Older kubeadm uses the serializable page as its liveness probe, and a restart brings no
         // vote back.
-        if !serializable && let Err(why) = self.source.check(HealthCheckKind::Vote).await {
+        if !serializable && let Err(why) = self.source.check(NamedHealthCheck::Vote).await {
             return format!("NO VOTE:{why}");
         }
         String::new()
@@ -438,11 +441,11 @@ struct CheckCounts {
 }
 
 impl PageCounts {
-    fn pages(&self) -> [(&'static str, &'static [HealthCheckKind], &[CheckCounts]); 2] {
+    fn pages(&self) -> [(&'static str, &'static [NamedHealthCheck], &[CheckCounts]); 2] {
         [("livez", LIVE, &self.live), ("readyz", READY, &self.ready)]
     }
 
-    fn checked(&self, page: &str, check: HealthCheckKind, healthy: bool) {
+    fn checked(&self, page: &str, check: NamedHealthCheck, healthy: bool) {
         let check_counts = self.pages().into_iter().filter(|(name, ..)| *name == page);
         for (_, checks, check_counts) in check_counts {
             let Some(counts) = checks
@@ -554,11 +557,11 @@ mod tests {
     use http_body_util::BodyExt;
 
     /// An adapter on which the listed checks fail.
-    struct Failing(Vec<HealthCheckKind>);
+    struct Failing(Vec<NamedHealthCheck>);
 
     #[async_trait]
-    impl HealthSource for Failing {
-        async fn check(&self, check: HealthCheckKind) -> Result<(), String> {
+    impl HttpPageSource for Failing {
+        async fn check(&self, check: NamedHealthCheck) -> Result<(), String> {
             if self.0.contains(&check) {
                 Err("test failure".into())
             } else {
@@ -569,7 +572,7 @@ mod tests {
         fn metrics(&self, _: &mut MetricsPage, _: bool) {}
     }
 
-    async fn ask(method: Method, failing: &[HealthCheckKind], path: &str) -> (StatusCode, String) {
+    async fn ask(method: Method, failing: &[NamedHealthCheck], path: &str) -> (StatusCode, String) {
         let pages = AdapterPages::new(Arc::new(Failing(failing.to_vec())));
         let request = Request::builder()
             .method(method)
@@ -582,7 +585,7 @@ mod tests {
         (status, String::from_utf8(body.to_vec()).unwrap())
     }
 
-    async fn get(failing: &[HealthCheckKind], path: &str) -> (StatusCode, String) {
+    async fn get(failing: &[NamedHealthCheck], path: &str) -> (StatusCode, String) {
         ask(Method::GET, failing, path).await
     }
 
@@ -597,22 +600,22 @@ mod tests {
             )
         };
         assert_eq!(
-            get(&[HealthCheckKind::NoSpaceAlarm], "/health").await,
+            get(&[NamedHealthCheck::NoSpaceAlarm], "/health").await,
             unhealthy("ALARM NOSPACE")
         );
         assert_eq!(
-            get(&[HealthCheckKind::NoSpaceAlarm], "/health?exclude=NOSPACE")
+            get(&[NamedHealthCheck::NoSpaceAlarm], "/health?exclude=NOSPACE")
                 .await
                 .0,
             StatusCode::OK
         );
         assert_eq!(
-            get(&[HealthCheckKind::Leader], "/health").await,
+            get(&[NamedHealthCheck::Leader], "/health").await,
             unhealthy("RAFT NO LEADER")
         );
         assert_eq!(
             get(
-                &[HealthCheckKind::Leader, HealthCheckKind::LinearizableRead],
+                &[NamedHealthCheck::Leader, NamedHealthCheck::LinearizableRead],
                 "/health?serializable=true"
             )
             .await
@@ -620,7 +623,7 @@ mod tests {
             StatusCode::OK
         );
         assert_eq!(
-            get(&[HealthCheckKind::LinearizableRead], "/health").await,
+            get(&[NamedHealthCheck::LinearizableRead], "/health").await,
             unhealthy("RANGE ERROR:test failure")
         );
         assert_eq!(
@@ -632,7 +635,7 @@ mod tests {
     #[tokio::test]
     async fn srv_2_probes_get_a_line_for_each_check() {
         assert_eq!(get(&[], "/readyz").await, (StatusCode::OK, "ok\n".into()));
-        let (status, page) = get(&[HealthCheckKind::LinearizableRead], "/readyz").await;
+        let (status, page) = get(&[NamedHealthCheck::LinearizableRead], "/readyz").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(
             page.contains("[+]serializable_read ok\n[-]linearizable_read failed: test failure\n"),
@@ -640,7 +643,7 @@ mod tests {
         );
         assert_eq!(
             get(
-                &[HealthCheckKind::LinearizableRead],
+                &[NamedHealthCheck::LinearizableRead],
                 "/readyz?exclude=linearizable_read"
             )
             .await
@@ -648,7 +651,7 @@ mod tests {
             StatusCode::OK
         );
         assert_eq!(
-            get(&[HealthCheckKind::LinearizableRead], "/livez").await.0,
+            get(&[NamedHealthCheck::LinearizableRead], "/livez").await.0,
             StatusCode::OK,
             "unready, but still live"
         );

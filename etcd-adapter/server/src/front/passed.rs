@@ -15,8 +15,8 @@ use tokio::io::Interest;
 
 use super::connection::AcceptedStream;
 
-/// A new queue of sockets: the end for [`send`], and the end for a [`SocketReceiver`]. The kernel
-/// bounds the queue.
+/// A new queue of sockets: the end for [`send`], and the end for a [`PassedSocketReceiver`]. The
+/// kernel bounds the queue.
 pub fn queue() -> io::Result<(OwnedFd, OwnedFd)> {
     UnixDatagram::pair().map(|(sender, receiver)| (sender.into(), receiver.into()))
 }
@@ -58,13 +58,13 @@ pub fn receive(queue: impl AsFd) -> io::Result<(OwnedFd, u8)> {
 }
 
 /// The receiving end of a queue of connections.
-pub struct SocketReceiver(tokio::net::UnixDatagram);
+pub struct PassedSocketReceiver(tokio::net::UnixDatagram);
 
-impl SocketReceiver {
-    pub fn new(queue: OwnedFd) -> io::Result<SocketReceiver> {
+impl PassedSocketReceiver {
+    pub fn new(queue: OwnedFd) -> io::Result<PassedSocketReceiver> {
         let queue = UnixDatagram::from(queue);
         queue.set_nonblocking(true)?;
-        tokio::net::UnixDatagram::from_std(queue).map(SocketReceiver)
+        tokio::net::UnixDatagram::from_std(queue).map(PassedSocketReceiver)
     }
 
     /// The next connection and its tag. Cancel safe.
@@ -83,7 +83,7 @@ impl SocketReceiver {
     }
 }
 
-impl AsFd for SocketReceiver {
+impl AsFd for PassedSocketReceiver {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -103,7 +103,11 @@ mod tests {
         let (mut client, accepted) = UnixStream::pair().unwrap();
         client.write_all(&[42]).unwrap();
         send(&sender, accepted, 7).unwrap();
-        let (stream, tag) = SocketReceiver::new(receiver).unwrap().next().await.unwrap();
+        let (stream, tag) = PassedSocketReceiver::new(receiver)
+            .unwrap()
+            .next()
+            .await
+            .unwrap();
         assert_eq!((stream.bare().read_u8().await.unwrap(), tag), (42, 7));
     }
 }

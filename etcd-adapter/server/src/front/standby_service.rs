@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 use proto::{BranchMark, Position, Trouble};
 use rustls::pki_types::CertificateDer;
 
-use super::pages::{HealthCheckKind, HealthSource};
+use super::pages::{HttpPageSource, NamedHealthCheck};
 use crate::api::SharedApiState;
 use crate::auth::Credentials;
 use crate::config::{Url, url};
 use crate::drain::Drain;
-use crate::tunnel::{StandbyAnswer, TunnelHost, TunnelRequest};
+use crate::tunnel::{StandbyAnswer, StandbyTunnelRequest, TunnelServingAdapter};
 
 /// This adapter in its role as standby adapter. Cheap to clone.
 #[derive(Clone)]
-pub struct StandbyService {
-    ourselves: TunnelRequest,
+pub struct ForwardedClientService {
+    ourselves: StandbyTunnelRequest,
     shared: Arc<SharedApiState>,
     /// The drain of this adapter's own clients. When it begins, the forwarded clients are drained,
     /// too.
@@ -29,14 +29,14 @@ pub struct StandbyService {
     peer: Option<CertificateDer<'static>>,
 }
 
-impl StandbyService {
+impl ForwardedClientService {
     pub fn new(
         journal: u64,
         shared: Arc<SharedApiState>,
         own: Arc<Mutex<Drain>>,
-    ) -> StandbyService {
-        StandbyService {
-            ourselves: TunnelRequest::by(&shared.config.name, journal),
+    ) -> ForwardedClientService {
+        ForwardedClientService {
+            ourselves: StandbyTunnelRequest::by(&shared.config.name, journal),
             shared,
             own,
             peer: None,
@@ -44,8 +44,8 @@ impl StandbyService {
     }
 
     /// The service for one connection, whose other end has proved this certificate.
-    pub fn for_peer(&self, peer: Option<CertificateDer<'static>>) -> StandbyService {
-        StandbyService {
+    pub fn for_peer(&self, peer: Option<CertificateDer<'static>>) -> ForwardedClientService {
+        ForwardedClientService {
             peer,
             ..self.clone()
         }
@@ -94,8 +94,8 @@ impl StandbyService {
     }
 }
 
-impl TunnelHost for StandbyService {
-    fn answer(&self, request: TunnelRequest) -> StandbyAnswer {
+impl TunnelServingAdapter for ForwardedClientService {
+    fn answer(&self, request: StandbyTunnelRequest) -> StandbyAnswer {
         let serves = !self.own.lock().leaving().is_cancelled()
             && self.shared.replica.is_ready()
             && !self.shared.replica.is_learner();
@@ -128,11 +128,11 @@ impl TunnelHost for StandbyService {
 /// Answers the health checks and scrapes that arrive through a tunnel. Their sender is asking about
 /// the adapter that failed over, so all checks fail, whatever the health of this standby adapter.
 /// The string is this standby adapter's name, for the error message.
-pub struct TunnelPages(pub String);
+pub struct TunnelHealthSource(pub String);
 
 #[async_trait]
-impl HealthSource for TunnelPages {
-    async fn check(&self, _: HealthCheckKind) -> Result<(), String> {
+impl HttpPageSource for TunnelHealthSource {
+    async fn check(&self, _: NamedHealthCheck) -> Result<(), String> {
         Err(format!(
             "{}: this adapter cannot serve: its clients are served by {}",
             Trouble::FAILED_OVER,
@@ -143,7 +143,7 @@ impl HealthSource for TunnelPages {
     fn metrics(&self, _: &mut MetricsPage, _: bool) {}
 
     async fn hash(&self, _: &Credentials) -> Result<String, String> {
-        self.check(HealthCheckKind::DataCorruption)
+        self.check(NamedHealthCheck::DataCorruption)
             .await
             .map(|()| String::new())
     }

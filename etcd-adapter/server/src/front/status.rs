@@ -50,7 +50,7 @@ pub struct AdapterReport {
     /// All adapters, as the journal shows them.
     pub adapters: Vec<AdapterRow>,
     /// Empty unless the adapter has begun to serve.
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionRow>,
     /// The kinds that have left this store, by name.
     pub(super) moved: Vec<String>,
 }
@@ -63,14 +63,14 @@ pub struct AdapterRow {
     node: Option<u64>,
     pub name: String,
     pub address: String,
-    pub state: AdapterState,
+    pub state: AdapterReadiness,
     /// `None` unless the adapter itself has answered.
     pub troubles: Option<Vec<String>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AdapterState {
+pub enum AdapterReadiness {
     Ready,
     Learner,
     Unready,
@@ -81,7 +81,7 @@ pub enum AdapterState {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Partition {
+pub struct PartitionRow {
     pub name: String,
     pub bytes: u64,
     pub quota: Option<u64>,
@@ -98,7 +98,7 @@ pub struct SystemStatus {
     /// `None` unless an adapter that knows the present has answered.
     pub revision: Option<i64>,
     pub adapters: Vec<AdapterRow>,
-    pub partitions: Vec<Partition>,
+    pub partitions: Vec<PartitionRow>,
     /// Says that the partitions are unknown or stale. Empty otherwise.
     pub partitions_note: String,
     /// The archive's age, as a sentence.
@@ -118,7 +118,7 @@ impl AdapterReport {
         let troubles = Some(health.troubles().iter().map(Trouble::to_string).collect());
         let own = AdapterRow {
             name: health.name.clone(),
-            state: AdapterState::Unready,
+            state: AdapterReadiness::Unready,
             troubles,
             ..AdapterRow::default()
         };
@@ -147,12 +147,12 @@ impl AdapterReport {
         }
         if replica.is_ready() && !replica.proposer.is_failed_over() {
             report.own.state = if replica.is_learner() {
-                AdapterState::Learner
+                AdapterReadiness::Learner
             } else {
-                AdapterState::Ready
+                AdapterReadiness::Ready
             };
         }
-        let partition = |name: &str, bytes, quota, keys| Partition {
+        let partition = |name: &str, bytes, quota, keys| PartitionRow {
             name: name.into(),
             bytes,
             quota,
@@ -195,12 +195,12 @@ fn adapters_in_journal(replica: &Replica, is_current: bool) -> Vec<AdapterRow> {
             .producer
             .and_then(|producer| replica.leases.lock().silent_for(producer));
         let state = match silence {
-            _ if !is_current => AdapterState::Unknown,
-            None => AdapterState::Down,
-            Some(silence) if silence > SILENT_MAX => AdapterState::Down,
-            Some(_) if !is_ready => AdapterState::Unready,
-            Some(_) if member.learner => AdapterState::Learner,
-            Some(_) => AdapterState::Ready,
+            _ if !is_current => AdapterReadiness::Unknown,
+            None => AdapterReadiness::Down,
+            Some(silence) if silence > SILENT_MAX => AdapterReadiness::Down,
+            Some(_) if !is_ready => AdapterReadiness::Unready,
+            Some(_) if member.learner => AdapterReadiness::Learner,
+            Some(_) => AdapterReadiness::Ready,
         };
         let address = member
             .client_urls
@@ -362,8 +362,8 @@ impl SystemStatus {
             }
             let what = match (state, silent.get(address).filter(|_| troubles.is_none())) {
                 (_, Some(why)) => format!("gives no status: {why}"),
-                (AdapterState::Down, _) => "writes nothing to the journal".to_owned(),
-                (AdapterState::Unready, _) if troubles.as_ref().is_none_or(Vec::is_empty) => {
+                (AdapterReadiness::Down, _) => "writes nothing to the journal".to_owned(),
+                (AdapterReadiness::Unready, _) if troubles.as_ref().is_none_or(Vec::is_empty) => {
                     "is not ready".to_owned()
                 }
                 _ => continue,
@@ -482,12 +482,12 @@ impl SystemStatus {
     }
 
     fn judge_adapters(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
-        let ready = self.names(|it| it.state == AdapterState::Ready);
+        let ready = self.names(|it| it.state == AdapterReadiness::Ready);
         let are_all_known = reports.iter().any(|it| !it.adapters.is_empty())
             && self
                 .adapters
                 .iter()
-                .all(|it| it.state != AdapterState::Unknown);
+                .all(|it| it.state != AdapterReadiness::Unknown);
         match ready[..] {
             [_, _, ..] => None,
             [only] if are_all_known => {
@@ -520,7 +520,7 @@ impl SystemStatus {
         }
         // An adapter that lacks space and is not ready has sent its clients to another one.
         if !self
-            .names(|it| it.state == AdapterState::Ready && it.has(Trouble::NO_SPACE))
+            .names(|it| it.state == AdapterReadiness::Ready && it.has(Trouble::NO_SPACE))
             .is_empty()
         {
             let advice = "Free space, as guides/quotas.md describes.";
@@ -620,7 +620,7 @@ pub(super) mod tests {
     use journal_client::NodeStatus;
     use proto::journal::{GroupStatus, JournalInfo, MemberStatus, Reader};
 
-    use super::AdapterState::*;
+    use super::AdapterReadiness::*;
     use super::*;
 
     /// Three sound nodes, and a former one.
@@ -669,7 +669,11 @@ pub(super) mod tests {
     }
 
     /// The report of `a`, which has `troubles`, and sees `b` in the state `other`.
-    pub fn report(state: AdapterState, troubles: &[&str], other: AdapterState) -> AdapterReport {
+    pub fn report(
+        state: AdapterReadiness,
+        troubles: &[&str],
+        other: AdapterReadiness,
+    ) -> AdapterReport {
         let adapter = |name: &str, state| AdapterRow {
             name: name.into(),
             address: name.into(),
@@ -692,7 +696,7 @@ pub(super) mod tests {
     fn the_verdict_covers_adapters_partitions_and_the_archive() {
         let well = || report(Ready, &[], Ready);
         let none = || Err("refused".to_owned());
-        let full = vec![Partition {
+        let full = vec![PartitionRow {
             name: "events".into(),
             bytes: 9,
             quota: Some(9),

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_memory::MemoryClaim;
+use etcd_memory::ResponseMemoryClaim;
 use etcd_state::command::Range;
 use etcd_state::mvcc::{self, KeyUsage, LiveTotals, UsageScan};
-use etcd_state::object::ValueContent;
+use etcd_state::object::ParsedKubernetesValue;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
@@ -206,7 +206,7 @@ async fn manager(shared: &SharedApiState, found: &KeyUsage) -> Option<String> {
         let page = shared
             .replica
             .view
-            .range(&request, &mut MemoryClaim::unbounded())
+            .range(&request, &mut ResponseMemoryClaim::unbounded())
             .await;
         let Some(version) = page.ok().and_then(|mut page| page.kvs.pop()) else {
             break;
@@ -215,7 +215,7 @@ async fn manager(shared: &SharedApiState, found: &KeyUsage) -> Option<String> {
         // On another thread, because parsing a megabyte of JSON would delay the other connections
         // of this one.
         let read = move || {
-            ValueContent::read(&version.value)
+            ParsedKubernetesValue::read(&version.value)
                 .newest_manager()
                 .map(|name| printable(name.as_bytes()))
         };

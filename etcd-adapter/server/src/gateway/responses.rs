@@ -4,7 +4,7 @@
 //! `{"result":...}`, and ends with `{"error":...}` if the call failed. Large messages are written
 //! in pieces as the client reads, which provides backpressure. Meanwhile the message stays charged
 //! to the memory budget, because the HTTP response takes over the
-//! [`ResponseMemory`](etcd_memory::ResponseMemory) of the gRPC response.
+//! [`HeldResponseMemory`](etcd_memory::HeldResponseMemory) of the gRPC response.
 
 use std::future::poll_fn;
 use std::pin::Pin;

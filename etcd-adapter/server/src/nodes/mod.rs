@@ -6,13 +6,13 @@
 //! and kubeadm wipes a machine as soon as it is not listed. So the order is fixed:
 //!
 //! 1. `MemberAdd` writes the record.
-//! 2. The new member adds its node as a learner ([`JournalNodes::enter`]), and then names it in its
-//!    `Hello`.
-//! 3. `MemberPromote` promotes the node ([`JournalNodes::promote`]), and then the record. A member
-//!    that was added as a voter promotes its own node ([`JournalNodes::follow`]), and is listed as
-//!    unstarted until the node votes.
-//! 4. `MemberRemove` removes the node from every Raft group ([`JournalNodes::remove`]), and then
-//!    the record.
+//! 2. The new member adds its node as a learner ([`JournalNodeManager::enter`]), and then names it
+//!    in its `Hello`.
+//! 3. `MemberPromote` promotes the node ([`JournalNodeManager::promote`]), and then the record. A
+//!    member that was added as a voter promotes its own node ([`JournalNodeManager::follow`]), and
+//!    is listed as unstarted until the node votes.
+//! 4. `MemberRemove` removes the node from every Raft group ([`JournalNodeManager::remove`]), and
+//!    then the record.
 //!
 //! A node that has a record is never added again, and the catalogue promotes no node that it does
 //! not list. So after step 4 has removed the node, step 3 cannot take effect. If step 2 names a
@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use etcd_replica::Replica;
-use etcd_replica::config::{EntrySource, OwnNodeConfig, ReplicaConfig};
+use etcd_replica::config::{JournalBackendConfig, OwnNodeConfig, ReplicaConfig};
 use etcd_replica::end::AdapterEndReason;
 use etcd_replica::env::AdapterEnv;
 use etcd_replica::view::ReadView;
@@ -73,7 +73,7 @@ const RETRY: Duration = Duration::from_millis(250);
 const LOG_AFTER: Duration = Duration::from_secs(3);
 
 /// The nodes of the journal that an adapter runs on.
-pub struct JournalNodes {
+pub struct JournalNodeManager {
     cluster: Cluster,
     journal: Arc<dyn Journal>,
     journal_id: JournalId,
@@ -112,19 +112,19 @@ pub enum NodeNotPromoted {
     Timeout,
 }
 
-impl JournalNodes {
+impl JournalNodeManager {
     /// `cluster` is the client that `journal` uses.
     pub fn new(
         cluster: Cluster,
         journal: Arc<dyn Journal>,
         journal_id: JournalId,
         config: &ReplicaConfig,
-    ) -> JournalNodes {
+    ) -> JournalNodeManager {
         let endpoints = match &config.source {
-            EntrySource::Cluster(source) => source.endpoints.clone(),
-            EntrySource::Ephemeral => Vec::new(),
+            JournalBackendConfig::Cluster(source) => source.endpoints.clone(),
+            JournalBackendConfig::Ephemeral => Vec::new(),
         };
-        JournalNodes {
+        JournalNodeManager {
             cluster,
             journal,
             journal_id,
@@ -478,8 +478,8 @@ async fn finish_promotions(members: &[Member], roster: &NodeRoster, replica: &Re
     }
 }
 
-/// Whether [`JournalNodes::enter`] has added this node to a cluster, in which it has no vote yet.
-/// The list of founders is empty for a node that had its record already.
+/// Whether [`JournalNodeManager::enter`] has added this node to a cluster, in which it has no vote
+/// yet. The list of founders is empty for a node that had its record already.
 fn is_joining(node: &HelloNode) -> bool {
     !node.founders.is_empty() && node.founders.iter().all(|(id, _)| *id != node.id)
 }

@@ -17,7 +17,7 @@ use proto::{MemberRole, NodeId};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::vote::ASK_EVERY;
-use super::{JournalNodes, RETRY};
+use super::{JournalNodeManager, RETRY};
 
 /// Pause after a question that clients have caused, so that a flood of calls asks the node at most a
 /// hundred times a second.
@@ -46,7 +46,7 @@ pub struct ShownLeader {
     pub term: Option<u64>,
 }
 
-impl JournalNodes {
+impl JournalNodeManager {
     /// If the leading node belongs to no member, clients see the adapters' leader, because tools
     /// expect a member.
     pub fn shown_leader(&self, state: &MvccState) -> ShownLeader {
@@ -128,8 +128,8 @@ impl JournalNodes {
         }
     }
 
-    /// Runs for ever, and asks the own node once for all calls of [`JournalNodes::refresh`] that
-    /// wait.
+    /// Runs for ever, and asks the own node once for all calls of [`JournalNodeManager::refresh`]
+    /// that wait.
     pub async fn serve_refreshes(self: Arc<Self>) {
         loop {
             self.refresh_wanted.notified().await;

@@ -7,13 +7,13 @@ use etcd_replica::end::AdapterEndReason;
 use etcd_replica::{PreparedReplica, ProcessResources, StartedReplica};
 use journal_client::{Journal, JournalDescription};
 
-use super::{JournalNodes, is_joining};
+use super::{JournalNodeManager, is_joining};
 
 /// Returns once the replica may serve clients.
 pub async fn start_replica(
     journal: Arc<dyn Journal>,
     description: JournalDescription,
-    nodes: Option<&Arc<JournalNodes>>,
+    nodes: Option<&Arc<JournalNodeManager>>,
     process: ProcessResources<'_>,
 ) -> Result<StartedReplica, AdapterEndReason> {
     let prepared = PreparedReplica::replay(journal, description, process).await?;

@@ -16,7 +16,7 @@ use journal_client::{Error, NodeStatus};
 use proto::{JournalId, NodeId, Trouble};
 use tokio::time::{Instant, sleep};
 
-use super::{JournalNodes, LOG_AFTER, LOOK_EVERY, STEP_EVERY};
+use super::{JournalNodeManager, LOG_AFTER, LOOK_EVERY, STEP_EVERY};
 
 /// Time between two questions to the own node. The node updates its own readiness at the same rate.
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -138,7 +138,7 @@ pub(super) fn counts(answer: Result<NodeStatus, Error>, id: NodeId) -> bool {
     })
 }
 
-impl JournalNodes {
+impl JournalNodeManager {
     /// Whether this adapter belongs to a member whose node is, or will be, a node of the journal.
     pub fn has_own_node(&self) -> bool {
         self.is_member && !self.has_grown.load(Ordering::Relaxed)
@@ -159,7 +159,7 @@ impl JournalNodes {
         }
     }
 
-    /// Runs for ever, and keeps [`JournalNodes::missing_vote`] up to date.
+    /// Runs for ever, and keeps [`JournalNodeManager::missing_vote`] up to date.
     pub async fn watch_vote(self: Arc<Self>, replica: Arc<Replica>) {
         let admin = self.cluster.admin();
         let mut doubted_since = Instant::now();

@@ -17,14 +17,14 @@ use crate::config::{Config, Url};
 use crate::front::listen::ClientListener;
 use crate::front::listen::{ListenerRole, OpenListeners};
 use crate::supervisor::{
-    self, DataSize, InsideLongEntry, ProcessReport, SupervisorLink, SupervisorOrder,
+    self, DataSize, LongEntryProgress, ReportToSupervisor, SupervisorLink, SupervisorOrder,
 };
 use anyhow::Context;
 use etcd_replica::boot;
 use etcd_replica::end::AdapterEndReason;
 use etcd_replica::env::AdapterEnv;
 use etcd_replica::failover::supervisor_stats::NOTES;
-use etcd_replica::process::liveness::{self, LivenessMonitor};
+use etcd_replica::process::liveness::{self, ProcessLivenessMonitor};
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -79,7 +79,7 @@ struct Status {
     state: Mutex<State>,
     /// Wakes the reporting thread after a change.
     changed: Notify,
-    liveness: LivenessMonitor,
+    liveness: ProcessLivenessMonitor,
 }
 
 #[derive(Clone, Default)]
@@ -96,7 +96,7 @@ impl Status {
         self.changed.notify_one();
     }
 
-    fn report(&self, stuck: Option<String>) -> ProcessReport {
+    fn report(&self, stuck: Option<String>) -> ReportToSupervisor {
         let State {
             orders,
             accepts,
@@ -110,7 +110,7 @@ impl Status {
             .work
             .progress()
             .filter(|progress| progress.since.elapsed() > LONG_APPLY);
-        ProcessReport {
+        ReportToSupervisor {
             orders,
             accepts,
             ready: adapter
@@ -120,7 +120,7 @@ impl Status {
                 .as_ref()
                 .is_some_and(|it| it.replica.is_below_reserve()),
             stuck: stuck.or_else(|| is_apply_stuck.then(|| "apply".into())),
-            inside: progress.map(|progress| InsideLongEntry {
+            inside: progress.map(|progress| LongEntryProgress {
                 position: progress.position.0,
                 keys: progress.keys,
                 seconds: progress.since.elapsed().as_secs(),

@@ -17,7 +17,7 @@ use crate::auth::CommonName;
 use crate::config::{Config, Url};
 use crate::front::connection::{AcceptedStream, ReloadingServerTls, admitted, certificates};
 use crate::front::listen::{ClientListener, connections_max};
-use crate::tunnel::{ForwardedClient, Tunnel};
+use crate::tunnel::{ConnectionToForward, FailoverTunnel};
 
 /// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel
 /// is replaced, because its standby adapter may not be ready any more.
@@ -50,12 +50,12 @@ pub struct Failover {
 
 /// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded
 /// clients: they finish their calls on the standby adapters, and reconnect.
-pub struct ForwardingGuard {
+pub struct FailoverForwardingGuard {
     _accepting: JoinSet<()>,
     recall: CancellationToken,
 }
 
-impl Drop for ForwardingGuard {
+impl Drop for FailoverForwardingGuard {
     fn drop(&mut self) {
         self.recall.cancel();
     }
@@ -93,7 +93,7 @@ impl Failover {
 
     /// Accepts on all listeners. Each client is accepted only once a tunnel to a ready standby
     /// adapter is open for it.
-    pub fn begin(self: &Arc<Failover>) -> ForwardingGuard {
+    pub fn begin(self: &Arc<Failover>) -> FailoverForwardingGuard {
         let recall = CancellationToken::new();
         let mut accepting = JoinSet::new();
         // Each listener gets its first permit before any gets a second.
@@ -102,7 +102,7 @@ impl Failover {
                 accepting.spawn(self.clone().accept(listener.clone(), recall.clone()));
             }
         }
-        ForwardingGuard {
+        FailoverForwardingGuard {
             _accepting: accepting,
             recall,
         }
@@ -145,12 +145,12 @@ impl Failover {
         &self,
         stream: AcceptedStream,
         url: &Url,
-        tunnel: Tunnel,
+        tunnel: FailoverTunnel,
         recall: &CancellationToken,
     ) -> io::Result<()> {
         let tls = self.tls.clone().filter(|_| url.tls);
         let (io, security) = admitted(stream, tls, url.is_shared_in(&self.urls)).await?;
-        let client = ForwardedClient {
+        let client = ConnectionToForward {
             io,
             name: CommonName::of(security.certificate.as_ref()).0,
             has_tls: security.has_tls,
@@ -179,7 +179,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use crate::tunnel::StandbyAnswer;
-    use etcd_replica::failover::served::{PositionWriter, ServedPosition};
+    use etcd_replica::failover::served::{ServedPositionWriter, ServedPositionWriterRole};
     use local_cluster::PATIENCE;
     use proto::Position;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -222,7 +222,8 @@ mod tests {
             &format!("--data-dir={}", dir.path().display()),
         ];
         let config = Config::load(flags, BTreeMap::new()).unwrap();
-        let mut served = ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
+        let mut served =
+            ServedPositionWriter::open(dir.path(), 7, ServedPositionWriterRole::Adapter).unwrap();
         served.advance(Position(1)).unwrap();
         let standby_adapters = Arc::new(StandbyAdapters::new(&config).unwrap());
         standby_adapters.learn(vec![format!("unix://{}", peer.display())]);

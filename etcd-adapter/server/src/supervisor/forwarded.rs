@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use etcd_replica::failover::served::{self, PositionWriter, ServedPosition};
+use etcd_replica::failover::served::{self, ServedPositionWriter, ServedPositionWriterRole};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::watch;
@@ -34,7 +34,7 @@ pub struct PositionServedElsewhere {
 /// The supervisor's record in the file.
 struct Record {
     data_dir: PathBuf,
-    open: Mutex<Option<ServedPosition>>,
+    open: Mutex<Option<ServedPositionWriter>>,
 }
 
 impl Record {
@@ -43,8 +43,11 @@ impl Record {
         match &mut *open {
             Some(last) if last.journal == journal => last.advance(position),
             _ => {
-                let opened =
-                    ServedPosition::open(&self.data_dir, journal, PositionWriter::Supervisor)?;
+                let opened = ServedPositionWriter::open(
+                    &self.data_dir,
+                    journal,
+                    ServedPositionWriterRole::Supervisor,
+                )?;
                 open.insert(opened).advance(position)
             }
         }
@@ -123,7 +126,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_shared_position_waits_for_the_disk() {
         let dir = tempfile::tempdir().unwrap();
-        ServedPosition::open(dir.path(), 7, PositionWriter::Adapter).unwrap();
+        ServedPositionWriter::open(dir.path(), 7, ServedPositionWriterRole::Adapter).unwrap();
         let forwarded = PositionServedElsewhere::new(dir.path().to_owned());
         let in_file = || served::read(dir.path()).unwrap().1;
         {

@@ -51,7 +51,7 @@ pub enum SupervisorOrder {
 /// The status of the adapter process, sent five times a second.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
-pub struct ProcessReport {
+pub struct ReportToSupervisor {
     /// Number of `Accept` and `SendAway` orders executed so far. The supervisor compares it with
     /// the number that it sent, to tell whether this report already reflects its last order.
     pub orders: u64,
@@ -65,7 +65,7 @@ pub struct ProcessReport {
     /// The name of the thread that is stuck, or a note that apply is stuck.
     pub stuck: Option<String>,
     /// The entry that apply is working on, if it is taking long.
-    pub inside: Option<InsideLongEntry>,
+    pub inside: Option<LongEntryProgress>,
     /// URLs of the other adapters of this journal, once they are known.
     pub others: Option<Vec<String>>,
     /// Whether authentication is enabled, once that is known.
@@ -86,7 +86,7 @@ pub struct DataSize {
 /// An entry that takes long to apply.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
-pub struct InsideLongEntry {
+pub struct LongEntryProgress {
     pub position: u64,
     /// Number of the entry's keys that apply has processed so far.
     pub keys: u64,
@@ -271,7 +271,7 @@ mod tests {
     #[tokio::test]
     async fn messages_arrive_in_order_and_the_end_is_noticed() {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let mut supervisor: SupervisorLink<ProcessReport> = SupervisorLink::new(ours).unwrap();
+        let mut supervisor: SupervisorLink<ReportToSupervisor> = SupervisorLink::new(ours).unwrap();
         let mut child: SupervisorLink<SupervisorOrder> = SupervisorLink::new(theirs).unwrap();
         let accept = SupervisorOrder::Accept {
             served_elsewhere: true,
@@ -314,18 +314,18 @@ mod tests {
             SupervisorOrder::Stats(stats)
         );
         assert_eq!(child.receive().await.unwrap(), SupervisorOrder::Stop);
-        let report: ProcessReport =
+        let report: ReportToSupervisor =
             serde_json::from_str(r#"{"ready":true,"inside":{"position":7}}"#).unwrap();
-        let inside = InsideLongEntry {
+        let inside = LongEntryProgress {
             position: 7,
-            ..InsideLongEntry::default()
+            ..LongEntryProgress::default()
         };
         assert_eq!(
             report,
-            ProcessReport {
+            ReportToSupervisor {
                 ready: true,
                 inside: Some(inside),
-                ..ProcessReport::default()
+                ..ReportToSupervisor::default()
             }
         );
     }
@@ -335,7 +335,7 @@ mod tests {
     #[tokio::test]
     async fn a_slow_reader_receives_only_whole_messages() {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let mut supervisor: SupervisorLink<ProcessReport> = SupervisorLink::new(ours).unwrap();
+        let mut supervisor: SupervisorLink<ReportToSupervisor> = SupervisorLink::new(ours).unwrap();
         let mut child: SupervisorLink<SupervisorOrder> = SupervisorLink::new(theirs).unwrap();
         let mut sent = 0;
         while supervisor

@@ -41,19 +41,19 @@ use tokio_util::sync::CancellationToken;
 
 pub use crate::supervisor::process::{CHILD, LaunchCommand, MemberLaunch};
 pub use link::{
-    DataSize, InsideLongEntry, ProcessReport, SupervisorLink, SupervisorOrder, inherited,
+    DataSize, LongEntryProgress, ReportToSupervisor, SupervisorLink, SupervisorOrder, inherited,
     receive_listeners,
 };
 
 use crate::config::Config;
 use crate::front::listen::{ClientListener, ListenerRole};
 use crate::front::self_signed;
-use crate::supervisor::failover::{Failover, ForwardingGuard};
+use crate::supervisor::failover::{Failover, FailoverForwardingGuard};
 use crate::supervisor::peers::StandbyAdapters;
-use crate::supervisor::process::AdapterProcess;
+use crate::supervisor::process::AdapterChildProcess;
 use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
 use policy::{RestartCounter, SupervisionPolicy, SupervisorAction};
-use restart::{NextStart, SupervisedChild, keep_running};
+use restart::{RestartDecision, SupervisedChild, keep_running};
 
 /// Time between two checks of a silent adapter process, and between two messages with the
 /// supervisor's statistics.
@@ -96,7 +96,7 @@ pub async fn run(config: Config, launch: LaunchCommand) -> Result<(), Supervisor
 }
 
 /// What a member of the program `etcd` exchanges with the supervisor of its adapter.
-pub struct MemberHooks {
+pub struct MemberSupervisorChannels {
     /// Lines for `/readyz?verbose`.
     pub notes: watch::Receiver<String>,
     /// Set once an adapter process accepts clients, or leaves them to a standby adapter for lack of
@@ -116,7 +116,7 @@ pub async fn run_in_member(
     launch: LaunchCommand,
     listeners: Vec<Arc<ClientListener>>,
     stops: mpsc::Receiver<()>,
-    hooks: MemberHooks,
+    hooks: MemberSupervisorChannels,
 ) -> Result<(), SupervisorError> {
     run_on(
         config,
@@ -133,7 +133,7 @@ async fn run_on(
     launch: LaunchCommand,
     listeners: Vec<Arc<ClientListener>>,
     signals: Signals,
-    member: Option<MemberHooks>,
+    member: Option<MemberSupervisorChannels>,
 ) -> Result<(), SupervisorError> {
     let standby_adapters = Arc::new(StandbyAdapters::new(&config).map_err(anyhow::Error::from)?);
     let _probing = standby_adapters.start_probing();
@@ -226,7 +226,7 @@ struct Supervisor {
     listeners: Vec<Arc<ClientListener>>,
     failover: Arc<Failover>,
     /// Set while the supervisor accepts clients.
-    forwarding: Option<ForwardingGuard>,
+    forwarding: Option<FailoverForwardingGuard>,
     manager: ServiceManager,
     /// An adapter process has been ready since the supervisor started.
     was_ready: bool,
@@ -235,8 +235,8 @@ struct Supervisor {
     restarts: RestartCounter,
     /// The entry that is taking long to apply, with its progress at the time of the last log line
     /// about it.
-    inside: Option<InsideLongEntry>,
-    member: Option<MemberHooks>,
+    inside: Option<LongEntryProgress>,
+    member: Option<MemberSupervisorChannels>,
 }
 
 /// How far this adapter has got in the journal: the highest served position that any of its
@@ -255,7 +255,7 @@ struct AdapterProcesses {
 impl SupervisedChild for AdapterProcesses {
     type Error = SupervisorError;
 
-    async fn run_process(&mut self) -> Result<NextStart<String>, SupervisorError> {
+    async fn run_process(&mut self) -> Result<RestartDecision<String>, SupervisorError> {
         let AdapterProcesses {
             supervisor,
             policy,
@@ -264,21 +264,21 @@ impl SupervisedChild for AdapterProcesses {
         supervisor.forward();
         *policy = policy.next(Instant::now());
         supervisor.children += 1;
-        let next = match AdapterProcess::start(&mut supervisor.launch, &supervisor.listeners) {
+        let next = match AdapterChildProcess::start(&mut supervisor.launch, &supervisor.listeners) {
             Ok(mut child) => supervisor.supervise(&mut child, policy, signals).await?,
-            Err(error) => NextStart::After(
+            Err(error) => RestartDecision::After(
                 anyhow::Error::new(error)
                     .context("it cannot be started")
                     .into(),
             ),
         };
         match next {
-            NextStart::Stop => Ok(NextStart::Stop),
-            NextStart::AtOnce => Ok(NextStart::AtOnce),
-            NextStart::After(why) if may_restart(&why, supervisor.was_ready) => {
-                Ok(NextStart::After(format!("{why:#}")))
+            RestartDecision::Stop => Ok(RestartDecision::Stop),
+            RestartDecision::AtOnce => Ok(RestartDecision::AtOnce),
+            RestartDecision::After(why) if may_restart(&why, supervisor.was_ready) => {
+                Ok(RestartDecision::After(format!("{why:#}")))
             }
-            NextStart::After(why) => Err(why),
+            RestartDecision::After(why) => Err(why),
         }
     }
 
@@ -346,10 +346,10 @@ impl Supervisor {
     /// Supervises one adapter process until it ends.
     async fn supervise(
         &mut self,
-        child: &mut AdapterProcess,
+        child: &mut AdapterChildProcess,
         policy: &mut SupervisionPolicy,
         signals: &mut Signals,
-    ) -> anyhow::Result<NextStart<SupervisorError>> {
+    ) -> anyhow::Result<RestartDecision<SupervisorError>> {
         let mut silence = interval(CHECK_EVERY);
         let mut stats = interval(CHECK_EVERY);
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -361,7 +361,7 @@ impl Supervisor {
                 request = signals.next() => match request {
                     SignalRequest::Stop => {
                         self.stop(Some(child), signals).await;
-                        return Ok(NextStart::Stop);
+                        return Ok(RestartDecision::Stop);
                     }
                     SignalRequest::Renew => {
                         if self.reload() {
@@ -398,8 +398,8 @@ impl Supervisor {
                     // The link is closed: the adapter process has ended, or is about to.
                     Err(_) => {
                         self.forward();
-                        let Some(status) = self.wait(child, signals).await? else { return Ok(NextStart::Stop) };
-                        return Ok(NextStart::After(SupervisorError::AdapterExited(status)));
+                        let Some(status) = self.wait(child, signals).await? else { return Ok(RestartDecision::Stop) };
+                        return Ok(RestartDecision::After(SupervisorError::AdapterExited(status)));
                     }
                 },
                 _ = silence.tick() => {
@@ -441,11 +441,11 @@ impl Supervisor {
             if ends {
                 self.forward();
                 return Ok(match self.wait(child, signals).await? {
-                    None => NextStart::Stop,
+                    None => RestartDecision::Stop,
                     Some(status) if is_killed => {
-                        NextStart::After(SupervisorError::AdapterExited(status))
+                        RestartDecision::After(SupervisorError::AdapterExited(status))
                     }
-                    Some(_) => NextStart::AtOnce,
+                    Some(_) => RestartDecision::AtOnce,
                 });
             }
         }
@@ -453,8 +453,8 @@ impl Supervisor {
 
     /// Logs that an entry takes long. The process is not killed, because the next process would
     /// have to apply the same entry.
-    fn log_long_entry(&mut self, inside: Option<InsideLongEntry>) {
-        let Some(InsideLongEntry {
+    fn log_long_entry(&mut self, inside: Option<LongEntryProgress>) {
+        let Some(LongEntryProgress {
             position,
             keys,
             seconds,
@@ -477,7 +477,7 @@ impl Supervisor {
     /// passed. Returns `None` if the supervisor is to stop, too.
     async fn wait(
         &mut self,
-        child: &mut AdapterProcess,
+        child: &mut AdapterChildProcess,
         signals: &mut Signals,
     ) -> io::Result<Option<ExitStatus>> {
         let mut overdue = pin!(sleep(STOP_MAX));
@@ -510,7 +510,7 @@ impl Supervisor {
 
     /// Stops gracefully: this adapter and the standby adapters finish the calls in progress. A
     /// second signal stops the supervisor at once.
-    async fn stop(&mut self, mut child: Option<&mut AdapterProcess>, signals: &mut Signals) {
+    async fn stop(&mut self, mut child: Option<&mut AdapterChildProcess>, signals: &mut Signals) {
         tracing::info!("stop requested, shutting down");
         self.manager.stopping();
         self.forwarding = None;
@@ -608,7 +608,7 @@ impl Supervisor {
 
     /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded
     /// clients from the standby adapters.
-    fn accepted(&mut self, child: &mut AdapterProcess, policy: &SupervisionPolicy) {
+    fn accepted(&mut self, child: &mut AdapterChildProcess, policy: &SupervisionPolicy) {
         let was_forked = self.failover.is_forked.send_if_modified(std::mem::take);
         if self.forwarding.take().is_some() || was_forked {
             // `/readyz` passes only after this message, so it is sent before the service manager is

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{Config, PeerConfig, SocketPlace, Url};
-use crate::tunnel::{GREETING, StandbyAnswer, Tunnel, TunnelRequest};
+use crate::config::{Config, PeerConfig, SocketAddress, Url};
+use crate::tunnel::{FailoverTunnel, GREETING, StandbyAnswer, StandbyTunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -182,7 +182,7 @@ impl StandbyAdapters {
     }
 
     /// Opens a tunnel to a standby adapter, as soon as one is ready.
-    pub async fn tunnel(&self) -> Tunnel {
+    pub async fn tunnel(&self) -> FailoverTunnel {
         loop {
             for url in self.ready_in_turn() {
                 if let Some(tunnel) = self.probe(&url).await {
@@ -204,7 +204,7 @@ impl StandbyAdapters {
         ready
     }
 
-    async fn probe(&self, url: &str) -> Option<Tunnel> {
+    async fn probe(&self, url: &str) -> Option<FailoverTunnel> {
         let tunnel = timeout(ANSWER_MAX, self.open(url)).await;
         let tunnel = tunnel.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let mut known = self.known.lock();
@@ -241,28 +241,28 @@ impl StandbyAdapters {
         tunnel.ok()
     }
 
-    async fn open(&self, url: &str) -> io::Result<Tunnel> {
+    async fn open(&self, url: &str) -> io::Result<FailoverTunnel> {
         let url = crate::config::url(url).map_err(io::Error::other)?;
         self.peers
             .check(&url, self.has_users.load(Ordering::Relaxed))
             .map_err(io::Error::other)?;
         let (journal, _) = served::read(&self.data_dir)
             .ok_or_else(|| io::Error::other("this adapter's journal is not known yet"))?;
-        let request = TunnelRequest {
+        let request = StandbyTunnelRequest {
             mark: served::mark(&self.data_dir, journal).unwrap_or_default(),
-            ..TunnelRequest::by(&self.name, journal)
+            ..StandbyTunnelRequest::by(&self.name, journal)
         };
-        Tunnel::open(self.connect(&url).await?, request).await
+        FailoverTunnel::open(self.connect(&url).await?, request).await
     }
 
     async fn connect(&self, url: &Url) -> io::Result<Box<dyn Io>> {
         let secure = |stream: Box<dyn Io>| self.secure(stream, url);
         match &url.place {
-            SocketPlace::Tcp(address) => {
+            SocketAddress::Tcp(address) => {
                 let handshake = |stream| secure(Box::new(stream));
                 self.tcp.connect_with(address, handshake).await
             }
-            SocketPlace::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+            SocketAddress::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
         }
     }
 
@@ -291,7 +291,7 @@ impl StandbyAdapters {
 mod tests {
     use std::collections::BTreeSet;
 
-    use etcd_replica::failover::served::{PositionWriter, ServedPosition};
+    use etcd_replica::failover::served::{ServedPositionWriter, ServedPositionWriterRole};
     use proto::Position;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -312,7 +312,7 @@ mod tests {
         ));
         let config = Config::load(flags.split_whitespace(), BTreeMap::new()).unwrap();
         self_signed::ensure(&config).unwrap();
-        ServedPosition::open(dir.path(), 7, PositionWriter::Adapter)
+        ServedPositionWriter::open(dir.path(), 7, ServedPositionWriterRole::Adapter)
             .unwrap()
             .advance(Position(1))
             .unwrap();

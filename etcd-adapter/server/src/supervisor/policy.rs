@@ -32,7 +32,7 @@ use journal_client::Backoff;
 use proto::Position;
 use tokio::time::Instant;
 
-use super::link::ProcessReport;
+use super::link::ReportToSupervisor;
 use crate::drain::SPREAD;
 
 /// Consecutive checks without a report after which the adapter process counts as dead: ten seconds.
@@ -86,7 +86,7 @@ pub enum SupervisorAction {
 
 /// The decisions about one adapter process.
 pub struct SupervisionPolicy {
-    report: ProcessReport,
+    report: ReportToSupervisor,
     /// When the readiness of the adapter process last changed.
     since: Instant,
     /// The time since which other adapters have been continuously ready while this adapter was not.
@@ -144,7 +144,7 @@ struct Renewal {
 impl SupervisionPolicy {
     pub fn begin(now: Instant) -> SupervisionPolicy {
         SupervisionPolicy {
-            report: ProcessReport::default(),
+            report: ReportToSupervisor::default(),
             since: now,
             others_since: None,
             silent: 0,
@@ -166,7 +166,7 @@ impl SupervisionPolicy {
         }
     }
 
-    pub fn receive(&mut self, report: ProcessReport, now: Instant) {
+    pub fn receive(&mut self, report: ReportToSupervisor, now: Instant) {
         if report.ready != self.report.ready {
             self.since = now;
         }
@@ -250,7 +250,7 @@ impl SupervisionPolicy {
         if self.report.orders != self.orders {
             return SupervisorAction::Nothing;
         }
-        let ProcessReport { accepts, ready, .. } = self.report;
+        let ReportToSupervisor { accepts, ready, .. } = self.report;
         let is_ready_since = |then: Instant| other.is_some_and(|at| at > then);
         self.others_since = match other {
             Some(at) if !ready && at > self.since => Some(self.others_since.unwrap_or(at)),
@@ -346,13 +346,13 @@ impl RestartCounter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::supervisor::link::InsideLongEntry;
+    use crate::supervisor::link::LongEntryProgress;
 
     /// An adapter process that executes orders at once, and a clock in milliseconds.
     struct Scene {
         begun: Instant,
         policy: SupervisionPolicy,
-        report: ProcessReport,
+        report: ReportToSupervisor,
         other: Option<u64>,
     }
 
@@ -362,7 +362,7 @@ mod tests {
             Scene {
                 begun,
                 policy: SupervisionPolicy::begin(begun),
-                report: ProcessReport::default(),
+                report: ReportToSupervisor::default(),
                 other: None,
             }
         }
@@ -418,7 +418,7 @@ mod tests {
         fn freeze(&mut self, millis: u64) -> u64 {
             assert_eq!(self.silent_from(millis, |_| (false, true)), 1500);
             self.policy = self.policy.next(self.after(millis + 1500));
-            self.report = ProcessReport::default();
+            self.report = ReportToSupervisor::default();
             millis + 1500
         }
 
@@ -451,9 +451,9 @@ mod tests {
         assert_eq!(scene.at(0, false), SupervisorAction::Forward);
         assert_eq!(scene.at(5000, true), SupervisorAction::Accept);
         // Nothing else is decided until the order is executed.
-        let report = ProcessReport {
+        let report = ReportToSupervisor {
             ready: true,
-            ..ProcessReport::default()
+            ..ReportToSupervisor::default()
         };
         scene.policy.receive(report, scene.after(5100));
         assert_eq!(
@@ -732,7 +732,7 @@ mod tests {
     fn a_long_entry_never_gets_the_process_killed() {
         let mut scene = Scene::serving();
         for second in 1..10_000 {
-            scene.report.inside = Some(InsideLongEntry {
+            scene.report.inside = Some(LongEntryProgress {
                 position: 7,
                 keys: second,
                 seconds: second,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::{Child as Process, Command};
 
-use super::link::{self, ProcessReport, SupervisorLink, SupervisorOrder};
+use super::link::{self, ReportToSupervisor, SupervisorLink, SupervisorOrder};
 use crate::config::{Config, program};
 use crate::front::listen::ClientListener;
 use crate::front::passed;
@@ -115,20 +115,20 @@ impl LaunchCommand {
     }
 }
 
-pub struct AdapterProcess {
+pub struct AdapterChildProcess {
     process: Process,
-    pub link: SupervisorLink<ProcessReport>,
+    pub link: SupervisorLink<ReportToSupervisor>,
     /// The processor time of all its threads at the last call of `has_run`, in clock ticks.
     ticks: u64,
 }
 
-impl AdapterProcess {
+impl AdapterChildProcess {
     /// Must be called by a thread that lives as long as the supervisor, because the kernel kills
     /// the adapter process when the thread that started it ends.
     pub fn start(
         launch: &mut LaunchCommand,
         listeners: &[Arc<ClientListener>],
-    ) -> io::Result<AdapterProcess> {
+    ) -> io::Result<AdapterChildProcess> {
         let running = launch.member.as_mut().and_then(|it| it.running.take());
         let (process, ours) = match running {
             Some((process, ours)) => {
@@ -141,7 +141,7 @@ impl AdapterProcess {
                 (launch.spawn(theirs)?, ours)
             }
         };
-        Ok(AdapterProcess {
+        Ok(AdapterChildProcess {
             process,
             link: SupervisorLink::new(ours)?,
             ticks: 0,
@@ -217,7 +217,7 @@ mod tests {
             queues: Vec::new(),
             running: None,
         });
-        let mut child = AdapterProcess::start(&mut launch, &[]).unwrap();
+        let mut child = AdapterChildProcess::start(&mut launch, &[]).unwrap();
         eventually("the busy process has run", async || {
             child.has_run() && child.ticks > 0
         })

@@ -8,7 +8,7 @@ use proto::Trouble;
 use tokio::time::Instant;
 
 /// The next action after a process has ended.
-pub enum NextStart<Why> {
+pub enum RestartDecision<Why> {
     Stop,
     /// Restart at once, because the end was planned.
     AtOnce,
@@ -24,7 +24,7 @@ pub trait SupervisedChild {
     /// Runs one process to its end. Fails if a restart would be useless.
     fn run_process(
         &mut self,
-    ) -> impl Future<Output = Result<NextStart<String>, Self::Error>> + Send;
+    ) -> impl Future<Output = Result<RestartDecision<String>, Self::Error>> + Send;
 
     /// The pause after a process that has failed after running for `lived`. By default, a process
     /// that ran for the longest pause counts as having started, and resets the backoff.
@@ -50,9 +50,9 @@ pub async fn keep_running<C: SupervisedChild>(
     loop {
         let began = Instant::now();
         let why = match child.run_process().await? {
-            NextStart::Stop => return Ok(()),
-            NextStart::AtOnce => continue,
-            NextStart::After(why) => why,
+            RestartDecision::Stop => return Ok(()),
+            RestartDecision::AtOnce => continue,
+            RestartDecision::After(why) => why,
         };
         let pause = child.next_pause(&mut backoff, began.elapsed());
         let again_in_ms = pause.as_millis();
@@ -79,10 +79,10 @@ mod tests {
     impl SupervisedChild for Failing<'_> {
         type Error = &'static str;
 
-        async fn run_process(&mut self) -> Result<NextStart<String>, Self::Error> {
+        async fn run_process(&mut self) -> Result<RestartDecision<String>, Self::Error> {
             let seconds = self.lives.next().ok_or("useless")?;
             sleep(Duration::from_secs(*seconds)).await;
-            Ok(NextStart::After("failed".into()))
+            Ok(RestartDecision::After("failed".into()))
         }
 
         async fn pause(&mut self, pause: Duration) -> bool {

@@ -16,7 +16,7 @@ use etcd_state::checkpoint::{
     CheckpointDecoder, CheckpointItem, CheckpointManifest, UnreadableCheckpoint,
 };
 use etcd_state::command::{Command, DeleteRange, Put};
-use etcd_state::mvcc::{ContentHasher, KvHasher, MvccState, Row, StateRestorer, VersionPlace};
+use etcd_state::mvcc::{ContentHasher, KvHasher, MvccState, Row, StateRestorer, VersionId};
 use futures::StreamExt;
 use journal_client::{
     Checkpoint, Journal, MemoryJournal, PlannedOutcome, ReadJournal, RefusalReason,
@@ -303,7 +303,7 @@ async fn a_disputed_checkpoint_is_not_registered() {
     one.put("k", 2).await;
     let kept = one.kept.clone();
     one.adapter.shutdown().await;
-    kept.memory().lose(VersionPlace::start_of(2));
+    kept.memory().lose(VersionId::start_of(2));
     let mut one = simulated(&journal, "one", kept.clone()).await;
     let two = simulated(&journal, "two", Arc::default()).await;
     two.put("k", 30_000).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use etcd_replica::env::{AdapterEnv, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
-use etcd_state::command::{Command, EntryBody, Hello, Put, StatusReport, encode};
+use etcd_state::command::{Command, EntryBody, Hello, JournaledStatusReport, Put, encode};
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal};
 use local_cluster::{PATIENCE, eventually};
 use proto::Position;
@@ -342,7 +342,7 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
         .unwrap();
     for seq in 1..=3 {
         // The report shows a different state hash than a replay produces.
-        let status_report = StatusReport {
+        let status_report = JournaledStatusReport {
             applied: Position(seq + 1),
             hash: 7,
             revision: 1,

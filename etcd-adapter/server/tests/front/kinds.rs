@@ -10,7 +10,7 @@ use etcd_replica::partitions::{COMPACTOR_KEY, TABLE_KEY};
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
 use etcd_state::kind::ObjectKind;
-use etcd_state::mvcc::{AuthState, ImportedState};
+use etcd_state::mvcc::{AuthState, ImportedStateMetadata};
 use journal_client::MemoryJournal;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::request_op::Request;
@@ -78,7 +78,7 @@ fn txn(compared: &str, success: Vec<Request>) -> TxnRequest {
 
 /// The main journal and that of the pods, after the split of an empty store.
 async fn split() -> [MemoryJournal; 2] {
-    let imported = ImportedState {
+    let imported = ImportedStateMetadata {
         revision: 1,
         compact_revision: 1,
         leases: Vec::new(),

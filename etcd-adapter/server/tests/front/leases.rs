@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::proposal::WriteShare;
+use etcd_replica::proposal::WriteShareId;
 use etcd_server::adapter::Adapter;
 use etcd_state::command::Command;
 use journal_client::{MemoryJournal, ReadJournal};
@@ -156,7 +156,7 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let mut waiting = Vec::new();
     loop {
         let renewal = Command::KeepAlive { id: 7 };
-        let renewal = proposer.propose_for(renewal, None, false, WriteShare::Renewals);
+        let renewal = proposer.propose_for(renewal, None, false, WriteShareId::Renewals);
         let mut renewal = Box::pin(tokio::task::unconstrained(renewal));
         if futures::poll!(&mut renewal).is_ready() {
             break;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::failover::served::{self, PositionWriter, ServedPosition};
+use etcd_replica::failover::served::{self, ServedPositionWriter, ServedPositionWriterRole};
 use etcd_server::adapter::Adapter;
 use etcd_server::config::Config;
 use journal_client::MemoryJournal;
@@ -411,7 +411,8 @@ async fn a_returning_client_reads_no_older_state_than_at_the_standby() {
     lagging.silence_tails();
     put(forwarded, "seen").await.unwrap();
     let (key, _) = served::read(dir.path()).unwrap();
-    let mut supervisor = ServedPosition::open(dir.path(), key, PositionWriter::Supervisor).unwrap();
+    let mut supervisor =
+        ServedPositionWriter::open(dir.path(), key, ServedPositionWriterRole::Supervisor).unwrap();
     supervisor
         .advance(standby.shared.replica.view.applied())
         .unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use etcd_replica::partitions::{
-    COMPACTOR_KEY, KUBERNETES_KEY, TABLE_KEY, TIERS, TableInForce, TableOrigin,
+    COMPACTOR_KEY, KUBERNETES_KEY, PartitionTableInForce, PartitionTableOrigin, TABLE_KEY, TIERS,
 };
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{Command, Op, Put, Txn};
@@ -24,7 +24,7 @@ use crate::world::{World, bytes, config};
 const LEASE: &str = "/registry/leases/kube-node-lease/n";
 const POD: &str = "/registry/pods/default/p";
 
-fn in_force(adapter: &Adapter) -> Option<Arc<TableInForce>> {
+fn in_force(adapter: &Adapter) -> Option<Arc<PartitionTableInForce>> {
     adapter.shared.replica.partitions.in_force()
 }
 
@@ -65,7 +65,7 @@ async fn set_table(adapter: &Adapter, table: &str) {
         .ask("KV/Put", put_of(TABLE_KEY, table))
         .await
         .unwrap();
-    let origin = TableOrigin::Key(put.header.unwrap().revision);
+    let origin = PartitionTableOrigin::Key(put.header.unwrap().revision);
     eventually("the table is in force", async || {
         in_force(adapter).is_some_and(|it| it.origin == origin)
     })

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::failover::served::{PositionWriter, ServedPosition};
+use etcd_replica::failover::served::{ServedPositionWriter, ServedPositionWriterRole};
 use etcd_server::adapter::Adapter;
-use etcd_server::tunnel::{StandbyAnswer, Tunnel, TunnelRequest};
+use etcd_server::tunnel::{FailoverTunnel, StandbyAnswer, StandbyTunnelRequest};
 use journal_client::MemoryJournal;
 use local_cluster::{PATIENCE, eventually};
 use openssl::ssl::SslVersion;
@@ -194,7 +194,8 @@ async fn a_standby_refuses_the_clients_of_another_branch() {
     let standby = Member::start(&journal, |dir| {
         std::fs::create_dir(dir.join("data")).unwrap();
         let mut served =
-            ServedPosition::open(&dir.join("data"), key, PositionWriter::Adapter).unwrap();
+            ServedPositionWriter::open(&dir.join("data"), key, ServedPositionWriterRole::Adapter)
+                .unwrap();
         served.set_mark(mark);
         served.advance(mark.position).unwrap();
         words("--listen-peer-urls=unix://DIR/peer")
@@ -202,11 +203,13 @@ async fn a_standby_refuses_the_clients_of_another_branch() {
     .await;
     let open = async |nonce| {
         let stream = tokio::net::UnixStream::connect(standby.dir.path().join("peer")).await?;
-        let request = TunnelRequest {
+        let request = StandbyTunnelRequest {
             mark: BranchMark { nonce, ..mark },
-            ..TunnelRequest::by("own", key)
+            ..StandbyTunnelRequest::by("own", key)
         };
-        Tunnel::open(Box::new(stream), request).await.map(drop)
+        FailoverTunnel::open(Box::new(stream), request)
+            .await
+            .map(drop)
     };
     eventually("the same branch is served", async || open(7).await)
         .await

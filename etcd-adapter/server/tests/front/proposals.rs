@@ -445,7 +445,7 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
 
 /// Poses as an adapter: writes a `Hello`, and then a status report with a false state hash.
 pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
-    use etcd_state::command::{EntryBody, Hello, StatusReport, encode};
+    use etcd_state::command::{EntryBody, Hello, JournaledStatusReport, encode};
     let hello = Hello {
         name: name.into(),
         peer_urls: Vec::new(),
@@ -459,7 +459,7 @@ pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
         .append(journal_client::Entry::new(encode(&EntryBody::hello(hello))))
         .await
         .unwrap();
-    let status_report = StatusReport {
+    let status_report = JournaledStatusReport {
         applied: producer,
         hash: 1,
         revision: 1,

@@ -13,7 +13,7 @@ use etcd_replica::watch::{
 use etcd_server::adapter::Adapter;
 use etcd_server::auth::Credentials;
 use etcd_server::config::Config;
-use etcd_state::mvcc::{Row, VersionPlace};
+use etcd_state::mvcc::{Row, VersionId};
 use journal_client::MemoryJournal;
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
@@ -520,7 +520,7 @@ async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
         MemoryPool::new(usize::MAX),
     );
     let row = Row {
-        at: VersionPlace::start_of(2),
+        at: VersionId::start_of(2),
         key: b"b"[..].into(),
         value: Bytes::new(),
         create: 2,

@@ -11,8 +11,8 @@ use etcd_server::front::connection::{AcceptedStream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::TlsFiles;
 use journal_client::tls::{
-    CertificateRole, ClientRequirements, PresentsCertificate, ServerTlsFiles, TlsIdentity,
-    TlsOptions,
+    CertificateRole, ClientCertRequirements, PresentsCertificate, ServerTlsFiles, ServerTlsOptions,
+    TlsIdentity,
 };
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
@@ -184,10 +184,10 @@ async fn a_connection_has_the_common_name_that_its_client_proved() {
     authority.issue("server", "localhost");
     authority.issue("client", "client.example");
     let ca = authority.path("ca.pem");
-    let options = TlsOptions::default();
+    let options = ServerTlsOptions::default();
     let server = ServerTlsFiles {
         identity: authority.identity("server"),
-        clients: Some(ClientRequirements::of(ca.clone())),
+        clients: Some(ClientCertRequirements::of(ca.clone())),
         options,
     };
     let client = TlsFiles {
@@ -409,7 +409,7 @@ async fn certificate_expiry_and_tls_failures_are_reported() {
     let server = ServerTlsFiles {
         identity: authority.identity("server"),
         clients: None,
-        options: TlsOptions::default(),
+        options: ServerTlsOptions::default(),
     };
     let certificates = certificates(Some(&server)).unwrap().unwrap();
     let before = certificates.certificate().unwrap();

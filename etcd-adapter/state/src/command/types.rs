@@ -28,7 +28,7 @@ pub struct EntryBody {
     /// The level a reader needs in order to understand this entry.
     pub level: u32,
     /// The producer's status report, which it writes at least once a second.
-    pub status_report: Option<StatusReport>,
+    pub status_report: Option<JournaledStatusReport>,
     pub commands: Vec<Command>,
     /// The caller of each command, if a client sent it. Trailing `None`s are omitted, so the list
     /// may be shorter than `commands`.
@@ -67,7 +67,7 @@ impl EntryBody {
 /// An adapter's status report. `hash` does not affect the state; the other adapters only compare it
 /// with their own hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StatusReport {
+pub struct JournaledStatusReport {
     /// The next position that this adapter will apply.
     pub applied: Position,
     /// The hash of this adapter's state after all entries before `applied`.

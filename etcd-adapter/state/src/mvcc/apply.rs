@@ -33,11 +33,11 @@ use super::types::{
     ValueReader, Version,
 };
 use super::{alarms, auth, compaction, lease};
-use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
+use crate::command::{AlarmAction, Caller, Command, EntryBody, JournaledStatusReport};
 
 /// A lease revocation is quick to decide if the lease has at most this many keys. A Txn is quick if
 /// it has no ranges and at most this many operations. A quick command is decided under the write
-/// lock, without a separate [`ApplyStep::Decide`].
+/// lock, without a separate [`NextApplyStep::Decide`].
 const FEW_KEYS: usize = 100;
 
 /// A restore must keep the revision below this value, so that enough revisions remain for later
@@ -60,7 +60,7 @@ pub struct ApplyResult {
     pub dirty: BTreeSet<MetaKey>,
     /// The producers that this entry ended.
     pub ended: Vec<Position>,
-    pub status_report: Option<StatusReport>,
+    pub status_report: Option<JournaledStatusReport>,
     /// The revision after the entry.
     pub revision: Revision,
     /// The state hash after the entry.
@@ -101,9 +101,9 @@ pub fn apply(
     let mut entry = EntryInProgress::begin(position, body);
     loop {
         match entry.advance(state, values, usize::MAX)? {
-            ApplyStep::Decide => entry.decide(state, values)?,
-            ApplyStep::Advance => {}
-            ApplyStep::Finish => return Ok(entry.finish()),
+            NextApplyStep::Decide => entry.decide(state, values)?,
+            NextApplyStep::Advance => {}
+            NextApplyStep::Finish => return Ok(entry.finish()),
         }
     }
 }
@@ -136,7 +136,7 @@ enum Stage {
 
 /// The method of [`EntryInProgress`] that the caller must call next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ApplyStep {
+pub enum NextApplyStep {
     /// [`EntryInProgress::decide`], for which a read lock is enough.
     Decide,
     /// [`EntryInProgress::advance`] again. The caller may release the lock of the state first.
@@ -179,7 +179,7 @@ impl<'a> EntryInProgress<'a> {
         state: &mut MvccState,
         values: &dyn ValueReader,
         keys_max: usize,
-    ) -> Result<ApplyStep, ValueLost> {
+    ) -> Result<NextApplyStep, ValueLost> {
         let position = self.applied.position;
         if !std::mem::replace(&mut self.begun, true) {
             assert!(
@@ -197,7 +197,7 @@ impl<'a> EntryInProgress<'a> {
             while let Some(command) = self.body.commands.get(self.next) {
                 let result = match std::mem::replace(&mut self.stage, Stage::Undecided) {
                     Stage::Undecided if may_visit_many_keys(state, command) => {
-                        return Ok(ApplyStep::Decide);
+                        return Ok(NextApplyStep::Decide);
                     }
                     Stage::Undecided => {
                         self.decide(state, values)?;
@@ -213,7 +213,7 @@ impl<'a> EntryInProgress<'a> {
                         left -= self.apply_staged_changes(state, left);
                         if !state.whole {
                             self.stage = Stage::Changing(answer);
-                            return Ok(ApplyStep::Advance);
+                            return Ok(NextApplyStep::Advance);
                         }
                         Ok(answer)
                     }
@@ -231,7 +231,7 @@ impl<'a> EntryInProgress<'a> {
         state.advance(position.next());
         self.applied.revision = state.revision;
         self.applied.hash = state.hash();
-        Ok(ApplyStep::Finish)
+        Ok(NextApplyStep::Finish)
     }
 
     /// Decides the current command.

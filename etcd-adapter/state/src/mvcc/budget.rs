@@ -156,7 +156,7 @@ mod tests {
 
     use super::*;
     use crate::command::CompareResult;
-    use crate::mvcc::{Version, VersionPlace};
+    use crate::mvcc::{Version, VersionId};
 
     const KEYS: u64 = 1000;
     const SIZE: u32 = 1600;
@@ -164,7 +164,7 @@ mod tests {
     fn state() -> MvccState {
         let mut state = MvccState::new(1);
         for n in 0..KEYS as i64 {
-            let at = VersionPlace {
+            let at = VersionId {
                 main: 2 + n,
                 sub: 0,
             };

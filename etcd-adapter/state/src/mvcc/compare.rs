@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use super::hash;
 use super::index::KeyIndex;
 use super::key_range::KeyRange;
-use super::types::{Key, Version, VersionPlace};
+use super::types::{Key, Version, VersionId};
 use crate::command::{Compare, CompareResult, CompareTarget};
 
 /// A comparison in progress. It walks the index in steps. The values that a step needs are
@@ -17,13 +17,13 @@ use crate::command::{Compare, CompareResult, CompareTarget};
 pub struct ComparisonScan<'a> {
     compare: &'a Compare,
     range: KeyRange,
-    bound: VersionPlace,
+    bound: VersionId,
     /// Digest of the value to compare with, or 0 if the target is a number.
     digest: u64,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
     /// The places of the values that must still be read from the store.
-    places: Vec<VersionPlace>,
+    places: Vec<VersionId>,
     /// Number of keys visited so far.
     keys: u64,
     /// Whether the comparison has held for all keys so far.
@@ -32,7 +32,7 @@ pub struct ComparisonScan<'a> {
 
 impl<'a> ComparisonScan<'a> {
     /// Begins to compare the versions visible at `bound`.
-    pub fn new(compare: &'a Compare, bound: VersionPlace) -> ComparisonScan<'a> {
+    pub fn new(compare: &'a Compare, bound: VersionId) -> ComparisonScan<'a> {
         let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
         let digest = if let CompareTarget::Value(value) = &compare.target {
             hash::of_value(value)
@@ -95,7 +95,7 @@ impl<'a> ComparisonScan<'a> {
 
     /// The places of the values to pass to [`ComparisonScan::compare_value`] before the next step.
     /// Empty if the comparison has failed.
-    pub fn wanted(&mut self) -> Vec<VersionPlace> {
+    pub fn wanted(&mut self) -> Vec<VersionId> {
         if self.all {
             std::mem::take(&mut self.places)
         } else {
@@ -130,7 +130,7 @@ impl<'a> ComparisonScan<'a> {
 /// always false.
 fn holds_for_missing_key(compare: &Compare) -> bool {
     const MISSING: Version = Version {
-        at: VersionPlace { main: 0, sub: 0 },
+        at: VersionId { main: 0, sub: 0 },
         create: 0,
         version: 0,
         lease: 0,

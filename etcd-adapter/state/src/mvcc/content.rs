@@ -12,13 +12,13 @@
 use super::hash;
 use super::index::KeyIndex;
 use super::state::MvccState;
-use super::types::{CommandRefusal, Key, Revision, Row, Version, VersionPlace};
+use super::types::{CommandRefusal, Key, Revision, Row, Version, VersionId};
 
 /// A content hash in progress. It walks the index in steps, and apply may continue between them.
 #[derive(Debug)]
 pub struct ContentHasher {
     floor: Revision,
-    bound: VersionPlace,
+    bound: VersionId,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
     sum: u128,
@@ -29,7 +29,7 @@ impl ContentHasher {
     pub fn new(state: &MvccState) -> ContentHasher {
         ContentHasher {
             floor: state.compact_revision(),
-            bound: VersionPlace::end_of(state.revision()),
+            bound: VersionId::end_of(state.revision()),
             next: None,
             sum: 0,
         }

@@ -10,10 +10,10 @@
 //! value. etcd treats it as a version of the empty key, which no request can name, and includes it
 //! in `HashKV`. So it is such a version here, too, and only its encoding is special.
 
-use super::types::{Row, Version, VersionPlace};
+use super::types::{Row, Version, VersionId};
 use crate::command::wire::{put_bytes, put_uint};
 
-pub fn put_key(out: &mut Vec<u8>, at: VersionPlace, is_tombstone: bool) {
+pub fn put_key(out: &mut Vec<u8>, at: VersionId, is_tombstone: bool) {
     out.extend_from_slice(&at.main.to_be_bytes());
     out.push(b'_');
     out.extend_from_slice(&i64::from(at.sub).to_be_bytes());
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_version_is_encoded_as_etcd_stores_it() {
         let row = Row {
-            at: VersionPlace { main: 258, sub: 1 },
+            at: VersionId { main: 258, sub: 1 },
             key: b"k"[..].into(),
             value: Bytes::from_static(b"v"),
             create: 2,
@@ -120,7 +120,7 @@ mod tests {
         ) {
             let is_tombstone = version % 3 == 0;
             let (version, size) = if is_tombstone { (0, 0) } else { (version, size) };
-            let at = VersionPlace { main, sub };
+            let at = VersionId { main, sub };
             let row = Row { at, key: Key::from(key), value: vec![7; size].into(), create, version, lease };
             let mut out = Vec::new();
             put_key(&mut out, at, is_tombstone);

@@ -25,7 +25,7 @@
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::hash_record::{HashRecord, HashRecordKind};
+use super::hash_record::{HashRecordKind, RecordHashInput};
 use super::members::{Member, MemberRegistry, Producer};
 use super::state::MvccState;
 use super::types::{Alarm, Lease, Version};
@@ -72,7 +72,7 @@ pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
 }
 
 pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
-    HashRecord::new(HashRecordKind::Lease, id as u64)
+    RecordHashInput::new(HashRecordKind::Lease, id as u64)
         .int(1, lease.ttl)
         .uint(2, lease.renewed_at.0)
         .hash()
@@ -81,7 +81,7 @@ pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
 /// The hash of a producer. Of the stored copy of the producer's last status report, it includes
 /// only the `ready` flag, because no command reads the other fields of that copy.
 pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
-    HashRecord::new(HashRecordKind::Producer, id.0)
+    RecordHashInput::new(HashRecordKind::Producer, id.0)
         .uint(1, producer.member)
         .uint(2, producer.nonce)
         .uint(3, producer.last_seq)
@@ -98,7 +98,7 @@ pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
 }
 
 pub(super) fn of_member(id: u64, member: &Member) -> u128 {
-    HashRecord::new(HashRecordKind::Member, id)
+    RecordHashInput::new(HashRecordKind::Member, id)
         .texts(1, [&member.name])
         .texts(2, &member.peer_urls)
         .texts(3, &member.client_urls)
@@ -112,7 +112,7 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
 /// The hash of the leader and its term, the names of removed members, and the nonces of past
 /// `Hello`s.
 pub(super) fn of_past(registry: &MemberRegistry) -> u128 {
-    let record = HashRecord::new(HashRecordKind::Past, 0)
+    let record = RecordHashInput::new(HashRecordKind::Past, 0)
         .uint(1, registry.leader.0)
         .uint(5, registry.term);
     let record = record.texts(2, &registry.barred);
@@ -129,7 +129,7 @@ pub(super) fn of_past(registry: &MemberRegistry) -> u128 {
 /// because two adapters with the same state may differ in it: some positions hold no entry, and
 /// each adapter moves past those at its own pace.
 pub(super) fn of_scalars(state: &MvccState) -> u128 {
-    let record = HashRecord::new(HashRecordKind::Scalars, 0)
+    let record = RecordHashInput::new(HashRecordKind::Scalars, 0)
         .int(1, state.revision)
         .int(2, state.compact_revision)
         .uint(3, state.level.into())
@@ -138,8 +138,9 @@ pub(super) fn of_scalars(state: &MvccState) -> u128 {
         AlarmKind::NoSpace => 1,
         AlarmKind::Corrupt => 2,
     };
-    let raised =
-        |record: HashRecord, alarm: &Alarm| record.uint(5, kind(alarm.kind)).uint(6, alarm.member);
+    let raised = |record: RecordHashInput, alarm: &Alarm| {
+        record.uint(5, kind(alarm.kind)).uint(6, alarm.member)
+    };
     let record = state.alarms.iter().fold(record, raised);
     record
         .uint(7, state.auth.is_enabled().into())
@@ -171,14 +172,14 @@ pub(super) fn of_value(value: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{AccessType, PasswordHash, Permission, StatusReport};
+    use crate::command::{AccessType, JournaledStatusReport, PasswordHash, Permission};
     use crate::mvcc::auth::hash::{of_role, of_token, of_user};
-    use crate::mvcc::{AuthToken, Role, User, VersionPlace};
+    use crate::mvcc::{AuthToken, Role, User, VersionId};
 
     /// Journals hold sums of these hashes, so they must not change by mistake.
     #[test]
     fn the_hash_of_each_kind_of_record_is_stable() {
-        let at = VersionPlace { main: 7, sub: 1 };
+        let at = VersionId { main: 7, sub: 1 };
         let version = Version {
             at,
             create: 3,
@@ -263,7 +264,7 @@ mod tests {
 
     #[test]
     fn a_new_field_with_its_default_changes_no_hash() {
-        let record = || HashRecord::new(HashRecordKind::Lease, 1).uint(1, 5);
+        let record = || RecordHashInput::new(HashRecordKind::Lease, 1).uint(1, 5);
         assert_eq!(record().uint(2, 0).texts(3, &[]).hash(), record().hash());
         assert_ne!(record().uint(2, 1).hash(), record().hash());
     }
@@ -279,7 +280,7 @@ mod tests {
                 },
             )
         };
-        let status_report = StatusReport {
+        let status_report = JournaledStatusReport {
             applied: Position(5),
             hash: 1,
             revision: 1,
@@ -291,7 +292,7 @@ mod tests {
         };
         assert_eq!(hash(Some(status_report)), hash(None));
         assert_ne!(
-            hash(Some(StatusReport {
+            hash(Some(JournaledStatusReport {
                 ready: true,
                 ..status_report
             })),

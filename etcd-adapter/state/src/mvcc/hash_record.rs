@@ -22,17 +22,17 @@ pub(super) enum HashRecordKind {
 
 /// The hashed encoding of a record: each field is written with its field number. Fields that have
 /// their default value (the number 0 or an empty list) are left out.
-pub(super) struct HashRecord(Vec<u8>);
+pub(super) struct RecordHashInput(Vec<u8>);
 
-impl HashRecord {
-    pub(super) fn new(kind: HashRecordKind, key: u64) -> HashRecord {
+impl RecordHashInput {
+    pub(super) fn new(kind: HashRecordKind, key: u64) -> RecordHashInput {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(kind as u8);
         bytes.extend_from_slice(&key.to_le_bytes());
-        HashRecord(bytes)
+        RecordHashInput(bytes)
     }
 
-    pub(super) fn uint(mut self, field: u8, n: u64) -> HashRecord {
+    pub(super) fn uint(mut self, field: u8, n: u64) -> RecordHashInput {
         if n != 0 {
             self.0.push(field);
             self.0.extend_from_slice(&n.to_le_bytes());
@@ -40,7 +40,7 @@ impl HashRecord {
         self
     }
 
-    pub(super) fn int(self, field: u8, n: i64) -> HashRecord {
+    pub(super) fn int(self, field: u8, n: i64) -> RecordHashInput {
         self.uint(field, n as u64)
     }
 
@@ -48,14 +48,14 @@ impl HashRecord {
         mut self,
         field: u8,
         texts: impl IntoIterator<Item = &'a String>,
-    ) -> HashRecord {
+    ) -> RecordHashInput {
         for text in texts {
             self = self.bytes(field, text.as_bytes());
         }
         self
     }
 
-    pub(super) fn bytes(mut self, field: u8, bytes: &[u8]) -> HashRecord {
+    pub(super) fn bytes(mut self, field: u8, bytes: &[u8]) -> RecordHashInput {
         self.0.push(field);
         self.0
             .extend_from_slice(&(bytes.len() as u64).to_le_bytes());

@@ -12,7 +12,7 @@
 
 use super::etcd_row;
 use super::index::KeyIndex;
-use super::types::{Revision, Row, VersionPlace};
+use super::types::{Revision, Row, VersionId};
 
 /// The answer of `HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct KvHasher {
     crc: u32,
     /// A row at or below the compact revision is hashed only if it is visible at this bound. The
     /// bound is computed when the first such row is added.
-    bound: Option<VersionPlace>,
+    bound: Option<VersionId>,
     buffer: Vec<u8>,
 }
 
@@ -84,8 +84,8 @@ impl KvHasher {
             return true;
         }
         let bound = *self.bound.get_or_insert_with(|| {
-            let anything = index.any_live_at(VersionPlace::end_of(self.revision));
-            VersionPlace::end_of(if anything {
+            let anything = index.any_live_at(VersionId::end_of(self.revision));
+            VersionId::end_of(if anything {
                 self.revision
             } else {
                 self.compact_revision

@@ -13,18 +13,18 @@
 use std::cmp::Ordering;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct KeyHeads {
+pub(super) struct KeySearchHeads {
     skip: usize,
     heads: Vec<u64>,
 }
 
-impl KeyHeads {
+impl KeySearchHeads {
     /// The heads of the given keys, which must be sorted.
-    pub fn of<'a>(keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> KeyHeads {
+    pub fn of<'a>(keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> KeySearchHeads {
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
         let skip = common(first, last);
-        KeyHeads {
+        KeySearchHeads {
             skip,
             heads: keys.map(|key| head(key, skip)).collect(),
         }
@@ -122,8 +122,8 @@ mod tests {
         #[test]
         fn a_search_matches_a_plain_binary_search(keys in btree_set(key(), 0..40), other in key(), at: usize) {
             let mut keys: Vec<Vec<u8>> = keys.into_iter().collect();
-            let mut heads = KeyHeads::of(keys.iter().map(|key| &key[..]));
-            let check = |heads: &KeyHeads, keys: &[Vec<u8>]| {
+            let mut heads = KeySearchHeads::of(keys.iter().map(|key| &key[..]));
+            let check = |heads: &KeySearchHeads, keys: &[Vec<u8>]| {
                 for key in keys.iter().chain([&other]) {
                     assert_eq!(heads.search(key, |i| &keys[i]), keys.binary_search(key));
                 }

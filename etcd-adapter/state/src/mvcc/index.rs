@@ -2,7 +2,7 @@
 //!
 //! Commands are decided from the index alone. A read at any revision walks the index and takes, for
 //! each key, the newest version at or below that revision. The index holds no values, so the read
-//! then fetches each value from the store by the version's place ([`VersionPlace`]: main and sub
+//! then fetches each value from the store by the version's place ([`VersionId`]: main and sub
 //! revision). New versions always come after all existing ones, so a read of an old revision sees
 //! the same content throughout, even if it runs in steps.
 //!
@@ -19,9 +19,9 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::key_range::{KeyRange, RangeEnd};
-use super::kinds::KindKeys;
+use super::kinds::KindMarkersAndLabels;
 use super::tree::{Countable, CountingTree, LiveTotals};
-use super::types::{Key, Revision, Version, VersionPlace};
+use super::types::{Key, Revision, Version, VersionId};
 
 /// A key's versions, oldest first: `older`, then `latest`.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl Versions {
     }
 
     /// The newest version at or below `bound`.
-    fn at(&self, bound: VersionPlace) -> Option<&Version> {
+    fn at(&self, bound: VersionId) -> Option<&Version> {
         if self.latest.at <= bound {
             return Some(&self.latest);
         }
@@ -83,17 +83,17 @@ impl Versions {
     }
 
     /// The place of the oldest version that a read or a watch at or above `floor` can see.
-    fn visible_from(&self, floor: Revision) -> VersionPlace {
-        match self.at(VersionPlace::end_of(floor)) {
+    fn visible_from(&self, floor: Revision) -> VersionId {
+        match self.at(VersionId::end_of(floor)) {
             // A tombstone below the floor is invisible, so start just after it. A tombstone at the
             // floor stays visible (next arm), because a watch that begins at the floor must report
             // it.
-            Some(seen) if seen.is_tombstone() && seen.at.main < floor => VersionPlace {
+            Some(seen) if seen.is_tombstone() && seen.at.main < floor => VersionId {
                 sub: seen.at.sub + 1,
                 ..seen.at
             },
             Some(seen) => seen.at,
-            None => VersionPlace::default(),
+            None => VersionId::default(),
         }
     }
 }
@@ -101,7 +101,7 @@ impl Versions {
 /// A *delta* is a change in the number of live keys: a key was created or deleted.
 #[derive(Clone, Debug)]
 struct Delta {
-    at: VersionPlace,
+    at: VersionId,
     key: Key,
     created: bool,
 }
@@ -157,16 +157,16 @@ impl Group {
         self.deltas.len() >= GROUP_MAX || self.key_bytes >= GROUP_BYTES_MAX
     }
 
-    fn first(&self) -> VersionPlace {
+    fn first(&self) -> VersionId {
         self.deltas.first().expect("a group begins with a delta").at
     }
 
-    fn last(&self) -> VersionPlace {
+    fn last(&self) -> VersionId {
         self.deltas.last().expect("a group begins with a delta").at
     }
 
     /// Counts this group's deltas that are in `range` and after `bound`: creations minus deletions.
-    fn growth_in(&self, range: &KeyRange, bound: VersionPlace) -> i64 {
+    fn growth_in(&self, range: &KeyRange, bound: VersionId) -> i64 {
         if range.misses(&self.least, &self.greatest) {
             return 0;
         }
@@ -204,7 +204,7 @@ pub struct KeyIndex {
     tree: CountingTree<Versions>,
     /// The place of the newest version. A read at this bound or later sees exactly the keys that
     /// are live now.
-    newest: VersionPlace,
+    newest: VersionId,
     written_bytes: u64,
     deltas: VecDeque<Group>,
     /// Number of deltas in all groups.
@@ -212,7 +212,7 @@ pub struct KeyIndex {
     /// Bytes of the keys of all those deltas.
     deltas_bytes: usize,
     /// Every delta after this place is in `deltas`.
-    deltas_after: VersionPlace,
+    deltas_after: VersionId,
     /// The newest revision that readers may see. Deltas after it are kept even beyond
     /// [`DELTAS_MAX`] and [`DELTAS_BYTES_MAX`], because the number of keys at this revision is
     /// computed by undoing them from the present count. `None` if there are no readers.
@@ -226,7 +226,7 @@ pub struct KeyIndex {
     /// Number of keys that the latest garbage collection has not visited yet. They are at the front
     /// of `prunable`.
     unvisited: usize,
-    kind_keys: KindKeys,
+    kind_keys: KindMarkersAndLabels,
 }
 
 impl KeyIndex {
@@ -251,7 +251,7 @@ impl KeyIndex {
         self.written_bytes
     }
 
-    pub(super) fn kind_keys(&self) -> &KindKeys {
+    pub(super) fn kind_keys(&self) -> &KindMarkersAndLabels {
         &self.kind_keys
     }
 
@@ -267,12 +267,12 @@ impl KeyIndex {
     }
 
     /// A key's newest version at or below `bound`, which may be a tombstone.
-    pub fn at(&self, key: &[u8], bound: VersionPlace) -> Option<&Version> {
+    pub fn at(&self, key: &[u8], bound: VersionId) -> Option<&Version> {
         self.tree.get(key)?.1.at(bound)
     }
 
     /// Whether the index holds the version of `key` at this place.
-    pub fn knows(&self, key: &[u8], at: VersionPlace) -> bool {
+    pub fn knows(&self, key: &[u8], at: VersionId) -> bool {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
@@ -283,7 +283,7 @@ impl KeyIndex {
         &self,
         from: &[u8],
         floor: Revision,
-        bound: VersionPlace,
+        bound: VersionId,
         keys_max: usize,
         visitor: &mut dyn FnMut(&Key, &Version),
     ) -> Option<Key> {
@@ -348,7 +348,7 @@ impl KeyIndex {
     /// Number of keys that were live in a range at `bound`: the present count, minus the creations
     /// and plus the deletions since `bound`. `None` if those deltas are no longer all remembered;
     /// the caller must then count with a walk.
-    pub fn count_at(&self, range: &KeyRange, bound: VersionPlace) -> Option<u64> {
+    pub fn count_at(&self, range: &KeyRange, bound: VersionId) -> Option<u64> {
         if bound < self.deltas_after {
             return None;
         }
@@ -369,7 +369,7 @@ impl KeyIndex {
     pub fn walk(
         &self,
         range: &KeyRange,
-        bound: VersionPlace,
+        bound: VersionId,
         from: Option<&Key>,
         steps: usize,
         visitor: &mut dyn FnMut(&Key, &Version) -> bool,
@@ -400,7 +400,7 @@ impl KeyIndex {
     }
 
     /// Whether any key was live at `bound`.
-    pub(super) fn any_live_at(&self, bound: VersionPlace) -> bool {
+    pub(super) fn any_live_at(&self, bound: VersionId) -> bool {
         let everything = KeyRange {
             from: Bytes::new(),
             to: RangeEnd::Unbounded,
@@ -524,7 +524,7 @@ impl KeyIndex {
         self.deltas.clear();
         self.deltas_len = 0;
         self.deltas_bytes = 0;
-        self.deltas_after = VersionPlace::end_of(revision);
+        self.deltas_after = VersionId::end_of(revision);
     }
 
     /// Forgets the versions that only a read below `floor` could see. Visits at most `steps` keys.
@@ -554,7 +554,7 @@ impl KeyIndex {
     }
 
     /// The place of the newest version.
-    pub(super) fn newest(&self) -> VersionPlace {
+    pub(super) fn newest(&self) -> VersionId {
         self.newest
     }
 

@@ -1,4 +1,4 @@
-//! Refuses requests that were sent to the wrong store, because an API server's override for a
+//! Refuses requests that were sent to the wrong store, because an API server's override for an
 //! [`ObjectKind`] is missing or swapped.
 //!
 //! Such a read must never return an empty list, on which kubelets would stop every pod. Such a
@@ -28,12 +28,12 @@ const HEALTH_KEY: &[u8] = b"/registry/health";
 /// The live markers and labels. The index keeps them up to date, so that a command needs no lookup
 /// for them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct KindKeys {
+pub(super) struct KindMarkersAndLabels {
     markers: BTreeSet<ObjectKind>,
     labels: BTreeSet<ObjectKind>,
 }
 
-impl KindKeys {
+impl KindMarkersAndLabels {
     /// Call this with each key's newest version.
     pub fn on_version(&mut self, key: &[u8], version: &Version) {
         if !key.starts_with(OWN_PREFIX) {

@@ -17,12 +17,12 @@ use super::types::{CommandAnswer, CommandRefusal};
 /// How many leases each user without the role `root` has, so that admission can give each a fair
 /// share.
 #[derive(Clone, Debug, Default)]
-pub struct TenantLeases {
+pub struct LeaseCountsByUser {
     by_user: BTreeMap<Arc<str>, u64>,
     total: u64,
 }
 
-impl TenantLeases {
+impl LeaseCountsByUser {
     pub fn of(&self, user: &str) -> u64 {
         self.by_user.get(user).copied().unwrap_or(0)
     }

@@ -4,11 +4,11 @@
 //! next. An adapter sends a `Hello` at each start, after an outage of the journal, and after a
 //! refusal for lack of space. The id of a producer is the position of its `Hello`. Each entry has a
 //! sequence number. From each live producer, the state machine accepts only the entry with the next
-//! sequence number. It skips all other entries (`admit` in `apply.rs`), so an entry that is sent
-//! twice or delayed takes effect at most once. A `Hello` names the producer that it replaces, and
-//! is refused unless that producer is still the adapter's current one (a compare-and-set). An
-//! accepted `Hello` ends the replaced producer, so all adapters see that producer end at the same
-//! position.
+//! sequence number. It skips all other entries (`admit_in_sequence` in `apply.rs`), so an entry
+//! that is sent twice or delayed takes effect at most once. A `Hello` names the producer that it
+//! replaces, and is refused unless that producer is still the adapter's current one (a
+//! compare-and-set). An accepted `Hello` ends the replaced producer, so all adapters see that
+//! producer end at the same position.
 //!
 //! A **member** is an item of MemberList. A member is created when an adapter sends a `Hello` under
 //! a new name, or when an operator adds one. As in etcd, a member remains after its process exits,
@@ -40,7 +40,7 @@ use proto::{NodeId, Position};
 use super::ids;
 pub use super::types::Member;
 use super::types::{CommandAnswer, CommandRefusal};
-use crate::command::{Hello, HelloNode, StatusReport};
+use crate::command::{Hello, HelloNode, JournaledStatusReport};
 
 /// One adapter's session as a writer, from one `Hello` to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct Producer {
     /// The highest feature level that this producer has announced.
     pub level: u32,
     /// The last status report accepted from this producer.
-    pub status_report: Option<StatusReport>,
+    pub status_report: Option<JournaledStatusReport>,
 }
 
 /// Each `Hello` carries a random nonce. The registry remembers the nonces of this many past

@@ -13,7 +13,7 @@ use proto::{NodeId, Position};
 
 use super::auth::AuthState;
 use super::hash;
-use super::lease::TenantLeases;
+use super::lease::LeaseCountsByUser;
 use super::members::{Member, MemberRegistry, Producer};
 pub use super::meta_key::MetaKey;
 use super::state::MvccState;
@@ -181,7 +181,7 @@ pub enum UnusableState {
     #[error("the stored data has the hash {found:032x}, but {expected:032x} was expected")]
     Hash { found: u128, expected: u128 },
     #[error("the row {0} is out of order, or above the state's revision")]
-    Row(super::types::VersionPlace),
+    Row(super::types::VersionId),
 }
 
 impl Version {
@@ -204,7 +204,7 @@ impl Version {
 
 /// The parts of a state other than its rows, as read from an etcd database file.
 #[derive(Clone, Debug)]
-pub struct ImportedState {
+pub struct ImportedStateMetadata {
     pub revision: Revision,
     /// -1 if there was no compaction.
     pub compact_revision: Revision,
@@ -242,7 +242,7 @@ impl StateRestorer {
 
     /// Begins a state from `imported` instead of from stored records. The state has no members. The
     /// caller adds its rows next.
-    pub fn import(imported: ImportedState) -> StateRestorer {
+    pub fn import(imported: ImportedStateMetadata) -> StateRestorer {
         let mut state = MvccState::new(0);
         state.revision = imported.revision;
         state.compact_revision = imported.compact_revision;
@@ -376,7 +376,10 @@ impl StateRestorer {
     }
 }
 
-fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, MalformedBytes> {
+fn lease(
+    mut reader: FieldReader,
+    tenants: &mut LeaseCountsByUser,
+) -> Result<Lease, MalformedBytes> {
     let ttl = reader.int()?;
     let renewed_at = Position(reader.uint()?);
     let tenant = if reader.left() > 0 {

@@ -13,7 +13,7 @@
 //! in the same way.
 //!
 //! Reads are not answered here. A command's reply holds no values. It refers to versions of keys by
-//! their place ([`VersionPlace`]): their revision, and their number among the changes of that
+//! their place ([`VersionId`]): their revision, and their number among the changes of that
 //! revision. The adapter that answers the client fetches these versions from its store. It must do
 //! so before garbage collection removes them ([`MvccState::forget`]).
 
@@ -45,21 +45,23 @@ mod txn;
 mod types;
 mod usage;
 
-pub use apply::{ApplyResult, ApplyStep, EntryInProgress, EntryOutcome, EntrySkipReason, apply};
+pub use apply::{
+    ApplyResult, EntryInProgress, EntryOutcome, EntrySkipReason, NextApplyStep, apply,
+};
 pub use auth::{AuthRefusal, AuthState, AuthToken, Role, User};
 pub use compare::ComparisonScan;
 pub use content::ContentHasher;
 pub use hashkv::{KvHash, KvHasher};
 pub use index::{KeyIndex, VERSION_BYTES};
 pub use key_range::KeyRange;
-pub use lease::TenantLeases;
+pub use lease::LeaseCountsByUser;
 pub use members::{Member, Producer};
-pub use meta::{ImportedState, MetaKey, StateRestorer, UnusableState, read_scalars};
+pub use meta::{ImportedStateMetadata, MetaKey, StateRestorer, UnusableState, read_scalars};
 pub use range::{FoundKey, RangeResult, RangeScan};
 pub use state::MvccState;
 pub use tree::LiveTotals;
 pub use types::{
     Alarm, CommandAnswer, CommandRefusal, CommandReply, Key, Lease, OpAnswer, OpResult, Revision,
-    Row, RowRef, TxnAnswer, ValueLost, ValueReader, Version, VersionPlace,
+    Row, RowRef, TxnAnswer, ValueLost, ValueReader, Version, VersionId,
 };
 pub use usage::{KeyTotals, KeyUsage, UsageReport, UsageScan};

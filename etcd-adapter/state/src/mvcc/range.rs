@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::index::KeyIndex;
 use super::key_range::KeyRange;
-use super::types::{Key, ValueLost, ValueReader, Version, VersionPlace};
+use super::types::{Key, ValueLost, ValueReader, Version, VersionId};
 use crate::command::{Range, SortOrder, SortTarget};
 
 /// One key of a result. Its value is in the store, at `version.at`.
@@ -39,7 +39,7 @@ pub struct RangeResult {
 pub struct RangeScan {
     request: Range,
     range: KeyRange,
-    bound: VersionPlace,
+    bound: VersionId,
     count: Option<u64>,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
@@ -50,8 +50,8 @@ pub struct RangeScan {
 
 impl RangeScan {
     /// Begins a read of the versions visible at `bound`. The scan ignores `request.revision`, so
-    /// the caller must pass the revision to read as `bound` (see [`VersionPlace::end_of`]).
-    pub fn new(request: Range, bound: VersionPlace) -> RangeScan {
+    /// the caller must pass the revision to read as `bound` (see [`VersionId::end_of`]).
+    pub fn new(request: Range, bound: VersionId) -> RangeScan {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         RangeScan {
             request,
@@ -146,12 +146,7 @@ impl RangeScan {
     /// is the number of values that the caller has already fetched. Returns at most `rows_max`
     /// places, and stops as soon as their values add up to `bytes_max` bytes. Empty if no more
     /// values are needed.
-    pub fn values_to_sort(
-        &self,
-        read: usize,
-        rows_max: usize,
-        bytes_max: usize,
-    ) -> Vec<VersionPlace> {
+    pub fn values_to_sort(&self, read: usize, rows_max: usize, bytes_max: usize) -> Vec<VersionId> {
         if self.request.sort_target != SortTarget::Value {
             return Vec::new();
         }
@@ -267,7 +262,7 @@ fn sort_by_value(
     descends: bool,
     values: &dyn ValueReader,
 ) -> Result<(), ValueLost> {
-    let places: Vec<VersionPlace> = found.iter().map(|found| found.version.at).collect();
+    let places: Vec<VersionId> = found.iter().map(|found| found.version.at).collect();
     let values = values.values(&places)?;
     let mut pairs: Vec<(Bytes, FoundKey)> = values.into_iter().zip(found.drain(..)).collect();
     // Use the slice's own method, because this module's `sort_by` needs an owned sort key, and so

@@ -12,7 +12,7 @@ use super::alarms::RaisedAlarms;
 use super::auth::AuthState;
 use super::hash::{self, HashSums};
 use super::index::KeyIndex;
-use super::lease::TenantLeases;
+use super::lease::LeaseCountsByUser;
 use super::members::{Member, MemberRegistry, Producer};
 use super::types::{Alarm, CommandRefusal, Lease, Revision};
 use crate::command::LEASE_BYTES;
@@ -27,7 +27,7 @@ pub struct MvccState {
     pub(super) level: u32,
     pub(super) index: KeyIndex,
     pub(super) leases: BTreeMap<i64, Lease>,
-    pub(super) tenant_leases: TenantLeases,
+    pub(super) tenant_leases: LeaseCountsByUser,
     pub(super) registry: MemberRegistry,
     pub(super) alarms: RaisedAlarms,
     pub(super) downgrade: Option<String>,
@@ -51,7 +51,7 @@ impl MvccState {
             level: 1,
             index: KeyIndex::default(),
             leases: BTreeMap::new(),
-            tenant_leases: TenantLeases::default(),
+            tenant_leases: LeaseCountsByUser::default(),
             registry: MemberRegistry::default(),
             alarms: RaisedAlarms::default(),
             downgrade: None,
@@ -163,7 +163,7 @@ impl MvccState {
         &self.leases
     }
 
-    pub fn tenant_leases(&self) -> &TenantLeases {
+    pub fn tenant_leases(&self) -> &LeaseCountsByUser {
         &self.tenant_leases
     }
 

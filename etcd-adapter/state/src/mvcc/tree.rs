@@ -12,7 +12,7 @@
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
-use super::heads::KeyHeads;
+use super::heads::KeySearchHeads;
 use super::types::Key;
 
 /// Totals over a set of keys: the number of live keys, the bytes of their values, and the number
@@ -78,8 +78,8 @@ pub(super) struct CountingTree<V> {
 
 #[derive(Clone, Debug)]
 enum Node<V> {
-    Leaf(KeyHeads, Vec<(Key, V)>),
-    Inner(KeyHeads, Vec<Child<V>>),
+    Leaf(KeySearchHeads, Vec<(Key, V)>),
+    Inner(KeySearchHeads, Vec<Child<V>>),
 }
 
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ impl<V> Default for CountingTree<V> {
 
 impl<V> Default for Node<V> {
     fn default() -> Self {
-        Node::Leaf(KeyHeads::default(), Vec::new())
+        Node::Leaf(KeySearchHeads::default(), Vec::new())
     }
 }
 
@@ -211,24 +211,24 @@ impl<V: Countable> Node<V> {
 
 fn leaf<V>(entries: Vec<(Key, V)>) -> Node<V> {
     Node::Leaf(
-        KeyHeads::of(entries.iter().map(|(key, _)| &key[..])),
+        KeySearchHeads::of(entries.iter().map(|(key, _)| &key[..])),
         entries,
     )
 }
 
 fn inner<V>(children: Vec<Child<V>>) -> Node<V> {
     Node::Inner(
-        KeyHeads::of(children.iter().map(|child| &child.first[..])),
+        KeySearchHeads::of(children.iter().map(|child| &child.first[..])),
         children,
     )
 }
 
-fn find<V>(heads: &KeyHeads, entries: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
+fn find<V>(heads: &KeySearchHeads, entries: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
     heads.search(key, |i| &entries[i].0)
 }
 
 /// The child to which `key` belongs. Keys before the first child belong to the first child.
-fn child_of<V>(heads: &KeyHeads, children: &[Child<V>], key: &[u8]) -> usize {
+fn child_of<V>(heads: &KeySearchHeads, children: &[Child<V>], key: &[u8]) -> usize {
     heads
         .search(key, |i| &children[i].first)
         .unwrap_or_else(|i| i.saturating_sub(1))
@@ -303,7 +303,7 @@ fn insert<V: Countable>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<
                 return None;
             }
             let right = leaf(split(entries, i));
-            *heads = KeyHeads::of(entries.iter().map(|(key, _)| &key[..]));
+            *heads = KeySearchHeads::of(entries.iter().map(|(key, _)| &key[..]));
             Some(Child {
                 first: first_key(&right).clone(),
                 live: right.count_live(),
@@ -327,7 +327,7 @@ fn insert<V: Countable>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<
                 children.insert(i + 1, split_off);
                 if children.len() > NODE_MAX {
                     let right = inner(split(children, i + 1));
-                    *heads = KeyHeads::of(children.iter().map(|child| &child.first[..]));
+                    *heads = KeySearchHeads::of(children.iter().map(|child| &child.first[..]));
                     return Some(Child {
                         first: first_key(&right).clone(),
                         live: right.count_live(),
@@ -337,7 +337,7 @@ fn insert<V: Countable>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<
                 heads.inserted(i + 1, children.len(), |i| &children[i].first);
             }
             if before_all {
-                *heads = KeyHeads::of(children.iter().map(|child| &child.first[..]));
+                *heads = KeySearchHeads::of(children.iter().map(|child| &child.first[..]));
             }
             None
         }

@@ -19,7 +19,7 @@ use super::key_range::KeyRange;
 use super::state::MvccState;
 use super::types::{
     CommandRefusal, Key, OpAnswer, OpResult, Revision, Row, TxnAnswer, ValueLost, ValueReader,
-    Version, VersionPlace,
+    Version, VersionId,
 };
 use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
@@ -95,12 +95,12 @@ impl<'a> DraftChanges<'a> {
     }
 
     /// A Put outside of a Txn.
-    pub fn put(&mut self, put: &Put) -> Result<Option<VersionPlace>, DecisionStop> {
+    pub fn put(&mut self, put: &Put) -> Result<Option<VersionId>, DecisionStop> {
         self.check_lease(put.lease)?;
         self.do_put(put)
     }
 
-    pub fn delete_range(&mut self, delete: &DeleteRange) -> (i64, Vec<VersionPlace>) {
+    pub fn delete_range(&mut self, delete: &DeleteRange) -> (i64, Vec<VersionId>) {
         self.track();
         let range = KeyRange::new(delete.key.clone(), delete.range_end.clone());
         let keys = self.live_keys(&range);
@@ -155,8 +155,8 @@ impl<'a> DraftChanges<'a> {
         self.state.revision + 1
     }
 
-    fn next_at(&self) -> VersionPlace {
-        VersionPlace {
+    fn next_at(&self) -> VersionId {
+        VersionId {
             main: self.main(),
             sub: self.changes.len() as u32,
         }
@@ -177,7 +177,7 @@ impl<'a> DraftChanges<'a> {
 
     /// The live keys of a range after the drafted changes, in order, with the places of their
     /// versions.
-    fn live_keys(&self, range: &KeyRange) -> Vec<(Key, VersionPlace)> {
+    fn live_keys(&self, range: &KeyRange) -> Vec<(Key, VersionId)> {
         if range.is_single() {
             return self
                 .current(range.from())
@@ -188,7 +188,7 @@ impl<'a> DraftChanges<'a> {
         let mut keys = Vec::with_capacity(self.state.index.live_in(range).keys as usize);
         self.state.index.walk(
             range,
-            VersionPlace::end_of(self.main()),
+            VersionId::end_of(self.main()),
             None,
             usize::MAX,
             &mut |key, version| {
@@ -216,7 +216,7 @@ impl<'a> DraftChanges<'a> {
         keys
     }
 
-    fn do_put(&mut self, put: &Put) -> Result<Option<VersionPlace>, DecisionStop> {
+    fn do_put(&mut self, put: &Put) -> Result<Option<VersionId>, DecisionStop> {
         self.track();
         let current = self.current(&put.key);
         if (put.ignore_value || put.ignore_lease) && current.is_none() {
@@ -256,7 +256,7 @@ impl<'a> DraftChanges<'a> {
         }
     }
 
-    fn value_at(&self, at: VersionPlace) -> Result<Bytes, ValueLost> {
+    fn value_at(&self, at: VersionId) -> Result<Bytes, ValueLost> {
         if let Some(value) = self.value_written_by_entry(at) {
             return Ok(value.clone());
         }
@@ -269,7 +269,7 @@ impl<'a> DraftChanges<'a> {
 
     /// The value at `at`, if the current entry wrote that version. Such a value is not in the store
     /// yet.
-    fn value_written_by_entry(&self, at: VersionPlace) -> Option<&Bytes> {
+    fn value_written_by_entry(&self, at: VersionId) -> Option<&Bytes> {
         [&self.changes[..], self.earlier]
             .into_iter()
             .find_map(|changes| {
@@ -306,8 +306,7 @@ impl<'a> DraftChanges<'a> {
 
     /// Whether the comparison holds for every key in its range.
     fn comparison_holds(&self, compare: &Compare) -> Result<bool, ValueLost> {
-        let mut comparison =
-            ComparisonScan::new(compare, VersionPlace::end_of(self.state.revision));
+        let mut comparison = ComparisonScan::new(compare, VersionId::end_of(self.state.revision));
         loop {
             let last = comparison.step(&self.state.index, COMPARED_AT_ONCE);
             let mut stored = Vec::new();
@@ -386,11 +385,11 @@ impl<'a> DraftChanges<'a> {
 
     /// The last place that a range read inside the Txn can see. The read sees the changes drafted
     /// so far, unless it asks for a specific revision.
-    fn bound(&self, revision: Revision) -> VersionPlace {
+    fn bound(&self, revision: Revision) -> VersionId {
         match (revision, self.changes.last()) {
-            (1.., _) => VersionPlace::end_of(revision),
+            (1.., _) => VersionId::end_of(revision),
             (_, Some(row)) => row.at,
-            (_, None) => VersionPlace::end_of(self.state.revision),
+            (_, None) => VersionId::end_of(self.state.revision),
         }
     }
 }

@@ -19,30 +19,30 @@ pub type Key = Arc<[u8]>;
 
 /// The place of one version: its revision, and its number among the changes of that revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct VersionPlace {
+pub struct VersionId {
     pub main: Revision,
     pub sub: u32,
 }
 
-impl VersionPlace {
+impl VersionId {
     /// The place after all changes of a revision: the bound of a read at that revision.
-    pub fn end_of(revision: Revision) -> VersionPlace {
-        VersionPlace {
+    pub fn end_of(revision: Revision) -> VersionId {
+        VersionId {
             main: revision,
             sub: u32::MAX,
         }
     }
 
     /// The first place of a revision: where a watch from that revision begins.
-    pub fn start_of(revision: Revision) -> VersionPlace {
-        VersionPlace {
+    pub fn start_of(revision: Revision) -> VersionId {
+        VersionId {
             main: revision,
             sub: 0,
         }
     }
 }
 
-impl fmt::Display for VersionPlace {
+impl fmt::Display for VersionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.main, self.sub)
     }
@@ -51,7 +51,7 @@ impl fmt::Display for VersionPlace {
 /// One version of a key, without its value. `version` is 0 in a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Version {
-    pub at: VersionPlace,
+    pub at: VersionId,
     pub create: Revision,
     pub version: i64,
     pub lease: i64,
@@ -70,7 +70,7 @@ impl Version {
 /// One version of a key with its value, as the store keeps it and watchers receive it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Row {
-    pub at: VersionPlace,
+    pub at: VersionId,
     pub key: Key,
     /// In a tombstone, the value is empty and the fields below are 0.
     pub value: Bytes,
@@ -101,7 +101,7 @@ impl RowRef<'_> {
         self.version == 0
     }
 
-    pub fn to_row(self, at: VersionPlace) -> Row {
+    pub fn to_row(self, at: VersionId) -> Row {
         let RowRef {
             key,
             value,
@@ -143,13 +143,13 @@ impl fmt::Debug for Row {
 /// index knows, including versions that are not written to the store yet.
 pub trait ValueReader {
     /// The values at these places, in this order.
-    fn values(&self, places: &[VersionPlace]) -> Result<Vec<Bytes>, ValueLost>;
+    fn values(&self, places: &[VersionId]) -> Result<Vec<Bytes>, ValueLost>;
 
     /// Calls `visitor` with the value at each of these places, in any order. The values are not
     /// kept afterwards.
     fn for_each_value(
         &self,
-        places: &[VersionPlace],
+        places: &[VersionId],
         visitor: &mut dyn FnMut(&[u8]),
     ) -> Result<(), ValueLost> {
         self.values(places)?.iter().for_each(|value| visitor(value));
@@ -163,7 +163,7 @@ pub trait ValueReader {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value at {at} cannot be read: {why}")]
 pub struct ValueLost {
-    pub at: VersionPlace,
+    pub at: VersionId,
     pub why: String,
 }
 
@@ -179,12 +179,12 @@ pub struct CommandReply {
 pub enum CommandAnswer {
     Put {
         /// The previous version, if `prev_kv` was set and the key existed.
-        prev: Option<VersionPlace>,
+        prev: Option<VersionId>,
     },
     DeleteRange {
         deleted: i64,
         /// In key order; empty unless `prev_kv` was set.
-        prev: Vec<VersionPlace>,
+        prev: Vec<VersionId>,
     },
     Txn(TxnAnswer),
     Compact,
@@ -256,14 +256,14 @@ pub enum OpResult {
     /// versions that are visible at `bound`.
     Range {
         request: Range,
-        bound: VersionPlace,
+        bound: VersionId,
     },
     Put {
-        prev: Option<VersionPlace>,
+        prev: Option<VersionId>,
     },
     DeleteRange {
         deleted: i64,
-        prev: Vec<VersionPlace>,
+        prev: Vec<VersionId>,
     },
     Txn(TxnAnswer),
     Empty,

@@ -218,11 +218,11 @@ fn rank(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::VersionPlace;
+    use crate::mvcc::VersionId;
 
     /// Writes a key at the next revision. `None` deletes it.
     fn write(index: &mut KeyIndex, key: &str, size: Option<u32>) {
-        let at = VersionPlace::start_of(index.newest().main + 1);
+        let at = VersionId::start_of(index.newest().main + 1);
         let version = size.map_or(0, |_| {
             index
                 .latest(key.as_bytes())

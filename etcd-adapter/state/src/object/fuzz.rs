@@ -6,14 +6,14 @@ use std::io::Read;
 use flate2::Compression;
 use flate2::bufread::DeflateEncoder;
 
-use super::ValueContent;
+use super::ParsedKubernetesValue;
 
 /// Reads arbitrary bytes as a value, and returns the outcome.
 pub fn read(bytes: &[u8]) -> &'static str {
-    match ValueContent::read(bytes) {
-        ValueContent::Object(_) => "an object",
-        ValueContent::Encrypted(_) => "encrypted",
-        ValueContent::Opaque => "opaque",
+    match ParsedKubernetesValue::read(bytes) {
+        ParsedKubernetesValue::Object(_) => "an object",
+        ParsedKubernetesValue::Encrypted(_) => "encrypted",
+        ParsedKubernetesValue::Opaque => "opaque",
     }
 }
 

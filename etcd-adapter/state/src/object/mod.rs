@@ -3,9 +3,9 @@
 //!
 //! Only tools for operators and admission use this module. The effect of an entry never depends on
 //! what a value holds. Any client can write any bytes, so a value that cannot be read is
-//! [`ValueContent::Opaque`], and never an error. Time and memory are linear in the length of the
-//! value after decompression, which is bounded. The texts come from the value, so escape them
-//! before they reach a terminal.
+//! [`ParsedKubernetesValue::Opaque`], and never an error. Time and memory are linear in the length
+//! of the value after decompression, which is bounded. The texts come from the value, so escape
+//! them before they reach a terminal.
 
 pub mod compressed;
 #[cfg(feature = "testing")]
@@ -24,7 +24,7 @@ const DEFINITION: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinit
 
 /// What a stored value holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ValueContent {
+pub enum ParsedKubernetesValue {
     Object(Box<KubernetesObject>),
     /// The API server has encrypted the value with this provider and key, such as `aescbc:v1:key1`.
     Encrypted(String),
@@ -66,10 +66,13 @@ pub struct OwnerReference {
     pub is_controller: bool,
 }
 
-impl ValueContent {
-    pub fn read(bytes: &[u8]) -> ValueContent {
+impl ParsedKubernetesValue {
+    pub fn read(bytes: &[u8]) -> ParsedKubernetesValue {
         if let Some(rest) = bytes.strip_prefix(b"k8s:enc:") {
-            return key_name(rest).map_or(ValueContent::Opaque, ValueContent::Encrypted);
+            return key_name(rest).map_or(
+                ParsedKubernetesValue::Opaque,
+                ParsedKubernetesValue::Encrypted,
+            );
         }
         let decompressed = compressed::decompress(bytes, compressed::OBJECT_BYTES_MAX);
         let bytes = decompressed.as_deref().unwrap_or(bytes);
@@ -80,7 +83,7 @@ impl ValueContent {
         let Some(mut object) =
             object.filter(|it| !it.api_version.is_empty() && !it.kind.is_empty())
         else {
-            return ValueContent::Opaque;
+            return ParsedKubernetesValue::Opaque;
         };
         // A headless Service has the address `None`.
         object
@@ -88,13 +91,13 @@ impl ValueContent {
             .retain(|address| !address.is_empty() && address != "None");
         object.addresses.dedup();
         object.node_ports.retain(|port| *port != 0);
-        ValueContent::Object(Box::new(object))
+        ParsedKubernetesValue::Object(Box::new(object))
     }
 
     pub fn object(&self) -> Option<&KubernetesObject> {
         match self {
-            ValueContent::Object(object) => Some(object),
-            ValueContent::Encrypted(_) | ValueContent::Opaque => None,
+            ParsedKubernetesValue::Object(object) => Some(object),
+            ParsedKubernetesValue::Encrypted(_) | ParsedKubernetesValue::Opaque => None,
         }
     }
 
@@ -149,7 +152,7 @@ mod tests {
     fn objects() -> Vec<KubernetesObject> {
         fuzz::corpus()
             .iter()
-            .filter_map(|bytes| ValueContent::read(bytes).object().cloned())
+            .filter_map(|bytes| ParsedKubernetesValue::read(bytes).object().cloned())
             .collect()
     }
 
@@ -177,7 +180,7 @@ mod tests {
         let objects = objects();
         assert_eq!(objects[..2], [service.clone(), service]);
         assert_eq!(
-            ValueContent::read(&fuzz::corpus()[0]).newest_manager(),
+            ParsedKubernetesValue::read(&fuzz::corpus()[0]).newest_manager(),
             Some("kubectl")
         );
         assert!(
@@ -198,21 +201,28 @@ mod tests {
     fn a_compressed_object_shows_the_same_fields() {
         for plain in &fuzz::corpus()[..2] {
             let deflated = fuzz::compress(plain);
-            assert_eq!(ValueContent::read(&deflated), ValueContent::read(plain));
             assert_eq!(
-                ValueContent::read(&deflated[..deflated.len() / 2]),
-                ValueContent::Opaque
+                ParsedKubernetesValue::read(&deflated),
+                ParsedKubernetesValue::read(plain)
             );
-            let with_header = |header: &[u8]| ValueContent::read(&[header, plain].concat());
-            assert_eq!(with_header(b"\0k8s\0CRC."), ValueContent::read(plain));
-            assert_eq!(with_header(b"\0k8s\x02CRC."), ValueContent::Opaque);
+            assert_eq!(
+                ParsedKubernetesValue::read(&deflated[..deflated.len() / 2]),
+                ParsedKubernetesValue::Opaque
+            );
+            let with_header =
+                |header: &[u8]| ParsedKubernetesValue::read(&[header, plain].concat());
+            assert_eq!(
+                with_header(b"\0k8s\0CRC."),
+                ParsedKubernetesValue::read(plain)
+            );
+            assert_eq!(with_header(b"\0k8s\x02CRC."), ParsedKubernetesValue::Opaque);
         }
     }
 
     /// A kube-apiserver with `--storage-compression-config` has stored this value.
     #[test]
     fn a_value_that_kubernetes_compressed_shows_its_owner() {
-        let value = ValueContent::read(include_bytes!("compressed-by-1.38.bin"));
+        let value = ParsedKubernetesValue::read(include_bytes!("compressed-by-1.38.bin"));
         let object = value.object().unwrap();
         assert_eq!(object.kind, "ConfigMap");
         assert_eq!(object.owners[0].name, "shop");
@@ -223,25 +233,25 @@ mod tests {
         let mut json = br#"{"apiVersion":"v1","kind":"Pod"}"#.to_vec();
         json.resize(compressed::OBJECT_BYTES_MAX, b' ');
         assert_ne!(
-            ValueContent::read(&fuzz::compress(&json)),
-            ValueContent::Opaque
+            ParsedKubernetesValue::read(&fuzz::compress(&json)),
+            ParsedKubernetesValue::Opaque
         );
         json.push(b' ');
         assert_eq!(
-            ValueContent::read(&fuzz::compress(&json)),
-            ValueContent::Opaque
+            ParsedKubernetesValue::read(&fuzz::compress(&json)),
+            ParsedKubernetesValue::Opaque
         );
     }
 
     #[test]
     fn an_encrypted_value_shows_only_the_name_of_its_key() {
         assert_eq!(
-            ValueContent::read(b"k8s:enc:aescbc:v1:key1:\xff:\0"),
-            ValueContent::Encrypted("aescbc:v1:key1".into())
+            ParsedKubernetesValue::read(b"k8s:enc:aescbc:v1:key1:\xff:\0"),
+            ParsedKubernetesValue::Encrypted("aescbc:v1:key1".into())
         );
         assert_eq!(
-            ValueContent::read(b"k8s:enc:aescbc:v1"),
-            ValueContent::Opaque
+            ParsedKubernetesValue::read(b"k8s:enc:aescbc:v1"),
+            ParsedKubernetesValue::Opaque
         );
     }
 
@@ -257,12 +267,15 @@ mod tests {
             huge_length,
             deep.as_bytes(),
         ] {
-            assert_eq!(ValueContent::read(bytes), ValueContent::Opaque);
+            assert_eq!(
+                ParsedKubernetesValue::read(bytes),
+                ParsedKubernetesValue::Opaque
+            );
         }
         for whole in &fuzz::corpus()[..2] {
             assert!(
-                (0..whole.len())
-                    .all(|end| ValueContent::read(&whole[..end]) == ValueContent::Opaque)
+                (0..whole.len()).all(|end| ParsedKubernetesValue::read(&whole[..end])
+                    == ParsedKubernetesValue::Opaque)
             );
         }
     }

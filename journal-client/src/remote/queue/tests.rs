@@ -64,7 +64,7 @@ struct World {
 const LIMIT: usize = 100;
 
 impl World {
-    fn new(kind: QueueOwner) -> Self {
+    fn new(kind: AppenderKind) -> Self {
         World {
             queue: AppendQueue::new(kind, JournalId(1), 200, 1 << 20),
             stream: None,
@@ -86,10 +86,10 @@ impl World {
         (count > 0).then(|| (first, self.next_position - 1))
     }
 
-    fn finish(&mut self, end: StreamEnd) {
+    fn finish(&mut self, end: AppendStreamEnd) {
         self.wire.clear();
         self.stream = None;
-        self.alive = self.queue.finish(end) == AfterStream::Another;
+        self.alive = self.queue.finish(end) == AfterAppendStream::Another;
     }
 
     fn step(&mut self, step: Step) {
@@ -151,11 +151,11 @@ impl World {
             }
             Step::Leave if self.stream.is_some() => self.queue.leave(),
             Step::EndRefused(reason) if self.stream.is_some() => {
-                self.finish(StreamEnd::Refused(Refusal::new(reason, "")));
+                self.finish(AppendStreamEnd::Refused(Refusal::new(reason, "")));
             }
             Step::Lose(taken) if self.stream.is_some() => {
                 self.commit(taken);
-                self.finish(StreamEnd::Lost("".into()));
+                self.finish(AppendStreamEnd::Lost("".into()));
             }
             _ => {}
         }
@@ -165,7 +165,10 @@ impl World {
     /// new stream.
     fn settle(&mut self) {
         if self.stream.is_some() {
-            self.finish(StreamEnd::Refused(Refusal::new(RefusalReason::Moved, "")));
+            self.finish(AppendStreamEnd::Refused(Refusal::new(
+                RefusalReason::Moved,
+                "",
+            )));
         }
         if self.alive {
             self.step(Step::Open);
@@ -173,12 +176,12 @@ impl World {
                 self.step(Step::Take);
                 self.step(Step::Commit(1000));
             }
-            self.finish(StreamEnd::Lost("".into()));
+            self.finish(AppendStreamEnd::Lost("".into()));
         }
     }
 }
 
-fn check(kind: QueueOwner, steps: Vec<Step>) {
+fn check(kind: AppenderKind, steps: Vec<Step>) {
     let mut world = World::new(kind);
     steps.into_iter().for_each(|step| world.step(step));
     world.settle();
@@ -191,7 +194,7 @@ fn check(kind: QueueOwner, steps: Vec<Step>) {
         ids.len(),
         "an entry is in the journal twice: {ids:?}"
     );
-    if kind == QueueOwner::Own {
+    if kind == AppenderKind::Own {
         assert_eq!(once, ids, "out of order");
     }
     for (id, ticket) in world.tickets.into_iter().enumerate() {
@@ -223,21 +226,21 @@ proptest! {
     fn own_entries_get_true_answers_and_keep_their_order(
         steps in prop::collection::vec(any_step(), 1..60),
     ) {
-        check(QueueOwner::Own, steps);
+        check(AppenderKind::Own, steps);
     }
 
     #[test]
     fn shared_entries_get_true_answers(
         steps in prop::collection::vec(any_step(), 1..60),
     ) {
-        check(QueueOwner::Shared, steps);
+        check(AppenderKind::Shared, steps);
     }
 
     #[test]
     fn impossible_answers_are_refused(
         first in any::<u64>(), last in any::<u64>(), count in any::<u64>(),
     ) {
-        let mut world = World::new(QueueOwner::Shared);
+        let mut world = World::new(AppenderKind::Shared);
         world.step(Step::Push { count: 2, urgent: false, large: false });
         world.step(Step::Open);
         world.step(Step::Take);
@@ -250,10 +253,10 @@ proptest! {
 
 #[test]
 fn an_old_stream_takes_no_entries() {
-    let mut world = World::new(QueueOwner::Shared);
+    let mut world = World::new(AppenderKind::Shared);
     world.step(Step::Open);
     let old = world.stream.expect("it is open");
-    world.finish(StreamEnd::Lost("".into()));
+    world.finish(AppendStreamEnd::Lost("".into()));
     world.step(Step::Open);
     world.step(Step::Push {
         count: 1,
@@ -275,7 +278,7 @@ fn an_old_stream_takes_no_entries() {
 #[test]
 fn messages_respect_the_server_limit() {
     let entry_bytes_max = 1000;
-    let queue = AppendQueue::new(QueueOwner::Shared, JournalId(1), 256 << 10, 1 << 20);
+    let queue = AppendQueue::new(AppenderKind::Shared, JournalId(1), 256 << 10, 1 << 20);
     let stream = queue.begin();
     let entries = (0..100).map(|_| Entry::new(vec![0; 300])).collect();
     let tickets = queue

@@ -24,7 +24,8 @@ pub(crate) use segment::{
 };
 
 use super::types::{
-    EntryKind, EntryStamp, LogEntry, LogId, OwnerIds, StateVersion, Vote, WriterTable, chain_next,
+    EntryKind, EntryStamp, LogEntry, LogId, OwnerIds, ReplicatedStateVersion, Vote,
+    WriterNameTable, chain_next,
 };
 
 /// A newer format may be written only from the feature level that brings it, because a node must be
@@ -183,7 +184,7 @@ pub(crate) struct RaftHints {
 /// The log state that a frame header records: the counters of its segment, the vote, the purge mark
 /// and the hints.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct HeaderState {
+pub(crate) struct FrameHeaderLogState {
     pub incarnation: u32,
     pub truncations: u32,
     pub truncated_low: u64,
@@ -193,10 +194,10 @@ pub(crate) struct HeaderState {
     pub hints: RaftHints,
 }
 
-impl HeaderState {
+impl FrameHeaderLogState {
     /// The state of an empty segment.
-    pub(crate) fn new(incarnation: u32) -> HeaderState {
-        HeaderState {
+    pub(crate) fn new(incarnation: u32) -> FrameHeaderLogState {
+        FrameHeaderLogState {
             incarnation,
             truncations: 0,
             truncated_low: NOT_TRUNCATED,
@@ -207,8 +208,8 @@ impl HeaderState {
         }
     }
 
-    pub(crate) fn of(header: &FrameHeader) -> HeaderState {
-        HeaderState {
+    pub(crate) fn of(header: &FrameHeader) -> FrameHeaderLogState {
+        FrameHeaderLogState {
             incarnation: header.incarnation,
             truncations: header.truncations,
             truncated_low: header.truncated_low,
@@ -459,20 +460,20 @@ pub(crate) fn second_copy_offset(offset: u64, own_len: u64) -> u64 {
 
 /// The row of one entry in the table of an Entries frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EntryRecord {
+pub(crate) struct EntryTableRow {
     pub len: u32,
     pub crc: u32,
     pub kind: EntryKind,
     pub stamp: EntryStamp,
 }
 
-impl EntryRecord {
-    fn decode(row: &[u8], writers: &WriterTable) -> Option<EntryRecord> {
+impl EntryTableRow {
+    fn decode(row: &[u8], writers: &WriterNameTable) -> Option<EntryTableRow> {
         let writer = writers.writer(row[9].into())?;
         // The low two bytes hold the kind and the writer.
         let time_ms = get_u64(row, 8) >> 16;
         let stamp = EntryStamp::new(time_ms, writer);
-        Some(EntryRecord {
+        Some(EntryTableRow {
             len: get_u32(row, 0),
             crc: get_u32(row, 4),
             kind: EntryKind::from_u8(row[8])?,
@@ -485,7 +486,7 @@ impl EntryRecord {
 /// padding.
 pub(crate) fn encode_table<'a>(entries: impl IntoIterator<Item = &'a LogEntry>, out: &mut Vec<u8>) {
     let from = out.len();
-    let mut writers = WriterTable::default();
+    let mut writers = WriterNameTable::default();
     for entry in entries {
         let writer = writers.number_of(entry.stamp.writer());
         assert!(
@@ -506,7 +507,7 @@ pub(crate) fn encode_table<'a>(entries: impl IntoIterator<Item = &'a LogEntry>, 
 
 /// Decodes the writers' names, which follow the rows of a table. Every name has at least one byte,
 /// so a length of 0 marks the start of the padding.
-fn decode_writers(mut bytes: &[u8]) -> Option<WriterTable> {
+fn decode_writers(mut bytes: &[u8]) -> Option<WriterNameTable> {
     let mut names = Vec::new();
     while let Some((len, rest)) = bytes.split_first().filter(|(len, _)| **len > 0) {
         let (name, rest) = rest.split_at_checked((*len).into())?;
@@ -517,7 +518,7 @@ fn decode_writers(mut bytes: &[u8]) -> Option<WriterTable> {
 }
 
 /// Decodes the table of an Entries frame. `None` if it is damaged.
-pub(crate) fn decode_table(header: &FrameHeader, payload: &[u8]) -> Option<Vec<EntryRecord>> {
+pub(crate) fn decode_table(header: &FrameHeader, payload: &[u8]) -> Option<Vec<EntryTableRow>> {
     let table = payload.get(..header.table_bytes())?;
     if crc32fast::hash(table) != header.payload_crc {
         return None;
@@ -526,14 +527,14 @@ pub(crate) fn decode_table(header: &FrameHeader, payload: &[u8]) -> Option<Vec<E
     let writers = decode_writers(names)?;
     let records = rows
         .chunks_exact(ENTRY_RECORD_BYTES)
-        .map(|row| EntryRecord::decode(row, &writers))
+        .map(|row| EntryTableRow::decode(row, &writers))
         .collect::<Option<Vec<_>>>()?;
     let bodies: u64 = records.iter().map(|record| u64::from(record.len)).sum();
     (table.len() as u64 + bodies == u64::from(header.payload_len)).then_some(records)
 }
 
 /// The chain checksum after the given entries of a frame.
-pub(crate) fn chain_after(header: &FrameHeader, records: &[EntryRecord]) -> u64 {
+pub(crate) fn chain_after(header: &FrameHeader, records: &[EntryTableRow]) -> u64 {
     let mut id = header.first();
     let mut chain = header.chain;
     for record in records {
@@ -543,8 +544,8 @@ pub(crate) fn chain_after(header: &FrameHeader, records: &[EntryRecord]) -> u64 
     chain
 }
 
-pub(crate) fn record_of(entry: &LogEntry) -> EntryRecord {
-    EntryRecord {
+pub(crate) fn record_of(entry: &LogEntry) -> EntryTableRow {
+    EntryTableRow {
         len: entry.body.len() as u32,
         crc: entry.crc,
         kind: entry.kind,
@@ -553,7 +554,7 @@ pub(crate) fn record_of(entry: &LogEntry) -> EntryRecord {
 }
 
 /// The payload of a State frame.
-pub(crate) fn encode_versions(versions: &[StateVersion], out: &mut Vec<u8>) {
+pub(crate) fn encode_versions(versions: &[ReplicatedStateVersion], out: &mut Vec<u8>) {
     out.extend_from_slice(&(versions.len() as u32).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     for version in versions {
@@ -564,7 +565,7 @@ pub(crate) fn encode_versions(versions: &[StateVersion], out: &mut Vec<u8>) {
     }
 }
 
-pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<StateVersion>> {
+pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<ReplicatedStateVersion>> {
     let count = get_u32(payload.get(..8)?, 0);
     let mut at = 8;
     let mut versions = Vec::new();
@@ -576,7 +577,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<StateVersion>> {
         if end > payload.len() {
             return None;
         }
-        versions.push(StateVersion {
+        versions.push(ReplicatedStateVersion {
             at: id,
             bytes: payload.slice(at + 24..end),
         });
@@ -588,7 +589,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<StateVersion>> {
 /// An item of a segment's sparse index, which lists only some of the entries. The frame at `offset`
 /// holds the entry at `position`, so a scan for that entry or a later one can start there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SparseIndexPlace {
+pub(crate) struct SparseIndexItem {
     pub position: u64,
     pub offset: u64,
 }
@@ -598,7 +599,7 @@ pub(crate) struct SparseIndexPlace {
 pub(crate) struct SealIndex {
     /// The sparse index of this segment, sorted by position, without the places of truncated
     /// entries.
-    pub places: Vec<SparseIndexPlace>,
+    pub places: Vec<SparseIndexItem>,
     /// For each term, the id of its first entry in this segment. Truncated entries do not count.
     pub term_starts: Vec<LogId>,
 }
@@ -631,10 +632,10 @@ impl SealIndex {
         let mut pairs = payload[8..]
             .chunks_exact(16)
             .map(|pair| (get_u64(pair, 0), get_u64(pair, 8)));
-        let places: Vec<SparseIndexPlace> = pairs
+        let places: Vec<SparseIndexItem> = pairs
             .by_ref()
             .take(places)
-            .map(|(position, offset)| SparseIndexPlace { position, offset })
+            .map(|(position, offset)| SparseIndexItem { position, offset })
             .collect();
         let term_starts: Vec<LogId> = pairs
             .map(|(term, position)| LogId { term, position })

@@ -6,19 +6,19 @@
 //! exactly when the log holds no entry, and then `last == purged`. The log holds the positions
 //! `[term_starts[0].position, last.position]`.
 
-use crate::types::{LogId, StateVersion, next_position};
+use crate::types::{LogId, ReplicatedStateVersion, next_position};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LogOutline {
+pub(crate) struct LogIdOutline {
     purged: Option<LogId>,
     term_starts: Vec<LogId>,
     last: Option<LogId>,
 }
 
-impl LogOutline {
+impl LogIdOutline {
     /// The outline of a log that begins after `mark`.
     pub(crate) fn starting_after(mark: Option<LogId>) -> Self {
-        LogOutline {
+        LogIdOutline {
             purged: mark,
             term_starts: Vec::new(),
             last: mark,
@@ -130,10 +130,10 @@ impl LogOutline {
     }
 
     /// During recovery: creates the outline for the part of the log before the oldest segment. Only
-    /// the last id and the purge mark of that part are known. Until [`LogOutline::is_complete`]
+    /// the last id and the purge mark of that part are known. Until [`LogIdOutline::is_complete`]
     /// returns true, the ids between `purged` and `last` may be unknown.
     pub(crate) fn unknown_upto(last: Option<LogId>, purged: Option<LogId>) -> Self {
-        LogOutline {
+        LogIdOutline {
             purged,
             term_starts: Vec::new(),
             last,
@@ -207,34 +207,34 @@ impl LogOutline {
 
     /// Resets the outline: the log begins after `mark`.
     pub(crate) fn reset(&mut self, mark: Option<LogId>) {
-        *self = LogOutline::starting_after(mark);
+        *self = LogIdOutline::starting_after(mark);
     }
 }
 
 /// The versions of the replicated state from the purge mark on, oldest first. If the first version
 /// is at or below the purge mark, it serves as Raft's snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct StateVersions(Vec<StateVersion>);
+pub(crate) struct ReplicatedStateVersions(Vec<ReplicatedStateVersion>);
 
-impl StateVersions {
-    pub(crate) fn new(versions: Vec<StateVersion>) -> Self {
-        StateVersions(versions)
+impl ReplicatedStateVersions {
+    pub(crate) fn new(versions: Vec<ReplicatedStateVersion>) -> Self {
+        ReplicatedStateVersions(versions)
     }
 
-    pub(crate) fn as_slice(&self) -> &[StateVersion] {
+    pub(crate) fn as_slice(&self) -> &[ReplicatedStateVersion] {
         &self.0
     }
 
     /// Saves a version. Drops all versions at the same id or a higher id, because they come from an
     /// earlier execution of the same entries.
-    pub(crate) fn save(&mut self, version: StateVersion) {
+    pub(crate) fn save(&mut self, version: ReplicatedStateVersion) {
         self.0.retain(|old| old.at < version.at);
         self.0.push(version);
     }
 
     /// Makes a snapshot's version the first one, and removes all versions at or below its id.
     /// Returns how many versions were removed.
-    pub(crate) fn install(&mut self, version: StateVersion) -> usize {
+    pub(crate) fn install(&mut self, version: ReplicatedStateVersion) -> usize {
         let before = self.0.len();
         self.0.retain(|old| old.at > version.at);
         self.0.insert(0, version);
@@ -269,7 +269,7 @@ impl StateVersions {
 
     /// Keeps only the versions whose id is in the log, or at or below its purge mark. Returns how
     /// many it dropped.
-    pub(crate) fn drop_unknown(&mut self, outline: &LogOutline) -> usize {
+    pub(crate) fn drop_unknown(&mut self, outline: &LogIdOutline) -> usize {
         let before = self.0.len();
         self.0.retain(|version| {
             outline.purged().is_some_and(|mark| version.at <= mark) || outline.contains(version.at)

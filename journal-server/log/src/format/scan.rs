@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    BLOCK, DOUBLE_PAYLOAD_MAX, EntryRecord, FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader,
+    BLOCK, DOUBLE_PAYLOAD_MAX, EntryTableRow, FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader,
     FrameKind, decode_table, second_copy_offset,
 };
 use crate::disk::File;
@@ -127,7 +127,7 @@ impl FileReadWindow {
 /// The bodies of the entries are not verified yet.
 pub(crate) struct EntriesFrame {
     pub header: FrameHeader,
-    pub records: Vec<EntryRecord>,
+    pub records: Vec<EntryTableRow>,
     pub payload: Bytes,
 }
 
@@ -153,7 +153,7 @@ impl EntriesFrame {
                 }
                 let body = self.payload.slice(start..at);
                 let whole = crc32fast::hash(&body) == record.crc;
-                let EntryRecord {
+                let EntryTableRow {
                     kind,
                     crc,
                     ref stamp,

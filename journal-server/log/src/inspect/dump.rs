@@ -80,7 +80,7 @@ pub fn dump(
             FrameRead::Entries(frame) => {
                 let bad = frame.bad_bodies();
                 let first = frame.header.first();
-                let entry = |(i, record): (usize, &crate::format::EntryRecord)| {
+                let entry = |(i, record): (usize, &crate::format::EntryTableRow)| {
                     let id = LogId::new(first.term, first.position + i as u64);
                     let whole = !bad.contains(&id.position);
                     EntryLine {

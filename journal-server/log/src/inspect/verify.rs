@@ -10,7 +10,7 @@ use crate::disk::{File, Fs};
 use crate::format::scan::{FileReadWindow, next_header};
 use crate::format::{BadHeader, DATA_START, file_name, number_of};
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, SegmentFinding, SegmentReplay};
+use crate::recover::replay::{SegmentFinding, SegmentReplayer, SegmentWithHeader};
 use crate::types::{Error, Hole, LogId, OwnerIds, Vote};
 
 /// The result of a verification: what the log holds, and what it lacks.
@@ -61,7 +61,7 @@ pub fn verify(
 ) -> Result<VerificationReport, Error> {
     let reading = |path: &Path| Error::io(format!("reading {}", path.display()));
     let mut verdict = VerificationReport::default();
-    let mut begun: Vec<BegunSegment> = Vec::new();
+    let mut begun: Vec<SegmentWithHeader> = Vec::new();
     let mut invalid = Vec::new();
     let files = segments(fs, dir).map_err(reading(dir))?;
     let numbers: BTreeSet<u64> = files.iter().map(|(number, _)| *number).collect();
@@ -82,14 +82,14 @@ pub fn verify(
             Ok(header) => {
                 if begun
                     .last()
-                    .is_some_and(|last: &BegunSegment| last.number + 1 != number)
+                    .is_some_and(|last: &SegmentWithHeader| last.number + 1 != number)
                 {
                     invalid.push(format!(
                         "the segment before {} is missing or unreadable",
                         path.display()
                     ));
                 }
-                begun.push(BegunSegment {
+                begun.push(SegmentWithHeader {
                     number,
                     path,
                     file,
@@ -119,7 +119,7 @@ pub fn verify(
             }
         }
     }
-    let mut replay = SegmentReplay::for_verification(ids);
+    let mut replay = SegmentReplayer::for_verification(ids);
     for (i, segment) in begun.iter().enumerate() {
         if let Err(error) = replay.replay_segment(segment, begun.get(i + 1)) {
             match error {

@@ -10,10 +10,10 @@ use super::{ReadFailure, read_blocking, read_stretch};
 use crate::disk::Fs;
 use crate::format::scan::FileReadWindow;
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, SegmentReplay, read_footer};
+use crate::recover::replay::{SegmentReplayer, SegmentWithHeader, read_footer};
 use crate::shared::LogShared;
 use crate::shared::index::{Segment, SegmentStretch, SparseIndex};
-use crate::types::{Error, LogEntry, OwnerIds, SegmentFile};
+use crate::types::{Error, LogEntry, OwnerIds, SegmentFileInfo};
 
 /// The assumed distance in bytes between two places of an index. It only sizes the reads.
 const STEP_BYTES: u64 = 64 << 10;
@@ -34,7 +34,7 @@ pub(crate) fn read_with_purged(
     read(&shared.ids, find, purged, max_bytes)
 }
 
-impl SegmentFile {
+impl SegmentFileInfo {
     /// Reads and verifies the entries at `positions` that this segment holds, up to `max_bytes`.
     /// Fails unless it can return the first one. `ids` are those of the segment's log.
     pub fn read_blocking(
@@ -67,14 +67,14 @@ impl SegmentFile {
         let footer = read_footer(&mut window, ids, number).map_err(reading())?;
         // A footer beyond the synced frames is a leftover of a torn write batch.
         let Some((_, sealed)) = footer.filter(|(seal, _)| seal.offset <= end) else {
-            let begun = BegunSegment {
+            let begun = SegmentWithHeader {
                 number,
                 path: self.path.clone(),
                 file,
                 file_bytes: end,
                 header,
             };
-            let mut replay = SegmentReplay::for_inspection(*ids, STEP_BYTES);
+            let mut replay = SegmentReplayer::for_inspection(*ids, STEP_BYTES);
             replay.inspect(&begun, None)?;
             return Ok(replay.index);
         };
@@ -136,8 +136,8 @@ mod tests {
     use super::*;
     use crate::disk::fault::FaultDisk;
     use crate::{
-        EntryKind, Log, LogId, LogOptions, LogWriter, OpenedLog, PurgedSegments, SegmentKeeper,
-        StateVersion, WriterStep,
+        EntryKind, Log, LogId, LogOptions, LogWriter, OpenedLog, PurgedSegmentTaker,
+        ReplicatedStateVersion, SegmentKeeper, WriterStep,
     };
 
     const IDS: OwnerIds = OwnerIds {
@@ -150,14 +150,14 @@ mod tests {
     #[derive(Debug)]
     struct Taker {
         fs: Arc<dyn Fs>,
-        taken: Mutex<Vec<SegmentFile>>,
+        taken: Mutex<Vec<SegmentFileInfo>>,
     }
 
-    impl PurgedSegments for Taker {
-        fn offer(&self, segment: &SegmentFile) {
+    impl PurgedSegmentTaker for Taker {
+        fn offer(&self, segment: &SegmentFileInfo) {
             let path = Path::new("/kept").join(segment.path.file_name().unwrap());
             self.fs.rename(&segment.path, &path).unwrap();
-            self.taken.lock().push(SegmentFile {
+            self.taken.lock().push(SegmentFileInfo {
                 path,
                 ..segment.clone()
             });
@@ -277,7 +277,7 @@ mod tests {
     fn entries_that_a_snapshot_replaces_are_not_offered() {
         let mut world = World::new();
         world.append(1, 1..30);
-        let version = StateVersion {
+        let version = ReplicatedStateVersion {
             at: LogId::new(2, 20),
             bytes: Default::default(),
         };

@@ -3,17 +3,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::replay::SegmentReplay;
+use super::replay::SegmentReplayer;
 use crate::disk::{File, Fs};
 use crate::shared::index::SparseIndex;
 use crate::shared::preallocated::{PreallocatedSegment, SegmentPreallocator};
 use crate::types::{Error, LogOptions, OwnerIds};
-use crate::write::layout::{ActiveSegment, ChainLookup, FrameLayout, PreviousSegment};
-use crate::write::ops::{DiskOps, apply_effect};
+use crate::write::layout::{
+    ActiveSegment, ChainChecksumLookupFn, FrameLayoutPlanner, PreviousSegment,
+};
+use crate::write::ops::{DiskOpBatch, apply_effect};
 
 /// The location and identity of a log.
 #[derive(Debug, Clone)]
-pub(crate) struct LogLocation {
+pub(crate) struct LogOpenContext {
     pub fs: Arc<dyn Fs>,
     pub dir: PathBuf,
     pub ids: OwnerIds,
@@ -22,7 +24,7 @@ pub(crate) struct LogLocation {
     pub repaired: u64,
 }
 
-impl LogLocation {
+impl LogOpenContext {
     pub(crate) fn writing(&self) -> impl FnOnce(std::io::Error) -> Error {
         Error::io(format!("writing to {}", self.dir.display()))
     }
@@ -30,7 +32,7 @@ impl LogLocation {
 
 /// The state needed to continue writing after recovery.
 pub(crate) struct WriterContinuation {
-    pub layout: FrameLayout,
+    pub layout: FrameLayoutPlanner,
     pub preallocator: Arc<SegmentPreallocator>,
     pub index: SparseIndex,
     /// Set if writing must begin with a new segment, because the log has no segment yet or its last
@@ -45,10 +47,10 @@ impl WriterContinuation {
     /// holes needs this, because recovery normally reads only the footer of a sealed segment. If
     /// the segment were sealed, the next start would skip its frames and miss the holes.
     pub(crate) fn on(
-        location: &LogLocation,
-        replay: &mut SegmentReplay,
+        location: &LogOpenContext,
+        replay: &mut SegmentReplayer,
         unused: Option<(u64, PreallocatedSegment)>,
-        lookup: ChainLookup,
+        lookup: ChainChecksumLookupFn,
         seals: bool,
     ) -> WriterContinuation {
         let index = std::mem::take(&mut replay.index);
@@ -101,7 +103,7 @@ impl WriterContinuation {
         if !seals {
             options.segment_bytes = u64::MAX;
         }
-        let layout = FrameLayout::new(
+        let layout = FrameLayoutPlanner::new(
             location.ids,
             incarnation,
             &options,
@@ -122,9 +124,9 @@ impl WriterContinuation {
     /// necessary. The last argument of the callback says whether a segment was begun.
     pub(crate) fn write(
         &mut self,
-        what: impl FnOnce(&mut FrameLayout, &mut DiskOps, bool) -> std::io::Result<()>,
+        what: impl FnOnce(&mut FrameLayoutPlanner, &mut DiskOpBatch, bool) -> std::io::Result<()>,
     ) -> std::io::Result<()> {
-        let mut ops = DiskOps::default();
+        let mut ops = DiskOpBatch::default();
         let begins = self.begins.take();
         if let Some((number, previous)) = begins {
             self.layout.open_segment(&mut ops, number, previous)?;

@@ -86,16 +86,16 @@ use super::format::{BLOCK, BadHeader, DATA_START, SegmentHeader, file_name, numb
 use super::types::{Error, LogOptions, OwnerIds};
 use crate::disk::{File, Fs};
 use crate::format::scan::{FileReadWindow, dirty_end, next_header};
-use crate::recover::continuation::LogLocation;
-use crate::recover::replay::{BegunSegment, SegmentReplay};
+use crate::recover::continuation::LogOpenContext;
+use crate::recover::replay::{SegmentReplayer, SegmentWithHeader};
 use crate::shared::preallocated::PreallocatedSegment;
 
 /// Recovers the log in the directory: cuts torn ends, and returns the preallocated segment if there
 /// is one.
 pub(crate) fn recover(
-    location: &LogLocation,
-) -> Result<(SegmentReplay, Option<(u64, PreallocatedSegment)>), Error> {
-    let LogLocation {
+    location: &LogOpenContext,
+) -> Result<(SegmentReplayer, Option<(u64, PreallocatedSegment)>), Error> {
+    let LogOpenContext {
         fs,
         dir,
         ids,
@@ -109,7 +109,7 @@ pub(crate) fn recover(
     {
         return Err(Error::Lost(dir.clone()));
     }
-    let mut replay = SegmentReplay::new(*ids, options.index_step_bytes);
+    let mut replay = SegmentReplayer::new(*ids, options.index_step_bytes);
     replay.reads_all = options.read_all;
     for (i, segment) in begun.iter().enumerate() {
         replay.replay_segment(segment, begun.get(i + 1))?;
@@ -124,7 +124,7 @@ pub(crate) fn recover(
 }
 
 struct Files {
-    begun: Vec<BegunSegment>,
+    begun: Vec<SegmentWithHeader>,
     /// The preallocated segment and its number. This file has no valid header: either it was only
     /// preallocated, or a crash interrupted the write of its header.
     unused: Option<(u64, PreallocatedSegment)>,
@@ -192,7 +192,7 @@ fn begun(
         .iter()
         .rposition(|it| read_header(&it.file, it.file_bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
-    let mut begun: Vec<BegunSegment> = Vec::new();
+    let mut begun: Vec<SegmentWithHeader> = Vec::new();
     let mut unused = None;
     let mut is_bad = false;
     for (i, segment) in opened.into_iter().enumerate() {
@@ -226,7 +226,7 @@ fn begun(
                 if begun.last().is_some_and(|last| last.number + 1 != number) {
                     return Err(invalid("the segment before it is missing".into()));
                 }
-                begun.push(BegunSegment {
+                begun.push(SegmentWithHeader {
                     number,
                     path,
                     file,

@@ -13,17 +13,17 @@ use std::io;
 use crate::format::scan::{FileReadWindow, FrameRead, read_frame, second_copy};
 use crate::format::{FrameKind, TRAILER_BYTES, decode_trailer};
 use crate::metrics::LogMetrics;
-use crate::recover::continuation::{LogLocation, WriterContinuation};
-use crate::recover::replay::{SegmentFinding, SegmentReplay};
+use crate::recover::continuation::{LogOpenContext, WriterContinuation};
+use crate::recover::replay::{SegmentFinding, SegmentReplayer};
 use crate::recover::{LogRecoveryReport, read_header};
 use crate::repair::rewrite::{RepairContext, SegmentEndState, rewrite};
 use crate::shared::index::SegmentStretch;
 use crate::shared::open_hole::OpenHole;
 use crate::shared::preallocated::PreallocatedSegment;
-use crate::types::{Error, Hole, LogEntry, LogId, StateVersion, Vote, next_position};
+use crate::types::{Error, Hole, LogEntry, LogId, ReplicatedStateVersion, Vote, next_position};
 
 pub struct DamagedLog {
-    pub(crate) location: LogLocation,
+    pub(crate) location: LogOpenContext,
     /// All holes that are not repaired on disk yet. A hole is called complete once peers have
     /// supplied all its entries.
     open_holes: Vec<OpenHole>,
@@ -48,7 +48,7 @@ const BAD_MAX: usize = 4096;
 
 impl std::fmt::Debug for DamagedLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Damaged")
+        f.debug_struct("DamagedLog")
             .field("dir", &self.location.dir)
             .field("holes", &self.holes)
             .field("state_lost", &self.state_lost)
@@ -58,8 +58,8 @@ impl std::fmt::Debug for DamagedLog {
 
 impl DamagedLog {
     pub(crate) fn new(
-        location: LogLocation,
-        mut replay: SegmentReplay,
+        location: LogOpenContext,
+        mut replay: SegmentReplayer,
         unused: Option<(u64, PreallocatedSegment)>,
     ) -> DamagedLog {
         let lookup = Box::new(|position| {
@@ -164,7 +164,7 @@ impl DamagedLog {
     }
 
     /// The readable versions of the state, oldest first.
-    pub fn versions(&self) -> &[StateVersion] {
+    pub fn versions(&self) -> &[ReplicatedStateVersion] {
         self.continuation.layout.registers.versions.as_slice()
     }
 

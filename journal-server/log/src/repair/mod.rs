@@ -1,9 +1,9 @@
 //! Repair of holes that are found while the log is in use, by readers or by the scrubber. Once
 //! peers have supplied the lost entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the recovery code (`SegmentReplay`) reads the whole segment, and the result
-//! is compared with the current log. Damage is a hole only if it destroyed entries that the log
-//! still needs. Truncated and purged entries are not needed. The index directs readers past all
+//! To find all damage, the recovery code (`SegmentReplayer`) reads the whole segment, and the
+//! result is compared with the current log. Damage is a hole only if it destroyed entries that the
+//! log still needs. Truncated and purged entries are not needed. The index directs readers past all
 //! other damage.
 
 pub(crate) mod damaged;
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use super::format::SegmentHeader;
 use super::types::{Error, Hole, LogEntry, next_position};
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, SegmentReplay};
+use crate::recover::replay::{SegmentReplayer, SegmentWithHeader};
 use crate::repair::rewrite::{RepairContext, SegmentEndState, rewrite};
 use crate::shared::LogShared;
 use crate::shared::index::Segment;
@@ -154,18 +154,18 @@ pub(crate) fn recheck(shared: &LogShared) -> Result<(), Error> {
 }
 
 /// Reads a whole segment.
-fn examine(shared: &LogShared, segment: &Segment) -> Result<SegmentReplay, Error> {
+fn examine(shared: &LogShared, segment: &Segment) -> Result<SegmentReplayer, Error> {
     // An unreadable header is tolerable, because the segment is in the index and so belongs to this
     // log. Only the state before the segment is then unknown.
     let header = read_header(&segment.file, segment.file_bytes);
-    let begun = BegunSegment {
+    let begun = SegmentWithHeader {
         number: segment.number,
         path: segment.path.clone(),
         file: segment.file.clone(),
         file_bytes: segment.end,
         header: header.unwrap_or_else(|_| SegmentHeader::unknown(&shared.ids, segment.number)),
     };
-    let mut replay = SegmentReplay::for_inspection(shared.ids, shared.options.index_step_bytes);
+    let mut replay = SegmentReplayer::for_inspection(shared.ids, shared.options.index_step_bytes);
     // `segment` is a copy from the index, and may be out of date. If the copy is not marked as
     // sealed, ignore the next segment's header. The writer may have added frames and sealed the
     // segment since the copy was made. The header would then record an end beyond `segment.end`,
@@ -186,7 +186,7 @@ fn next_header(shared: &LogShared, segment: &Segment) -> Option<SegmentHeader> {
 
 /// Returns the holes of `replay` whose entries the current log still needs. Fills in the ids of
 /// these entries from the log's outline.
-fn needed(shared: &LogShared, segment: &Segment, replay: SegmentReplay) -> Vec<OpenHole> {
+fn needed(shared: &LogShared, segment: &Segment, replay: SegmentReplayer) -> Vec<OpenHole> {
     replay
         .open_holes
         .into_iter()

@@ -16,17 +16,17 @@ use crate::format::scan::{
     EntriesFrame, FileReadWindow, FrameRead, header_at, next_header, read_frame, second_copy,
 };
 use crate::format::{
-    DATA_START, FrameHeader, FrameKind, HeaderState, SUB_IDLE, SegmentHeader, TRAILER_BYTES,
-    encode_trailer, record_of,
+    DATA_START, FrameHeader, FrameHeaderLogState, FrameKind, SUB_IDLE, SegmentHeader,
+    TRAILER_BYTES, encode_trailer, record_of,
 };
 use crate::recover::read_header;
-use crate::recover::replay::{BegunSegment, SegmentReplay};
+use crate::recover::replay::{SegmentReplayer, SegmentWithHeader};
 use crate::shared::index::Segment;
 use crate::shared::open_hole::OpenHole;
 use crate::shared::preallocated::SegmentPreallocator;
 use crate::types::{Error, LogId, LogOptions, OwnerIds, next_position};
-use crate::write::layout::{ActiveSegment, FrameLayout, LogRegisters};
-use crate::write::ops::DiskOps;
+use crate::write::layout::{ActiveSegment, FrameLayoutPlanner, LogRegisters};
+use crate::write::ops::DiskOpBatch;
 
 /// Bytes that a repair writes before each sync. This limits the memory of a repair. It also keeps
 /// each sync short, which matters because the writer's own syncs wait behind those of the repair.
@@ -61,7 +61,7 @@ pub(crate) enum SegmentEndState {
     /// the peers supply.
     Last {
         last: Option<(Option<LogId>, u64)>,
-        header_state: HeaderState,
+        header_state: FrameHeaderLogState,
     },
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn rewrite(
     old: &Segment,
     end: &SegmentEndState,
     open_holes: &[&OpenHole],
-) -> Result<SegmentReplay, Error> {
+) -> Result<SegmentReplayer, Error> {
     let path = old.path.with_extension("tmp");
     let fs = &context.preallocator.fs;
     // An earlier, failed attempt may have left the file behind.
@@ -104,7 +104,7 @@ fn write(
     open_holes: &[&OpenHole],
     path: &Path,
     file: Arc<dyn File>,
-) -> Result<SegmentReplay, Error> {
+) -> Result<SegmentReplayer, Error> {
     let writing = || Error::io(format!("writing {}", path.display()));
     // The read error may be temporary, and a new file without a header would keep the log from ever
     // opening again.
@@ -138,14 +138,15 @@ fn write(
         SegmentEndState::Followed(next) => Some(next),
         SegmentEndState::Last { .. } => None,
     };
-    let begun = BegunSegment {
+    let begun = SegmentWithHeader {
         number,
         path: old.path.clone(),
         file: file.clone(),
         file_bytes: offset,
         header,
     };
-    let mut replay = SegmentReplay::for_inspection(*context.ids, context.options.index_step_bytes);
+    let mut replay =
+        SegmentReplayer::for_inspection(*context.ids, context.options.index_step_bytes);
     replay.inspect(&begun, next)?;
     let filled = open_holes
         .iter()
@@ -182,18 +183,18 @@ fn write(
 /// The new file while it is being written.
 struct SegmentCopy<'a> {
     context: &'a RepairContext<'a>,
-    layout: FrameLayout,
-    ops: DiskOps,
+    layout: FrameLayoutPlanner,
+    ops: DiskOpBatch,
     /// The state in the newest header that was read.
-    header_state: Option<HeaderState>,
+    header_state: Option<FrameHeaderLogState>,
     /// The offset of the Seal frame.
     seal: Option<u64>,
 }
 
 impl<'a> SegmentCopy<'a> {
     fn new(context: &'a RepairContext<'a>, number: u64, file: Arc<dyn File>) -> Self {
-        // `FrameLayout` requires a function that looks up chain checksums. A repair never calls
-        // that function, so a stub that returns an error is enough.
+        // `FrameLayoutPlanner` requires a function that looks up chain checksums. A repair never
+        // calls that function, so a stub that returns an error is enough.
         let lookup = Box::new(|position| {
             Err(Error::Refused {
                 why: format!("{position} is being repaired"),
@@ -210,7 +211,7 @@ impl<'a> SegmentCopy<'a> {
         };
         let active = ActiveSegment::new(number, file, 0);
         let registers = LogRegisters::default();
-        let mut layout = FrameLayout::new(
+        let mut layout = FrameLayoutPlanner::new(
             *context.ids,
             0,
             &options,
@@ -223,7 +224,7 @@ impl<'a> SegmentCopy<'a> {
         SegmentCopy {
             context,
             layout,
-            ops: DiskOps::default(),
+            ops: DiskOpBatch::default(),
             header_state: None,
             seal: None,
         }
@@ -307,7 +308,7 @@ impl<'a> SegmentCopy<'a> {
                     },
                 };
             if header.kind == FrameKind::Seal {
-                self.header_state = Some(HeaderState::of(&header));
+                self.header_state = Some(FrameHeaderLogState::of(&header));
                 return Ok(true);
             }
             self.copy_frame(&header, &payload).map_err(writing())?;
@@ -320,14 +321,14 @@ impl<'a> SegmentCopy<'a> {
         if let Some(header) =
             header_at(&mut window, ids, number, at, incarnation).map_err(reading())?
         {
-            self.header_state = Some(HeaderState::of(&header));
+            self.header_state = Some(FrameHeaderLogState::of(&header));
         }
         Ok(matches!(end, SegmentEndState::Followed(_)))
     }
 
     fn copy_frame(&mut self, header: &FrameHeader, payload: &[u8]) -> std::io::Result<()> {
         self.layout.copy(&mut self.ops, header, payload)?;
-        self.header_state = Some(HeaderState::of(header));
+        self.header_state = Some(FrameHeaderLogState::of(header));
         self.perform(STEP_BYTES)
     }
 
@@ -344,7 +345,7 @@ impl<'a> SegmentCopy<'a> {
             .chain_before
             .ok_or_else(|| std::io::Error::other("the chain below a hole is not known"))?;
         if hole.first < next_position(start.last) {
-            let cut = HeaderState {
+            let cut = FrameHeaderLogState {
                 truncations: start.truncations,
                 truncated_low: start.truncated_low,
                 ..*header_state
@@ -371,13 +372,13 @@ impl<'a> SegmentCopy<'a> {
         let ops = &mut self.ops;
         let (last, chain, header_state) = match end {
             SegmentEndState::Followed(next) => {
-                let header_state = HeaderState {
+                let header_state = FrameHeaderLogState {
                     truncations: next.previous_truncations,
                     truncated_low: next.previous_truncated_low,
                     versions: next.previous_versions,
                     ..self
                         .header_state
-                        .unwrap_or(HeaderState::new(next.incarnation))
+                        .unwrap_or(FrameHeaderLogState::new(next.incarnation))
                 };
                 (next.previous_last, next.previous_chain, header_state)
             }

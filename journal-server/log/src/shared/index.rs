@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::disk::File;
-use crate::format::SparseIndexPlace;
-use crate::types::{LogId, SegmentFile};
+use crate::format::SparseIndexItem;
+use crate::types::{LogId, SegmentFileInfo};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Segment {
@@ -27,7 +27,7 @@ pub(crate) struct Segment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Spot {
     pub segment: u64,
-    pub place: SparseIndexPlace,
+    pub place: SparseIndexItem,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ impl SparseIndex {
         self.segments.values()
     }
 
-    pub(crate) fn add_place(&mut self, segment: u64, place: SparseIndexPlace) {
+    pub(crate) fn add_place(&mut self, segment: u64, place: SparseIndexItem) {
         debug_assert!(
             self.spots
                 .back()
@@ -80,7 +80,7 @@ impl SparseIndex {
     }
 
     /// All places, in order.
-    pub(crate) fn places(&self) -> impl Iterator<Item = SparseIndexPlace> {
+    pub(crate) fn places(&self) -> impl Iterator<Item = SparseIndexItem> {
         self.spots.iter().map(|spot| spot.place)
     }
 
@@ -91,7 +91,7 @@ impl SparseIndex {
     pub(crate) fn add_places(
         &mut self,
         segment: u64,
-        places: impl Iterator<Item = SparseIndexPlace>,
+        places: impl Iterator<Item = SparseIndexItem>,
     ) {
         for place in places.filter(|place| Some(place.position) <= self.last) {
             let after = self
@@ -101,7 +101,7 @@ impl SparseIndex {
                 .checked_sub(1)
                 .and_then(|before| self.spots.get(before));
             let is_new = |before: &Spot| {
-                let SparseIndexPlace { position, offset } = before.place;
+                let SparseIndexItem { position, offset } = before.place;
                 before.segment == segment && position < place.position && offset < place.offset
             };
             if before.is_some_and(is_new) {
@@ -126,7 +126,7 @@ impl SparseIndex {
         self.spots.truncate(begin);
         let last = self.last;
         let holds =
-            |place: &SparseIndexPlace| place.position < limit && Some(place.position) <= last;
+            |place: &SparseIndexItem| place.position < limit && Some(place.position) <= last;
         self.spots.extend(
             rewritten
                 .places()
@@ -201,7 +201,7 @@ impl SparseIndex {
 
     /// Describes a segment for readers without this index. `None` if the segment holds no entry, or
     /// only entries that were truncated or replaced by a snapshot, because those have no places.
-    pub(crate) fn file_of(&self, segment: &Segment) -> Option<SegmentFile> {
+    pub(crate) fn file_of(&self, segment: &Segment) -> Option<SegmentFileInfo> {
         let first_from = |number: u64| {
             let at = self.spots.partition_point(|spot| spot.segment < number);
             self.spots.get(at)
@@ -211,7 +211,7 @@ impl SparseIndex {
             Some(next) => next.place.position,
             None => self.last? + 1,
         };
-        Some(SegmentFile {
+        Some(SegmentFileInfo {
             path: segment.path.clone(),
             positions: first.place.position..end,
             frames_end: segment.end,
@@ -271,7 +271,7 @@ mod tests {
     fn no_place_leads_to_an_entry_that_was_truncated() {
         let path = Path::new("/1.seg");
         let file = FaultDisk::new(1).mount().create(path).unwrap();
-        let place = |position, offset| SparseIndexPlace { position, offset };
+        let place = |position, offset| SparseIndexItem { position, offset };
         let mut index = SparseIndex::default();
         index.add_segment(Segment {
             number: 1,

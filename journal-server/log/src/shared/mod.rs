@@ -20,10 +20,11 @@ use self::open_hole::OpenHole;
 use self::preallocated::SegmentPreallocator;
 use self::ring::EntryRing;
 use crate::format::RaftHints;
-use crate::format::outline::{LogOutline, StateVersions};
+use crate::format::outline::{LogIdOutline, ReplicatedStateVersions};
 use crate::metrics::LogMetrics;
 use crate::types::{
-    DoneCallback, Error, LogEntry, LogId, LogOptions, OwnerIds, StateVersion, Vote, next_position,
+    DoneCallback, Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateVersion, Vote,
+    next_position,
 };
 
 /// One request to the writer.
@@ -39,9 +40,9 @@ pub(crate) enum WriterQueueItem {
     },
     Truncate(Option<LogId>),
     Purge(LogId),
-    Version(StateVersion),
+    Version(ReplicatedStateVersion),
     Snapshot {
-        version: StateVersion,
+        version: ReplicatedStateVersion,
         chain: u64,
         kept: bool,
         done: DoneCallback,
@@ -54,10 +55,10 @@ pub(crate) enum WriterQueueItem {
     Barrier(DoneCallback),
 }
 
-pub(crate) struct QueuedLogState {
-    pub outline: LogOutline,
+pub(crate) struct LockedLogState {
+    pub outline: LogIdOutline,
     pub vote: Option<Vote>,
-    pub versions: StateVersions,
+    pub versions: ReplicatedStateVersions,
     /// Hints for the headers of the next frames. A hint is stored here if the queue is empty when
     /// it arrives. Otherwise it waits in the queue, as a `WriterQueueItem::Hints`.
     pub hints: RaftHints,
@@ -85,7 +86,7 @@ pub(crate) struct QueuedLogState {
     pub parked: bool,
 }
 
-impl QueuedLogState {
+impl LockedLogState {
     pub(crate) fn has_work(&self) -> bool {
         !self.queue.is_empty() || self.closing || self.failed.is_some()
     }
@@ -140,7 +141,7 @@ impl QueuedLogState {
 pub(crate) struct LogShared {
     pub ids: OwnerIds,
     pub options: LogOptions,
-    pub state: Mutex<QueuedLogState>,
+    pub state: Mutex<LockedLogState>,
     pub wake: Condvar,
     pub notify: Notify,
     pub index: RwLock<SparseIndex>,
@@ -166,7 +167,7 @@ impl LogShared {
     /// lock, and `parking_lot` then often hands the lock directly to it. The writer would own the
     /// lock while it is still waking up, and would block the runtime's thread, which needs the lock
     /// again to send the same entries to the followers.
-    pub(crate) fn wake_writer(&self, mut state: MutexGuard<'_, QueuedLogState>) {
+    pub(crate) fn wake_writer(&self, mut state: MutexGuard<'_, LockedLogState>) {
         let was_parked = std::mem::take(&mut state.parked);
         drop(state);
         if was_parked {

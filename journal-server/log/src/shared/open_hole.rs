@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::format::scan::EntriesFrame;
-use crate::format::{HeaderState, chain_after};
+use crate::format::{FrameHeaderLogState, chain_after};
 use crate::types::{Hole, LogEntry, LogId, chain_next};
 
 /// The state of the log before a gap (a run of unreadable frames).
@@ -27,7 +27,7 @@ pub(crate) struct OpenHole {
     pub hole: Hole,
     /// If whole frames are lost, the state of the log before and after them. `None` if the hole
     /// lies in one readable frame, in which only the bodies of some entries are damaged.
-    pub lost: Option<(GapStartState, HeaderState)>,
+    pub lost: Option<(GapStartState, FrameHeaderLogState)>,
     /// If `lost` is `None`, the positions of the frame's damaged bodies.
     bad_bodies: Vec<u64>,
     /// Entries offered by peers so far, kept in memory until the whole segment can be rewritten.
@@ -35,11 +35,15 @@ pub(crate) struct OpenHole {
 }
 
 /// Why offered entries are refused.
-pub(crate) type Refusal = String;
+pub(crate) type OfferRefusal = String;
 
 impl OpenHole {
     /// A hole where whole frames are lost.
-    pub(crate) fn frames(hole: Hole, start: GapStartState, header_state: HeaderState) -> Self {
+    pub(crate) fn frames(
+        hole: Hole,
+        start: GapStartState,
+        header_state: FrameHeaderLogState,
+    ) -> Self {
         OpenHole {
             hole,
             lost: Some((start, header_state)),
@@ -145,7 +149,7 @@ impl OpenHole {
     /// Accepts entries that may belong in this hole. Once every position has an entry, all entries
     /// are verified together. If the verification fails, all are dropped, so that another peer can
     /// offer its entries.
-    pub(crate) fn offer(&mut self, entries: &[LogEntry]) -> Result<(), Refusal> {
+    pub(crate) fn offer(&mut self, entries: &[LogEntry]) -> Result<(), OfferRefusal> {
         for entry in entries {
             let position = entry.id.position;
             if !self.lacks(position) || !self.may_be(entry.id) {
@@ -189,7 +193,7 @@ impl OpenHole {
             && id.term <= self.hole.after.term
     }
 
-    fn verify(&self) -> Result<(), Refusal> {
+    fn verify(&self) -> Result<(), OfferRefusal> {
         let hole = &self.hole;
         let mut below = hole.before.map_or(0, |id| id.term);
         for (i, entry) in self.offered.values().enumerate() {

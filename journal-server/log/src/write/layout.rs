@@ -12,20 +12,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use super::ops::{DiskOps, IndexEffect, WritePart};
+use super::ops::{DiskOpBatch, IndexEffect, WritePart};
 use crate::disk::File;
-use crate::format::outline::{LogOutline, StateVersions};
+use crate::format::outline::{LogIdOutline, ReplicatedStateVersions};
 use crate::format::{
     BLOCK, DATA_START, DOUBLE_PAYLOAD_MAX, ENTRY_RECORD_BYTES, FRAME_HEADER_BYTES,
-    FRAME_WRITERS_MAX, FrameHeader, FrameKind, HeaderState, NOT_TRUNCATED, RaftHints,
-    SUB_BATCH_END, SUB_DROPPED, SealIndex, SegmentHeader, SparseIndexPlace, TRAILER_BYTES,
-    align_up, align8, encode_table, encode_trailer, encode_versions, second_copy_offset,
+    FRAME_WRITERS_MAX, FrameHeader, FrameHeaderLogState, FrameKind, NOT_TRUNCATED, RaftHints,
+    SUB_BATCH_END, SUB_DROPPED, SealIndex, SegmentHeader, SparseIndexItem, TRAILER_BYTES, align_up,
+    align8, encode_table, encode_trailer, encode_versions, second_copy_offset,
 };
 use crate::shared::index::Segment;
 use crate::shared::preallocated::SegmentPreallocator;
 use crate::types::{
-    Error, LogEntry, LogId, LogOptions, OwnerIds, StateVersion, Vote, WriterTable, chain_next,
-    chain_of_mark, next_position,
+    Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateVersion, Vote, WriterNameTable,
+    chain_next, chain_of_mark, next_position,
 };
 
 /// Largest body in bytes that is copied into the staging buffer, because copying so few bytes is
@@ -38,7 +38,7 @@ const RECENT_CHAINS: usize = 8192;
 /// The state of the log at one point: everything except the entries themselves.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LogRegisters {
-    pub outline: LogOutline,
+    pub outline: LogIdOutline,
     /// The chain checksum at the last id.
     pub chain: u64,
     /// The chain checksum at the purge mark, where known. 0 if the log was never purged.
@@ -46,7 +46,7 @@ pub(crate) struct LogRegisters {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
     pub applied: Option<LogId>,
-    pub versions: StateVersions,
+    pub versions: ReplicatedStateVersions,
 }
 
 impl LogRegisters {
@@ -97,10 +97,10 @@ impl ActiveSegment {
     }
 }
 
-/// Looks up the chain checksum of a position that is no longer in `FrameLayout::recent`.
-pub(crate) type ChainLookup = Box<dyn Fn(u64) -> Result<u64, Error> + Send>;
+/// Looks up the chain checksum of a position that is no longer in `FrameLayoutPlanner::recent`.
+pub(crate) type ChainChecksumLookupFn = Box<dyn Fn(u64) -> Result<u64, Error> + Send>;
 
-pub(crate) struct FrameLayout {
+pub(crate) struct FrameLayoutPlanner {
     ids: OwnerIds,
     incarnation: u32,
     segment_bytes: u64,
@@ -109,13 +109,13 @@ pub(crate) struct FrameLayout {
     pub registers: LogRegisters,
     pub active: ActiveSegment,
     preallocator: Arc<SegmentPreallocator>,
-    chain_lookup: ChainLookup,
+    chain_lookup: ChainChecksumLookupFn,
     /// Chain checksums of the newest entries, up to the last one.
     recent: VecDeque<u64>,
     /// Entries that are not in a frame yet.
     pending: Vec<LogEntry>,
     pending_weight: usize,
-    pending_writers: WriterTable,
+    pending_writers: WriterNameTable,
     /// True until an idle or a stopping writer adds the Mark that proves the last batch's sync.
     pub is_mark_due: bool,
     /// True in a repair, whose file joins the log only after it is synced. Each frame then states
@@ -131,7 +131,7 @@ struct Before {
     chain: u64,
 }
 
-impl FrameLayout {
+impl FrameLayoutPlanner {
     pub(crate) fn new(
         ids: OwnerIds,
         incarnation: u32,
@@ -139,9 +139,9 @@ impl FrameLayout {
         registers: LogRegisters,
         active: ActiveSegment,
         preallocator: Arc<SegmentPreallocator>,
-        chain_lookup: ChainLookup,
+        chain_lookup: ChainChecksumLookupFn,
     ) -> Self {
-        FrameLayout {
+        FrameLayoutPlanner {
             ids,
             incarnation,
             segment_bytes: options.segment_bytes,
@@ -154,7 +154,7 @@ impl FrameLayout {
             recent: VecDeque::new(),
             pending: Vec::new(),
             pending_weight: 0,
-            pending_writers: WriterTable::default(),
+            pending_writers: WriterNameTable::default(),
             is_mark_due: false,
             is_synced_before_use: false,
         }
@@ -164,7 +164,7 @@ impl FrameLayout {
     /// segment `previous`.
     pub(crate) fn open_segment(
         &mut self,
-        ops: &mut DiskOps,
+        ops: &mut DiskOpBatch,
         number: u64,
         previous: PreviousSegment,
     ) -> io::Result<()> {
@@ -198,7 +198,7 @@ impl FrameLayout {
         Ok(())
     }
 
-    pub(crate) fn state(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
+    pub(crate) fn state(&mut self, ops: &mut DiskOpBatch, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
         let bytes: usize = self
             .registers
@@ -211,7 +211,7 @@ impl FrameLayout {
         self.put_state(ops, sub)
     }
 
-    fn put_state(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
+    fn put_state(&mut self, ops: &mut DiskOpBatch, sub: u8) -> io::Result<()> {
         let mut payload = Vec::new();
         encode_versions(self.registers.versions.as_slice(), &mut payload);
         let aux = self.registers.chain_at_purge;
@@ -220,7 +220,7 @@ impl FrameLayout {
         Ok(())
     }
 
-    pub(crate) fn push(&mut self, ops: &mut DiskOps, entry: LogEntry) -> io::Result<()> {
+    pub(crate) fn push(&mut self, ops: &mut DiskOpBatch, entry: LogEntry) -> io::Result<()> {
         if let Some(last) = self.pending.last()
             && (last.id.term != entry.id.term
                 || last.id.position + 1 != entry.id.position
@@ -236,7 +236,7 @@ impl FrameLayout {
     }
 
     /// Makes one frame of the pending entries.
-    pub(crate) fn flush(&mut self, ops: &mut DiskOps) -> io::Result<()> {
+    pub(crate) fn flush(&mut self, ops: &mut DiskOpBatch) -> io::Result<()> {
         if self.pending.is_empty() {
             return Ok(());
         }
@@ -281,7 +281,7 @@ impl FrameLayout {
         ops.staged.resize(ops.staged.len() + padding, 0);
         ops.note_staged(staged_from);
         self.pending_weight = 0;
-        self.pending_writers = WriterTable::default();
+        self.pending_writers = WriterNameTable::default();
 
         let header = FrameHeader {
             at: Some(first),
@@ -300,7 +300,7 @@ impl FrameLayout {
         Ok(())
     }
 
-    fn note_place(&mut self, ops: &mut DiskOps, first: LogId) {
+    fn note_place(&mut self, ops: &mut DiskOpBatch, first: LogId) {
         let active = &mut self.active;
         let far = active
             .index
@@ -308,7 +308,7 @@ impl FrameLayout {
             .last()
             .is_none_or(|place| active.offset - place.offset >= self.index_step_bytes);
         if far || active.place_due {
-            let place = SparseIndexPlace {
+            let place = SparseIndexItem {
                 position: first.position,
                 offset: active.offset,
             };
@@ -329,7 +329,7 @@ impl FrameLayout {
         }
     }
 
-    pub(crate) fn vote(&mut self, ops: &mut DiskOps, vote: Vote) -> io::Result<()> {
+    pub(crate) fn vote(&mut self, ops: &mut DiskOpBatch, vote: Vote) -> io::Result<()> {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(0))?;
         self.registers.vote = Some(vote);
@@ -338,7 +338,11 @@ impl FrameLayout {
         Ok(())
     }
 
-    pub(crate) fn truncate(&mut self, ops: &mut DiskOps, last: Option<LogId>) -> io::Result<()> {
+    pub(crate) fn truncate(
+        &mut self,
+        ops: &mut DiskOpBatch,
+        last: Option<LogId>,
+    ) -> io::Result<()> {
         self.flush(ops)?;
         let first_removed = next_position(last);
         if first_removed >= next_position(self.registers.outline.last()) {
@@ -354,7 +358,7 @@ impl FrameLayout {
     /// Removes everything after `last`, whose chain checksum is `chain`.
     pub(crate) fn truncate_to(
         &mut self,
-        ops: &mut DiskOps,
+        ops: &mut DiskOpBatch,
         last: Option<LogId>,
         chain: u64,
     ) -> io::Result<()> {
@@ -373,7 +377,7 @@ impl FrameLayout {
         Ok(())
     }
 
-    fn note_cut(&mut self, ops: &mut DiskOps, first_removed: u64) {
+    fn note_cut(&mut self, ops: &mut DiskOpBatch, first_removed: u64) {
         let active = &mut self.active;
         active.truncations += 1;
         active.truncated_low = active.truncated_low.min(first_removed);
@@ -389,7 +393,7 @@ impl FrameLayout {
         ops.effects.push(IndexEffect::Cut { first_removed });
     }
 
-    fn drop_log(&mut self, ops: &mut DiskOps, mark: LogId, chain: u64) {
+    fn drop_log(&mut self, ops: &mut DiskOpBatch, mark: LogId, chain: u64) {
         self.registers.outline.reset(Some(mark));
         self.registers.chain = chain;
         self.registers.chain_at_purge = Some(chain);
@@ -397,7 +401,7 @@ impl FrameLayout {
         self.note_cut(ops, 0);
     }
 
-    pub(crate) fn purge(&mut self, ops: &mut DiskOps, upto: LogId) -> io::Result<()> {
+    pub(crate) fn purge(&mut self, ops: &mut DiskOpBatch, upto: LogId) -> io::Result<()> {
         self.flush(ops)?;
         if upto.position < next_position(self.registers.outline.purged()) {
             return Ok(());
@@ -444,7 +448,11 @@ impl FrameLayout {
         versions.base(mark).map(|base| versions.as_slice()[base].at)
     }
 
-    pub(crate) fn version(&mut self, ops: &mut DiskOps, version: StateVersion) -> io::Result<()> {
+    pub(crate) fn version(
+        &mut self,
+        ops: &mut DiskOpBatch,
+        version: ReplicatedStateVersion,
+    ) -> io::Result<()> {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(version.bytes.len()))?;
         let before = self.before();
@@ -464,8 +472,8 @@ impl FrameLayout {
 
     pub(crate) fn snapshot(
         &mut self,
-        ops: &mut DiskOps,
-        version: StateVersion,
+        ops: &mut DiskOpBatch,
+        version: ReplicatedStateVersion,
         chain: u64,
         kept: bool,
     ) -> io::Result<()> {
@@ -499,14 +507,14 @@ impl FrameLayout {
                 &version.bytes,
             );
             self.drop_log(ops, at, chain);
-            self.registers.versions = StateVersions::new(vec![version]);
+            self.registers.versions = ReplicatedStateVersions::new(vec![version]);
         }
         self.active.versions += 1;
         Ok(())
     }
 
     /// Adds a Mark with two copies, which proves that all earlier batches are synced.
-    pub(crate) fn mark(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
+    pub(crate) fn mark(&mut self, ops: &mut DiskOpBatch, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
@@ -518,7 +526,7 @@ impl FrameLayout {
     /// Adds the Mark that ends a batch, in the same write and before the same sync. It shows
     /// recovery that the write did not stop early, and its header tells what a damaged frame before
     /// it held. `rotate_if_full` has left room for it.
-    pub(crate) fn mark_batch_end(&mut self, ops: &mut DiskOps) -> io::Result<()> {
+    pub(crate) fn mark_batch_end(&mut self, ops: &mut DiskOpBatch) -> io::Result<()> {
         self.flush(ops)?;
         if !ops.is_empty() {
             let before = self.before();
@@ -528,7 +536,7 @@ impl FrameLayout {
     }
 
     /// Ends a write batch: one write for the pending bytes, and one sync.
-    pub(crate) fn finish(&mut self, ops: &mut DiskOps) -> io::Result<()> {
+    pub(crate) fn finish(&mut self, ops: &mut DiskOpBatch) -> io::Result<()> {
         self.flush(ops)?;
         let excess = self.recent.len().saturating_sub(RECENT_CHAINS);
         self.recent.drain(..excess);
@@ -556,7 +564,7 @@ impl FrameLayout {
     /// Pads the write to the end of its block with zeros, which the file holds there anyway. To
     /// write only a part of a block, the kernel would first have to read that block from disk,
     /// unless it is in the page cache.
-    fn fill_block(&self, ops: &mut DiskOps) {
+    fn fill_block(&self, ops: &mut DiskOpBatch) {
         let end = align_up(self.active.offset, BLOCK);
         if ops.open.is_some() && end <= self.active.file_bytes {
             ops.stage_zeros((end - self.active.offset) as usize);
@@ -638,7 +646,7 @@ impl FrameLayout {
     #[expect(clippy::too_many_arguments, reason = "each call fits on one line")]
     fn put_frame(
         &mut self,
-        ops: &mut DiskOps,
+        ops: &mut DiskOpBatch,
         kind: FrameKind,
         sub: u8,
         at: Option<LogId>,
@@ -664,7 +672,7 @@ impl FrameLayout {
 
     /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does
     /// not.
-    fn rotate_if_full(&mut self, ops: &mut DiskOps, len: u64) -> io::Result<()> {
+    fn rotate_if_full(&mut self, ops: &mut DiskOpBatch, len: u64) -> io::Result<()> {
         let active = &self.active;
         // The Seal frame, which ends the segment and holds its index, must still fit after the new
         // frame. The 32 bytes are for the place and the term that the new frame may add to that
@@ -679,7 +687,7 @@ impl FrameLayout {
     }
 
     /// Moves on to another segment, if `number` is still being written.
-    pub(crate) fn end_segment(&mut self, ops: &mut DiskOps, number: u64) -> io::Result<()> {
+    pub(crate) fn end_segment(&mut self, ops: &mut DiskOpBatch, number: u64) -> io::Result<()> {
         self.flush(ops)?;
         if self.active.number == number {
             self.rotate(ops)
@@ -689,7 +697,7 @@ impl FrameLayout {
     }
 
     /// Seals the segment, syncs it, and only then begins the next one.
-    fn rotate(&mut self, ops: &mut DiskOps) -> io::Result<()> {
+    fn rotate(&mut self, ops: &mut DiskOpBatch) -> io::Result<()> {
         let file = self.active.file.clone();
         let seal_offset = self.put_seal(ops);
         let active = &self.active;
@@ -724,7 +732,7 @@ impl FrameLayout {
     }
 
     /// Writes the Seal frame and returns its offset.
-    pub(crate) fn put_seal(&mut self, ops: &mut DiskOps) -> u64 {
+    pub(crate) fn put_seal(&mut self, ops: &mut DiskOpBatch) -> u64 {
         let offset = self.active.offset;
         let mut payload = Vec::with_capacity(self.active.index.encoded_len());
         self.active.index.encode(&mut payload);
@@ -734,10 +742,10 @@ impl FrameLayout {
     }
 
     /// During a repair, copies a good frame from the old file of this segment. Does not update
-    /// `registers`, so call [`FrameLayout::continue_from`] before laying out a new frame.
+    /// `registers`, so call [`FrameLayoutPlanner::continue_from`] before laying out a new frame.
     pub(crate) fn copy(
         &mut self,
-        ops: &mut DiskOps,
+        ops: &mut DiskOpBatch,
         header: &FrameHeader,
         payload: &[u8],
     ) -> io::Result<()> {
@@ -765,21 +773,21 @@ impl FrameLayout {
     }
 
     /// The state at the end of the log, in the form that a frame header records.
-    pub(crate) fn header_state(&self) -> HeaderState {
-        HeaderState::of(&self.header(FrameKind::Mark, self.before()))
+    pub(crate) fn header_state(&self) -> FrameHeaderLogState {
+        FrameHeaderLogState::of(&self.header(FrameKind::Mark, self.before()))
     }
 
     /// Sets the state for the next frame, regardless of the frames written before: the next frame
     /// follows `last`, whose chain checksum is `chain`.
     pub(crate) fn continue_from(
         &mut self,
-        ops: &mut DiskOps,
+        ops: &mut DiskOpBatch,
         last: Option<LogId>,
         chain: u64,
-        header_state: &HeaderState,
+        header_state: &FrameHeaderLogState,
     ) -> io::Result<()> {
         self.flush(ops)?;
-        let HeaderState {
+        let FrameHeaderLogState {
             incarnation,
             truncations,
             truncated_low,
@@ -789,7 +797,7 @@ impl FrameLayout {
             hints,
         } = *header_state;
         self.incarnation = incarnation;
-        self.registers.outline = LogOutline::unknown_upto(last, purged);
+        self.registers.outline = LogIdOutline::unknown_upto(last, purged);
         self.registers.chain = chain;
         self.registers.vote = vote;
         self.registers.committed = hints.committed;

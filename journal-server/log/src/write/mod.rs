@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use super::format::{SUB_IDLE, SUB_STOP};
 use super::types::{DoneCallback, LogEntry, LogId, next_position};
 use crate::shared::{LogShared, WriterQueueItem, failed_error};
-use crate::write::layout::FrameLayout;
-use crate::write::ops::{DiskOps, apply_effect};
+use crate::write::layout::FrameLayoutPlanner;
+use crate::write::ops::{DiskOpBatch, apply_effect};
 
 /// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger
 /// buffer is freed.
@@ -56,7 +56,7 @@ pub enum WriterStep {
 
 /// One write batch: its writes and one sync (two syncs if a segment ends in the batch).
 pub struct WriteBatch {
-    ops: DiskOps,
+    ops: DiskOpBatch,
     /// The error, if laying out the batch failed.
     error: Option<io::Error>,
     answers: Vec<Answer>,
@@ -89,9 +89,9 @@ impl WriteBatch {
 
 pub struct LogWriter {
     pub(crate) shared: Arc<LogShared>,
-    layout: FrameLayout,
+    layout: FrameLayoutPlanner,
     /// Memory of the last batch, reused for the next one.
-    recycled: Option<DiskOps>,
+    recycled: Option<DiskOpBatch>,
     /// A moving average of the bytes of the batches that hold entries.
     batch_bytes: u64,
     /// A batch is laid out, and its outcome is not reported yet.
@@ -100,7 +100,7 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    pub(crate) fn new(shared: Arc<LogShared>, layout: FrameLayout) -> Self {
+    pub(crate) fn new(shared: Arc<LogShared>, layout: FrameLayoutPlanner) -> Self {
         LogWriter {
             shared,
             layout,
@@ -411,7 +411,7 @@ impl LogWriter {
         batch.purged = self.layout.registers.outline.purged();
     }
 
-    fn count(&self, ops: &DiskOps) {
+    fn count(&self, ops: &DiskOpBatch) {
         let metrics = &self.shared.metrics;
         if ops.entries > 0 {
             metrics.batch_entries.record(ops.entries as f64);

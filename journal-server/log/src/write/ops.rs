@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::File;
-use crate::format::SparseIndexPlace;
+use crate::format::SparseIndexItem;
 use crate::shared::index::{Segment, SparseIndex};
 
 /// Maximum number of slices in one vectored write: the limit of Linux (IOV_MAX).
@@ -43,7 +43,7 @@ pub(crate) enum IndexEffect {
     },
     Place {
         segment: u64,
-        place: SparseIndexPlace,
+        place: SparseIndexItem,
     },
     Cut {
         first_removed: u64,
@@ -58,7 +58,7 @@ pub(crate) enum IndexEffect {
 /// A list of write and sync operations, to be performed in order. The batch stops at the first
 /// failure, because no operation may be skipped.
 #[derive(Debug, Default)]
-pub(crate) struct DiskOps {
+pub(crate) struct DiskOpBatch {
     /// Headers, tables and small bodies, in the order in which they are written.
     pub(crate) staged: Vec<u8>,
     pub(crate) parts: Vec<WritePart>,
@@ -72,7 +72,7 @@ pub(crate) struct DiskOps {
     pub rotations: u32,
 }
 
-impl DiskOps {
+impl DiskOpBatch {
     pub(crate) fn is_empty(&self) -> bool {
         self.ops.is_empty() && self.open.is_none()
     }

@@ -10,7 +10,8 @@ use journal_log::disk::Fs;
 use journal_log::disk::fault::FaultDisk;
 use journal_log::{
     self, DoneCallback, EntryKind, Error, Log, LogEntry, LogId, LogOptions, LogRecoveryReport,
-    LogWriter, OpenedLog, OwnerIds, SegmentKeeper, StateVersion, Vote, WriteBatch, WriterStep,
+    LogWriter, OpenedLog, OwnerIds, ReplicatedStateVersion, SegmentKeeper, Vote, WriteBatch,
+    WriterStep,
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -446,8 +447,8 @@ impl Machine {
         Request::Append(entries)
     }
 
-    fn some_version(&self, rng: &mut SmallRng, at: LogId) -> StateVersion {
-        StateVersion {
+    fn some_version(&self, rng: &mut SmallRng, at: LogId) -> ReplicatedStateVersion {
+        ReplicatedStateVersion {
             at,
             bytes: body(rng.random_range(0..600), rng.next_u64()),
         }

@@ -10,7 +10,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use journal_log::{EntryKind, EntryStamp, Log, LogEntry, LogId, StateVersion, Vote, chain_next};
+use journal_log::{
+    EntryKind, EntryStamp, Log, LogEntry, LogId, ReplicatedStateVersion, Vote, chain_next,
+};
 
 /// A request to a log.
 #[derive(Clone)]
@@ -19,8 +21,8 @@ pub enum Request {
     Vote(Vote),
     Truncate(Option<LogId>),
     Purge(LogId),
-    SaveVersion(StateVersion),
-    Install(StateVersion, u64),
+    SaveVersion(ReplicatedStateVersion),
+    Install(ReplicatedStateVersion, u64),
     Barrier,
 }
 
@@ -33,7 +35,7 @@ pub struct LogState {
     /// The entries after the purge mark, without gaps.
     pub entries: Vec<LogEntry>,
     pub vote: Option<Vote>,
-    pub versions: Vec<StateVersion>,
+    pub versions: Vec<ReplicatedStateVersion>,
 }
 
 impl LogState {

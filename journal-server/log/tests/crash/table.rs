@@ -13,7 +13,7 @@ use journal_log::inspect::dump::{DumpLine, dump};
 use journal_log::inspect::verify::verify;
 use journal_log::{
     self, DamagedLog, EntryKind, Log, LogEntry, LogId, LogOptions, LogRecoveryReport, OpenedLog,
-    StateVersion, Vote,
+    ReplicatedStateVersion, Vote,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use rand::SeedableRng;
@@ -717,10 +717,11 @@ fn one_copy_of_a_doubled_frame_is_enough_whichever_it_is() {
             committed: true,
         };
         case.machine.submit(Request::Vote(vote));
-        case.machine.submit(Request::SaveVersion(StateVersion {
-            at: LogId::new(1, 1),
-            bytes: body(100, 1),
-        }));
+        case.machine
+            .submit(Request::SaveVersion(ReplicatedStateVersion {
+                at: LogId::new(1, 1),
+                bytes: body(100, 1),
+            }));
         case.machine.write_queued().unwrap();
         case.power_cut();
         let copy = (place.1 + 192).next_multiple_of(BLOCK);

@@ -32,7 +32,7 @@ use self::failure::HttpFailure;
 use self::query::{HttpOperation, UrlQuery};
 use super::rules::{AccessAction, StreamPermission};
 use super::{ServiceContext, ServiceGate, append, caller};
-use crate::journal::{OfferedEntry, RaftGroup};
+use crate::journal::{ClientEntry, RaftGroup};
 use crate::process::metrics;
 use crate::raft::outcomes::OutcomeRun;
 use crate::refusal::{self, Refusal, RefusalReason};
@@ -307,7 +307,7 @@ async fn append(
     let mut stream = group.append(writer).map_err(rejected)?.conditional(at);
     let decided = async {
         stream
-            .offer(vec![OfferedEntry {
+            .offer(vec![ClientEntry {
                 crc: crc32fast::hash(&payload),
                 payload,
                 urgent: false,

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use http::{Method, StatusCode};
 
 use super::failure::HttpFailure;
-use crate::journal::ReadFrom;
+use crate::journal::ReadStartPoint;
 
 const OF_POST: &str = "a POST takes `at=POSITION` and `identity=HEX`";
 const OF_GET: &str = "a GET takes `follow`, `limit=COUNT`, `identity=HEX`, and `from=` with a position, \
@@ -23,13 +23,13 @@ pub(super) struct UrlQuery {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HttpOperation {
     Append { at: Option<u64> },
-    Read(WantedEntries),
+    Read(HttpEntriesQuery),
 }
 
 /// The entries that a GET asks for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct WantedEntries {
-    pub from: ReadFrom,
+pub(super) struct HttpEntriesQuery {
+    pub from: ReadStartPoint,
     /// The answer ends after this many entries.
     pub limit: Option<NonZeroUsize>,
     /// Whether the answer goes on beyond the tail.
@@ -59,7 +59,8 @@ impl UrlQuery {
                 // Kubernetes' audit webhook adds its own time limit to every URL.
                 ("timeout", true) => true,
                 ("from", false) => {
-                    let parsed = decode(value).and_then(|text| ReadFrom::parse(&text, now).ok());
+                    let parsed =
+                        decode(value).and_then(|text| ReadStartPoint::parse(&text, now).ok());
                     set_once(&mut from, parsed)
                 }
                 ("limit", false) => set_once(&mut limit, value.parse::<NonZeroUsize>().ok()),
@@ -80,8 +81,8 @@ impl UrlQuery {
         let operation = if appends {
             HttpOperation::Append { at }
         } else {
-            HttpOperation::Read(WantedEntries {
-                from: from.unwrap_or(ReadFrom::Start),
+            HttpOperation::Read(HttpEntriesQuery {
+                from: from.unwrap_or(ReadStartPoint::Start),
                 limit,
                 follows,
             })
@@ -161,17 +162,17 @@ mod tests {
 
     #[test]
     fn a_read_begins_at_a_position_the_tail_or_a_time() {
-        let one_hour = ReadFrom::Time(3_600_000);
+        let one_hour = ReadStartPoint::Time(3_600_000);
         for (text, from) in [
-            ("7", ReadFrom::Position(7)),
-            ("tail", ReadFrom::Tail),
+            ("7", ReadStartPoint::Position(7)),
+            ("tail", ReadStartPoint::Tail),
             ("2h+ago", one_hour),
             ("2%20hours%20ago", one_hour),
             ("1970-01-01T01:00:00.000Z", one_hour),
             ("1970-01-01T01%3A00%3a00%2B00%3A00", one_hour),
         ] {
             let query = parse(Method::GET, &format!("follow&from={text}&limit=3")).unwrap();
-            let wanted = WantedEntries {
+            let wanted = HttpEntriesQuery {
                 from,
                 limit: NonZeroUsize::new(3),
                 follows: true,

@@ -19,14 +19,14 @@ use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
 use super::failure::HttpFailure;
-use super::query::WantedEntries;
+use super::query::HttpEntriesQuery;
 use super::{ANSWER_TIMEOUT, too_slow};
 use crate::api::clients::{ClientAccount, with_charge};
 use crate::api::journal::charged;
-use crate::api::readers::TailReader;
+use crate::api::readers::TailReaderRegistration;
 use crate::api::rules::StreamPermission;
 use crate::api::{ServiceContext, denied};
-use crate::journal::{CommittedRun, Leadership, RaftGroup, ReadFrom, TailCursor, TailEnd};
+use crate::journal::{CommittedRun, Leadership, RaftGroup, ReadStartPoint, TailCursor, TailEnd};
 use crate::node::retention::find_time;
 use crate::process::offload::BlockingOffload;
 use crate::raft::ConfirmedTail;
@@ -54,7 +54,7 @@ struct Reading {
     entries_left: usize,
     permission: StreamPermission,
     client: Option<Arc<ClientAccount>>,
-    reader: TailReader,
+    reader: TailReaderRegistration,
     offload: BlockingOffload,
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn open(
     extensions: &Extensions,
     group: Arc<RaftGroup>,
     permission: StreamPermission,
-    wanted: WantedEntries,
+    wanted: HttpEntriesQuery,
 ) -> Result<Body, HttpFailure> {
     let found = timeout(ANSWER_TIMEOUT, up_to_tail(context, &group, wanted.from)).await;
     let Range {
@@ -98,14 +98,14 @@ pub(super) async fn open(
 async fn up_to_tail(
     context: &ServiceContext,
     group: &Arc<RaftGroup>,
-    from: ReadFrom,
+    from: ReadStartPoint,
 ) -> Result<Range<u64>, HttpFailure> {
     let ConfirmedTail { start, tail, .. } = group.check_tail().await?;
     let position = match from {
-        ReadFrom::Start => start,
-        ReadFrom::Tail => tail,
-        ReadFrom::Position(position) => position,
-        ReadFrom::Time(time_ms) => {
+        ReadStartPoint::Start => start,
+        ReadStartPoint::Tail => tail,
+        ReadStartPoint::Position(position) => position,
+        ReadStartPoint::Time(time_ms) => {
             let found = find_time(&context.groups, group, start..tail, time_ms).await;
             let position = found.map_err(|error| failure_of(TailEnd::Failed(error.to_string())))?;
             // Only an older entry proves that no entry since that time was trimmed.

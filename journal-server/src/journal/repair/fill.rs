@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::ask::{self, RepairSource};
 use crate::journal::SharedGroupResources;
-use crate::journal::repair::registry::{RegisteredLog, RepairRegistration};
-use crate::raft::progress::ProgressTracker;
+use crate::journal::repair::registry::{RepairRegistration, RepairRegistryLog};
+use crate::raft::progress::CommitProgressTracker;
 use crate::raft::reading::READ_TIMEOUT;
 use crate::raft::{RaftReplica, RaftRole};
 use journal_log::{Error, Hole, Log, LogEntry};
@@ -30,7 +30,7 @@ pub struct HoleFiller {
     shared: Arc<SharedGroupResources>,
     group: u64,
     log: Log,
-    progress: Arc<ProgressTracker>,
+    progress: Arc<CommitProgressTracker>,
     /// The group's replica. Not set while Raft starts.
     replica: OnceLock<Arc<RaftReplica>>,
     /// Set once the damage for which the group was stopped is repaired.
@@ -42,7 +42,7 @@ impl HoleFiller {
         shared: &Arc<SharedGroupResources>,
         group: u64,
         log: Log,
-        progress: Arc<ProgressTracker>,
+        progress: Arc<CommitProgressTracker>,
     ) -> Arc<HoleFiller> {
         Arc::new(HoleFiller {
             shared: shared.clone(),
@@ -72,7 +72,7 @@ impl HoleFiller {
         let registration = self
             .shared
             .repairs
-            .register(self.group, RegisteredLog::Running(self.log.clone()));
+            .register(self.group, RepairRegistryLog::Running(self.log.clone()));
         async move {
             let _: &RepairRegistration = &registration;
             stop.run_until_cancelled(self.keep_filling()).await;

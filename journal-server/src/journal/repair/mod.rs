@@ -28,4 +28,4 @@ pub use start::before_start;
 use std::sync::Arc;
 
 /// Called with the reason why a group does not run yet.
-pub type WaitCallback = Arc<dyn Fn(String) + Send + Sync>;
+pub type WaitReasonCallback = Arc<dyn Fn(String) + Send + Sync>;

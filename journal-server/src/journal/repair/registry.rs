@@ -1,5 +1,5 @@
-//! [`RepairRegistry`] is the registry of all logs of this node, running or waiting for repair. It
-//! answers the repair requests of peers even while no group runs here, so two nodes that are
+//! [`RepairLogRegistry`] is the registry of all logs of this node, running or waiting for repair.
+//! It answers the repair requests of peers even while no group runs here, so two nodes that are
 //! damaged in different places can repair each other.
 
 use std::collections::BTreeMap;
@@ -55,15 +55,15 @@ impl LogUnderRepair {
 }
 
 #[derive(Clone)]
-pub(super) enum RegisteredLog {
+pub(super) enum RepairRegistryLog {
     Running(Log),
     Waiting(Arc<LogUnderRepair>),
 }
 
 /// Every log of this node, by group.
 #[derive(Default)]
-pub struct RepairRegistry {
-    holders: Mutex<BTreeMap<u64, (u64, RegisteredLog)>>,
+pub struct RepairLogRegistry {
+    holders: Mutex<BTreeMap<u64, (u64, RepairRegistryLog)>>,
     registered: AtomicU64,
     /// Number of filled holes, summed over the logs that are closed now.
     past: AtomicU64,
@@ -71,7 +71,7 @@ pub struct RepairRegistry {
 
 /// Removes a log from the registry when it is dropped.
 pub(super) struct RepairRegistration {
-    repairs: Arc<RepairRegistry>,
+    repairs: Arc<RepairLogRegistry>,
     group: u64,
     number: u64,
 }
@@ -91,11 +91,11 @@ pub struct RepairAnswer {
     pub cut: Option<(LogId, u64)>,
 }
 
-impl RepairRegistry {
+impl RepairLogRegistry {
     pub(super) fn register(
         self: &Arc<Self>,
         group: u64,
-        holder: RegisteredLog,
+        holder: RepairRegistryLog,
     ) -> RepairRegistration {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         self.holders.lock().insert(group, (number, holder));
@@ -127,13 +127,13 @@ impl RepairRegistry {
             .map(|(_, holder)| holder.clone());
         match holder {
             None => Ok(None),
-            Some(RegisteredLog::Waiting(log)) => {
+            Some(RepairRegistryLog::Waiting(log)) => {
                 let read = move || {
                     Ok(log.try_with(|damaged| answer_waiting(damaged, from, to, max_bytes)))
                 };
                 offload.run(read).await
             }
-            Some(RegisteredLog::Running(log)) => {
+            Some(RepairRegistryLog::Running(log)) => {
                 let reader = log.clone();
                 let answer = offload
                     .run(move || Ok(answer_running(&reader, from, to, max_bytes)))
@@ -165,18 +165,18 @@ impl RepairRegistry {
     }
 }
 
-impl RegisteredLog {
+impl RepairRegistryLog {
     fn repaired(&self) -> u64 {
         match self {
-            RegisteredLog::Running(log) => log.repaired(),
-            RegisteredLog::Waiting(log) => log.repaired.load(Ordering::Relaxed),
+            RepairRegistryLog::Running(log) => log.repaired(),
+            RepairRegistryLog::Waiting(log) => log.repaired.load(Ordering::Relaxed),
         }
     }
 
     fn damaged_segments(&self) -> u64 {
         match self {
-            RegisteredLog::Running(log) => log.damaged_segments(),
-            RegisteredLog::Waiting(log) => log.damaged_segments.load(Ordering::Relaxed),
+            RepairRegistryLog::Running(log) => log.damaged_segments(),
+            RepairRegistryLog::Waiting(log) => log.damaged_segments.load(Ordering::Relaxed),
         }
     }
 }
@@ -187,7 +187,7 @@ impl Drop for RepairRegistration {
         let own = holders
             .get(&self.group)
             .is_some_and(|(number, _)| *number == self.number);
-        if own && let Some((_, RegisteredLog::Running(log))) = holders.remove(&self.group) {
+        if own && let Some((_, RepairRegistryLog::Running(log))) = holders.remove(&self.group) {
             self.repairs
                 .past
                 .fetch_add(log.repaired(), Ordering::Relaxed);

@@ -11,11 +11,11 @@ use journal_client::Backoff;
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
-use super::WaitCallback;
+use super::WaitReasonCallback;
 use super::ask::{self, PeerAnswer};
 use super::cut::{CutDecision, HoleFacts};
 use crate::journal::SharedGroupResources;
-use crate::journal::repair::registry::{LogUnderRepair, RegisteredLog};
+use crate::journal::repair::registry::{LogUnderRepair, RepairRegistryLog};
 use crate::raft;
 use journal_log::{DamagedLog, Error, Hole, LogEntry, OpenedLog};
 
@@ -33,12 +33,12 @@ pub async fn before_start(
     group: u64,
     damaged: DamagedLog,
     give_up: &CancellationToken,
-    on_wait: &WaitCallback,
+    on_wait: &WaitReasonCallback,
 ) -> anyhow::Result<OpenedLog> {
     let log = LogUnderRepair::new(damaged);
     let _registration = shared
         .repairs
-        .register(group, RegisteredLog::Waiting(log.clone()));
+        .register(group, RepairRegistryLog::Waiting(log.clone()));
     let mut backoff = Backoff::RESTART.up_to(PAUSE_MAX);
     let mut voters = Voters::default();
     loop {

@@ -25,7 +25,7 @@ use crate::journal::Leadership;
 use crate::node::LocalNode;
 use crate::node::catalogue::RaftGroups;
 use crate::refusal::RefusalReason;
-use crate::state::{Catalogue, ControlCommand, ExchangeStep, GroupMember, MemberChange};
+use crate::state::{Catalogue, ControlCommand, GroupMember, MemberChange, MemberExchangeStepNote};
 
 /// Longest time for one step, with its probes. A step that is given up is decided again.
 const STEP_MAX: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ fn decide(
     });
     new_zone.or_else(|| {
         let change = rules::next_change(catalogue, checks, answers, now)?;
-        let step = ExchangeStep {
+        let step = MemberExchangeStepNote {
             time_ms,
             text: describe(catalogue, &change),
         };

@@ -9,8 +9,8 @@ use proto::peer::NodeHealth;
 
 use super::*;
 use crate::state::{
-    CatalogueCheckpoint, CommandOutcome, GroupState, GroupView, JournalRecord, MemberRecord,
-    MemberStep, RegisteredCheckpoint, next_step,
+    CheckpointCatalogueRecord, CommandOutcome, GroupMembershipView, GroupState, JournalRecord,
+    MemberRecord, MemberStep, RegisteredCheckpoint, next_step,
 };
 
 const DEFAULT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ struct Machine {
 struct World {
     machines: Vec<Machine>,
     catalogue: Catalogue,
-    group: GroupView,
+    group: GroupMembershipView,
     checks: FailureDetector,
     now: Instant,
     position: u64,
@@ -62,10 +62,10 @@ impl World {
                 members: machines.iter().map(record).collect(),
                 ..Catalogue::default()
             },
-            group: GroupView {
+            group: GroupMembershipView {
                 configs: vec![(0..voters as u64).collect()],
                 is_committed: true,
-                ..GroupView::default()
+                ..GroupMembershipView::default()
             },
             machines,
             checks: FailureDetector::new(replace_after),
@@ -357,7 +357,7 @@ fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
         time_ms: 0,
     });
     let checkpoint = |registered| {
-        let checkpoint = Some(CatalogueCheckpoint {
+        let checkpoint = Some(CheckpointCatalogueRecord {
             bytes_max: 9,
             begun_ms: 0,
             registered,

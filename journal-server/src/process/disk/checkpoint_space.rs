@@ -17,7 +17,7 @@
 
 /// The disk space that the checkpoints of one journal use, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CheckpointSizes {
+pub struct CheckpointDiskUsage {
     /// Size of the newest registered checkpoint; 0 if there is none.
     pub newest: u64,
     /// Bytes of the next checkpoint that are written already.
@@ -26,7 +26,10 @@ pub struct CheckpointSizes {
 
 /// The bytes that ordinary entries must leave free. `usable_bytes` is the space that ordinary
 /// entries could use on the empty disk.
-pub fn kept_free(journals: impl IntoIterator<Item = CheckpointSizes>, usable_bytes: u64) -> u64 {
+pub fn kept_free(
+    journals: impl IntoIterator<Item = CheckpointDiskUsage>,
+    usable_bytes: u64,
+) -> u64 {
     let missing = journals
         .into_iter()
         .map(|sizes| sizes.newest.saturating_sub(sizes.next));
@@ -41,7 +44,7 @@ mod tests {
 
     #[test]
     fn space_is_kept_for_the_next_checkpoint_of_each_journal() {
-        let sizes = |newest, next| CheckpointSizes { newest, next };
+        let sizes = |newest, next| CheckpointDiskUsage { newest, next };
         let table = [
             (vec![], 0),
             // No space is kept free for the first checkpoint of a journal.

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use journal_log::disk::{DiskSpace, Fs};
-use journal_log::{PurgedSegments, SegmentFile};
+use journal_log::{PurgedSegmentTaker, SegmentFileInfo};
 use proto::NodeKind;
 
 use crate::process::env::{NodeEnv, WallClock};
@@ -53,28 +53,28 @@ pub fn spare_bytes(space: DiskSpace, needed_bytes: u64, quota_left: Option<u64>)
 
 /// What the history may take of the disk. The default is nothing.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct HistoryLimit {
+pub struct HistoryDiskLimit {
     /// Beyond this size, the oldest files are deleted.
     bytes: u64,
     pub takes_new_files: bool,
 }
 
-impl HistoryLimit {
+impl HistoryDiskLimit {
     /// The history gets only half of the spare space. The other half takes what is written until
     /// the next sample.
     ///
     /// A member stops taking files long before it deletes any for lack of space. Otherwise
     /// kubeadm's `cp -r` would lower the limit, and then fail at the files that it has displaced.
-    pub fn of(kind: NodeKind, spare_bytes: u64, journal_bytes: u64) -> HistoryLimit {
+    pub fn of(kind: NodeKind, spare_bytes: u64, journal_bytes: u64) -> HistoryDiskLimit {
         let half = spare_bytes / 2;
         match kind {
-            NodeKind::Separate => HistoryLimit {
+            NodeKind::Separate => HistoryDiskLimit {
                 bytes: half.min(BYTES_MAX),
                 takes_new_files: half > 0,
             },
             NodeKind::Managed => {
                 let node_bytes = MEMBER_BYTES_MAX.saturating_add(journal_bytes);
-                HistoryLimit {
+                HistoryDiskLimit {
                     bytes: half.min(MEMBER_BYTES_MAX),
                     takes_new_files: spare_bytes / AMPLE_FACTOR >= node_bytes,
                 }
@@ -85,7 +85,7 @@ impl HistoryLimit {
 
 /// One file of the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HistoryFile {
+pub struct HistorySegmentFile {
     /// The id of the node that has kept it. Another node of this directory cannot read it.
     node: u64,
     journal: u64,
@@ -94,10 +94,10 @@ pub struct HistoryFile {
     /// The id and the record of the checkpoint whose pieces it holds. `None` if it holds entries of
     /// the journal itself.
     pub checkpoint: Option<(u64, RegisteredCheckpoint)>,
-    pub segment: SegmentFile,
+    pub segment: SegmentFileInfo,
 }
 
-impl HistoryFile {
+impl HistorySegmentFile {
     /// The size of the file, without the zeros of a segment that was ended early.
     pub fn bytes(&self) -> u64 {
         self.segment.frames_end
@@ -112,7 +112,7 @@ impl HistoryFile {
     }
 
     fn name(&self) -> String {
-        let SegmentFile {
+        let SegmentFileInfo {
             positions,
             frames_end,
             ..
@@ -129,7 +129,7 @@ impl HistoryFile {
     }
 
     /// `None` for a name that no node has made.
-    fn at(path: PathBuf) -> Option<HistoryFile> {
+    fn at(path: PathBuf) -> Option<HistorySegmentFile> {
         let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?;
         let numbers = name.split('-').map(|it| u64::from_str_radix(it, 16).ok());
         let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
@@ -150,12 +150,12 @@ impl HistoryFile {
             }
             _ => return None,
         };
-        Some(HistoryFile {
+        Some(HistorySegmentFile {
             node,
             journal,
             kept_ms,
             checkpoint,
-            segment: SegmentFile {
+            segment: SegmentFileInfo {
                 path,
                 positions: from..to,
                 frames_end,
@@ -165,14 +165,14 @@ impl HistoryFile {
 }
 
 /// The total size of these files.
-pub fn bytes_of<'a>(files: impl IntoIterator<Item = &'a HistoryFile>) -> u64 {
-    let sizes = files.into_iter().map(HistoryFile::bytes);
+pub fn bytes_of<'a>(files: impl IntoIterator<Item = &'a HistorySegmentFile>) -> u64 {
+    let sizes = files.into_iter().map(HistorySegmentFile::bytes);
     sizes.fold(0, u64::saturating_add)
 }
 
 /// The directory `history` of a node. The methods that use the disk block.
 #[derive(Debug)]
-pub struct HistoryFiles {
+pub struct RetainedHistoryFiles {
     fs: Arc<dyn Fs>,
     clock: WallClock,
     dir: PathBuf,
@@ -186,9 +186,14 @@ pub struct HistoryFiles {
     has_warned: AtomicBool,
 }
 
-impl HistoryFiles {
-    pub fn new(env: &NodeEnv, data_dir: &Path, node: u64, age: Duration) -> Arc<HistoryFiles> {
-        Arc::new(HistoryFiles {
+impl RetainedHistoryFiles {
+    pub fn new(
+        env: &NodeEnv,
+        data_dir: &Path,
+        node: u64,
+        age: Duration,
+    ) -> Arc<RetainedHistoryFiles> {
+        Arc::new(RetainedHistoryFiles {
             fs: env.fs.clone(),
             clock: env.wall_clock.clone(),
             dir: data_dir.join(DIR),
@@ -217,7 +222,7 @@ impl HistoryFiles {
     }
 
     /// Keeps the segments that the log of this journal purges.
-    pub fn taker_for(self: &Arc<Self>, journal: u64) -> Arc<dyn PurgedSegments> {
+    pub fn taker_for(self: &Arc<Self>, journal: u64) -> Arc<dyn PurgedSegmentTaker> {
         let files = self.clone();
         Arc::new(Taker { files, journal })
     }
@@ -228,12 +233,12 @@ impl HistoryFiles {
         &self,
         journal: u64,
         checkpoint: Option<(u64, RegisteredCheckpoint)>,
-        segment: &SegmentFile,
+        segment: &SegmentFileInfo,
     ) {
         if !self.has_room() {
             return;
         }
-        let kept = HistoryFile {
+        let kept = HistorySegmentFile {
             node: self.node,
             journal,
             kept_ms: self.clock.now_ms(),
@@ -254,7 +259,7 @@ impl HistoryFiles {
     }
 
     /// The files of a journal, oldest first.
-    pub fn of_journal(&self, journal: u64) -> Vec<HistoryFile> {
+    pub fn of_journal(&self, journal: u64) -> Vec<HistorySegmentFile> {
         let mut files = self.list();
         files.retain(|file| self.is_on() && file.node == self.node && file.journal == journal);
         files
@@ -268,18 +273,18 @@ impl HistoryFiles {
     /// Deletes the files that are too old, or that exceed the limit. `limit_for` gets the present
     /// size of the history, and returns the limit. Returns the bytes that may count as free:
     /// those that are freed, and those that can be freed at any time.
-    pub fn prune(&self, limit_for: impl FnOnce(u64) -> HistoryLimit) -> u64 {
+    pub fn prune(&self, limit_for: impl FnOnce(u64) -> HistoryDiskLimit) -> u64 {
         let files = self.list();
         let held_bytes = bytes_of(&files);
         let limit = if self.is_on() {
             limit_for(held_bytes)
         } else {
-            HistoryLimit::default()
+            HistoryDiskLimit::default()
         };
         self.has_room
             .store(limit.takes_new_files, Ordering::Relaxed);
         self.limit_bytes.store(limit.bytes, Ordering::Relaxed);
-        let (own, mut unwanted): (Vec<HistoryFile>, Vec<HistoryFile>) =
+        let (own, mut unwanted): (Vec<HistorySegmentFile>, Vec<HistorySegmentFile>) =
             files.into_iter().partition(|file| file.node == self.node);
         let age_ms = u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX);
         let old_below_ms = self.clock.now_ms().saturating_sub(age_ms);
@@ -292,15 +297,18 @@ impl HistoryFiles {
     }
 
     /// All files, by journal, and oldest first.
-    fn list(&self) -> Vec<HistoryFile> {
+    fn list(&self) -> Vec<HistorySegmentFile> {
         let paths = self.note(self.fs.list(&self.dir)).unwrap_or_default();
-        let mut files: Vec<HistoryFile> = paths.into_iter().filter_map(HistoryFile::at).collect();
+        let mut files: Vec<HistorySegmentFile> = paths
+            .into_iter()
+            .filter_map(HistorySegmentFile::at)
+            .collect();
         files.sort_by_key(|file| (file.journal, file.rank()));
         files
     }
 
     /// Returns whether all these files are gone.
-    fn delete(&self, files: &[HistoryFile]) -> bool {
+    fn delete(&self, files: &[HistorySegmentFile]) -> bool {
         let mut are_gone = true;
         for file in files {
             match self.fs.unlink(&file.segment.path) {
@@ -329,21 +337,25 @@ impl HistoryFiles {
 
 #[derive(Debug)]
 struct Taker {
-    files: Arc<HistoryFiles>,
+    files: Arc<RetainedHistoryFiles>,
     journal: u64,
 }
 
-impl PurgedSegments for Taker {
-    fn offer(&self, segment: &SegmentFile) {
+impl PurgedSegmentTaker for Taker {
+    fn offer(&self, segment: &SegmentFileInfo) {
         self.files.keep(self.journal, None, segment);
     }
 }
 
 /// The files to delete. Beyond `bytes_max`, the journal with the largest history loses its oldest
 /// file, so that a busy journal does not displace the history of a quiet one.
-fn surplus(files: &[HistoryFile], old_below_ms: u64, bytes_max: u64) -> Vec<HistoryFile> {
+fn surplus(
+    files: &[HistorySegmentFile],
+    old_below_ms: u64,
+    bytes_max: u64,
+) -> Vec<HistorySegmentFile> {
     let mut surplus = Vec::new();
-    let mut journals: Vec<(u64, &[HistoryFile])> = Vec::new();
+    let mut journals: Vec<(u64, &[HistorySegmentFile])> = Vec::new();
     for journal in files.chunk_by(|one, next| one.journal == next.journal) {
         let (expired, rest) = journal.split_at(expired_count(journal, old_below_ms));
         surplus.extend_from_slice(expired);
@@ -364,12 +376,12 @@ fn surplus(files: &[HistoryFile], old_below_ms: u64, bytes_max: u64) -> Vec<Hist
 
 /// The number of a journal's oldest files that no recent moment needs. A replay of such a moment
 /// begins at a checkpoint before it, so the newest old checkpoint stays, with all that follows.
-fn expired_count(files: &[HistoryFile], old_below_ms: u64) -> usize {
-    let is_old = |file: &HistoryFile| file.kept_ms < old_below_ms;
+fn expired_count(files: &[HistorySegmentFile], old_below_ms: u64) -> usize {
+    let is_old = |file: &HistorySegmentFile| file.kept_ms < old_below_ms;
     if files.iter().all(is_old) {
         return files.len();
     }
-    let is_old_checkpoint = |file: &&HistoryFile| file.checkpoint.is_some() && is_old(file);
+    let is_old_checkpoint = |file: &&HistorySegmentFile| file.checkpoint.is_some() && is_old(file);
     let base = files.iter().rfind(is_old_checkpoint);
     base.map_or(0, |base| {
         files.partition_point(|file| file.rank() < base.rank())
@@ -385,13 +397,13 @@ pub(crate) mod tests {
     pub const FILE_BYTES: u64 = 1 << 20;
 
     /// A file with ten entries of journal 1, which was kept at the time `from + 10`.
-    pub fn entries(from: u64) -> HistoryFile {
-        HistoryFile {
+    pub fn entries(from: u64) -> HistorySegmentFile {
+        HistorySegmentFile {
             node: 1,
             journal: 1,
             kept_ms: from + 10,
             checkpoint: None,
-            segment: SegmentFile {
+            segment: SegmentFileInfo {
                 path: PathBuf::new(),
                 positions: from..from + 10,
                 frames_end: FILE_BYTES,
@@ -401,7 +413,7 @@ pub(crate) mod tests {
 
     /// A file with all pieces of a checkpoint, which was registered and kept at the time
     /// `position`.
-    pub fn checkpoint(position: u64) -> HistoryFile {
+    pub fn checkpoint(position: u64) -> HistorySegmentFile {
         let registered = RegisteredCheckpoint {
             position,
             end: 10,
@@ -409,7 +421,7 @@ pub(crate) mod tests {
             hash: (u128::MAX - u128::from(position)).to_be_bytes(),
             time_ms: position,
         };
-        HistoryFile {
+        HistorySegmentFile {
             kept_ms: position,
             checkpoint: Some((position, registered)),
             ..entries(0)
@@ -417,8 +429,8 @@ pub(crate) mod tests {
     }
 
     /// Writes a segment with the entries from `from` on, and offers it to the history of a journal.
-    pub fn offer(fs: &dyn Fs, files: &HistoryFiles, journal: u64, from: u64) {
-        let segment = SegmentFile {
+    pub fn offer(fs: &dyn Fs, files: &RetainedHistoryFiles, journal: u64, from: u64) {
+        let segment = SegmentFileInfo {
             path: PathBuf::from(format!("/data/{journal}-{from}.seg")),
             ..entries(from).segment
         };
@@ -433,7 +445,10 @@ pub(crate) mod tests {
     fn a_name_says_all_that_is_known_of_its_file() {
         for mut file in [entries(20), checkpoint(25)] {
             file.segment.path = Path::new("/data/history").join(file.name());
-            assert_eq!(HistoryFile::at(file.segment.path.clone()), Some(file));
+            assert_eq!(
+                HistorySegmentFile::at(file.segment.path.clone()),
+                Some(file)
+            );
         }
         for name in [
             "notes.txt",
@@ -441,7 +456,7 @@ pub(crate) mod tests {
             "1-2-3-4-5-6-7.old",
             "1-2-3-4-5-x.old",
         ] {
-            assert_eq!(HistoryFile::at(name.into()), None, "{name}");
+            assert_eq!(HistorySegmentFile::at(name.into()), None, "{name}");
         }
     }
 
@@ -463,7 +478,7 @@ pub(crate) mod tests {
 
     #[test]
     fn the_largest_history_gives_up_its_oldest_files() {
-        let quiet = HistoryFile {
+        let quiet = HistorySegmentFile {
             journal: 2,
             ..entries(0)
         };
@@ -495,7 +510,7 @@ pub(crate) mod tests {
             };
             let quota_left = quota_left.map(|left: u64| left * GIB);
             let spare = spare_bytes(space, needed * GIB, quota_left);
-            let limit = HistoryLimit::of(NodeKind::Separate, spare, 0);
+            let limit = HistoryDiskLimit::of(NodeKind::Separate, spare, 0);
             assert_eq!(limit.bytes, expected * GIB);
         }
     }
@@ -504,11 +519,11 @@ pub(crate) mod tests {
     fn files_go_with_their_journal_their_node_or_the_setting() {
         let env = NodeEnv::production(FaultDisk::new(1).mount());
         let open = |node: u64, seconds: u64| {
-            HistoryFiles::new(&env, Path::new("/data"), node, Duration::from_secs(seconds))
+            RetainedHistoryFiles::new(&env, Path::new("/data"), node, Duration::from_secs(seconds))
         };
         let files = open(1, 86_400);
-        let count_after = |pruning: &HistoryFiles| {
-            pruning.prune(|_| HistoryLimit::of(NodeKind::Separate, u64::MAX, 0));
+        let count_after = |pruning: &RetainedHistoryFiles| {
+            pruning.prune(|_| HistoryDiskLimit::of(NodeKind::Separate, u64::MAX, 0));
             files.list().len()
         };
         offer(&*env.fs, &files, 1, 0);

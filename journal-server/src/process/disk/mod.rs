@@ -33,15 +33,15 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::process::env::NodeEnv;
 use crate::process::fatal::{ExitReason, FatalError};
-use crate::process::health::HealthCheck;
+use crate::process::health::HealthCheckHandle;
 use crate::process::latencies::{LatencySummary, RecentLatencies};
 use crate::process::metrics::{self, Gauge};
-pub use checkpoint_space::CheckpointSizes;
+pub use checkpoint_space::CheckpointDiskUsage;
 use estimate::{MeasuredSpace, SpaceEstimate};
-use history::HistoryFiles;
+use history::RetainedHistoryFiles;
 use journal_log::disk::{DiskSpace, Fs};
-pub use slow::{DiskAction, DiskHealth, LatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
-use space_level::ReserveUse;
+pub use slow::{DiskAction, DiskHealth, DiskLatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
+use space_level::ReserveBytesTaken;
 pub use space_level::{SpaceLevel, SpaceThresholds};
 pub use urgent_rate_limit::UrgentRateLimit;
 
@@ -76,10 +76,10 @@ struct Inner {
     thresholds: SpaceThresholds,
     quota: Option<u64>,
     kind: NodeKind,
-    history: Arc<HistoryFiles>,
+    history: Arc<RetainedHistoryFiles>,
     space_level: AtomicU8,
     space_levels: watch::Sender<SpaceLevel>,
-    reserve_use: Mutex<ReserveUse>,
+    reserve_use: Mutex<ReserveBytesTaken>,
     total_bytes: AtomicU64,
     estimate: Mutex<SpaceEstimate>,
     /// Bytes that ordinary entries must now leave free for checkpoints.
@@ -95,7 +95,7 @@ struct Inner {
 
 #[derive(Debug)]
 struct Syncs {
-    watch: LatencyMonitor,
+    watch: DiskLatencyMonitor,
     next: u64,
     /// When each sync under way began, by sequence number. The first is the oldest.
     under_way: BTreeMap<u64, Instant>,
@@ -107,7 +107,7 @@ impl NodeDisk {
     pub fn open(
         fs: Arc<dyn Fs>,
         config: &Config,
-        history: Arc<HistoryFiles>,
+        history: Arc<RetainedHistoryFiles>,
     ) -> Result<NodeDisk, DiskError> {
         let dir = config.data_dir.clone();
         let space = fs
@@ -132,7 +132,7 @@ impl NodeDisk {
             health: AtomicU8::new(DiskHealth::Ok as u8),
             transfers: watch::Sender::new(0),
             syncs: Mutex::new(Syncs {
-                watch: LatencyMonitor::new(config.slow_disk),
+                watch: DiskLatencyMonitor::new(config.slow_disk),
                 next: 0,
                 under_way: BTreeMap::new(),
                 recent: RecentLatencies::default(),
@@ -148,7 +148,7 @@ impl NodeDisk {
         Ok(disk)
     }
 
-    pub fn history(&self) -> &Arc<HistoryFiles> {
+    pub fn history(&self) -> &Arc<RetainedHistoryFiles> {
         &self.0.history
     }
 
@@ -163,12 +163,12 @@ impl NodeDisk {
         without(self.0.history.prune(limit_for))
     }
 
-    fn history_limit(&self, space: DiskSpace) -> history::HistoryLimit {
+    fn history_limit(&self, space: DiskSpace) -> history::HistoryDiskLimit {
         let needed_bytes = self.0.thresholds.low().saturating_add(self.kept_free());
         let journal_bytes = self.journal_bytes();
         let left_of = |quota: u64| quota.saturating_sub(journal_bytes);
         let spare_bytes = history::spare_bytes(space, needed_bytes, self.0.quota.map(left_of));
-        history::HistoryLimit::of(self.0.kind, spare_bytes, journal_bytes)
+        history::HistoryDiskLimit::of(self.0.kind, spare_bytes, journal_bytes)
     }
 
     /// The data directory.
@@ -226,7 +226,7 @@ impl NodeDisk {
     /// later. The amount rises when a checkpoint is registered, but deleting the oldest checkpoint
     /// frees space only a moment afterwards. Without the delay, ordinary entries would be refused
     /// needlessly in between.
-    pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointSizes>) {
+    pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointDiskUsage>) {
         let total_bytes = self.space().total_bytes;
         let usable_bytes = self
             .0
@@ -288,7 +288,7 @@ impl NodeDisk {
 
     /// Samples the free space, and reports every change of the space level, for ever. A node may be
     /// short of space when it starts, so the level that [`NodeDisk::open`] found is reported first.
-    pub async fn watch_space(self, env: NodeEnv, check: HealthCheck) {
+    pub async fn watch_space(self, env: NodeEnv, check: HealthCheckHandle) {
         let gauges = Gauges::new();
         let mut reported = SpaceLevel::Ok;
         let mut warned = false;
@@ -321,7 +321,7 @@ impl NodeDisk {
 
     /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if
     /// the disk hangs and a healthy majority remains without this node.
-    pub async fn watch_health(self, check: HealthCheck, fatal_error: FatalError) {
+    pub async fn watch_health(self, check: HealthCheckHandle, fatal_error: FatalError) {
         let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let gauge = metrics::journal_disk_health.series([]);
@@ -413,7 +413,12 @@ impl NodeDisk {
         fills_in.clamp(SAMPLE_MIN, SAMPLE_MAX)
     }
 
-    fn log_level_change(&self, before: SpaceLevel, space_level: SpaceLevel, check: &HealthCheck) {
+    fn log_level_change(
+        &self,
+        before: SpaceLevel,
+        space_level: SpaceLevel,
+        check: &HealthCheckHandle,
+    ) {
         let free_bytes = self.space().free_bytes;
         let kept_free = self.kept_free();
         if space_level == SpaceLevel::Ok {
@@ -534,7 +539,7 @@ mod tests {
         };
         let flags = ["node", "--name=a", "--data-dir=/data", "--space-low=8MiB"];
         let config = Config::load(flags, Default::default()).unwrap();
-        let files = HistoryFiles::new(&env, &config.data_dir, 1, config.history);
+        let files = RetainedHistoryFiles::new(&env, &config.data_dir, 1, config.history);
         let disk = NodeDisk::open(env.fs.clone(), &config, files.clone()).unwrap();
         let levels = disk.space_levels();
         let check = HealthRegistry::default().check("space");
@@ -569,7 +574,7 @@ mod tests {
             let mut config = Config::load(flags, Default::default()).unwrap();
             config.kind = NodeKind::Managed;
             env.fs.create_dir(&config.data_dir).unwrap();
-            let files = HistoryFiles::new(&env, &config.data_dir, 1, config.history);
+            let files = RetainedHistoryFiles::new(&env, &config.data_dir, 1, config.history);
             let disk = NodeDisk::open(env.fs.clone(), &config, files.clone()).unwrap();
             disk.set_journal_bytes(GIB);
             let held_bytes = || history::bytes_of(&files.of_journal(1));

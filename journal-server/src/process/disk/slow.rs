@@ -77,7 +77,7 @@ const PEERS_HEALTHY_FOR: Duration = Duration::from_secs(1);
 
 /// Watches one disk.
 #[derive(Debug)]
-pub struct LatencyMonitor {
+pub struct DiskLatencyMonitor {
     limits: SlowDiskThresholds,
     /// The end and the duration of the last sync that took at least `limits.degraded`.
     last_degraded: Option<(Instant, Duration)>,
@@ -89,9 +89,9 @@ pub struct LatencyMonitor {
     peers_healthy_at: Option<Instant>,
 }
 
-impl LatencyMonitor {
-    pub fn new(limits: SlowDiskThresholds) -> LatencyMonitor {
-        LatencyMonitor {
+impl DiskLatencyMonitor {
+    pub fn new(limits: SlowDiskThresholds) -> DiskLatencyMonitor {
+        DiskLatencyMonitor {
             limits,
             last_degraded: None,
             last_slow: None,
@@ -180,7 +180,7 @@ mod tests {
         ];
         for (waiting, expected) in table {
             assert_eq!(
-                LatencyMonitor::new(LIMITS)
+                DiskLatencyMonitor::new(LIMITS)
                     .evaluate(start, ms(waiting))
                     .health,
                 expected,
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn a_slow_sync_is_remembered_for_ten_seconds() {
         let start = Instant::now();
-        let mut watch = LatencyMonitor::new(LIMITS);
+        let mut watch = DiskLatencyMonitor::new(LIMITS);
         watch.synced(start, ms(1500));
         watch.synced(start + ms(2000), ms(150));
         watch.synced(start + ms(3000), ms(1));
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn a_verdict_names_the_sync_that_has_caused_it() {
         let start = Instant::now();
-        let mut watch = LatencyMonitor::new(LIMITS);
+        let mut watch = DiskLatencyMonitor::new(LIMITS);
         watch.synced(start, ms(1500));
         watch.synced(start + ms(2000), ms(150));
         assert_eq!(watch.evaluate(start + ms(3000), ms(0)).took, ms(1500));
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn leadership_is_transferred_at_most_once_a_minute() {
         let start = Instant::now();
-        let mut watch = LatencyMonitor::new(LIMITS);
+        let mut watch = DiskLatencyMonitor::new(LIMITS);
         let asked: Vec<u64> = (0..200)
             .map(|second| second * 1000)
             .filter(|at| watch.evaluate(start + ms(*at), ms(2000)).transfer)
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn a_degraded_disk_moves_no_leadership() {
         let start = Instant::now();
-        let mut watch = LatencyMonitor::new(LIMITS);
+        let mut watch = DiskLatencyMonitor::new(LIMITS);
         for second in 0..120 {
             let now = start + ms(second * 1000);
             watch.synced(now, ms(900));
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn a_node_exits_only_while_its_peers_are_healthy() {
         let start = Instant::now();
-        let mut watch = LatencyMonitor::new(LIMITS);
+        let mut watch = DiskLatencyMonitor::new(LIMITS);
         watch.set_peers_healthy(start, false);
         let alone = watch.evaluate(start, ms(60_000));
         assert_eq!((alone.health, alone.exit), (DiskHealth::Failed, false));
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn an_old_finding_of_healthy_peers_permits_no_exit() {
         let start = Instant::now();
-        let mut watch = LatencyMonitor::new(LIMITS);
+        let mut watch = DiskLatencyMonitor::new(LIMITS);
         watch.set_peers_healthy(start, true);
         let later = watch.evaluate(start + LIMITS.failed, LIMITS.failed);
         assert_eq!((later.health, later.exit), (DiskHealth::Failed, false));

@@ -23,7 +23,7 @@ pub enum SpaceLevel {
     /// Below `urgent`: a leader refuses urgent entries too.
     Urgent = 2,
     /// Below `reserve`: a follower accepts only those entries that release disk space (such as
-    /// trims), and a limited amount of ordinary entries (see `ReserveUse`).
+    /// trims), and a limited amount of ordinary entries (see `ReserveBytesTaken`).
     Reserve = 3,
     /// Below `floor`: the node writes only the data that it needs to vote.
     Floor = 4,
@@ -69,11 +69,11 @@ impl fmt::Display for SpaceLevel {
 /// amount of ordinary entries. Without the limit, ordinary entries would use up the reserve down to
 /// `floor`, where nothing is accepted.
 #[derive(Debug, Default)]
-pub struct ReserveUse {
+pub struct ReserveBytesTaken {
     taken_bytes: u64,
 }
 
-impl ReserveUse {
+impl ReserveBytesTaken {
     const BYTES_MAX: u64 = 8 << 20;
 
     /// Whether the follower accepts a request that has this many bytes of ordinary entries in it.
@@ -83,7 +83,7 @@ impl ReserveUse {
             return true;
         }
         let taken_bytes = self.taken_bytes + ordinary_bytes;
-        let takes = space_level < SpaceLevel::Floor && taken_bytes <= ReserveUse::BYTES_MAX;
+        let takes = space_level < SpaceLevel::Floor && taken_bytes <= ReserveBytesTaken::BYTES_MAX;
         if takes {
             self.taken_bytes = taken_bytes;
         }
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn entries_in_flight_never_use_up_the_reserve() {
         const MIB: u64 = 1 << 20;
-        let mut reserve_use = ReserveUse::default();
+        let mut reserve_use = ReserveBytesTaken::default();
         let table = [
             (SpaceLevel::Urgent, 100 * MIB, true),
             (SpaceLevel::Reserve, 5 * MIB, true),

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
-use etcd_replica::partitions::SizeTier;
+use etcd_replica::partitions::ClusterSizeTier;
 use local_cluster::{Deployment, Timers, tempdir_in_memory};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -15,11 +15,11 @@ const MIDDLE: &str = "Writing a checkpoint";
 /// The starts of the check's lines that hold measurements.
 const RESULTS: [&str; 5] = ["Filled", "Compacted", "The checkpoint", "Writes", "Peak"];
 
-pub fn name(tier: &SizeTier) -> String {
+pub fn name(tier: &ClusterSizeTier) -> String {
     format!("tier_{}", tier.name)
 }
 
-pub async fn measure(plan: &Plan, tier: &SizeTier, table: &mut Table) -> anyhow::Result<()> {
+pub async fn measure(plan: &Plan, tier: &ClusterSizeTier, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("chaos tier-check {}", tier.name));
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
     let deployment = Deployment::separate(0)

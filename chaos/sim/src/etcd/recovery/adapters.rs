@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bytes::Bytes;
 use etcd_replica::env::{DataDirectory, InMemoryDirectory, WallClock};
-use etcd_state::mvcc::{Revision, VersionPlace};
+use etcd_state::mvcc::{Revision, VersionId};
 use journal_client::JournalIdentity;
 use journal_client::transport::Channel;
 use proto::Position;
@@ -373,8 +373,8 @@ impl Recovery {
 fn keys_in(directory: &InMemoryDirectory) -> BTreeSet<Bytes> {
     let rows = directory.open().and_then(|it| {
         it.scan(
-            VersionPlace::default(),
-            VersionPlace::end_of(Revision::MAX),
+            VersionId::default(),
+            VersionId::end_of(Revision::MAX),
             usize::MAX,
             usize::MAX,
         )

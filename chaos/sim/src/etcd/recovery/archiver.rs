@@ -16,7 +16,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::blocked::BlockedCause;
 use etcd_recovery::metrics::ArchiverMetrics;
 use etcd_recovery::recover::{
-    self, CopyLocation, FenceTarget, Recoverer, RecoveryEvent, RecoveryHost, RecoverySurvey,
+    self, CopyLocation, FencedProcessKind, Recoverer, RecoveryEvent, RecoveryHost, RecoverySurvey,
     WorkSpace,
 };
 use etcd_replica::env::DataDirectory;
@@ -197,7 +197,7 @@ impl Archiver {
 
 #[async_trait(?Send)]
 impl RecoveryHost for Surroundings {
-    async fn fence(&self, _: FenceTarget, name: &str, address: &str) -> Result<(), String> {
+    async fn fence(&self, _: FencedProcessKind, name: &str, address: &str) -> Result<(), String> {
         let is_twin = self.twins.lock().iter().any(|(twin, _)| twin == name);
         let is_adapter = self
             .adapters

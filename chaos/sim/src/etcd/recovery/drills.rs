@@ -20,10 +20,10 @@ use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::metrics::ArchiverMetrics;
 use etcd_recovery::recover::WorkSpace;
-use etcd_recovery::restore::{PastJournal, choose};
+use etcd_recovery::restore::{PointInTimeJournal, choose};
 use etcd_recovery::transfer::DestinationJournal;
 use etcd_replica::env::WallClock;
-use journal_client::FillingKind;
+use journal_client::JournalFillingKind;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 use rand::Rng;
@@ -183,10 +183,10 @@ impl Recovery {
         let archive = self.surroundings.bucket.archive_for(Side::Drill);
         let (cluster, _) = connect(&world, DRILL_ARCHIVER, endpoints.clone());
         let destination =
-            DestinationJournal::new(cluster.clone(), name(), FillingKind::Replacement);
+            DestinationJournal::new(cluster.clone(), name(), JournalFillingKind::Replacement);
         let restore = async || {
             destination.check().await?;
-            let past = PastJournal::of_archive(&archive, None, None, Moment::Newest).await?;
+            let past = PointInTimeJournal::of_archive(&archive, None, None, Moment::Newest).await?;
             let mut content = past.replay(&WorkSpace::in_memory().env).await?;
             let now_ms = world.trace.wall_clock_ms();
             destination

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::FillingKind;
+use journal_client::JournalFillingKind;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::timeout;
@@ -196,9 +196,9 @@ impl Recovery {
         }
         let Some(source) = source else { return };
         let kind = if self.rng.random_bool(0.9) {
-            FillingKind::Replacement
+            JournalFillingKind::Replacement
         } else {
-            FillingKind::Copy
+            JournalFillingKind::Copy
         };
         loop {
             let kill = match self.rng.random_range(0..10) {

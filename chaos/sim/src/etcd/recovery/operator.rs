@@ -8,8 +8,8 @@ use anyhow::Context;
 use async_trait::async_trait;
 use etcd_recovery::blocked::{BlockedCause, RecoveryBlocked};
 use etcd_recovery::recover::{
-    FenceTarget, GivenCopy, Recoverer, RecoveryEvent, RecoveryHost, RecoveryMode, RecoveryOutcome,
-    WorkSpace,
+    FencedProcessKind, GivenCopy, Recoverer, RecoveryEvent, RecoveryHost, RecoveryInvocationMode,
+    RecoveryOutcome, WorkSpace,
 };
 use etcd_replica::env::DataDirectory;
 use journal_server::api::stopped_journal;
@@ -76,7 +76,7 @@ impl Recovery {
         let running = run_until(
             self.killer(kill, || true),
             in_flight,
-            recoverer.run(RecoveryMode::Act),
+            recoverer.run(RecoveryInvocationMode::Act),
         );
         let ended = timeout(HEALS.within, running).await.ok().flatten();
         self.world.wire.end(OPERATOR, EndOf::Process);
@@ -178,8 +178,8 @@ struct Shell(Rc<Surroundings>);
 
 #[async_trait(?Send)]
 impl RecoveryHost for Shell {
-    async fn fence(&self, kind: FenceTarget, _: &str, _: &str) -> Result<(), String> {
-        if kind == FenceTarget::Node {
+    async fn fence(&self, kind: FencedProcessKind, _: &str, _: &str) -> Result<(), String> {
+        if kind == FencedProcessKind::Node {
             Ok(())
         } else {
             Err("there is no --fence".into())

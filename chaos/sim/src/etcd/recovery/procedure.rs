@@ -11,7 +11,7 @@ use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::blocked::BlockedCause;
 use etcd_recovery::recover::RecoveryOutcome;
 use etcd_replica::boot::find;
-use journal_client::{FillingKind, JournalDescription};
+use journal_client::{JournalDescription, JournalFillingKind};
 use tokio::time::timeout;
 
 use super::adapters::Adapter;
@@ -147,7 +147,7 @@ impl Recovery {
         sources.extend((0..self.snapshots.len()).rev().map(Source::Snapshot));
         for source in sources {
             match self
-                .restore(&source, FillingKind::Replacement, Kill::Never)
+                .restore(&source, JournalFillingKind::Replacement, Kill::Never)
                 .await
             {
                 Ok(()) => return Ok(true),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::{AdminClient, MembershipChange, NodeStatus, RecordedChange, TrimPolicy};
+use journal_client::{AdminClient, MembershipChange, NodeStatus, RecordedMemberChange, TrimPolicy};
 use journal_server::config::{Config, InitialCluster, StartMode};
 use journal_server::journal::RaftGroup;
 use journal_server::node::catalogue::RaftGroups;
@@ -128,7 +128,7 @@ impl Recovery {
 
     /// Requests a random change, under new delays. There is no record if the change has ended before
     /// any request was answered.
-    async fn begin_resize(&mut self) -> anyhow::Result<(Resize, Option<RecordedChange>)> {
+    async fn begin_resize(&mut self) -> anyhow::Result<(Resize, Option<RecordedMemberChange>)> {
         let groups = RECOVERS.until("a node runs", async || self.newest_groups());
         let catalogue = groups.await?.with_catalogue(Catalogue::clone);
         let resize = self.draw_resize(&catalogue)?;
@@ -229,7 +229,7 @@ impl Recovery {
     async fn await_report(
         &mut self,
         resize: Resize,
-        recorded: Option<RecordedChange>,
+        recorded: Option<RecordedMemberChange>,
     ) -> anyhow::Result<()> {
         let admin = self.client(OPERATOR).admin();
         let deadline = Instant::now() + HEALS.within;

@@ -15,12 +15,12 @@ use etcd_file::{DatabaseReader, UnappliedWalTail};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::recover::WorkSpace;
-use etcd_recovery::restore::{self, LinePrinter, PastJournal, read_adapter, read_store};
+use etcd_recovery::restore::{self, LinePrinter, PointInTimeJournal, read_adapter, read_store};
 use etcd_recovery::transfer::remote::AdapterDialer;
 use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::env::{DataDirectory, InMemoryDirectory};
 use etcd_replica::store::Store;
-use journal_client::{Cluster, FillingKind, JournalDescription, JournalStage, ReadJournal};
+use journal_client::{Cluster, JournalDescription, JournalFillingKind, JournalStage, ReadJournal};
 use proto::Position;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -162,7 +162,7 @@ impl Recovery {
     pub(super) async fn restore(
         &mut self,
         source: &Source,
-        kind: FillingKind,
+        kind: JournalFillingKind,
         kill: Kill,
     ) -> anyhow::Result<()> {
         // The last request of a killed command may or may not have arrived.
@@ -209,7 +209,10 @@ impl Recovery {
         let is_killed = self.killer(kill, || has_read.get());
         let ended = timeout(PATIENCE * 4, run_until(is_killed, in_flight, command)).await;
         self.world.wire.end(OPERATOR, EndOf::Process);
-        if let Some(start) = start.get().filter(|_| kind == FillingKind::Replacement) {
+        if let Some(start) = start
+            .get()
+            .filter(|_| kind == JournalFillingKind::Replacement)
+        {
             self.count_race(start).await;
         }
         let journal = self
@@ -271,7 +274,7 @@ impl Recovery {
             Source::Archive(timeline, moment) => {
                 let archive = &self.surroundings.archive;
                 let timeline = timeline.map(|it| it.to_string());
-                PastJournal::of_archive(
+                PointInTimeJournal::of_archive(
                     archive,
                     timeline.as_deref(),
                     Some(name().as_str()),
@@ -282,7 +285,7 @@ impl Recovery {
                 .await?
             }
             Source::Journal(name, moment) => {
-                PastJournal::of_journal(cluster, &name.parse()?, *moment)
+                PointInTimeJournal::of_journal(cluster, &name.parse()?, *moment)
                     .await?
                     .replay(&env)
                     .await?

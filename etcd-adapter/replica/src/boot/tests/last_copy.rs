@@ -26,7 +26,7 @@ async fn served(journal: &MemoryJournal) -> (tempfile::TempDir, Arc<StoreDirecto
     let directory = Arc::new(StoreDirectory::below(dir.path()));
     fill(directory.clone(), journal).await.flush().unwrap();
     directory
-        .keep_record(&AdapterRecord::of(&journal.describe().await.unwrap()))
+        .keep_record(&LocalJournalRecord::of(&journal.describe().await.unwrap()))
         .unwrap();
     (dir, directory)
 }
@@ -73,7 +73,10 @@ async fn a_replaced_store_is_kept_while_there_is_room() {
     let (_dir, directory) = served(&journal).await;
     let (_, state) = begin(directory.clone(), &journal, &new).await.unwrap();
     assert_eq!(state.applied(), Position(1));
-    assert_eq!(directory.record().unwrap(), Some(AdapterRecord::of(&new)));
+    assert_eq!(
+        directory.record().unwrap(),
+        Some(LocalJournalRecord::of(&new))
+    );
     let kept = directory.kept();
     assert_eq!(kept.len(), 1);
     let (identity, _, state) = read_stopped(Path::new(&kept[0])).unwrap();
@@ -88,7 +91,9 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
         ..journal.describe().await.unwrap()
     };
     let (dir, directory) = served(&journal).await;
-    directory.keep_record(&AdapterRecord::of(&own)).unwrap();
+    directory
+        .keep_record(&LocalJournalRecord::of(&own))
+        .unwrap();
     let other = JournalDescription {
         id: JournalId(2),
         ..own.clone()
@@ -122,7 +127,7 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
         assert!(refused.contains(reason), "{refused}");
         assert_eq!(
             (applied_in(dir.path()), directory.record().unwrap()),
-            (4, Some(AdapterRecord::of(&own)))
+            (4, Some(LocalJournalRecord::of(&own)))
         );
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// The events of these items, each with its watcher.
-fn events_of(items: &[WatchQueueItem]) -> impl Iterator<Item = (i64, VersionPlace)> {
+fn events_of(items: &[WatchQueueItem]) -> impl Iterator<Item = (i64, VersionId)> {
     let of_item = |item: &WatchQueueItem| match item {
         WatchQueueItem::Events {
             watcher, events, ..
@@ -62,7 +62,7 @@ fn a_delete_for_many_watchers_stays_within_the_budget() {
                 "half a revision"
             );
             drop((items, _charged));
-            if world.reader.run_round().unwrap() == ReadRound::Idle {
+            if world.reader.run_round().unwrap() == CatchUpTurnOutcome::Idle {
                 break;
             }
         }
@@ -97,11 +97,11 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     }
     world.run(delete("a/", "a0"));
     assert_eq!(world.hub.counts(), (400, 400));
-    while world.reader.run_round().unwrap() != ReadRound::Idle {}
+    while world.reader.run_round().unwrap() != CatchUpTurnOutcome::Idle {}
     world.put("b", Bytes::new());
     world.put("a/1", Bytes::new());
     assert!(
-        events_of(&session.take_items()).eq((0..400).map(|id| (id, VersionPlace::start_of(later))))
+        events_of(&session.take_items()).eq((0..400).map(|id| (id, VersionId::start_of(later))))
     );
 }
 
@@ -135,7 +135,7 @@ fn a_tenants_streams_share_one_limit_for_events() {
     world.run(delete("a/", "a0"));
     assert!(memory.held() < 7 * BYTES, "{}", memory.held());
     assert_eq!(events_of(&other.take_items()).count(), 1);
-    assert_eq!(world.reader.run_round().unwrap(), ReadRound::Idle);
+    assert_eq!(world.reader.run_round().unwrap(), CatchUpTurnOutcome::Idle);
     drop(sessions);
     assert_eq!((tenant.held(), memory.held()), (0, 0));
 }
@@ -160,7 +160,7 @@ fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
     }
     let mut received = 0;
     while received < sessions.len() {
-        while world.reader.run_round().unwrap() != ReadRound::Idle {}
+        while world.reader.run_round().unwrap() != CatchUpTurnOutcome::Idle {}
         assert!(
             (BYTES..7 * BYTES).contains(&tenant.held()),
             "{}",

@@ -23,16 +23,16 @@ use crate::auth::Credentials;
 const TTL: Duration = Duration::from_secs(60);
 const PREFIX: &str = "local.";
 
-pub struct LocalTokens {
+pub struct LocalTokenSigner {
     key: hmac::Key,
     /// Tokens give their expiry in seconds since this moment.
     began: Instant,
 }
 
-impl LocalTokens {
-    pub fn new(random: &RandomSource) -> LocalTokens {
+impl LocalTokenSigner {
+    pub fn new(random: &RandomSource) -> LocalTokenSigner {
         let secret: Vec<u8> = (0..4).flat_map(|_| random.next().to_le_bytes()).collect();
-        LocalTokens {
+        LocalTokenSigner {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
             began: Instant::now(),
         }
@@ -140,7 +140,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_local_token_is_bound_to_its_adapter_its_time_and_the_users() {
-        let [here, elsewhere] = [(); 2].map(|()| LocalTokens::new(&RandomSource::default()));
+        let [here, elsewhere] = [(); 2].map(|()| LocalTokenSigner::new(&RandomSource::default()));
         let token = here.issue(7);
         assert!(here.is_valid(&token, 7));
         assert!(!here.is_valid(&token, 8) && !elsewhere.is_valid(&token, 7));

@@ -23,7 +23,7 @@ use etcd_state::command::{
 use etcd_state::mvcc::{self, AuthRefusal};
 use passwords::PasswordTooLong;
 
-pub use local::LocalTokens;
+pub use local::LocalTokenSigner;
 pub use passwords::PasswordHasher;
 pub use tokens::TokenIssuer;
 

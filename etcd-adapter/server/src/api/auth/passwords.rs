@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use etcd_replica::env::{BlockingMode, RandomSource};
-use etcd_replica::process::per_client::PerClient;
+use etcd_replica::process::per_client::PerClientSemaphores;
 use etcd_state::command::PasswordHash;
 use tokio::sync::Semaphore;
 
@@ -27,9 +27,9 @@ pub struct PasswordHasher {
     /// One permit for each hash that may be computed at the same time.
     permits: Arc<Semaphore>,
     /// Limits the logins of one address that queue for `permits`.
-    addresses: PerClient,
+    addresses: PerClientSemaphores,
     /// Limits the logins of one user from one address that queue for `addresses`.
-    users: PerClient,
+    users: PerClientSemaphores,
 }
 
 impl PasswordHasher {
@@ -41,8 +41,8 @@ impl PasswordHasher {
             blocking_mode,
             random,
             permits: Arc::new(Semaphore::new(at_once)),
-            addresses: PerClient::new(at_once),
-            users: PerClient::new(at_once),
+            addresses: PerClientSemaphores::new(at_once),
+            users: PerClientSemaphores::new(at_once),
         }
     }
 

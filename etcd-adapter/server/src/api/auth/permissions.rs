@@ -9,7 +9,7 @@
 //! refusal or a limit that depends on them reveals them. `tests/front/strangers.rs` checks this for
 //! all methods.
 
-use etcd_memory::ConnectionRank;
+use etcd_memory::ConnectionUserClass;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{CommandRefusal, MvccState};
 use futures::FutureExt;
@@ -47,9 +47,11 @@ impl SharedApiState {
         {
             self.replica.view.with_state(|state| {
                 if state.auth().check_root(&caller).is_ok() {
-                    charges.set_rank(ConnectionRank::Root);
+                    charges.set_rank(ConnectionUserClass::Root);
                 } else if state.auth().check_exists(&caller).is_ok() {
-                    charges.set_rank(ConnectionRank::Tenant(self.memory.tenants.of(&caller.user)));
+                    charges.set_rank(ConnectionUserClass::Tenant(
+                        self.memory.tenants.of(&caller.user),
+                    ));
                 }
             });
         }

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use proto::Position;
 
 use super::wire::{FieldReader, MalformedBytes, put_int, put_uint};
-use super::{Caller, Command, EntryBody, LEVEL, Op, StatusReport};
+use super::{Caller, Command, EntryBody, JournaledStatusReport, LEVEL, Op};
 pub(crate) use auth::{permission, put_permission};
 pub(crate) use commands::{alarm, alarm_byte};
 use commands::{command, put_command};
@@ -178,7 +178,7 @@ fn op_size_hint(op: &Op) -> usize {
     }
 }
 
-pub(crate) fn put_status_report(out: &mut Vec<u8>, status_report: &StatusReport) {
+pub(crate) fn put_status_report(out: &mut Vec<u8>, status_report: &JournaledStatusReport) {
     put_uint(out, status_report.applied.0);
     out.extend_from_slice(&status_report.hash.to_be_bytes());
     put_int(out, status_report.revision);
@@ -188,7 +188,9 @@ pub(crate) fn put_status_report(out: &mut Vec<u8>, status_report: &StatusReport)
     out.push(u8::from(status_report.ready) | (u8::from(status_report.listens) << 1));
 }
 
-pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, MalformedBytes> {
+pub(crate) fn status_report(
+    reader: &mut FieldReader,
+) -> Result<JournaledStatusReport, MalformedBytes> {
     let applied = Position(reader.uint()?);
     let hash = reader.u128()?;
     let revision = reader.int()?;
@@ -198,7 +200,7 @@ pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, Ma
     let flags @ 0..4 = reader.byte()? else {
         return Err(MalformedBytes::Unknown("flag"));
     };
-    Ok(StatusReport {
+    Ok(JournaledStatusReport {
         applied,
         hash,
         revision,

@@ -247,7 +247,7 @@ fn an_auth_command() -> impl Strategy<Value = AuthCommand> {
 
 fn an_entry() -> impl Strategy<Value = EntryBody> {
     let status_report = proptest::option::of(
-        any::<(u64, u128, i64, u64, u64, u32, bool, bool)>().prop_map(|b| StatusReport {
+        any::<(u64, u128, i64, u64, u64, u32, bool, bool)>().prop_map(|b| JournaledStatusReport {
             applied: Position(b.0),
             hash: b.1,
             revision: b.2,
@@ -339,7 +339,7 @@ fn the_encoding_of_an_entry_is_stable() {
             ..Range::default()
         })],
     };
-    let status_report = StatusReport {
+    let status_report = JournaledStatusReport {
         applied: Position(5),
         hash: 0x1122,
         revision: 3,

@@ -3,11 +3,11 @@
 
 use super::{AuthToken, Role, User};
 use crate::command::AccessType;
-use crate::mvcc::hash_record::{HashRecord, HashRecordKind};
+use crate::mvcc::hash_record::{HashRecordKind, RecordHashInput};
 
 pub(in crate::mvcc) fn of_user(name: &String, user: &User) -> u128 {
     let password = user.password.iter().map(|password| &password.0);
-    HashRecord::new(HashRecordKind::User, 0)
+    RecordHashInput::new(HashRecordKind::User, 0)
         .texts(1, [name])
         .texts(2, password)
         .texts(3, &user.roles)
@@ -15,7 +15,7 @@ pub(in crate::mvcc) fn of_user(name: &String, user: &User) -> u128 {
 }
 
 pub(in crate::mvcc) fn of_role(name: &String, role: &Role) -> u128 {
-    let record = HashRecord::new(HashRecordKind::Role, 0).texts(1, [name]);
+    let record = RecordHashInput::new(HashRecordKind::Role, 0).texts(1, [name]);
     let granted = role.permissions().iter().fold(record, |record, one| {
         let access = match one.access {
             AccessType::Read => 1,
@@ -32,6 +32,6 @@ pub(in crate::mvcc) fn of_role(name: &String, role: &Role) -> u128 {
 
 pub(in crate::mvcc) fn of_token(digest: u128, token: &AuthToken) -> u128 {
     let record =
-        HashRecord::new(HashRecordKind::Token, digest as u64).uint(1, (digest >> 64) as u64);
+        RecordHashInput::new(HashRecordKind::Token, digest as u64).uint(1, (digest >> 64) as u64);
     record.texts(2, [&token.user]).uint(3, token.until).hash()
 }

@@ -7,7 +7,7 @@ fn key(key: &str) -> Key {
 fn put(index: &mut KeyIndex, name: &str, main: Revision) {
     let before = index.latest(name.as_bytes()).filter(|v| !v.is_tombstone());
     let (create, version) = before.map_or((main, 1), |v| (v.create, v.version + 1));
-    let at = VersionPlace { main, sub: 0 };
+    let at = VersionId { main, sub: 0 };
     index.insert(
         &key(name),
         Version {
@@ -22,7 +22,7 @@ fn put(index: &mut KeyIndex, name: &str, main: Revision) {
 }
 
 fn delete(index: &mut KeyIndex, name: &str, main: Revision) {
-    let at = VersionPlace { main, sub: 0 };
+    let at = VersionId { main, sub: 0 };
     index.insert(
         &key(name),
         Version {
@@ -46,7 +46,7 @@ fn keys_at(index: &KeyIndex, revision: Revision) -> Vec<String> {
     loop {
         from = index.walk(
             &all(),
-            VersionPlace::end_of(revision),
+            VersionId::end_of(revision),
             from.as_ref(),
             2,
             &mut |key, version| {
@@ -80,7 +80,7 @@ fn a_compaction_keeps_the_versions_visible_at_its_revision() {
             .filter(|main| {
                 index.knows(
                     b"foo",
-                    VersionPlace {
+                    VersionId {
                         main: *main,
                         sub: 0,
                     },
@@ -108,8 +108,8 @@ fn a_tombstone_is_kept_until_the_floor_passes_it() {
     delete(&mut index, "a", 3);
     put(&mut index, "b", 4);
     index.forget(3, usize::MAX);
-    assert!(index.knows(b"a", VersionPlace { main: 3, sub: 0 }));
-    assert!(!index.knows(b"a", VersionPlace { main: 2, sub: 0 }));
+    assert!(index.knows(b"a", VersionId { main: 3, sub: 0 }));
+    assert!(!index.knows(b"a", VersionId { main: 2, sub: 0 }));
     assert_eq!(
         index.forget(3, usize::MAX),
         0,
@@ -202,7 +202,7 @@ fn counts_match_walks_at_current_and_recent_revisions() {
             let mut walked = 0;
             index.walk(
                 &range,
-                VersionPlace::end_of(revision),
+                VersionId::end_of(revision),
                 None,
                 usize::MAX,
                 &mut |_, _| {
@@ -211,7 +211,7 @@ fn counts_match_walks_at_current_and_recent_revisions() {
                 },
             );
             assert_eq!(
-                index.count_at(&range, VersionPlace::end_of(revision)),
+                index.count_at(&range, VersionId::end_of(revision)),
                 Some(walked),
                 "{from}..{end} at {revision}"
             );
@@ -219,12 +219,12 @@ fn counts_match_walks_at_current_and_recent_revisions() {
     }
     index.finish_restore(299);
     assert_eq!(
-        index.count_at(&all(), VersionPlace::end_of(298)),
+        index.count_at(&all(), VersionId::end_of(298)),
         None,
         "a restore keeps no deltas"
     );
     assert_eq!(
-        index.count_at(&all(), VersionPlace::end_of(299)),
+        index.count_at(&all(), VersionId::end_of(299)),
         Some(index.live())
     );
 }
@@ -251,9 +251,9 @@ fn counts_before_an_unpublished_change_need_no_walk() {
     ];
     let before = ranges
         .each_ref()
-        .map(|range| index.count_at(range, VersionPlace::end_of(published)));
+        .map(|range| index.count_at(range, VersionId::end_of(published)));
     for n in 0..KEYS {
-        let at = VersionPlace {
+        let at = VersionId {
             main: published + 1,
             sub: n as u32,
         };
@@ -272,7 +272,7 @@ fn counts_before_an_unpublished_change_need_no_walk() {
             assert_eq!(
                 ranges
                     .each_ref()
-                    .map(|range| index.count_at(range, VersionPlace::end_of(published))),
+                    .map(|range| index.count_at(range, VersionId::end_of(published))),
                 before,
                 "{n}"
             );
@@ -283,7 +283,7 @@ fn counts_before_an_unpublished_change_need_no_walk() {
         [KEYS, KEYS, 99_000, 1, 0].map(|count| Some(count as u64))
     );
     assert_eq!(
-        index.count_at(&all(), VersionPlace::end_of(published + 1)),
+        index.count_at(&all(), VersionId::end_of(published + 1)),
         Some(0)
     );
     // Once the revision is published, the deltas are dropped, although no key is created or deleted
@@ -293,11 +293,11 @@ fn counts_before_an_unpublished_change_need_no_walk() {
     assert!(
         index.deltas_len <= DELTAS_MAX
             && index
-                .count_at(&all(), VersionPlace::end_of(published))
+                .count_at(&all(), VersionId::end_of(published))
                 .is_none()
     );
     assert_eq!(
-        index.count_at(&all(), VersionPlace::end_of(published + 1)),
+        index.count_at(&all(), VersionId::end_of(published + 1)),
         Some(0)
     );
 }
@@ -313,7 +313,7 @@ fn counts_before_the_oldest_kept_delta_need_a_walk() {
             delete(&mut index, &long, main)
         }
     }
-    let counts = [11, 10, 9].map(|revision| index.count_at(&all(), VersionPlace::end_of(revision)));
+    let counts = [11, 10, 9].map(|revision| index.count_at(&all(), VersionId::end_of(revision)));
     assert_eq!(counts, [Some(0), None, None]);
 }
 

@@ -30,8 +30,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 use self::moves::PendingRename;
-use self::names::{DirectoryNames, FileNumber};
-use self::pages::FilePages;
+use self::names::{SimulatedDirectoryNames, SimulatedInodeNumber};
+use self::pages::SimulatedFileContent;
 use super::real::map_descriptor_limit;
 use super::{DiskSpace, File, Fs};
 
@@ -149,8 +149,8 @@ impl PowerCutLoss {
 struct FaultDiskState {
     dirs: BTreeMap<PathBuf, Dir>,
     moves: Vec<PendingRename>,
-    files: BTreeMap<FileNumber, Inode>,
-    next_file: FileNumber,
+    files: BTreeMap<SimulatedInodeNumber, Inode>,
+    next_file: SimulatedInodeNumber,
     /// Number of the process that may use the disk. Earlier processes have ended.
     process: u64,
     stopped: bool,
@@ -165,33 +165,33 @@ struct FaultDiskState {
 
 #[derive(Debug, Clone, Default)]
 struct Dir {
-    names: DirectoryNames,
+    names: SimulatedDirectoryNames,
     /// Removed, but its parent directory is not synced yet.
     removed: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Inode {
-    pages: FilePages,
+    pages: SimulatedFileContent,
     /// Number of handles that the current process has open.
     handles: u32,
 }
 
 /// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CallOutcome {
+enum DiskCallOutcome {
     Done,
     /// The machine stops during the call.
     Stopped,
     Failed(i32),
 }
 
-impl CallOutcome {
+impl DiskCallOutcome {
     fn into_result(self) -> io::Result<()> {
         match self {
-            CallOutcome::Done => Ok(()),
-            CallOutcome::Stopped => Err(stopped_error()),
-            CallOutcome::Failed(errno) => {
+            DiskCallOutcome::Done => Ok(()),
+            DiskCallOutcome::Stopped => Err(stopped_error()),
+            DiskCallOutcome::Failed(errno) => {
                 map_descriptor_limit(Err(io::Error::from_raw_os_error(errno)))
             }
         }
@@ -423,7 +423,12 @@ impl fmt::Debug for Mount {
 }
 
 impl Mount {
-    fn handle(&self, state: &mut FaultDiskState, file: FileNumber, path: &Path) -> Arc<dyn File> {
+    fn handle(
+        &self,
+        state: &mut FaultDiskState,
+        file: SimulatedInodeNumber,
+        path: &Path,
+    ) -> Arc<dyn File> {
         state
             .files
             .get_mut(&file)
@@ -442,7 +447,7 @@ impl Fs for Mount {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         let outcome = state.begin(self.process, DiskOpKind::CreateDir)?;
-        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
+        if outcome == DiskCallOutcome::Done || state.rng.random_bool(0.5) {
             for part in dir.ancestors() {
                 if state.dirs.get(part).is_none_or(|old| old.removed) {
                     state.dirs.insert(part.into(), Dir::default());
@@ -467,7 +472,7 @@ impl Fs for Mount {
         if names.get(&name).is_some() {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        if outcome != CallOutcome::Done && state.rng.random_bool(0.5) {
+        if outcome != DiskCallOutcome::Done && state.rng.random_bool(0.5) {
             outcome.into_result()?;
         }
         state.place(path)?.0.link(name, file);
@@ -486,7 +491,7 @@ impl Fs for Mount {
         let (_, to_name) = state.place(to)?;
         let (names, from_name) = state.place(from)?;
         let file = names.get(&from_name).ok_or(ErrorKind::NotFound)?;
-        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
+        if outcome == DiskCallOutcome::Done || state.rng.random_bool(0.5) {
             if from.parent() == to.parent() {
                 state.place(from)?.0.rename(from_name, to_name);
             } else {
@@ -504,7 +509,7 @@ impl Fs for Mount {
         if names.get(&name).is_none() {
             return Err(ErrorKind::NotFound.into());
         }
-        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
+        if outcome == DiskCallOutcome::Done || state.rng.random_bool(0.5) {
             state.place(path)?.0.unlink(name);
         }
         outcome.into_result()
@@ -516,7 +521,7 @@ impl Fs for Mount {
         if !state.list(dir)?.is_empty() {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
-        if outcome == CallOutcome::Done || state.rng.random_bool(0.5) {
+        if outcome == DiskCallOutcome::Done || state.rng.random_bool(0.5) {
             state.dir_mut(dir)?.removed = true;
         }
         outcome.into_result()
@@ -527,7 +532,7 @@ impl Fs for Mount {
         let outcome = state.begin(self.process, DiskOpKind::SyncDir)?;
         let names = &mut state.dir_mut(dir)?.names;
         match outcome {
-            CallOutcome::Done => {
+            DiskCallOutcome::Done => {
                 names.sync();
                 state.sync_moves(dir);
                 state
@@ -537,8 +542,8 @@ impl Fs for Mount {
             }
             // In these two cases the sync never ran, so the changes stay unsynced. `EMFILE` (too
             // many open files) means that the directory could not even be opened.
-            CallOutcome::Stopped | CallOutcome::Failed(libc::EMFILE) => {}
-            CallOutcome::Failed(_) => names.fail_sync(),
+            DiskCallOutcome::Stopped | DiskCallOutcome::Failed(libc::EMFILE) => {}
+            DiskCallOutcome::Failed(_) => names.fail_sync(),
         }
         outcome.into_result()
     }
@@ -566,7 +571,7 @@ impl Fs for Mount {
 struct Handle {
     state: Arc<Mutex<FaultDiskState>>,
     process: u64,
-    file: FileNumber,
+    file: SimulatedInodeNumber,
     path: PathBuf,
 }
 
@@ -588,24 +593,26 @@ impl File for Handle {
         let mut outcome = state.begin(self.process, DiskOpKind::Write)?;
         let len: u64 = buffers.iter().map(|it| it.len() as u64).sum();
         let mut allowed = match outcome {
-            CallOutcome::Done => len,
-            CallOutcome::Stopped | CallOutcome::Failed(_) => state.rng.random_range(0..=len),
+            DiskCallOutcome::Done => len,
+            DiskCallOutcome::Stopped | DiskCallOutcome::Failed(_) => {
+                state.rng.random_range(0..=len)
+            }
         };
         // On a full disk, a write succeeds as far as there is space.
-        let had = FilePages::allocated(state.open_file(self.file).pages.len());
+        let had = SimulatedFileContent::allocated(state.open_file(self.file).pages.len());
         let max_len = had + state.capacity_bytes.saturating_sub(state.used_bytes());
-        if FilePages::allocated(offset + allowed) > max_len {
+        if SimulatedFileContent::allocated(offset + allowed) > max_len {
             allowed = max_len.saturating_sub(offset).min(allowed);
-            if outcome == CallOutcome::Done {
-                outcome = CallOutcome::Failed(libc::ENOSPC);
+            if outcome == DiskCallOutcome::Done {
+                outcome = DiskCallOutcome::Failed(libc::ENOSPC);
             }
         }
         let pages = &mut state.open_file(self.file).pages;
         let accepted = pages.accept(offset, allowed);
         if accepted < allowed {
             allowed = accepted;
-            if outcome == CallOutcome::Done {
-                outcome = CallOutcome::Failed(libc::EIO);
+            if outcome == DiskCallOutcome::Done {
+                outcome = DiskCallOutcome::Failed(libc::EIO);
             }
         }
         // The kernel fills a page from all buffers before it lets the page be written back.
@@ -626,9 +633,9 @@ impl File for Handle {
             .expect("an open file is never freed")
             .pages;
         match outcome {
-            CallOutcome::Done => pages.sync(),
-            CallOutcome::Stopped => {}
-            CallOutcome::Failed(_) => pages.fail_sync(rng),
+            DiskCallOutcome::Done => pages.sync(),
+            DiskCallOutcome::Stopped => {}
+            DiskCallOutcome::Failed(_) => pages.fail_sync(rng),
         }
         outcome.into_result()
     }
@@ -671,22 +678,22 @@ impl FaultDiskState {
         }
     }
 
-    fn begin(&mut self, process: u64, op: DiskOpKind) -> io::Result<CallOutcome> {
+    fn begin(&mut self, process: u64, op: DiskOpKind) -> io::Result<DiskCallOutcome> {
         self.alive(process)?;
         *self.counts.entry(op).or_default() += 1;
         if op.is_step() {
             self.steps += 1;
             if self.stop_at == Some(self.steps) {
                 self.stopped = true;
-                return Ok(CallOutcome::Stopped);
+                return Ok(DiskCallOutcome::Stopped);
             }
         }
-        let mut outcome = CallOutcome::Done;
+        let mut outcome = DiskCallOutcome::Done;
         for fault in self.faults.iter_mut().filter(|fault| fault.op == op) {
             if fault.skip > 0 {
                 fault.skip -= 1;
-            } else if outcome == CallOutcome::Done {
-                outcome = CallOutcome::Failed(fault.errno);
+            } else if outcome == DiskCallOutcome::Done {
+                outcome = DiskCallOutcome::Failed(fault.errno);
                 fault.times = fault.times.saturating_sub(1);
             }
         }
@@ -710,14 +717,14 @@ impl FaultDiskState {
 
     /// Returns the table of names of the directory that contains `path`, and the file name of
     /// `path`.
-    fn place(&mut self, path: &Path) -> io::Result<(&mut DirectoryNames, OsString)> {
+    fn place(&mut self, path: &Path) -> io::Result<(&mut SimulatedDirectoryNames, OsString)> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(ErrorKind::InvalidInput.into());
         };
         Ok((&mut self.dir_mut(dir)?.names, name.into()))
     }
 
-    fn number(&mut self, path: &Path) -> Option<FileNumber> {
+    fn number(&mut self, path: &Path) -> Option<SimulatedInodeNumber> {
         let (names, name) = self.place(path).ok()?;
         names.get(&name)
     }
@@ -727,7 +734,7 @@ impl FaultDiskState {
         self.files.get_mut(&file)
     }
 
-    fn open_file(&mut self, file: FileNumber) -> &mut Inode {
+    fn open_file(&mut self, file: SimulatedInodeNumber) -> &mut Inode {
         self.files
             .get_mut(&file)
             .expect("an open file is never freed")
@@ -752,14 +759,14 @@ impl FaultDiskState {
     fn used_bytes(&self) -> u64 {
         self.files
             .values()
-            .map(|inode| FilePages::allocated(inode.pages.len()))
+            .map(|inode| SimulatedFileContent::allocated(inode.pages.len()))
             .sum()
     }
 
     /// Frees the files that are unreachable: they have no open handle, no name, and no name that a
     /// crash could restore.
     fn forget_files(&mut self) {
-        let named: BTreeSet<FileNumber> = self
+        let named: BTreeSet<SimulatedInodeNumber> = self
             .dirs
             .values()
             .flat_map(|dir| dir.names.files())

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rand::{Rng, RngCore};
 
-use super::{CallOutcome, DiskOpKind, FaultDiskState, PowerCutLoss};
+use super::{DiskCallOutcome, DiskOpKind, FaultDiskState, PowerCutLoss};
 
 /// A rename of a directory that is not durable yet.
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ impl FaultDiskState {
         if self.dirs.contains_key(to) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        if outcome == CallOutcome::Done || self.rng.random_bool(0.5) {
+        if outcome == DiskCallOutcome::Done || self.rng.random_bool(0.5) {
             self.move_tree(from, to);
             let unsynced_parents = [from, to]
                 .into_iter()

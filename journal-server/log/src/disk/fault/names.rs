@@ -9,12 +9,12 @@ use rand::RngCore;
 use super::PowerCutLoss;
 
 /// Number of a file on its disk. Names are reused, numbers are not.
-pub(super) type FileNumber = u64;
+pub(super) type SimulatedInodeNumber = u64;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct DirectoryNames {
-    live: BTreeMap<OsString, FileNumber>,
-    durable: BTreeMap<OsString, FileNumber>,
+pub(super) struct SimulatedDirectoryNames {
+    live: BTreeMap<OsString, SimulatedInodeNumber>,
+    durable: BTreeMap<OsString, SimulatedInodeNumber>,
     pending: Vec<Change>,
     /// True if a sync of the directory has failed. After such a failure, a real file system must be
     /// mounted again, which discards what was not synced. So `kill` then drops the directory's
@@ -24,21 +24,21 @@ pub(super) struct DirectoryNames {
 
 #[derive(Debug, Clone)]
 enum Change {
-    Link(OsString, FileNumber),
+    Link(OsString, SimulatedInodeNumber),
     Unlink(OsString),
     Rename(OsString, OsString),
 }
 
-impl DirectoryNames {
-    pub(super) fn get(&self, name: &OsString) -> Option<FileNumber> {
+impl SimulatedDirectoryNames {
+    pub(super) fn get(&self, name: &OsString) -> Option<SimulatedInodeNumber> {
         self.live.get(name).copied()
     }
 
-    pub(super) fn live(&self) -> impl Iterator<Item = (&OsString, FileNumber)> {
+    pub(super) fn live(&self) -> impl Iterator<Item = (&OsString, SimulatedInodeNumber)> {
         self.live.iter().map(|(name, file)| (name, *file))
     }
 
-    pub(super) fn link(&mut self, name: OsString, file: FileNumber) {
+    pub(super) fn link(&mut self, name: OsString, file: SimulatedInodeNumber) {
         self.change(Change::Link(name, file));
     }
 
@@ -89,7 +89,7 @@ impl DirectoryNames {
     }
 
     /// Every file that has a name, or may have one after a crash.
-    pub(super) fn files(&self) -> impl Iterator<Item = FileNumber> {
+    pub(super) fn files(&self) -> impl Iterator<Item = SimulatedInodeNumber> {
         let linked = self.pending.iter().filter_map(|change| match change {
             Change::Link(_, file) => Some(*file),
             _ => None,
@@ -112,7 +112,7 @@ impl DirectoryNames {
 }
 
 impl Change {
-    fn apply(&self, names: &mut BTreeMap<OsString, FileNumber>) {
+    fn apply(&self, names: &mut BTreeMap<OsString, SimulatedInodeNumber>) {
         match self {
             Change::Link(name, file) => {
                 names.insert(name.clone(), *file);
@@ -144,14 +144,14 @@ mod tests {
 
     use super::*;
 
-    fn seen(names: &DirectoryNames) -> Vec<(String, FileNumber)> {
+    fn seen(names: &SimulatedDirectoryNames) -> Vec<(String, SimulatedInodeNumber)> {
         names
             .live()
             .map(|(name, file)| (name.to_string_lossy().into_owned(), file))
             .collect()
     }
 
-    fn outcomes(names: &DirectoryNames) -> BTreeSet<Vec<(String, FileNumber)>> {
+    fn outcomes(names: &SimulatedDirectoryNames) -> BTreeSet<Vec<(String, SimulatedInodeNumber)>> {
         (0..200)
             .map(|seed| {
                 let mut rng = SmallRng::seed_from_u64(seed);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_rename_is_atomic() {
-        let mut names = DirectoryNames::default();
+        let mut names = SimulatedDirectoryNames::default();
         names.link("tmp".into(), 1);
         names.sync();
         names.rename("tmp".into(), "name".into());
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn unsynced_names_of_different_files_are_lost_independently() {
-        let mut names = DirectoryNames::default();
+        let mut names = SimulatedDirectoryNames::default();
         names.link("a".into(), 1);
         names.link("b".into(), 2);
         let expected = [
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_lost_change_loses_later_changes_of_the_same_name() {
-        let mut names = DirectoryNames::default();
+        let mut names = SimulatedDirectoryNames::default();
         names.link("tmp".into(), 1);
         names.rename("tmp".into(), "name".into());
         names.unlink("name".into());
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_later_sync_does_not_recover_what_a_failed_sync_lost() {
-        let mut names = DirectoryNames::default();
+        let mut names = SimulatedDirectoryNames::default();
         names.link("a".into(), 1);
         names.fail_sync();
         names.link("b".into(), 2);

@@ -24,7 +24,7 @@ static ZEROES: [u8; PAGE as usize] = [0; PAGE as usize];
 type Block = Option<Arc<[u8; PAGE as usize]>>;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct FilePages {
+pub(super) struct SimulatedFileContent {
     device: Vec<Block>,
     device_len: u64,
     /// Pages whose cached content may differ from the device.
@@ -47,7 +47,7 @@ struct Cached {
     older: Vec<(usize, [u8; SECTOR])>,
 }
 
-impl FilePages {
+impl SimulatedFileContent {
     pub(super) fn len(&self) -> u64 {
         self.len
     }
@@ -324,14 +324,14 @@ mod tests {
 
     use super::*;
 
-    fn content(pages: &FilePages) -> Vec<u8> {
+    fn content(pages: &SimulatedFileContent) -> Vec<u8> {
         let mut bytes = vec![0; pages.len() as usize];
         pages.read(&mut bytes, 0).unwrap();
         bytes
     }
 
-    fn synced(bytes: &[u8]) -> FilePages {
-        let mut pages = FilePages::default();
+    fn synced(bytes: &[u8]) -> SimulatedFileContent {
+        let mut pages = SimulatedFileContent::default();
         pages.write(bytes, 0);
         pages.sync();
         pages

@@ -1,17 +1,17 @@
 //! Applies readable frames to the replayed state of the log (`LogRegisters`), the index and the
 //! holes.
 
-use super::{GoodFrame, ReplayedTail, SegmentReplay};
-use crate::format::outline::{LogOutline, StateVersions};
+use super::{GoodFrame, ReplayedTail, SegmentReplayer};
+use crate::format::outline::{LogIdOutline, ReplicatedStateVersions};
 use crate::format::scan::EntriesFrame;
 use crate::format::{
-    FrameHeader, FrameKind, SUB_DROPPED, SUB_STOP, SparseIndexPlace, chain_after, decode_versions,
+    FrameHeader, FrameKind, SUB_DROPPED, SUB_STOP, SparseIndexItem, chain_after, decode_versions,
 };
-use crate::types::{LogId, StateVersion, next_position};
+use crate::types::{LogId, ReplicatedStateVersion, next_position};
 
-impl SegmentReplay {
-    pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<StateVersion>) {
-        self.registers.versions = StateVersions::new(versions);
+impl SegmentReplayer {
+    pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<ReplicatedStateVersion>) {
+        self.registers.versions = ReplicatedStateVersions::new(versions);
         self.intact_versions = None;
         self.base_known = true;
         self.state_lost = false;
@@ -67,7 +67,7 @@ impl SegmentReplay {
                 if let Some(at) = header.at {
                     self.registers
                         .versions
-                        .save(StateVersion { at, bytes: payload });
+                        .save(ReplicatedStateVersion { at, bytes: payload });
                     let len = self.registers.versions.as_slice().len();
                     self.intact_versions = self.intact_versions.map(|intact| intact.min(len - 1));
                 }
@@ -75,10 +75,10 @@ impl SegmentReplay {
             }
             FrameKind::Snapshot => {
                 if let Some(at) = header.at {
-                    let version = StateVersion { at, bytes: payload };
+                    let version = ReplicatedStateVersion { at, bytes: payload };
                     if header.sub == SUB_DROPPED {
                         self.drop_log(tail, at, header.aux);
-                        self.registers.versions = StateVersions::new(vec![version]);
+                        self.registers.versions = ReplicatedStateVersions::new(vec![version]);
                         self.intact_versions = None;
                     } else {
                         self.registers.outline.mark_purged(at);
@@ -115,7 +115,7 @@ impl SegmentReplay {
         let last = tail.places.places.last();
         let far = last.is_none_or(|place| header.offset - place.offset >= self.index_step_bytes);
         if far || tail.place_due {
-            let place = SparseIndexPlace {
+            let place = SparseIndexItem {
                 position: first.position,
                 offset: header.offset,
             };
@@ -152,7 +152,7 @@ impl SegmentReplay {
         tail.truncated_low = 0;
         self.cut_index(tail, 0);
         self.open_holes.clear();
-        self.registers.outline = LogOutline::starting_after(Some(mark));
+        self.registers.outline = LogIdOutline::starting_after(Some(mark));
         self.registers.chain = chain.unwrap_or(0);
         self.registers.chain_at_purge = chain;
     }

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{BegunSegment, GoodFrame, ReplayedTail, SegmentFinding, SegmentReplay};
-use crate::format::outline::StateVersions;
+use super::{GoodFrame, ReplayedTail, SegmentFinding, SegmentReplayer, SegmentWithHeader};
+use crate::format::outline::ReplicatedStateVersions;
 use crate::format::scan::{FileReadWindow, FrameRead, read_frame};
 use crate::format::{
-    DATA_START, FrameHeader, FrameKind, HeaderState, RaftHints, chain_after, file_name,
+    DATA_START, FrameHeader, FrameHeaderLogState, FrameKind, RaftHints, chain_after, file_name,
 };
 use crate::shared::index::SegmentStretch;
 use crate::shared::open_hole::{GapStartState, OpenHole};
@@ -28,15 +28,15 @@ pub(super) struct FrameGap {
 pub(super) struct StateAfterGap {
     pub last: Option<LogId>,
     pub chain: u64,
-    pub header_state: HeaderState,
+    pub header_state: FrameHeaderLogState,
 }
 
-impl SegmentReplay {
+impl SegmentReplayer {
     /// Notes that the synced frame at `at` cannot be read. The scan continues at `tail.offset`.
     pub(super) fn note_lost_frame(
         &mut self,
         tail: &mut ReplayedTail,
-        begun: &BegunSegment,
+        begun: &SegmentWithHeader,
         at: u64,
         header: Option<FrameHeader>,
     ) {
@@ -61,7 +61,7 @@ impl SegmentReplay {
             Some(FrameKind::Snapshot) => {
                 let header = header.expect("this arm matches only if there is a header");
                 self.apply(tail, GoodFrame::Other(header, Bytes::new()));
-                self.registers.versions = StateVersions::default();
+                self.registers.versions = ReplicatedStateVersions::default();
                 self.state_lost = true;
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
@@ -153,10 +153,10 @@ impl SegmentReplay {
         // replace the gap. Leave out the hints, because they may refer to entries that come after
         // those frames.
         let hints = RaftHints::default();
-        let header_state = HeaderState {
+        let header_state = FrameHeaderLogState {
             purged: self.registers.outline.purged(),
             hints,
-            ..HeaderState::of(header)
+            ..FrameHeaderLogState::of(header)
         };
         self.account_for_gap(
             tail,
@@ -315,12 +315,12 @@ impl SegmentReplay {
         };
         self.registers.outline.push(first, u64::from(header.count));
         self.chain_lost = true;
-        let header_state = HeaderState {
+        let header_state = FrameHeaderLogState {
             truncations: gap.start.truncations,
             truncated_low: gap.start.truncated_low,
             versions: tail.versions,
             purged: self.registers.outline.purged(),
-            ..HeaderState::of(&header)
+            ..FrameHeaderLogState::of(&header)
         };
         self.open_holes
             .push(OpenHole::frames(hole, gap.start, header_state));

@@ -24,22 +24,23 @@ use self::gap::{FrameGap, StateAfterGap};
 use super::classify::{BadFrame, classify_unproven};
 use super::report::LogRecoveryReport;
 use crate::disk::File;
-use crate::format::outline::LogOutline;
+use crate::format::outline::LogIdOutline;
 use crate::format::scan::{
     EntriesFrame, FileReadWindow, FrameRead, dirty_end, header_at, is_zero, next_header,
     read_frame, second_copy,
 };
 use crate::format::{
-    BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderState, NOT_TRUNCATED,
-    RaftHints, SealIndex, SegmentHeader, TRAILER_BYTES, decode_trailer, decode_versions,
+    BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameHeaderLogState, FrameKind,
+    NOT_TRUNCATED, RaftHints, SealIndex, SegmentHeader, TRAILER_BYTES, decode_trailer,
+    decode_versions,
 };
 use crate::shared::index::{Segment, SparseIndex};
 use crate::shared::open_hole::OpenHole;
-use crate::types::{Error, LogId, OwnerIds, StateVersion, id_or_none, next_position};
+use crate::types::{Error, LogId, OwnerIds, ReplicatedStateVersion, id_or_none, next_position};
 use crate::write::layout::LogRegisters;
 
 /// A segment with a readable header.
-pub(crate) struct BegunSegment {
+pub(crate) struct SegmentWithHeader {
     pub number: u64,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
@@ -95,7 +96,7 @@ pub(crate) struct ReplayedTail {
     place_due: bool,
 }
 
-pub(crate) struct SegmentReplay {
+pub(crate) struct SegmentReplayer {
     ids: OwnerIds,
     index_step_bytes: u64,
     /// If true, replay zeroes torn bytes on disk. If false, it changes nothing.
@@ -124,9 +125,9 @@ pub(crate) struct SegmentReplay {
     pub ends_unread: bool,
 }
 
-impl SegmentReplay {
+impl SegmentReplayer {
     pub(crate) fn new(ids: OwnerIds, index_step_bytes: u64) -> Self {
-        SegmentReplay {
+        SegmentReplayer {
             ids,
             index_step_bytes,
             clears_torn_bytes: true,
@@ -152,26 +153,26 @@ impl SegmentReplay {
 
     /// Creates a replay that reads every frame and changes nothing on disk.
     pub(crate) fn for_verification(ids: OwnerIds) -> Self {
-        SegmentReplay {
+        SegmentReplayer {
             clears_torn_bytes: false,
             reads_all: true,
-            ..SegmentReplay::new(ids, 64 << 10)
+            ..SegmentReplayer::new(ids, 64 << 10)
         }
     }
 
     /// Creates a replay for reading a single segment while the log is in use. It changes nothing on
     /// disk.
     pub(crate) fn for_inspection(ids: OwnerIds, index_step_bytes: u64) -> Self {
-        SegmentReplay {
+        SegmentReplayer {
             clears_torn_bytes: false,
-            ..SegmentReplay::new(ids, index_step_bytes)
+            ..SegmentReplayer::new(ids, index_step_bytes)
         }
     }
 
     /// Reads one segment while the log is in use. All bytes up to `begun.file_bytes` are synced.
     pub(crate) fn inspect(
         &mut self,
-        begun: &BegunSegment,
+        begun: &SegmentWithHeader,
         next: Option<&SegmentHeader>,
     ) -> Result<(), Error> {
         self.open_oldest(begun);
@@ -188,8 +189,8 @@ impl SegmentReplay {
     /// Otherwise the segment is read frame by frame.
     pub(crate) fn replay_segment(
         &mut self,
-        begun: &BegunSegment,
-        next: Option<&BegunSegment>,
+        begun: &SegmentWithHeader,
+        next: Option<&SegmentWithHeader>,
     ) -> Result<(), Error> {
         self.open_oldest(begun);
         if let Some(next) = next
@@ -207,12 +208,12 @@ impl SegmentReplay {
         )
     }
 
-    fn open_oldest(&mut self, begun: &BegunSegment) {
+    fn open_oldest(&mut self, begun: &SegmentWithHeader) {
         self.report.segments += 1;
         if self.report.segments == 1 {
             // The entries below the oldest segment are purged, but the purge mark may appear only
             // in a later frame.
-            self.registers.outline = LogOutline::unknown_upto(begun.header.previous_last, None);
+            self.registers.outline = LogIdOutline::unknown_upto(begun.header.previous_last, None);
             self.registers.chain = begun.header.previous_chain;
         }
         self.incarnation = self.incarnation.max(begun.header.incarnation);
@@ -305,7 +306,11 @@ impl SegmentReplay {
 
     /// Replays a segment from its footer. Returns false if the footer does not suffice, and the
     /// frames must be read.
-    fn by_footer(&mut self, begun: &BegunSegment, next: &SegmentHeader) -> Result<bool, Error> {
+    fn by_footer(
+        &mut self,
+        begun: &SegmentWithHeader,
+        next: &SegmentHeader,
+    ) -> Result<bool, Error> {
         let reading = |error| Error::Io {
             what: format!("reading {}", begun.path.display()),
             source: error,
@@ -371,8 +376,8 @@ impl SegmentReplay {
     /// frame's first copy is missing or damaged.
     fn first_state(
         &self,
-        begun: &BegunSegment,
-    ) -> Result<Option<(FrameHeader, Vec<StateVersion>)>, Error> {
+        begun: &SegmentWithHeader,
+    ) -> Result<Option<(FrameHeader, Vec<ReplicatedStateVersion>)>, Error> {
         let mut window = FileReadWindow::new(begun.file.clone(), begun.file_bytes, 64 << 10);
         let at_start = read_frame(&mut window, &self.ids, begun.number, DATA_START, 0)
             .map_err(Error::io(format!("reading {}", begun.path.display())))?;
@@ -384,7 +389,7 @@ impl SegmentReplay {
         })
     }
 
-    fn by_frames(&mut self, begun: &BegunSegment, frames_end: FramesEnd) -> Result<(), Error> {
+    fn by_frames(&mut self, begun: &SegmentWithHeader, frames_end: FramesEnd) -> Result<(), Error> {
         let reading = |error| Error::Io {
             what: format!("reading {}", begun.path.display()),
             source: error,
@@ -552,7 +557,7 @@ impl SegmentReplay {
 
     fn end_by_frames(
         &mut self,
-        begun: &BegunSegment,
+        begun: &SegmentWithHeader,
         frames_end: FramesEnd,
         mut tail: ReplayedTail,
     ) -> Result<(), Error> {
@@ -565,7 +570,7 @@ impl SegmentReplay {
                 let after = StateAfterGap {
                     last: header.previous_last,
                     chain: header.previous_chain,
-                    header_state: HeaderState {
+                    header_state: FrameHeaderLogState {
                         incarnation: self.incarnation,
                         truncations: header.previous_truncations,
                         truncated_low: header.previous_truncated_low,
@@ -613,7 +618,7 @@ impl SegmentReplay {
         })
     }
 
-    fn end_segment(&mut self, begun: &BegunSegment, end: u64, sealed: bool) {
+    fn end_segment(&mut self, begun: &SegmentWithHeader, end: u64, sealed: bool) {
         if let Some(segment) = self.index.segment_mut(begun.number) {
             segment.end = end;
             segment.sealed = sealed;
@@ -625,7 +630,7 @@ impl SegmentReplay {
     fn classify_at(
         &self,
         window: &mut FileReadWindow,
-        begun: &BegunSegment,
+        begun: &SegmentWithHeader,
         at: u64,
         unread: &FrameRead,
         incarnation: u32,
@@ -663,7 +668,7 @@ impl SegmentReplay {
     fn cut_torn(
         &mut self,
         window: &mut FileReadWindow,
-        begun: &BegunSegment,
+        begun: &SegmentWithHeader,
         tail: &mut ReplayedTail,
     ) -> Result<(), Error> {
         let at = tail.offset;
@@ -748,7 +753,7 @@ impl SegmentReplay {
 
 /// The refusal of a log that ends with damage in which no header can be read. Peers cannot repair
 /// that, because nothing tells which entries and votes were there.
-fn unknown_end(begun: &BegunSegment, offset: u64) -> Error {
+fn unknown_end(begun: &SegmentWithHeader, offset: u64) -> Error {
     let why = format!(
         "it is damaged from byte {offset} to its end, and acknowledged writes may have been there. \
          Replace this node. If it has the last copy, back the file up, and give up the damaged end \

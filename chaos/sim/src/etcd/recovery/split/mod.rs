@@ -18,12 +18,12 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use etcd_recovery::recover::WorkSpace;
 use etcd_recovery::restore::{self, LinePrinter};
-use etcd_recovery::split::merge::MergeJob;
+use etcd_recovery::split::merge::ObjectKindMergeJob;
 use etcd_recovery::split::{ObjectKind, ShardedJournals, SplitJob};
 use etcd_recovery::transfer::{ClusterContent, DestinationJournal};
 use etcd_replica::env::WallClock;
 use futures::future::select_all;
-use journal_client::{FillingKind, JournalStage, TrimPolicy};
+use journal_client::{JournalFillingKind, JournalStage, TrimPolicy};
 use local_cluster::check::Verdict;
 use local_cluster::check::history::Counts;
 use proto::JournalName;
@@ -306,8 +306,12 @@ impl Scene {
         split.carry_out(&plan).await
     }
 
-    fn merger<'a>(&self, without: &'a [ObjectKind], print: LinePrinter<'a>) -> MergeJob<'a> {
-        MergeJob {
+    fn merger<'a>(
+        &self,
+        without: &'a [ObjectKind],
+        print: LinePrinter<'a>,
+    ) -> ObjectKindMergeJob<'a> {
+        ObjectKindMergeJob {
             without,
             work: &work,
             now_ms: self.world.trace.wall_clock_ms(),
@@ -342,7 +346,7 @@ impl Scene {
             destination.publish(content, now_ms, &mut |_, _| ()).await
         };
         let cluster = journals.cluster.clone();
-        let destination = DestinationJournal::new(cluster, name, FillingKind::Replacement);
+        let destination = DestinationJournal::new(cluster, name, JournalFillingKind::Replacement);
         let read = async { Ok(((), content)) };
         restore::run(&destination, read, publish, print)
             .await

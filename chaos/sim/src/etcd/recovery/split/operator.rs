@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
-use etcd_recovery::restore::{LinePrinter, PastJournal};
+use etcd_recovery::restore::{LinePrinter, PointInTimeJournal};
 use etcd_recovery::split::merge::KindsLocation;
 use etcd_recovery::split::{ObjectKind, ShardedJournals, TemporaryState};
 use etcd_recovery::transfer::ClusterContent;
@@ -303,7 +303,8 @@ impl Operator<'_> {
         let name = journal.name.parse()?;
         let replay = async || {
             let past =
-                PastJournal::of_journal(&self.journals.cluster, &name, Moment::Newest).await?;
+                PointInTimeJournal::of_journal(&self.journals.cluster, &name, Moment::Newest)
+                    .await?;
             past.replay(&work()?.env).await
         };
         HEALS.until("a journal is read", replay).await
