@@ -12,6 +12,7 @@ use etcd_recovery::transfer::until_stopped;
 use etcd_replica::partitions::KUBERNETES_KEY;
 use etcd_replica::summary::{StoreSummary, address_of};
 use etcd_server::config::{self, JournalConfig};
+use etcd_server::front::guests::SHARED_NAME;
 use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
 use proto::tool::TOOL;
@@ -175,7 +176,12 @@ fn flags(kinds: &BTreeSet<ObjectKind>, scheme: &str, addresses: &[String]) -> St
     let mut ready = Vec::new();
     for (number, &kind) in kinds.iter().enumerate() {
         let url = |main: &String| {
-            let address = config::kind::address_of(main, kind);
+            // An API server reaches its local adapter by the shared name, which needs TLS.
+            let main = match main.strip_prefix("127.0.0.1:") {
+                Some(port) if scheme == "https" => format!("{SHARED_NAME}:{port}"),
+                _ => main.clone(),
+            };
+            let address = config::kind::address_of(&main, kind);
             format!("{scheme}://{}", address.as_deref().unwrap_or("HOST:PORT"))
         };
         let urls: Vec<String> = addresses.iter().map(url).collect();
@@ -201,6 +207,14 @@ fn flags(kinds: &BTreeSet<ObjectKind>, scheme: &str, addresses: &[String]) -> St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_local_adapter_with_tls_gets_the_shared_name() {
+        let kinds = BTreeSet::from([ObjectKind::Pods]);
+        let text = |scheme| flags(&kinds, scheme, &["127.0.0.1:2379".into()]);
+        assert!(text("https").contains("/pods#https://storage.internal:2679\n"));
+        assert!(text("http").contains("/pods#http://127.0.0.1:2679\n"));
+    }
 
     #[test]
     fn the_flags_name_every_kind_at_every_adapter() {
