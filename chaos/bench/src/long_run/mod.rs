@@ -330,8 +330,10 @@ impl Run<'_> {
         while self.is_forwarding().await? || of_guests && self.servers.guest_connections()? > 0 {
             ensure!(healed.elapsed() < RETURN_MAX, "connections stay remote");
             sleep(4 * PROBE_EVERY).await;
+        }
+        if of_guests {
             let mut report = self.report.borrow_mut();
-            report.noticed.note_remote_connections(healed.elapsed());
+            report.noticed.note_return(healed.elapsed());
         }
         Ok(())
     }
@@ -362,7 +364,7 @@ impl Run<'_> {
     async fn inject(&self, number: usize, fault: &PlannedFault) -> anyhow::Result<()> {
         let what = format!("fault {number:03}: {fault}");
         self.progress(&what)?;
-        self.report.borrow_mut().begin_fault(fault.row);
+        self.report.borrow_mut().begin_fault(fault);
         for &machine in &fault.machines {
             self.report.borrow_mut().begin_outage(what.clone(), machine);
             let meanwhile = async {

@@ -9,24 +9,31 @@ use std::time::Duration;
 use super::faults::{Row, Target};
 use super::requests::{Request, Share};
 
+/// The manual says that all connections are local again within this time after a fault.
+const AWAY_MAX: Duration = Duration::from_secs(120);
+
 #[derive(Debug, Default, Clone, Copy)]
 struct Harm {
     requests: Share,
     longest: Duration,
     failed_reads: u64,
+    /// How long after the fault's beginning the last request was sent that has failed.
+    last_failure: Duration,
     /// Exits of the controllers, or of another component.
     exits: u64,
     /// Watch caches that have listed again.
     lists: u64,
     /// How long the API server kept connections to another machine after the cluster had healed.
-    away_for: Duration,
+    /// Only a trial that waits for all of them measures this.
+    away_for: Option<Duration>,
 }
 
 impl Harm {
     fn meets(&self, target: Target) -> bool {
-        let has_failed =
-            self.failed_reads > 0 || self.requests.failed() > 0 && !target.fails_writes;
-        self.longest <= target.longest && !has_failed && self.exits == 0 && self.lists == 0
+        let may_fail = target.fails_writes && self.last_failure <= target.longest;
+        let has_failed = self.failed_reads > 0 || self.requests.failed() > 0 && !may_fail;
+        let is_late = self.longest > target.longest || self.away_for > Some(AWAY_MAX);
+        !has_failed && !is_late && self.exits == 0 && self.lists == 0
     }
 }
 
@@ -45,6 +52,8 @@ impl fmt::Display for Harm {
 
 struct Trial {
     row: Row,
+    /// Whether the fault has hit the API server's machine.
+    is_local: bool,
     time: Range<Duration>,
     harm: Harm,
 }
@@ -56,9 +65,10 @@ pub struct Noticed {
 }
 
 impl Noticed {
-    pub fn begin(&mut self, row: Row, now: Duration) {
+    pub fn begin(&mut self, row: Row, is_local: bool, now: Duration) {
         self.trials.push(Trial {
             row,
+            is_local,
             time: now..Duration::MAX,
             harm: Harm::default(),
         });
@@ -74,10 +84,14 @@ impl Noticed {
     pub fn count_request(&mut self, request: &Request) {
         let was_open =
             |it: &&mut Trial| it.time.start < request.open.end && request.open.start < it.time.end;
-        if let Some(Trial { harm, .. }) = self.trials.iter_mut().rfind(was_open) {
+        if let Some(Trial { harm, time, .. }) = self.trials.iter_mut().rfind(was_open) {
             harm.requests.count(request);
             harm.longest = harm.longest.max(request.took());
             harm.failed_reads += u64::from(request.is_read() && !request.has_succeeded);
+            if !request.has_succeeded {
+                let sent = request.open.start.saturating_sub(time.start);
+                harm.last_failure = harm.last_failure.max(sent);
+            }
         }
     }
 
@@ -92,8 +106,8 @@ impl Noticed {
         self.change_last(|harm| harm.lists += new);
     }
 
-    pub fn note_remote_connections(&mut self, since_healed: Duration) {
-        self.change_last(|harm| harm.away_for = since_healed);
+    pub fn note_return(&mut self, since_healed: Duration) {
+        self.change_last(|harm| harm.away_for = Some(since_healed));
     }
 
     fn change_last(&mut self, change: impl FnOnce(&mut Harm)) {
@@ -113,13 +127,16 @@ impl Noticed {
             "|---|---|---|---|---|---|---|---|---|".to_owned(),
         ];
         lines.extend(by_row.iter().map(|(row, harms)| table_row(*row, harms)));
-        lines.push(format!("\n- faults with a target: {}", self.totals(true)));
-        lines.push(format!("- other faults: {}", self.totals(false)));
+        let promised = self.totals(|it| it.row.target().is_some());
+        let local = self.totals(|it| it.row.target().is_some() && it.is_local);
+        let others = self.totals(|it| it.row.target().is_none());
+        lines.push(format!("\n- faults with a target: {promised}"));
+        lines.push(format!("- those on the API server's machine: {local}"));
+        lines.push(format!("- other faults: {others}"));
         lines.join("\n")
     }
 
-    fn totals(&self, has_target: bool) -> String {
-        let is_meant = |trial: &&Trial| trial.row.target().is_some() == has_target;
+    fn totals(&self, is_meant: fn(&&Trial) -> bool) -> String {
         let harms = Vec::from_iter(self.trials.iter().filter(is_meant).map(|it| it.harm));
         let shares = harms.iter().map(|harm| harm.requests);
         let requests = shares.fold(Share::default(), Share::plus);
@@ -136,15 +153,16 @@ fn table_row(row: Row, harms: &[Harm]) -> String {
         Some(target) if harms.iter().all(|harm| harm.meets(target)) => "met",
         Some(_) => "MISSED",
     };
+    let away_for = harms.iter().filter_map(|harm| harm.away_for).max();
+    let away_for = away_for.map_or("not measured".into(), |it| format!("{} s", it.as_secs()));
     format!(
-        "| {row:?} | {} | {:.2} s | {} | {} | {} | {} | {} s | {verdict} |",
+        "| {row:?} | {} | {:.2} s | {} | {} | {} | {} | {away_for} | {verdict} |",
         harms.len(),
         most(|harm| harm.longest.as_millis() as u64) as f64 / 1e3,
         most(|harm| harm.requests.failed()),
         most(|harm| harm.failed_reads),
         most(|harm| harm.exits),
         most(|harm| harm.lists),
-        most(|harm| harm.away_for.as_secs()),
     )
 }
 
@@ -169,16 +187,24 @@ mod tests {
             (Row::PodUpgrade, "create /a", "| MISSED |"),
         ] {
             let mut noticed = Noticed::default();
-            noticed.begin(row, Duration::ZERO);
+            noticed.begin(row, true, Duration::ZERO);
             noticed.count_request(&failed(what, 10..20));
             assert!(noticed.table().contains(verdict), "{row:?}, {what}");
         }
     }
 
     #[test]
+    fn a_write_that_fails_after_the_failover_misses_the_target() {
+        let mut noticed = Noticed::default();
+        noticed.begin(Row::ContainerKilled, true, Duration::ZERO);
+        noticed.count_request(&failed("create /a", 3000..3010));
+        assert!(noticed.table().contains("| MISSED |"));
+    }
+
+    #[test]
     fn a_request_that_ends_late_belongs_to_its_fault() {
         let mut noticed = Noticed::default();
-        noticed.begin(Row::AdapterFrozen, Duration::ZERO);
+        noticed.begin(Row::AdapterFrozen, true, Duration::ZERO);
         noticed.end(Duration::from_secs(1));
         noticed.count_request(&failed("create /late", 900..5900));
         noticed.count_request(&failed("create /between", 2000..9000));

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use local_cluster::{Deployment, Recorder, procfs};
 use tokio::time::Instant;
 
-use super::faults::{Row, SPARED};
+use super::faults::{PlannedFault, SPARED};
 use super::noticed::Noticed;
 use super::requests::{Audit, Outage, Request, Share};
 use super::resources::{Curves, Resource, Role, Sample, Trend, trends};
@@ -90,8 +90,10 @@ impl<'a> Report<'a> {
         self.append("progress.log", &line)
     }
 
-    pub fn begin_fault(&mut self, row: Row) {
-        self.noticed.begin(row, self.began.elapsed());
+    pub fn begin_fault(&mut self, fault: &PlannedFault) {
+        let is_local = fault.machines.contains(&SPARED);
+        self.noticed
+            .begin(fault.row, is_local, self.began.elapsed());
     }
 
     /// Returns a sentence about what Kubernetes has noticed.
