@@ -57,5 +57,5 @@ pub use log::Log;
 pub use open::{OpenedLog, open};
 pub use types::{
     DoneCallback, EntryKind, EntryStamp, Error, Hole, LogEntry, LogId, LogOptions, OwnerIds,
-    ReplicatedStateVersion, RingBudget, SyncWatch, Vote, WriterNameTable, chain_next,
+    ReplicatedStateRecord, RingBudget, SyncWatch, Vote, WriterNameTable, chain_next,
 };

@@ -21,7 +21,7 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::ArchiverMetrics;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::work::WorkDir;
-use etcd_server::config::JournalBackendConfig;
+use etcd_server::config::JournalSource;
 use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
 use etcd_server::supervisor::restart::{RestartDecision, SupervisedChild, keep_running};
@@ -153,7 +153,7 @@ pub async fn work(
 ) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin())?;
     let (scrapes, _) = passed::receive(io::stdin())?;
-    let JournalBackendConfig::Cluster(journal) = &settings.config.source else {
+    let JournalSource::Cluster(journal) = &settings.config.source else {
         anyhow::bail!("a member has no ephemeral journal")
     };
     let directory = MemberDirectory::of(&settings);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_server::config::{self, Config, JournalBackendConfig, OwnNodeConfig};
+use etcd_server::config::{self, Config, JournalSource, OwnNodeConfig};
 use etcd_server::supervisor::restart::{RestartDecision, SupervisedChild, keep_running};
 use etcd_server::supervisor::{
     self, DataSize, LaunchCommand, MemberLaunch, MemberSupervisorChannels, SupervisorError,
@@ -96,7 +96,7 @@ impl AdapterPlan {
             .iter()
             .filter_map(|url| config::url(url).ok())
             .collect();
-        if let JournalBackendConfig::Cluster(journal) = &mut config.source {
+        if let JournalSource::Cluster(journal) = &mut config.source {
             journal.endpoints.clone_from(&self.endpoints);
         }
         config

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use etcd_server::config::{AddressExposure, JournalBackendConfig, Url};
+use etcd_server::config::{AddressExposure, JournalSource, Url};
 use etcd_server::front::self_signed;
 use journal_client::Cluster;
 use parking_lot::Mutex;
@@ -139,8 +139,8 @@ impl MemberContext {
     /// The name of the adapters' journal.
     pub fn journal_name(&self) -> anyhow::Result<JournalName> {
         match &self.settings.config.source {
-            JournalBackendConfig::Cluster(journal) => Ok(journal.name.clone()),
-            JournalBackendConfig::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
+            JournalSource::Cluster(journal) => Ok(journal.name.clone()),
+            JournalSource::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
         }
     }
 

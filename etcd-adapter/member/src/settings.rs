@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use etcd_replica::process::store_space::FileSystemSharing;
 use etcd_server::config::{
-    self, Config, ConfigLoadError, ETCD_FLAGS, FLAGS, JournalBackendConfig, SocketAddress, Url,
+    self, Config, ConfigLoadError, ETCD_FLAGS, FLAGS, JournalSource, SocketAddress, Url,
 };
 use journal_client::transport::check_address;
 use journal_service::settings::{switch, variable};
@@ -365,7 +365,7 @@ impl MemberSettings {
         let mut config = Config::load(given.adapter_flags(&address), BTreeMap::new())?;
         let data_dir = config.data_dir.clone();
         let store_dir = given.text("store-dir").map(PathBuf::from);
-        if let JournalBackendConfig::Cluster(journal) = &mut config.source {
+        if let JournalSource::Cluster(journal) = &mut config.source {
             // The member makes the connections, with the peer settings, so no advice may name the
             // adapter's TLS flags.
             journal.allow_plaintext = true;

@@ -40,7 +40,7 @@ pub struct ReplicaConfig {
     pub record_dir: Option<PathBuf>,
     /// A member's file system counts as shared. There is no flag for it.
     pub file_system: FileSystemSharing,
-    pub source: JournalBackendConfig,
+    pub source: JournalSource,
     /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
     pub joins_existing: bool,
     /// The journal node beside this adapter. There is no flag for it: the program `etcd` sets it.
@@ -93,7 +93,7 @@ impl ReplicaConfig {
             data_dir: "default.etcd".into(),
             record_dir: None,
             file_system: FileSystemSharing::Own,
-            source: JournalBackendConfig::Ephemeral,
+            source: JournalSource::Ephemeral,
             joins_existing: false,
             node: None,
             client_urls: Vec::new(),
@@ -135,18 +135,18 @@ pub struct OwnNodeConfig {
 
 /// Where the entries come from.
 #[derive(Debug, Clone)]
-pub enum JournalBackendConfig {
+pub enum JournalSource {
     /// A journal in the memory of this process.
     Ephemeral,
     Cluster(JournalConfig),
 }
 
-impl JournalBackendConfig {
+impl JournalSource {
     /// The kind that the journal holds. `None` for the main journal.
     pub fn kind(&self) -> Option<ObjectKind> {
         match self {
-            JournalBackendConfig::Cluster(journal) => journal.kind,
-            JournalBackendConfig::Ephemeral => None,
+            JournalSource::Cluster(journal) => journal.kind,
+            JournalSource::Ephemeral => None,
         }
     }
 }
@@ -220,7 +220,7 @@ impl ReplicaConfig {
             allow_plaintext: false,
         };
         ReplicaConfig {
-            source: JournalBackendConfig::Cluster(journal),
+            source: JournalSource::Cluster(journal),
             ..ReplicaConfig::for_replay()
         }
     }

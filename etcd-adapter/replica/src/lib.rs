@@ -195,8 +195,8 @@ impl Replica {
         } = self.record.clone();
         let marks = self.data_directory.marks(identity.key);
         let nodes = match &self.config.source {
-            config::JournalBackendConfig::Cluster(journal) => journal.endpoints.clone(),
-            config::JournalBackendConfig::Ephemeral => Vec::new(),
+            config::JournalSource::Cluster(journal) => journal.endpoints.clone(),
+            config::JournalSource::Ephemeral => Vec::new(),
         };
         Ok(StoreSummary {
             name: self.config.name.clone(),
@@ -213,7 +213,7 @@ impl Replica {
                 .served_before
                 .map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
-            is_ephemeral: matches!(self.config.source, config::JournalBackendConfig::Ephemeral),
+            is_ephemeral: matches!(self.config.source, config::JournalSource::Ephemeral),
             watchers: self.hub.kubernetes_watchers(),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),

@@ -36,7 +36,7 @@ use super::proposal::{ProposalSendingLoop, SelfDescription};
 use super::view::ReadView;
 use super::watch::{CatchUpReader, WatchHub};
 use super::{Replica, boot};
-use crate::config::{JournalBackendConfig, ReplicaConfig};
+use crate::config::{JournalSource, ReplicaConfig};
 use crate::end::AdapterEndReason;
 use crate::failover::served;
 use crate::metrics::AdapterMetrics;
@@ -104,7 +104,7 @@ impl PreparedReplica {
             stop,
             ..
         } = process;
-        if let JournalBackendConfig::Cluster(_) = config.source {
+        if let JournalSource::Cluster(_) = config.source {
             boot::check_policy(&description)?;
         }
         let background = BackgroundTasks {

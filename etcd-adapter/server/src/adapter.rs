@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{GrpcServices, SharedApiState};
-use crate::config::{AddressExposure, Config, JournalBackendConfig, Url};
+use crate::config::{AddressExposure, Config, JournalSource, Url};
 use crate::drain::Drain;
 use crate::front::capacity;
 use crate::front::connection::{ClientFrontend, certificates};
@@ -437,8 +437,8 @@ impl Adapter {
 /// What the health pages show before the replica has started.
 fn initial_health(config: &Config, env: &AdapterEnv) -> HealthResponder {
     let journal = match &config.source {
-        JournalBackendConfig::Cluster(journal) => journal.name.to_string(),
-        JournalBackendConfig::Ephemeral => String::new(),
+        JournalSource::Cluster(journal) => journal.name.to_string(),
+        JournalSource::Ephemeral => String::new(),
     };
     HealthResponder {
         name: config.name.clone(),
@@ -552,7 +552,7 @@ async fn begin(
     // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in
     // memory. No other adapter reads that journal, so this adapter may trim the entries that it has
     // applied.
-    let is_alone = journal.is_none() && matches!(config.source, JournalBackendConfig::Ephemeral);
+    let is_alone = journal.is_none() && matches!(config.source, JournalSource::Ephemeral);
     let replica_config = config.replica();
     let finder = match journal {
         Some(journal) => JournalFinder::Given(journal),

@@ -14,7 +14,7 @@ use super::format::{
     encode_trailer, file_name, get_u32, get_u64, reseal,
 };
 use super::types::{
-    EntryKind, EntryStamp, Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateVersion,
+    EntryKind, EntryStamp, Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateRecord,
     Vote,
 };
 use super::{Log, LogWriter, OpenedLog, WriterStep, open};
@@ -190,7 +190,7 @@ struct LogState {
     purged: Option<LogId>,
     vote: Option<Vote>,
     applied: Option<LogId>,
-    versions: Vec<ReplicatedStateVersion>,
+    versions: Vec<ReplicatedStateRecord>,
 }
 
 fn state_of(log: &Log) -> LogState {
@@ -286,7 +286,7 @@ fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
         let id = LogId::new(opening, position);
         if position % 9 == 0 {
             log.commit_hint(id);
-            log.save_version(ReplicatedStateVersion {
+            log.save_version(ReplicatedStateRecord {
                 at: id,
                 bytes: vec![7; 50].into(),
             });

@@ -38,6 +38,6 @@ pub use log::Log;
 pub use open::{OpenedLog, open};
 pub use types::{
     DoneCallback, EntryKind, EntryStamp, Error, Hole, LogEntry, LogId, LogOptions, OwnerIds,
-    PurgedSegmentTaker, ReplicatedStateVersion, RingBudget, SegmentFileInfo, SyncWatch, Vote,
+    PurgedSegmentTaker, ReplicatedStateRecord, RingBudget, SegmentFileInfo, SyncWatch, Vote,
     WriterNameTable, chain_next,
 };

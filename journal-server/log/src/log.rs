@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::types::{
-    DoneCallback, Error, Hole, LogEntry, LogId, ReplicatedStateVersion, SegmentFileInfo, Vote,
+    DoneCallback, Error, Hole, LogEntry, LogId, ReplicatedStateRecord, SegmentFileInfo, Vote,
     id_or_none, next_position,
 };
 use crate::format::RaftHints;
@@ -194,7 +194,7 @@ impl Log {
 
     /// Stores a version of the state. This call takes no `done` callback, because a lost version
     /// can be computed again by applying entries.
-    pub fn save_version(&self, version: ReplicatedStateVersion) {
+    pub fn save_version(&self, version: ReplicatedStateRecord) {
         self.enqueue(|shared, state| {
             let weight = version.bytes.len();
             shared.queued_bytes.fetch_add(weight, Ordering::Relaxed);
@@ -206,12 +206,7 @@ impl Log {
     /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is
     /// `chain`. If the log contains exactly that id, the entries after it are kept; otherwise all
     /// entries are removed.
-    pub fn install_snapshot(
-        &self,
-        version: ReplicatedStateVersion,
-        chain: u64,
-        done: DoneCallback,
-    ) {
+    pub fn install_snapshot(&self, version: ReplicatedStateRecord, chain: u64, done: DoneCallback) {
         let shared = self.shared.clone();
         self.enqueue_answered(done, move |state, done| {
             let at = version.at;
@@ -284,7 +279,7 @@ impl Log {
 
     /// The versions of the replicated state, oldest first. If the first one is at or below the
     /// purge mark, it serves as Raft's snapshot.
-    pub fn versions(&self) -> Vec<ReplicatedStateVersion> {
+    pub fn versions(&self) -> Vec<ReplicatedStateRecord> {
         self.shared.state.lock().versions.as_slice().to_vec()
     }
 

@@ -223,7 +223,7 @@ pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
 /// One version of the replicated state and membership, in force from `at` on. The log does not
 /// interpret the bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicatedStateVersion {
+pub struct ReplicatedStateRecord {
     pub at: LogId,
     pub bytes: Bytes,
 }

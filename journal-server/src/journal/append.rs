@@ -523,12 +523,12 @@ fn count(run: &OutcomeRun) -> u64 {
 mod tests {
     use super::*;
     use crate::journal::IntakePolicy;
-    use crate::journal::test_group::{self, MajorityClocksHeard};
+    use crate::journal::test_group::{self, MajorityClockStatus};
     use crate::state::TrimPolicy;
 
     #[tokio::test]
     async fn no_stream_opens_before_its_entries_can_get_a_time() {
-        let (_shared, group) = test_group::open_with(MajorityClocksHeard::NotHeard).await;
+        let (_shared, group) = test_group::open_with(MajorityClockStatus::NotHeard).await;
         let refusal_with = |policy| {
             group.set_intake(IntakePolicy::Entries {
                 quota_bytes: 0,

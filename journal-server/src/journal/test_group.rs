@@ -28,13 +28,13 @@ use crate::refusal::Refusal;
 use crate::state::{GroupMember, GroupState, JournalGroupState};
 
 /// Whether the node has heard the clocks of a majority.
-pub enum MajorityClocksHeard {
+pub enum MajorityClockStatus {
     Heard,
     NotHeard,
 }
 
 /// Admits every entry, as if disk space were unlimited.
-struct AdmitAll(MajorityClocksHeard);
+struct AdmitAll(MajorityClockStatus);
 
 impl NodeAdmission for AdmitAll {
     fn may_lead(&self, _: u64) -> bool {
@@ -43,8 +43,8 @@ impl NodeAdmission for AdmitAll {
 
     fn time_ms(&self, clock: &WallClock) -> Option<u64> {
         match self.0 {
-            MajorityClocksHeard::Heard => Some(clock.now_ms()),
-            MajorityClocksHeard::NotHeard => None,
+            MajorityClockStatus::Heard => Some(clock.now_ms()),
+            MajorityClockStatus::NotHeard => None,
         }
     }
 
@@ -87,7 +87,7 @@ pub fn shared(
             election_ms_max: 1000,
         },
         peers: Arc::new(fake_peer::peers()),
-        admission: Arc::new(AdmitAll(MajorityClocksHeard::Heard)),
+        admission: Arc::new(AdmitAll(MajorityClockStatus::Heard)),
         limits: GroupLimits::default(),
         inflight: Arc::new(Semaphore::new(NODE_INFLIGHT_BYTES)),
         append_latencies: Default::default(),
@@ -106,10 +106,10 @@ pub fn shared(
 
 /// Opens the journal, and waits until this node leads it.
 pub async fn open() -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
-    open_with(MajorityClocksHeard::Heard).await
+    open_with(MajorityClockStatus::Heard).await
 }
 
-pub async fn open_with(clocks: MajorityClocksHeard) -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
+pub async fn open_with(clocks: MajorityClockStatus) -> (Arc<SharedGroupResources>, Arc<RaftGroup>) {
     let (mut shared, voters) = shared(mpsc::channel(1).0);
     Arc::get_mut(&mut shared).unwrap().admission = Arc::new(AdmitAll(clocks));
     let on_wait: repair::WaitReasonCallback = Arc::new(|_| ());

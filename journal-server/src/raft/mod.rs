@@ -95,7 +95,7 @@ use crate::refusal::{self, Refusal, RefusalReason};
 use crate::state::{
     self, CommandOutcome, ControlCommand, GroupMember, GroupMembershipView, GroupState, MemberStep,
 };
-use journal_log::{EntryKind, EntryStamp, Log, LogEntry, ReplicatedStateVersion};
+use journal_log::{EntryKind, EntryStamp, Log, LogEntry, ReplicatedStateRecord};
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -731,7 +731,7 @@ pub enum RaftCommandError {
 /// returns the next entries starting at `from`, and a list of unreadable positions.
 pub fn voters_below(
     position: u64,
-    versions: &[ReplicatedStateVersion],
+    versions: &[ReplicatedStateRecord],
     read: impl Fn(u64) -> (Vec<LogEntry>, Vec<u64>),
 ) -> io::Result<Vec<BTreeSet<u64>>> {
     let version = versions

@@ -39,7 +39,7 @@ use super::types::{self, Membership, RaftLogId, StoredMembership, TypeConfig};
 use crate::process::offload::BlockingOffload;
 use crate::raft::progress::CommitProgressTracker;
 use crate::state::{self, BadState, CommandOutcome, GroupMembers, GroupState};
-use journal_log::{self, EntryKind, Log, ReplicatedStateVersion};
+use journal_log::{self, EntryKind, Log, ReplicatedStateRecord};
 
 /// After a trim, the state is saved as a version only once the last version is at least this many
 /// positions old. Without this limit, a program that trims after each append would fill memory and
@@ -203,7 +203,7 @@ impl StateMachine {
                     .position
                     .saturating_add(TRIM_VERSION_DISTANCE);
         if !is_saved && is_due {
-            self.log.save_version(ReplicatedStateVersion {
+            self.log.save_version(ReplicatedStateRecord {
                 at,
                 bytes: self.with_terms(at, &self.version()),
             });
@@ -421,7 +421,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .last_log_id
             .ok_or_else(|| io::Error::other("a snapshot without a position"))?;
         let (state, membership) = decode(&snapshot.version)?;
-        let version = ReplicatedStateVersion {
+        let version = ReplicatedStateRecord {
             at: types::stored_id(&at),
             bytes: snapshot.version.clone(),
         };
@@ -490,7 +490,7 @@ pub async fn begin_log(
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;
     let membership = StoredMembership::new(Some(types::log_id(at)), membership);
     let (done, written) = oneshot::channel();
-    let version = ReplicatedStateVersion {
+    let version = ReplicatedStateRecord {
         at,
         bytes: encode(genesis, &membership),
     };

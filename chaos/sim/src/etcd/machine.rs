@@ -16,7 +16,7 @@ use etcd_replica::env::{
 use etcd_replica::store::Store;
 use etcd_server::adapter::Adapter;
 use etcd_server::config::kind::journal_of;
-use etcd_server::config::{Config, JournalBackendConfig, OwnNodeConfig, Url};
+use etcd_server::config::{Config, JournalSource, OwnNodeConfig, Url};
 use etcd_server::front::listen::ClientListener;
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::VersionId;
@@ -166,7 +166,7 @@ impl Machine {
 
     /// Sets `--journal` for the next start, until [`Machine::configure`] is called.
     pub fn set_journal(&self, name: JournalName) {
-        if let JournalBackendConfig::Cluster(journal) = &mut self.state.lock().config.source {
+        if let JournalSource::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = name;
         }
     }
@@ -174,7 +174,7 @@ impl Machine {
     /// Like [`Machine::set_journal`], for `--kind`. The ports stay, because each simulated machine
     /// has only one.
     pub fn set_kind(&self, kind: ObjectKind) {
-        if let JournalBackendConfig::Cluster(journal) = &mut self.state.lock().config.source {
+        if let JournalSource::Cluster(journal) = &mut self.state.lock().config.source {
             journal.name = journal_of(&journal.main_name, kind).expect("a valid name");
             journal.kind = Some(kind);
         }

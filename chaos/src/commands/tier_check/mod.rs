@@ -18,7 +18,7 @@ use etcd_replica::partitions::ClusterSizeTier;
 use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
-use etcd_server::config::{self, Config, JournalBackendConfig, JournalConfig, JournalFlags};
+use etcd_server::config::{self, Config, JournalConfig, JournalFlags, JournalSource};
 use futures::future::try_join_all;
 use journal_client::{
     ClientSettings, Cluster, Error, ReadJournal, RefusalReason, TcpConnector, TrimPolicy,
@@ -301,7 +301,7 @@ fn adapter_config(journal: JournalConfig, dir: &Path) -> anyhow::Result<Config> 
         "--warning-unary-request-duration=1m",
     ];
     let mut config = Config::load(flags, Default::default())?;
-    config.source = JournalBackendConfig::Cluster(journal);
+    config.source = JournalSource::Cluster(journal);
     config.data_dir = dir.join("adapter");
     config.peers.listen.clear();
     // The trial decides when the checkpoint begins.

@@ -19,12 +19,12 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StockMemberList {
     pub cluster_id: u64,
-    pub members: Vec<StockMember>,
+    pub members: Vec<StockMemberListEntry>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StockMember {
+pub struct StockMemberListEntry {
     pub id: u64,
     /// Empty if the member has never started.
     pub name: String,

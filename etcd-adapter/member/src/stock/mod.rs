@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use ask::{EtcdMinorRelease, StockMember, StockMemberStatus, get};
+pub use ask::{EtcdMinorRelease, StockMemberListEntry, StockMemberStatus, get};
 pub use handle::StockHandle;
 pub use pages::StockMetricsPageServer;
 

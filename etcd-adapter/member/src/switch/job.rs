@@ -21,7 +21,7 @@ use etcd_replica::directory::StoreDirectory;
 use etcd_replica::env::{AdapterEnv, OpenStore};
 use etcd_replica::process::store_space::file_sizes;
 use etcd_replica::store::{RocksOptions, Store};
-use etcd_server::config::JournalBackendConfig;
+use etcd_server::config::JournalSource;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{ContentHasher, ImportedStateMetadata, Member, MvccState};
 use journal_client::transport::ChannelOptions;
@@ -46,7 +46,7 @@ use crate::context;
 use crate::directory::{MemberDirectory, create_dir};
 use crate::peers::{NodeConnector, PeerConnector};
 use crate::settings::MemberSettings;
-use crate::stock::{PROGRAM, StockMember, die_if_killed, die_with_parent, try_out};
+use crate::stock::{PROGRAM, StockMemberListEntry, die_if_killed, die_with_parent, try_out};
 
 /// How often a filling is begun before the job fails. A change of the journal's leader ends a
 /// filling.
@@ -72,7 +72,7 @@ pub enum SwitchJobRequest {
     /// [`ImportedJournal`].
     Import {
         base: ImportBase,
-        listed: Vec<StockMember>,
+        listed: Vec<StockMemberListEntry>,
     },
     /// Appends etcd's new writes. Returns whether etcd is compacting.
     Round,
@@ -185,7 +185,7 @@ pub async fn work(
         ..Default::default()
     };
     let cluster = Cluster::new(job_context.nodes.values().cloned(), nodes, patient)?;
-    let JournalBackendConfig::Cluster(journal) = &settings.config.source else {
+    let JournalSource::Cluster(journal) = &settings.config.source else {
         bail!("a member has no ephemeral journal")
     };
     let files = SwitchFiles::of(settings);
@@ -307,7 +307,7 @@ impl Worker<'_> {
     async fn import(
         &mut self,
         base: ImportBase,
-        listed: &[StockMember],
+        listed: &[StockMemberListEntry],
     ) -> anyhow::Result<ImportedJournal> {
         let records = self.database.records()?;
         let members = as_listed(records.members, listed);
@@ -612,9 +612,9 @@ fn label(member: &Member) -> String {
 /// is still a learner.
 ///
 /// Ids and peer URLs stay those of the database, because they may have changed since the list.
-fn as_listed(mut records: Vec<Member>, listed: &[StockMember]) -> Vec<Member> {
+fn as_listed(mut records: Vec<Member>, listed: &[StockMemberListEntry]) -> Vec<Member> {
     for record in &mut records {
-        if let Some(StockMember {
+        if let Some(StockMemberListEntry {
             name,
             client_urls,
             is_learner,
@@ -630,7 +630,7 @@ fn as_listed(mut records: Vec<Member>, listed: &[StockMember]) -> Vec<Member> {
 }
 
 /// Fails if the records are outdated in a way that [`as_listed`] does not repair.
-pub fn check_records(records: &[Member], listed: &[StockMember]) -> anyhow::Result<()> {
+pub fn check_records(records: &[Member], listed: &[StockMemberListEntry]) -> anyhow::Result<()> {
     let records: BTreeMap<_, _> = records.iter().map(|it| (it.id, &it.peer_urls)).collect();
     ensure!(
         records == listed.iter().map(|it| (it.id, &it.peer_urls)).collect(),
@@ -716,7 +716,7 @@ mod tests {
         };
         let peer_urls = urls("http://a:2380");
         let client_urls = urls("http://a:2379");
-        let listed = [StockMember {
+        let listed = [StockMemberListEntry {
             id: 1,
             name: "a".into(),
             peer_urls,

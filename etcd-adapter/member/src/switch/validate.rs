@@ -813,7 +813,8 @@ async fn etcd_is_healthy(
         "etcd lists this member with https: correct --initial-advertise-peer-urls"
     );
     let basis = format!("{:x} {addresses:x?}", list.cluster_id);
-    let name = |it: &stock::StockMember| Some((addresses.get(&it.id)?.clone(), it.name.clone()));
+    let name =
+        |it: &stock::StockMemberListEntry| Some((addresses.get(&it.id)?.clone(), it.name.clone()));
     Ok(Healthy {
         basis,
         names: list.members.iter().filter_map(name).collect(),

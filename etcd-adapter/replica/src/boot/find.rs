@@ -27,7 +27,7 @@ use tokio::time::sleep;
 use super::progress::{BootProgress, BootStep};
 use super::{LOOK_EVERY, data_directory, record_fork};
 use crate::Replica;
-use crate::config::{self, JournalBackendConfig, ReplicaConfig};
+use crate::config::{self, JournalSource, ReplicaConfig};
 use crate::end::{AdapterEndReason, CannotContinue};
 use crate::env::{AdapterEnv, OwnClusterIdGetter};
 use crate::metrics::AdapterMetrics;
@@ -86,7 +86,7 @@ impl JournalFinder {
         env: &AdapterEnv,
         metrics: Arc<AdapterMetrics>,
     ) -> anyhow::Result<JournalFinder> {
-        let JournalBackendConfig::Cluster(source) = &config.source else {
+        let JournalSource::Cluster(source) = &config.source else {
             return Ok(JournalFinder::Given(Arc::new(
                 MemoryJournal::with_entry_bytes_max("ephemeral", EPHEMERAL_ENTRY_BYTES),
             )));
@@ -390,7 +390,7 @@ impl Past {
                 .context("cannot read the record in the data directory")?
             {
                 Some(record) => Past::Recorded(record),
-                None if matches!(config.source, JournalBackendConfig::Ephemeral) => Past::Nothing,
+                None if matches!(config.source, JournalSource::Ephemeral) => Past::Nothing,
                 None if data_directory.has_etcd_files() => Past::Etcd,
                 // A kind's adapter shares this flag with the main adapter, and its journal may be
                 // yet to come. It never begins an empty journal anyway.

@@ -21,7 +21,7 @@ use proto::Position;
 use proto::tool::{JOURNAL_TOOL, TOOL};
 
 use crate::boot::progress::BootProgress;
-use crate::config::{JournalBackendConfig, ReplicaConfig, request_bytes_max};
+use crate::config::{JournalSource, ReplicaConfig, request_bytes_max};
 use crate::directory::{self, StoreDirectory};
 use crate::end::{AdapterEndReason, CannotContinue};
 use crate::env::{AdapterEnv, DataDirectory, InMemoryDirectory};
@@ -77,7 +77,7 @@ pub fn check_policy(description: &JournalDescription) -> anyhow::Result<()> {
 /// else a main store. Any other would lack their objects.
 pub fn check_kind(config: &ReplicaConfig, state: &MvccState) -> Result<(), CannotContinue> {
     // An ephemeral adapter shows any archived state.
-    let JournalBackendConfig::Cluster(journal) = &config.source else {
+    let JournalSource::Cluster(journal) = &config.source else {
         return Ok(());
     };
     let name = &journal.name;
@@ -129,8 +129,8 @@ pub async fn boot(
         );
     }
     let store_space = match (&config.source, &env.data_directory) {
-        (JournalBackendConfig::Ephemeral, _) | (_, Some(_)) => None,
-        (JournalBackendConfig::Cluster(_), None) => {
+        (JournalSource::Ephemeral, _) | (_, Some(_)) => None,
+        (JournalSource::Cluster(_), None) => {
             std::fs::create_dir_all(&config.data_dir)
                 .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
             if config.file_system == FileSystemSharing::Own {
@@ -326,16 +326,16 @@ pub fn identity(config: &ReplicaConfig, env: &AdapterEnv) -> std::io::Result<Dir
     }
     let drawn = DirectoryIdentity(env.random.next() as u32);
     match &config.source {
-        JournalBackendConfig::Ephemeral => Ok(drawn),
-        JournalBackendConfig::Cluster(_) => data_directory(config, env).identity(drawn),
+        JournalSource::Ephemeral => Ok(drawn),
+        JournalSource::Cluster(_) => data_directory(config, env).identity(drawn),
     }
 }
 
 pub fn data_directory(config: &ReplicaConfig, env: &AdapterEnv) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
-        (None, JournalBackendConfig::Ephemeral) => Arc::new(InMemoryDirectory::default()),
-        (None, JournalBackendConfig::Cluster(_)) => Arc::new(
+        (None, JournalSource::Ephemeral) => Arc::new(InMemoryDirectory::default()),
+        (None, JournalSource::Cluster(_)) => Arc::new(
             StoreDirectory::below(&config.data_dir).with_record_dir(config.record_dir.clone()),
         ),
     }

@@ -73,7 +73,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::{Config, ConfigLoadError, JournalBackendConfig};
+    use crate::config::{Config, ConfigLoadError, JournalSource};
 
     fn load(flags: &str) -> Result<Config, ConfigLoadError> {
         let args = ["etcd-adapter"].into_iter().chain(flags.split_whitespace());
@@ -87,7 +87,7 @@ mod tests {
              --listen-metrics-urls=http://127.0.0.1:2381",
         )
         .unwrap();
-        let JournalBackendConfig::Cluster(journal) = &config.source else {
+        let JournalSource::Cluster(journal) = &config.source else {
             panic!("the adapter has no journal");
         };
         assert_eq!(journal.name.as_str(), "kubernetes-pods");

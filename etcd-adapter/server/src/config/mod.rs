@@ -34,7 +34,7 @@ pub use auth::{AuthConfig, TokenKind};
 use clap::ArgMatches;
 pub use commands::JournalFlags;
 pub use etcd_replica::config::{
-    AutoCompaction, JournalBackendConfig, JournalConfig, OwnNodeConfig, ReplicaLimits,
+    AutoCompaction, JournalConfig, JournalSource, OwnNodeConfig, ReplicaLimits,
 };
 pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
@@ -70,7 +70,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     pub record_dir: Option<PathBuf>,
     pub file_system: FileSystemSharing,
-    pub source: JournalBackendConfig,
+    pub source: JournalSource,
     pub joins_existing: bool,
     pub node: Option<OwnNodeConfig>,
     pub client_urls: Vec<String>,
@@ -274,7 +274,7 @@ fn build(
     // Off by default with `--ephemeral`, which serves the tests of Kubernetes. Some of them expect
     // etcd's timing.
     let prompt_progress = g.get("prompt-progress", values::boolean).unwrap_or(true)
-        && (g.is_given("prompt-progress") || !matches!(source, JournalBackendConfig::Ephemeral));
+        && (g.is_given("prompt-progress") || !matches!(source, JournalSource::Ephemeral));
     let mut listen_client = g.list("listen-client-urls", values::url);
     listen_client.extend(g.list("listen-client-http-urls", values::url));
     if listen_client.is_empty() && g.problems.is_empty() {
@@ -443,7 +443,7 @@ fn build_limits(g: &mut GivenValues) -> ReplicaLimits {
     limits
 }
 
-fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> JournalBackendConfig {
+fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> JournalSource {
     let ephemeral = g.get("ephemeral", values::boolean).unwrap_or(false);
     let no_fsync = g.get("unsafe-no-fsync", values::boolean).unwrap_or(false);
     if ephemeral {
@@ -459,7 +459,7 @@ fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> JournalBackend
             g.problems
                 .push("ephemeral: cannot be combined with kind: drop one of the two".into());
         }
-        return JournalBackendConfig::Ephemeral;
+        return JournalSource::Ephemeral;
     }
     if no_fsync {
         g.problems.push(
@@ -467,7 +467,7 @@ fn build_source(g: &mut GivenValues, kind: Option<ObjectKind>) -> JournalBackend
                 .into(),
         );
     }
-    JournalBackendConfig::Cluster(build_journal(
+    JournalSource::Cluster(build_journal(
         g,
         kind,
         ", or use --ephemeral to run without them",

@@ -8,7 +8,7 @@ use journal_client::tls::{ServerTlsFiles, ServerTlsOptions};
 
 use super::tls::{self, SelfSignedCertificate};
 use super::values::{self, AddressExposure};
-use super::{GivenValues, JournalBackendConfig, Url};
+use super::{GivenValues, JournalSource, Url};
 
 /// The adapters on other machines. Each is a standby adapter for the clients of the others.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,7 +112,7 @@ impl PeerConfig {
 pub struct PeerConfigContext<'a> {
     pub name: &'a str,
     pub data_dir: &'a Path,
-    pub source: &'a JournalBackendConfig,
+    pub source: &'a JournalSource,
     pub clients: &'a [Url],
     pub options: ServerTlsOptions,
     pub local_address: Option<IpAddr>,
@@ -128,7 +128,7 @@ pub fn build(g: &mut GivenValues, context: PeerConfigContext<'_>) -> PeerConfig 
         local_address,
     } = context;
     let mut urls = g.list("listen-peer-urls", values::url);
-    if matches!(source, JournalBackendConfig::Ephemeral) && !urls.is_empty() {
+    if matches!(source, JournalSource::Ephemeral) && !urls.is_empty() {
         urls.clear();
         g.ignored
             .push("listen-peer-urls (an ephemeral journal has no other adapters)".into());

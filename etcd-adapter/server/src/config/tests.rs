@@ -102,7 +102,7 @@ fn an_adapter_has_a_name() {
 #[test]
 fn an_ephemeral_adapter_needs_one_flag() {
     let config = load(&["--ephemeral"]).unwrap();
-    assert!(matches!(config.source, JournalBackendConfig::Ephemeral));
+    assert!(matches!(config.source, JournalSource::Ephemeral));
     assert_eq!(
         config.listen_client[0].place,
         SocketAddress::Tcp("localhost:2379".into())
@@ -371,8 +371,8 @@ fn the_variables_of_the_journal_tool_name_the_nodes() {
             .unwrap()
             .source
         {
-            JournalBackendConfig::Cluster(journal) => journal.endpoints,
-            JournalBackendConfig::Ephemeral => Vec::new(),
+            JournalSource::Cluster(journal) => journal.endpoints,
+            JournalSource::Ephemeral => Vec::new(),
         }
     };
     assert_eq!(endpoints(&[]), ["variable:1"]);
@@ -496,11 +496,11 @@ fn srv_5_etcds_sample_file_is_accepted_with_a_journal_beside_it() {
     let path = format!("--config-file={}", file.path().display());
     assert!(matches!(
         load(&[&path, "--ephemeral"]).unwrap().source,
-        JournalBackendConfig::Ephemeral
+        JournalSource::Ephemeral
     ));
     let config = load(&[&path, "--journal-endpoints=h:1"]).unwrap();
     assert!(
-        matches!(&config.source, JournalBackendConfig::Cluster(journal) if journal.endpoints == ["h:1"])
+        matches!(&config.source, JournalSource::Cluster(journal) if journal.endpoints == ["h:1"])
     );
     assert_eq!(
         config.compaction,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::api::SharedApiState;
-use crate::config::{self, JournalBackendConfig};
+use crate::config::{self, JournalSource};
 
 /// From this part of any dimension of its tier on, an adapter warns. The alert in
 /// `deploy/alerts.yaml` follows it.
@@ -75,8 +75,8 @@ impl CapacityPage {
             refusals: partition.refusals(),
         };
         let store_bytes = match shared.config.source {
-            JournalBackendConfig::Ephemeral => None,
-            JournalBackendConfig::Cluster(_) => {
+            JournalSource::Ephemeral => None,
+            JournalSource::Cluster(_) => {
                 Some((shared.config.space)(&shared.config.data_dir)?.total)
             }
         };

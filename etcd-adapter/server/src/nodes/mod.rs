@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use etcd_replica::Replica;
-use etcd_replica::config::{JournalBackendConfig, OwnNodeConfig, ReplicaConfig};
+use etcd_replica::config::{JournalSource, OwnNodeConfig, ReplicaConfig};
 use etcd_replica::end::AdapterEndReason;
 use etcd_replica::env::AdapterEnv;
 use etcd_replica::view::ReadView;
@@ -121,8 +121,8 @@ impl JournalNodeManager {
         config: &ReplicaConfig,
     ) -> JournalNodeManager {
         let endpoints = match &config.source {
-            JournalBackendConfig::Cluster(source) => source.endpoints.clone(),
-            JournalBackendConfig::Ephemeral => Vec::new(),
+            JournalSource::Cluster(source) => source.endpoints.clone(),
+            JournalSource::Ephemeral => Vec::new(),
         };
         JournalNodeManager {
             cluster,

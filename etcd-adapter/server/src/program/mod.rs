@@ -10,7 +10,7 @@ mod alone;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use crate::config::{Config, JournalBackendConfig, VERSION};
+use crate::config::{Config, JournalSource, VERSION};
 use crate::supervisor::{self, LaunchCommand, SupervisorError};
 use clap::ArgMatches;
 use etcd_replica::end::AdapterEndReason;
@@ -37,7 +37,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
     };
     // A stray ETCD_EPHEMERAL must not put an empty cluster in the place of a member.
     let member = config.data_dir.join("member");
-    if matches!(config.source, JournalBackendConfig::Ephemeral) && member.exists() {
+    if matches!(config.source, JournalSource::Ephemeral) && member.exists() {
         eprintln!(
             "{TOOL}: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL",
             member.display()
@@ -56,10 +56,8 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
         );
     }
     match config.source {
-        JournalBackendConfig::Ephemeral => {
-            run("etcd-adapter", log, false, alone::run(config), code_of)
-        }
-        JournalBackendConfig::Cluster(_) => run(
+        JournalSource::Ephemeral => run("etcd-adapter", log, false, alone::run(config), code_of),
+        JournalSource::Cluster(_) => run(
             "etcd-adapter",
             log,
             false,

@@ -24,8 +24,8 @@ pub(crate) use segment::{
 };
 
 use super::types::{
-    EntryKind, EntryStamp, LogEntry, LogId, OwnerIds, ReplicatedStateVersion, Vote,
-    WriterNameTable, chain_next,
+    EntryKind, EntryStamp, LogEntry, LogId, OwnerIds, ReplicatedStateRecord, Vote, WriterNameTable,
+    chain_next,
 };
 
 /// A newer format may be written only from the feature level that brings it, because a node must be
@@ -554,7 +554,7 @@ pub(crate) fn record_of(entry: &LogEntry) -> EntryTableRow {
 }
 
 /// The payload of a State frame.
-pub(crate) fn encode_versions(versions: &[ReplicatedStateVersion], out: &mut Vec<u8>) {
+pub(crate) fn encode_versions(versions: &[ReplicatedStateRecord], out: &mut Vec<u8>) {
     out.extend_from_slice(&(versions.len() as u32).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
     for version in versions {
@@ -565,7 +565,7 @@ pub(crate) fn encode_versions(versions: &[ReplicatedStateVersion], out: &mut Vec
     }
 }
 
-pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<ReplicatedStateVersion>> {
+pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<ReplicatedStateRecord>> {
     let count = get_u32(payload.get(..8)?, 0);
     let mut at = 8;
     let mut versions = Vec::new();
@@ -577,7 +577,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<ReplicatedStateVers
         if end > payload.len() {
             return None;
         }
-        versions.push(ReplicatedStateVersion {
+        versions.push(ReplicatedStateRecord {
             at: id,
             bytes: payload.slice(at + 24..end),
         });

@@ -6,7 +6,7 @@
 //! exactly when the log holds no entry, and then `last == purged`. The log holds the positions
 //! `[term_starts[0].position, last.position]`.
 
-use crate::types::{LogId, ReplicatedStateVersion, next_position};
+use crate::types::{LogId, ReplicatedStateRecord, next_position};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LogIdOutline {
@@ -214,27 +214,27 @@ impl LogIdOutline {
 /// The versions of the replicated state from the purge mark on, oldest first. If the first version
 /// is at or below the purge mark, it serves as Raft's snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ReplicatedStateVersions(Vec<ReplicatedStateVersion>);
+pub(crate) struct ReplicatedStateVersions(Vec<ReplicatedStateRecord>);
 
 impl ReplicatedStateVersions {
-    pub(crate) fn new(versions: Vec<ReplicatedStateVersion>) -> Self {
+    pub(crate) fn new(versions: Vec<ReplicatedStateRecord>) -> Self {
         ReplicatedStateVersions(versions)
     }
 
-    pub(crate) fn as_slice(&self) -> &[ReplicatedStateVersion] {
+    pub(crate) fn as_slice(&self) -> &[ReplicatedStateRecord] {
         &self.0
     }
 
     /// Saves a version. Drops all versions at the same id or a higher id, because they come from an
     /// earlier execution of the same entries.
-    pub(crate) fn save(&mut self, version: ReplicatedStateVersion) {
+    pub(crate) fn save(&mut self, version: ReplicatedStateRecord) {
         self.0.retain(|old| old.at < version.at);
         self.0.push(version);
     }
 
     /// Makes a snapshot's version the first one, and removes all versions at or below its id.
     /// Returns how many versions were removed.
-    pub(crate) fn install(&mut self, version: ReplicatedStateVersion) -> usize {
+    pub(crate) fn install(&mut self, version: ReplicatedStateRecord) -> usize {
         let before = self.0.len();
         self.0.retain(|old| old.at > version.at);
         self.0.insert(0, version);

@@ -137,7 +137,7 @@ mod tests {
     use crate::disk::fault::FaultDisk;
     use crate::{
         EntryKind, Log, LogId, LogOptions, LogWriter, OpenedLog, PurgedSegmentTaker,
-        ReplicatedStateVersion, SegmentKeeper, WriterStep,
+        ReplicatedStateRecord, SegmentKeeper, WriterStep,
     };
 
     const IDS: OwnerIds = OwnerIds {
@@ -277,7 +277,7 @@ mod tests {
     fn entries_that_a_snapshot_replaces_are_not_offered() {
         let mut world = World::new();
         world.append(1, 1..30);
-        let version = ReplicatedStateVersion {
+        let version = ReplicatedStateRecord {
             at: LogId::new(2, 20),
             bytes: Default::default(),
         };

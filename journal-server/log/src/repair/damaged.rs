@@ -20,7 +20,7 @@ use crate::repair::rewrite::{RepairContext, SegmentEndState, rewrite};
 use crate::shared::index::SegmentStretch;
 use crate::shared::open_hole::OpenHole;
 use crate::shared::preallocated::PreallocatedSegment;
-use crate::types::{Error, Hole, LogEntry, LogId, ReplicatedStateVersion, Vote, next_position};
+use crate::types::{Error, Hole, LogEntry, LogId, ReplicatedStateRecord, Vote, next_position};
 
 pub struct DamagedLog {
     pub(crate) location: LogOpenContext,
@@ -164,7 +164,7 @@ impl DamagedLog {
     }
 
     /// The readable versions of the state, oldest first.
-    pub fn versions(&self) -> &[ReplicatedStateVersion] {
+    pub fn versions(&self) -> &[ReplicatedStateRecord] {
         self.continuation.layout.registers.versions.as_slice()
     }
 

@@ -23,7 +23,7 @@ use crate::format::RaftHints;
 use crate::format::outline::{LogIdOutline, ReplicatedStateVersions};
 use crate::metrics::LogMetrics;
 use crate::types::{
-    DoneCallback, Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateVersion, Vote,
+    DoneCallback, Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateRecord, Vote,
     next_position,
 };
 
@@ -40,9 +40,9 @@ pub(crate) enum WriterQueueItem {
     },
     Truncate(Option<LogId>),
     Purge(LogId),
-    Version(ReplicatedStateVersion),
+    Version(ReplicatedStateRecord),
     Snapshot {
-        version: ReplicatedStateVersion,
+        version: ReplicatedStateRecord,
         chain: u64,
         kept: bool,
         done: DoneCallback,

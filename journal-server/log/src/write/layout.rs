@@ -24,7 +24,7 @@ use crate::format::{
 use crate::shared::index::Segment;
 use crate::shared::preallocated::SegmentPreallocator;
 use crate::types::{
-    Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateVersion, Vote, WriterNameTable,
+    Error, LogEntry, LogId, LogOptions, OwnerIds, ReplicatedStateRecord, Vote, WriterNameTable,
     chain_next, chain_of_mark, next_position,
 };
 
@@ -451,7 +451,7 @@ impl FrameLayoutPlanner {
     pub(crate) fn version(
         &mut self,
         ops: &mut DiskOpBatch,
-        version: ReplicatedStateVersion,
+        version: ReplicatedStateRecord,
     ) -> io::Result<()> {
         self.flush(ops)?;
         self.rotate_if_full(ops, double_len(version.bytes.len()))?;
@@ -473,7 +473,7 @@ impl FrameLayoutPlanner {
     pub(crate) fn snapshot(
         &mut self,
         ops: &mut DiskOpBatch,
-        version: ReplicatedStateVersion,
+        version: ReplicatedStateRecord,
         chain: u64,
         kept: bool,
     ) -> io::Result<()> {

@@ -10,7 +10,7 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
 use journal_log::disk::fault::FaultDisk;
-use journal_log::{EntryKind, LogEntry, LogId, LogOptions, ReplicatedStateVersion, Vote};
+use journal_log::{EntryKind, LogEntry, LogId, LogOptions, ReplicatedStateRecord, Vote};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -40,8 +40,8 @@ fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
     machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
-fn version(at: LogId) -> ReplicatedStateVersion {
-    ReplicatedStateVersion {
+fn version(at: LogId) -> ReplicatedStateRecord {
+    ReplicatedStateRecord {
         at,
         bytes: body(100, at.position),
     }

@@ -10,7 +10,7 @@ use journal_log::disk::Fs;
 use journal_log::disk::fault::FaultDisk;
 use journal_log::{
     self, DoneCallback, EntryKind, Error, Log, LogEntry, LogId, LogOptions, LogRecoveryReport,
-    LogWriter, OpenedLog, OwnerIds, ReplicatedStateVersion, SegmentKeeper, Vote, WriteBatch,
+    LogWriter, OpenedLog, OwnerIds, ReplicatedStateRecord, SegmentKeeper, Vote, WriteBatch,
     WriterStep,
 };
 use parking_lot::Mutex;
@@ -447,8 +447,8 @@ impl Machine {
         Request::Append(entries)
     }
 
-    fn some_version(&self, rng: &mut SmallRng, at: LogId) -> ReplicatedStateVersion {
-        ReplicatedStateVersion {
+    fn some_version(&self, rng: &mut SmallRng, at: LogId) -> ReplicatedStateRecord {
+        ReplicatedStateRecord {
             at,
             bytes: body(rng.random_range(0..600), rng.next_u64()),
         }

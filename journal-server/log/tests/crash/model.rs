@@ -11,7 +11,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use journal_log::{
-    EntryKind, EntryStamp, Log, LogEntry, LogId, ReplicatedStateVersion, Vote, chain_next,
+    EntryKind, EntryStamp, Log, LogEntry, LogId, ReplicatedStateRecord, Vote, chain_next,
 };
 
 /// A request to a log.
@@ -21,8 +21,8 @@ pub enum Request {
     Vote(Vote),
     Truncate(Option<LogId>),
     Purge(LogId),
-    SaveVersion(ReplicatedStateVersion),
-    Install(ReplicatedStateVersion, u64),
+    SaveVersion(ReplicatedStateRecord),
+    Install(ReplicatedStateRecord, u64),
     Barrier,
 }
 
@@ -35,7 +35,7 @@ pub struct LogState {
     /// The entries after the purge mark, without gaps.
     pub entries: Vec<LogEntry>,
     pub vote: Option<Vote>,
-    pub versions: Vec<ReplicatedStateVersion>,
+    pub versions: Vec<ReplicatedStateRecord>,
 }
 
 impl LogState {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use journal_log::disk::fault::{DiskFault, DiskOpKind, PowerCutLoss};
 use journal_log::{
     self, EntryKind, EntryStamp, Error, LogEntry, LogId, LogOptions, OpenedLog,
-    ReplicatedStateVersion, Vote, WriterStep,
+    ReplicatedStateRecord, Vote, WriterStep,
 };
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -51,8 +51,8 @@ fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
     machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
-fn version(term: u64, position: u64) -> ReplicatedStateVersion {
-    ReplicatedStateVersion {
+fn version(term: u64, position: u64) -> ReplicatedStateRecord {
+    ReplicatedStateRecord {
         at: LogId::new(term, position),
         bytes: body(100, position),
     }

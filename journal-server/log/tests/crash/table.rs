@@ -13,7 +13,7 @@ use journal_log::inspect::dump::{DumpLine, dump};
 use journal_log::inspect::verify::verify;
 use journal_log::{
     self, DamagedLog, EntryKind, Log, LogEntry, LogId, LogOptions, LogRecoveryReport, OpenedLog,
-    ReplicatedStateVersion, Vote,
+    ReplicatedStateRecord, Vote,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use rand::SeedableRng;
@@ -718,7 +718,7 @@ fn one_copy_of_a_doubled_frame_is_enough_whichever_it_is() {
         };
         case.machine.submit(Request::Vote(vote));
         case.machine
-            .submit(Request::SaveVersion(ReplicatedStateVersion {
+            .submit(Request::SaveVersion(ReplicatedStateRecord {
                 at: LogId::new(1, 1),
                 bytes: body(100, 1),
             }));

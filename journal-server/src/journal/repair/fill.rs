@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ask::{self, RepairSource};
 use crate::journal::SharedGroupResources;
-use crate::journal::repair::registry::{RepairRegistration, RepairRegistryLog};
+use crate::journal::repair::registry::{RepairRegistryGuard, RepairRegistryLog};
 use crate::raft::progress::CommitProgressTracker;
 use crate::raft::reading::READ_TIMEOUT;
 use crate::raft::{RaftReplica, RaftRole};
@@ -74,7 +74,7 @@ impl HoleFiller {
             .repairs
             .register(self.group, RepairRegistryLog::Running(self.log.clone()));
         async move {
-            let _: &RepairRegistration = &registration;
+            let _: &RepairRegistryGuard = &registration;
             stop.run_until_cancelled(self.keep_filling()).await;
         }
     }

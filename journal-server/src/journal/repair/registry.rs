@@ -70,7 +70,7 @@ pub struct RepairLogRegistry {
 }
 
 /// Removes a log from the registry when it is dropped.
-pub(super) struct RepairRegistration {
+pub(super) struct RepairRegistryGuard {
     repairs: Arc<RepairLogRegistry>,
     group: u64,
     number: u64,
@@ -96,10 +96,10 @@ impl RepairLogRegistry {
         self: &Arc<Self>,
         group: u64,
         holder: RepairRegistryLog,
-    ) -> RepairRegistration {
+    ) -> RepairRegistryGuard {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         self.holders.lock().insert(group, (number, holder));
-        RepairRegistration {
+        RepairRegistryGuard {
             repairs: self.clone(),
             group,
             number,
@@ -181,7 +181,7 @@ impl RepairRegistryLog {
     }
 }
 
-impl Drop for RepairRegistration {
+impl Drop for RepairRegistryGuard {
     fn drop(&mut self) {
         let mut holders = self.repairs.holders.lock();
         let own = holders

@@ -7,10 +7,10 @@ use crate::format::scan::EntriesFrame;
 use crate::format::{
     FrameHeader, FrameKind, SUB_DROPPED, SUB_STOP, SparseIndexItem, chain_after, decode_versions,
 };
-use crate::types::{LogId, ReplicatedStateVersion, next_position};
+use crate::types::{LogId, ReplicatedStateRecord, next_position};
 
 impl SegmentReplayer {
-    pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<ReplicatedStateVersion>) {
+    pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<ReplicatedStateRecord>) {
         self.registers.versions = ReplicatedStateVersions::new(versions);
         self.intact_versions = None;
         self.base_known = true;
@@ -67,7 +67,7 @@ impl SegmentReplayer {
                 if let Some(at) = header.at {
                     self.registers
                         .versions
-                        .save(ReplicatedStateVersion { at, bytes: payload });
+                        .save(ReplicatedStateRecord { at, bytes: payload });
                     let len = self.registers.versions.as_slice().len();
                     self.intact_versions = self.intact_versions.map(|intact| intact.min(len - 1));
                 }
@@ -75,7 +75,7 @@ impl SegmentReplayer {
             }
             FrameKind::Snapshot => {
                 if let Some(at) = header.at {
-                    let version = ReplicatedStateVersion { at, bytes: payload };
+                    let version = ReplicatedStateRecord { at, bytes: payload };
                     if header.sub == SUB_DROPPED {
                         self.drop_log(tail, at, header.aux);
                         self.registers.versions = ReplicatedStateVersions::new(vec![version]);

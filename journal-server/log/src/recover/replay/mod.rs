@@ -36,7 +36,7 @@ use crate::format::{
 };
 use crate::shared::index::{Segment, SparseIndex};
 use crate::shared::open_hole::OpenHole;
-use crate::types::{Error, LogId, OwnerIds, ReplicatedStateVersion, id_or_none, next_position};
+use crate::types::{Error, LogId, OwnerIds, ReplicatedStateRecord, id_or_none, next_position};
 use crate::write::layout::LogRegisters;
 
 /// A segment with a readable header.
@@ -377,7 +377,7 @@ impl SegmentReplayer {
     fn first_state(
         &self,
         begun: &SegmentWithHeader,
-    ) -> Result<Option<(FrameHeader, Vec<ReplicatedStateVersion>)>, Error> {
+    ) -> Result<Option<(FrameHeader, Vec<ReplicatedStateRecord>)>, Error> {
         let mut window = FileReadWindow::new(begun.file.clone(), begun.file_bytes, 64 << 10);
         let at_start = read_frame(&mut window, &self.ids, begun.number, DATA_START, 0)
             .map_err(Error::io(format!("reading {}", begun.path.display())))?;
