@@ -732,7 +732,7 @@ impl Stream {
         let began = Instant::now();
         let sent = self.send(head).await;
         self.shared.metrics.watch_control.observe(began.elapsed());
-        result
+        sent
     }
 
     async fn send_progress(&mut self, watch_id: i64, revision: Revision) -> Result<(), End> {
@@ -744,7 +744,7 @@ impl Stream {
             })
             .await;
         self.shared.metrics.watch_progress.observe(began.elapsed());
-        result
+        sent
     }
 
     async fn send(&mut self, head: WatchResponse) -> Result<(), End> {
