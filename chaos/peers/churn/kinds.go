@@ -44,6 +44,7 @@ func (o *object) replace() {
 // A kind has objects that are written in turn.
 type kind struct {
 	prefix string
+	store  store
 	// One for each API server.
 	clients     []*clientv3.Client
 	isEncrypted bool
@@ -57,7 +58,8 @@ type kind struct {
 }
 
 func newKind(prefix string, objects int, isEncrypted bool) *kind {
-	k := &kind{prefix: prefix, clients: connect(storeOf(prefix)), isEncrypted: isEncrypted, objects: make([]object, objects)}
+	k := &kind{prefix: prefix, store: storeOf(prefix), isEncrypted: isEncrypted, objects: make([]object, objects)}
+	k.clients = k.store.connect()
 	for i := range k.objects {
 		k.objects[i].replace()
 	}

@@ -70,7 +70,7 @@ type renewal struct {
 
 // newKubelets connects to the first URL of the leases' store, and creates the lease of each node.
 func newKubelets(lease *life, nodes int) *kubelets {
-	first, _, _ := strings.Cut(storeOf(leasePrefix), ",")
+	first, _, _ := strings.Cut(storeOf(leasePrefix).urls, ",")
 	address := must(url.Parse(first))
 	if address.Scheme != "http" {
 		check(errors.New("--nodes needs a URL with http"))

@@ -51,6 +51,11 @@ func load() func() {
 	compactEvery := flag.Duration("compact-every", 0, "the interval of compactions; 0 means none")
 	warmUp := flag.Duration("warm-up", 2*time.Second, "the time of load before the measured time")
 	duration := flag.Duration("duration", 10*time.Second, "the measured time")
+	overrides = map[string]*string{
+		podPrefix:   flag.String("pods-endpoints", "", "the `URL`s of the storage of pods, if they have their own"),
+		leasePrefix: flag.String("leases-endpoints", "", "the `URL`s of the storage of leases, if they have their own"),
+		eventPrefix: flag.String("events-endpoints", "", "the `URL`s of the storage of events, if they have their own"),
+	}
 	return func() {
 		if *podClients <= 0 && *podRate <= 0 && *mixedClients <= 0 {
 			check(errors.New("give --pod-clients, --pod-rate or --mixed-clients"))
@@ -63,10 +68,10 @@ func load() func() {
 			check(errors.New("events need --compact-every of a second or more"))
 		}
 		recorded := readRecording()
-		markAsKubernetes(connect(*endpoints))
+		markAsKubernetes(mainStore.connect())
 		r := &run{}
 
-		servers := strings.Count(storeOf(podPrefix), ",") + 1
+		servers := strings.Count(storeOf(podPrefix).urls, ",") + 1
 		// There are so many pods that a write seldom has to wait for the previous write of its pod.
 		podCount := max(*podRate, 4**podClients, *mixedClients)
 		r.pods = newPods(recorded.podsOf(*podKB), podCount, servers, *isEncrypted, &r.problems)
@@ -210,9 +215,9 @@ func (r *run) count(k *kind, due time.Time, isTimed bool, err error) {
 
 // startCompactions gives each store one compactor.
 func (r *run) startCompactions(every time.Duration) {
-	clients := map[string]*clientv3.Client{}
+	clients := map[store]*clientv3.Client{}
 	for _, k := range r.kinds {
-		clients[storeOf(k.prefix)] = k.clients[0]
+		clients[k.store] = k.clients[0]
 	}
 	for _, client := range clients {
 		go r.compact(client, every)

@@ -28,18 +28,24 @@ const callTimeout = 20 * time.Second
 
 // The flags of all commands.
 var (
-	endpoints     = flag.String("endpoints", "", "the `URL`s of the storage, separated by commas; each has one API server")
-	authorityFile = flag.String("cacert", "", "the `FILE` with the authority of the storage")
-	certFile      = flag.String("cert", "", "the `FILE` with the client's certificate")
-	keyFile       = flag.String("key", "", "the `FILE` with the client's key")
-	recordingFile = flag.String("recording", "", "the `FILE` that the command record writes, and that the command load reads")
+	mainStore     = storeFlags("", "the storage")
+	recordingFile = flag.String("recording", "", "the `FILE` that the command record writes, and that the other commands read")
 )
 
 // The stores of the kinds that are split off, as in an API server's --etcd-servers-overrides.
-var overrides = map[string]*string{
-	podPrefix:   flag.String("pods-endpoints", "", "the `URL`s of the storage of pods, if they have their own"),
-	leasePrefix: flag.String("leases-endpoints", "", "the `URL`s of the storage of leases, if they have their own"),
-	eventPrefix: flag.String("events-endpoints", "", "the `URL`s of the storage of events, if they have their own"),
+var overrides map[string]*string
+
+// A store is a cluster's URLs, separated by commas, and the files for TLS.
+type store struct{ urls, authorityFile, certFile, keyFile string }
+
+// storeFlags defines the flags of a store. Their names begin with `prefix`, and their help calls the store `name`.
+func storeFlags(prefix, name string) *store {
+	s := &store{}
+	flag.StringVar(&s.urls, prefix+"endpoints", "", "the `URL`s of "+name+", separated by commas; each has one API server")
+	flag.StringVar(&s.authorityFile, prefix+"cacert", "", "the `FILE` with the authority of "+name)
+	flag.StringVar(&s.certFile, prefix+"cert", "", "the `FILE` with the client's certificate for "+name)
+	flag.StringVar(&s.keyFile, prefix+"key", "", "the `FILE` with the client's key for "+name)
+	return s
 }
 
 // Each command defines its own flags, and returns the function that runs it.
@@ -78,21 +84,22 @@ func callContext() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), callTimeout)
 }
 
-// storeOf returns the URLs of the store that holds the keys with this prefix.
-func storeOf(prefix string) string {
+// storeOf returns the store that holds the keys with this prefix.
+func storeOf(prefix string) store {
+	s := *mainStore
 	if urls := overrides[prefix]; urls != nil && *urls != "" {
-		return *urls
+		s.urls = *urls
 	}
-	return *endpoints
+	return s
 }
 
 // connect opens one connection to each URL. An API server has a connection for each kind.
-func connect(urls string) []*clientv3.Client {
+func (s store) connect() []*clientv3.Client {
 	var clients []*clientv3.Client
-	for endpoint := range strings.SplitSeq(urls, ",") {
+	for endpoint := range strings.SplitSeq(s.urls, ",") {
 		config := clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()}
-		if *authorityFile != "" {
-			files := transport.TLSInfo{TrustedCAFile: *authorityFile, CertFile: *certFile, KeyFile: *keyFile}
+		if s.authorityFile != "" {
+			files := transport.TLSInfo{TrustedCAFile: s.authorityFile, CertFile: s.certFile, KeyFile: s.keyFile}
 			config.TLS = must(files.ClientConfig())
 		}
 		clients = append(clients, must(clientv3.New(config)))

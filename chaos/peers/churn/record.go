@@ -38,7 +38,7 @@ func record() func() {
 		client := http.Client{Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: config}}
 		api := &apiServer{client, *url, *token}
 		api.awaitReady()
-		recordObjects(api, connect(*endpoints)[0]).save()
+		recordObjects(api, mainStore.connect()[0]).save()
 	}
 }
 
