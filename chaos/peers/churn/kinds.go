@@ -58,7 +58,7 @@ type kind struct {
 }
 
 func newKind(prefix string, objects int, isEncrypted bool) *kind {
-	k := &kind{prefix: prefix, store: storeOf(prefix), isEncrypted: isEncrypted, objects: make([]object, objects)}
+	k := &kind{prefix: keyRoot + prefix, store: storeOf(prefix), isEncrypted: isEncrypted, objects: make([]object, objects)}
 	k.clients = k.store.connect()
 	for i := range k.objects {
 		k.objects[i].replace()
@@ -210,9 +210,13 @@ func (l *sharedLease) get(client *clientv3.Client, ttl time.Duration) (clientv3.
 }
 
 // markAsKubernetes writes a key that every cluster has. Adapters know Kubernetes by it, and then use their partitions.
+// It first refuses a real cluster, because the load would overwrite that key and compact.
 func markAsKubernetes(clients []*clientv3.Client) {
 	for _, client := range clients {
 		ctx, cancel := callContext()
+		if must(client.Get(ctx, "/registry/namespaces/default", clientv3.WithCountOnly())).Count > 0 {
+			check(fmt.Errorf("refusing %s, because it holds Kubernetes' data", urlOf(client)))
+		}
 		must(client.Put(ctx, "/registry/namespaces/kube-system", "kube-system"))
 		cancel()
 	}

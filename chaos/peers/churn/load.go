@@ -51,6 +51,7 @@ func load() func() {
 	compactEvery := flag.Duration("compact-every", 0, "the interval of compactions; 0 means none")
 	warmUp := flag.Duration("warm-up", 2*time.Second, "the time of load before the measured time")
 	duration := flag.Duration("duration", 10*time.Second, "the measured time")
+	hasOwnPrefix := flag.Bool("own-prefix", false, "write only below "+ownPrefix+", and refuse a store that holds any other key")
 	overrides = map[string]*string{
 		podPrefix:   flag.String("pods-endpoints", "", "the `URL`s of the storage of pods, if they have their own"),
 		leasePrefix: flag.String("leases-endpoints", "", "the `URL`s of the storage of leases, if they have their own"),
@@ -68,7 +69,14 @@ func load() func() {
 			check(errors.New("events need --compact-every of a second or more"))
 		}
 		recorded := readRecording()
-		markAsKubernetes(mainStore.connect())
+		if *hasOwnPrefix {
+			keyRoot = ownPrefix
+			for kindPrefix := range overrides {
+				check(refuseForeignKeys(storeOf(kindPrefix).connect()))
+			}
+		} else {
+			markAsKubernetes(mainStore.connect())
+		}
 		r := &run{}
 
 		servers := strings.Count(storeOf(podPrefix).urls, ",") + 1
@@ -229,7 +237,7 @@ func (r *run) compact(client *clientv3.Client, every time.Duration) {
 	var previous int64
 	for ; !r.hasEnded.Load(); time.Sleep(every) {
 		ctx, cancel := callContext()
-		response, err := client.Put(ctx, "compact_rev_key", fmt.Sprint(previous))
+		response, err := client.Put(ctx, keyRoot+"compact_rev_key", fmt.Sprint(previous))
 		if err == nil && previous > 0 {
 			_, err = client.Compact(ctx, previous)
 		}

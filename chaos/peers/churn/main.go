@@ -93,6 +93,8 @@ func storeOf(prefix string) store {
 	return s
 }
 
+func urlOf(client *clientv3.Client) string { return client.Endpoints()[0] }
+
 // connect opens one connection to each URL. An API server has a connection for each kind.
 func (s store) connect() []*clientv3.Client {
 	var clients []*clientv3.Client
