@@ -72,6 +72,7 @@ const SATURATED: &str = "--pod-clients=64 --lease-rate=40 --event-rate=20 --watc
 /// Kubernetes compacts every five minutes. This interval puts two compactions into a short run.
 const COMPACTIONS: &str = "--compact-every=5s";
 
+/// `chaos/peers/churn/compare.go` repeats the loads of large pods, so change both files together.
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         what: "64 writes of pods of 30 KB in flight, beside leases, events, watches and compactions",
