@@ -89,8 +89,8 @@ fn write_until_cut(
         panic!("a power cut was taken for damage");
     };
     assert!(log.last() >= *acknowledged, "a synced entry is lost");
-    // The keeper fills the next segment with zeros in 64 steps.
-    for _ in 0..70 {
+    // The keeper fills the next segment with zeros in at most 256 steps.
+    for _ in 0..260 {
         keeper.step().unwrap();
     }
     for fails in [false, true] {

@@ -435,7 +435,7 @@ impl Log {
     }
 
     pub fn disk_bytes(&self) -> u64 {
-        self.shared.index.read().disk_bytes() + self.shared.preallocator.ready_bytes()
+        self.shared.index.read().disk_bytes() + self.shared.preallocator.disk_bytes()
     }
 
     /// Disk space in use, excluding the preallocated segment and the unused part of the last

@@ -230,7 +230,7 @@ pub(crate) struct KeeperWakeup {
     pub wake: Condvar,
     pub notify: Notify,
     /// True if the keeper's last step failed, so that it pauses before it retries. While a
-    /// preallocated segment is due, the writer normally wakes the keeper after every batch. It must
+    /// preallocated segment is due, the writer normally wakes the keeper for every piece. It must
     /// not do so during this pause, because each wakeup would cause a retry, which creates a file
     /// and logs a line.
     pub retries: AtomicBool,

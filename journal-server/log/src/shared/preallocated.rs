@@ -14,7 +14,7 @@ use crate::format::file_name;
 const ZEROING_NAME: &str = "next.tmp";
 /// Number of pieces in which a preallocated segment is zeroed and synced. Small pieces keep each
 /// sync short, which matters because the writer's own syncs wait behind it.
-const PIECES: u64 = 64;
+const PIECES: u64 = 256;
 /// Minimum size of a piece in bytes: one block, because a sync writes at least a block.
 const PIECE_BYTES_MIN: u64 = 4096;
 
@@ -40,6 +40,8 @@ pub(crate) struct SegmentPreallocator {
     segment_bytes: u64,
     slot: Mutex<Slot>,
     ready_bytes: AtomicU64,
+    /// The size of the file that is being zeroed.
+    zeroed_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,7 @@ impl SegmentPreallocator {
             segment_bytes,
             slot: Mutex::new(Slot { taken, next: None }),
             ready_bytes: AtomicU64::new(0),
+            zeroed_bytes: AtomicU64::new(0),
         }
     }
 
@@ -117,8 +120,9 @@ impl SegmentPreallocator {
         self.slot.lock().next.is_some()
     }
 
-    pub(crate) fn ready_bytes(&self) -> u64 {
-        self.ready_bytes.load(Ordering::Relaxed)
+    /// The space of the next segment, whether it is ready or only partly zeroed.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.ready_bytes.load(Ordering::Relaxed) + self.zeroed_bytes.load(Ordering::Relaxed)
     }
 
     /// Begins the next preallocated segment, under a temporary name. Recovery deletes a file that
@@ -139,8 +143,13 @@ impl SegmentPreallocator {
     /// name. If zeroing fails (on a full disk, for example), the file is deleted, and the writer
     /// works without a preallocated segment.
     pub(crate) fn advance(&self, next: &mut PartlyZeroedSegment) -> io::Result<bool> {
-        match self.zero_piece(next) {
-            Ok(()) if next.zeroed < self.segment_bytes => Ok(false),
+        let zeroed = self.zero_piece(next);
+        self.zeroed_bytes.store(0, Ordering::Relaxed);
+        match zeroed {
+            Ok(()) if next.zeroed < self.segment_bytes => {
+                self.zeroed_bytes.store(next.zeroed, Ordering::Relaxed);
+                Ok(false)
+            }
             Ok(()) => self.publish(next).map(|()| true),
             Err(error) => {
                 // Best effort, because the next start removes a leftover file.
@@ -150,9 +159,12 @@ impl SegmentPreallocator {
         }
     }
 
+    pub(crate) fn piece_bytes(&self) -> u64 {
+        (self.segment_bytes / PIECES).max(PIECE_BYTES_MIN)
+    }
+
     fn zero_piece(&self, next: &mut PartlyZeroedSegment) -> io::Result<()> {
-        let piece = (self.segment_bytes / PIECES).max(PIECE_BYTES_MIN);
-        let upto = (next.zeroed + piece).min(self.segment_bytes);
+        let upto = (next.zeroed + self.piece_bytes()).min(self.segment_bytes);
         self.check_free_space(self.segment_bytes - next.zeroed, self.segment_bytes)?;
         next.file.zero(next.zeroed, upto)?;
         next.zeroed = upto;

@@ -16,10 +16,10 @@ use crate::shared::preallocated::PartlyZeroedSegment;
 /// space again only after something is deleted.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The keeper fills the next segment with zeros, one piece at a time. It pauses this long between
-/// two pieces, so that other writes get most of the disk. A preallocated segment of 64 pieces takes
-/// about a third of a second.
-const PIECE_PAUSE: Duration = Duration::from_millis(4);
+/// The keeper fills the next segment with zeros, one piece at a time. The writer's syncs wait behind
+/// a piece, so the pieces follow the load: the writer wakes the keeper as it fills the present
+/// segment. Without that, the keeper pauses this long between two pieces.
+const PIECE_PAUSE: Duration = Duration::from_secs(1);
 
 pub struct SegmentKeeper {
     shared: Arc<LogShared>,
@@ -199,7 +199,60 @@ mod tests {
 
     use super::*;
     use crate::disk::fault::FaultDisk;
-    use crate::{EntryKind, LogEntry, LogId, LogOptions, OpenedLog, OwnerIds, WriterStep};
+    use crate::{
+        EntryKind, Log, LogEntry, LogId, LogOptions, LogWriter, OpenedLog, OwnerIds, WriterStep,
+    };
+
+    fn open_empty(disk: &FaultDisk, segment_bytes: u64) -> (Log, LogWriter, SegmentKeeper) {
+        let ids = OwnerIds {
+            cluster: 1,
+            node: 1,
+            group: 1,
+        };
+        let options = LogOptions {
+            segment_bytes,
+            ..LogOptions::default()
+        };
+        let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
+        let Ok(OpenedLog::Ready {
+            log,
+            writer,
+            keeper,
+            ..
+        }) = opened
+        else {
+            panic!("an empty disk is not damaged")
+        };
+        (log, writer, keeper)
+    }
+
+    /// Appends an entry, and returns whether the writer has woken the keeper.
+    fn append_wakes(log: &Log, writer: &mut LogWriter, position: u64, bytes: usize) -> bool {
+        let entry = LogEntry::new(LogId::new(1, position), EntryKind::Entry, vec![7; bytes]);
+        log.append(vec![entry], Box::new(|_| ()));
+        let WriterStep::Write(batch) = writer.next_batch() else {
+            panic!("there is something to write")
+        };
+        let result = writer.perform(&batch);
+        writer.report_synced_or_failed(batch, result);
+        std::mem::take(&mut log.shared.keeper.state.lock().requested)
+    }
+
+    /// A burst of zeros would delay the syncs of a quiet journal.
+    #[test]
+    fn zeros_follow_the_writes_and_are_ready_in_time() {
+        const SEGMENT_BYTES: u64 = 1 << 20;
+        let (log, mut writer, mut keeper) = open_empty(&FaultDisk::new(1), SEGMENT_BYTES);
+        let mut position = 0;
+        while !log.shared.preallocator.is_ready() {
+            position += 1;
+            if append_wakes(&log, &mut writer, position, 300) {
+                keeper.step().unwrap();
+            }
+        }
+        let percent = 100 * log.written_bytes() / SEGMENT_BYTES;
+        assert!((70..80).contains(&percent), "ready at {percent} %");
+    }
 
     /// After a failed step, write batches must not wake the keeper before its `RETRY_DELAY` is
     /// over, because each attempt creates a file and logs a line, and a busy journal writes
@@ -209,41 +262,9 @@ mod tests {
         const SEGMENT_BYTES: u64 = 1 << 20;
         const ENTRY_BYTES: usize = 100_000;
         let disk = FaultDisk::new(1);
-        let ids = OwnerIds {
-            cluster: 1,
-            node: 1,
-            group: 1,
-        };
-        let options = LogOptions {
-            segment_bytes: SEGMENT_BYTES,
-            ..LogOptions::default()
-        };
-        let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
-        let Ok(OpenedLog::Ready {
-            log,
-            mut writer,
-            mut keeper,
-            ..
-        }) = opened
-        else {
-            panic!("an empty disk is not damaged")
-        };
+        let (log, mut writer, mut keeper) = open_empty(&disk, SEGMENT_BYTES);
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
-        // Appends an entry, and returns whether the writer has woken the keeper.
-        let mut wakes_keeper = |position: u64| {
-            let entry = LogEntry::new(
-                LogId::new(1, position),
-                EntryKind::Entry,
-                vec![7; ENTRY_BYTES],
-            );
-            log.append(vec![entry], Box::new(|_| ()));
-            let WriterStep::Write(batch) = writer.next_batch() else {
-                panic!("there is something to write")
-            };
-            let result = writer.perform(&batch);
-            writer.report_synced_or_failed(batch, result);
-            std::mem::take(&mut log.shared.keeper.state.lock().requested)
-        };
+        let mut wakes_keeper = |position| append_wakes(&log, &mut writer, position, ENTRY_BYTES);
         // From a quarter of the segment on, the writer wakes the keeper to get a preallocated
         // segment.
         assert_eq!([1, 2, 3].map(&mut wakes_keeper), [false, false, true]);

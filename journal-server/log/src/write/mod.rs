@@ -94,6 +94,8 @@ pub struct LogWriter {
     recycled: Option<DiskOpBatch>,
     /// A moving average of the bytes of the batches that hold entries.
     batch_bytes: u64,
+    /// How far the current segment was written after the last batch, in halves of the keeper's piece.
+    half_pieces: u64,
     /// A batch is laid out, and its outcome is not reported yet.
     is_writing: bool,
     ended: bool,
@@ -106,6 +108,7 @@ impl LogWriter {
             layout,
             recycled: None,
             batch_bytes: 0,
+            half_pieces: 0,
             is_writing: false,
             ended: false,
         }
@@ -287,7 +290,7 @@ impl LogWriter {
         self.shared
             .queued_bytes
             .fetch_sub(weight, Ordering::Relaxed);
-        if purge_moved || rotated || self.preallocation_is_due() {
+        if purge_moved || rotated || self.take_piece_due() {
             self.shared.keeper.wake();
         }
         let newest_append = answers
@@ -420,19 +423,23 @@ impl LogWriter {
         metrics.rotations.increment(u64::from(ops.rotations));
     }
 
-    /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the
-    /// next segment without its usual pauses. True if a quarter of the current segment is written
-    /// and no preallocated segment is ready. But false while the keeper's last step has failed,
-    /// because the keeper then retries on its own timer. Also false during a flood of large
-    /// batches, in which nothing is preallocated.
-    fn preallocation_is_due(&self) -> bool {
+    /// Whether the writer should wake the keeper after this batch, so that the keeper
+    /// zeroes one more piece of the next segment. From a quarter of the current segment on, that is
+    /// so each time that half a piece is written. The next segment is then ready at three quarters.
+    ///
+    /// But false while the keeper's last step has failed, because the keeper then retries on its own
+    /// timer. Also false during a flood of large batches, in which nothing is preallocated.
+    fn take_piece_due(&mut self) -> bool {
         let LogShared {
             options,
             preallocator,
             keeper,
             ..
         } = &*self.shared;
-        options.preallocates_at(self.layout.active.offset)
+        let offset = self.layout.active.offset;
+        let half_pieces = offset / (preallocator.piece_bytes() / 2);
+        std::mem::replace(&mut self.half_pieces, half_pieces) != half_pieces
+            && options.preallocates_at(offset)
             && !keeper.retries.load(Ordering::Relaxed)
             && !keeper.is_flooded.load(Ordering::Relaxed)
             && !preallocator.is_ready()
