@@ -199,6 +199,15 @@ pub struct MvccGarbageCollector {
     pub(super) store_space: Option<StoreSpace>,
 }
 
+impl Drop for MvccGarbageCollector {
+    /// A stop waits for the piece that a sweep has begun.
+    fn drop(&mut self) {
+        if self.is_sweeping() {
+            self.view.store().set_urgent(true);
+        }
+    }
+}
+
 impl MvccGarbageCollector {
     pub(super) fn new(
         state: Arc<RwLock<MvccState>>,
@@ -258,7 +267,9 @@ impl MvccGarbageCollector {
             metrics
                 .forgotten
                 .add(state.write().forget(floor, usize::MAX) as u64);
+            store.set_urgent(true);
             while store.sweep(floor, depth)? {}
+            store.set_urgent(false);
             Ok::<_, StoreError>(())
         });
         cleared.await.unwrap_or(Ok(()))?;
@@ -308,6 +319,15 @@ impl MvccGarbageCollector {
             );
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
+        let is_urgent = self.is_sweeping() && self.is_space_awaited(Revision::MAX);
+        self.view.store().set_urgent(is_urgent);
+    }
+
+    /// Whether the store is short of space, or a client waits for Defragment up to `floor`.
+    fn is_space_awaited(&self, floor: Revision) -> bool {
+        let space = self.store_space.as_ref();
+        space.is_some_and(StoreSpace::is_below_reserve)
+            || self.view.store().is_full_sweep_requested(floor)
     }
 
     /// The sweep that should begin now, if any.
@@ -315,13 +335,9 @@ impl MvccGarbageCollector {
         let floor = self
             .forgotten
             .map_or(self.view.store().swept(), |it| it.floor);
-        let is_short = self
-            .store_space
-            .as_ref()
-            .is_some_and(|space| space.is_below_reserve());
         let depth = if snapshots.any_open() {
             SweepDepth::Shallow
-        } else if is_short || self.view.store().is_full_sweep_requested(floor) {
+        } else if self.is_space_awaited(floor) {
             SweepDepth::Full
         } else {
             SweepDepth::Normal

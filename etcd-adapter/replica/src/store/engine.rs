@@ -145,4 +145,6 @@ pub(super) trait StorageEngine: Send + Sync {
         to: VersionId,
         sweeps: &SweepState,
     ) -> Result<bool, StoreError>;
+    /// See [`Store::set_urgent`](super::Store::set_urgent). An engine without files has no pace.
+    fn set_urgent(&self, _is_urgent: bool) {}
 }

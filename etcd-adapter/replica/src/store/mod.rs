@@ -395,6 +395,12 @@ impl Store {
         Ok(self.sweeps.is_due(floor, depth))
     }
 
+    /// Says whether something waits for the end of a sweep. Files are then written at full speed,
+    /// also by a piece that has begun already. Otherwise they are paced, so that no write waits.
+    pub fn set_urgent(&self, is_urgent: bool) {
+        self.engine.set_urgent(is_urgent);
+    }
+
     /// The floor of the last sweep that has ended. That sweep may have left some garbage: see
     /// [`SweepDepth`].
     pub fn swept(&self) -> Revision {

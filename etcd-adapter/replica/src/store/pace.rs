@@ -4,8 +4,8 @@
 //! disk's full speed, a flush would make every client's write queue behind it.
 //!
 //! Apply does not wait for the pace, because that is a multiple of the load: a memtable is flushed
-//! long before the next one is full. RocksDB's own compactions share the pace, but give way to a
-//! flush, and mostly only move files. There is no limit while a caller waits for the files.
+//! long before the next one is full. Sweeps and other compactions share the pace, but give way to a
+//! flush. There is no limit while a caller waits for the files.
 
 use std::time::Instant;
 
@@ -38,11 +38,13 @@ struct Demand {
     since: Instant,
     /// The number of callers that wait for files.
     waiting: usize,
+    /// Whether something waits for the end of a sweep.
+    is_urgent: bool,
 }
 
 impl Demand {
     fn pace(&self) -> u64 {
-        if self.waiting > 0 {
+        if self.waiting > 0 || self.is_urgent {
             return FULL_SPEED;
         }
         let pace = (LOAD_FACTOR * self.load) as u64;
@@ -58,6 +60,7 @@ impl FlushPace {
             bytes: 0,
             since: Instant::now(),
             waiting: 0,
+            is_urgent: false,
         };
         FlushPace {
             limiter: RocksDbRateLimiter::attach(options, demand.pace()),
@@ -84,6 +87,11 @@ impl FlushPace {
         let result = work();
         self.change(|demand| demand.waiting -= 1);
         result
+    }
+
+    /// Lifts the limit for a sweep, or puts it back.
+    pub fn set_urgent(&self, is_urgent: bool) {
+        self.change(|demand| demand.is_urgent = is_urgent);
     }
 
     /// Lifts the limit for good.

@@ -584,12 +584,13 @@ impl StorageEngine for RocksEngine {
                 .map_err(engine)
         };
         let before = failures()?;
-        // A sweep rests between its pieces, and a store may be waiting for the space.
-        self.pace.at_full_speed(|| {
-            let _only_one = self.compacting.lock();
-            self.rewrite(&put_place(from), &put_place(to));
-        });
+        let _only_one = self.compacting.lock();
+        self.rewrite(&put_place(from), &put_place(to));
         Ok(failures()? == before)
+    }
+
+    fn set_urgent(&self, is_urgent: bool) {
+        self.pace.set_urgent(is_urgent);
     }
 }
 
@@ -747,6 +748,33 @@ mod tests {
             (revisions / 2..=revisions).contains(&length),
             "{length} revisions"
         );
+    }
+
+    /// At the disk's full speed, a sweep would delay the syncs of the log on the same disk.
+    #[test]
+    fn a_sweep_writes_no_faster_than_the_pace() {
+        let dir = tempfile::tempdir().unwrap();
+        let rocks = open_attached(dir.path());
+        let noise = (0..1_000_000u64)
+            .flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
+        let row = Row {
+            at: VersionId::start_of(1),
+            key: "k".as_bytes().into(),
+            value: noise.collect(),
+            create: 1,
+            version: 1,
+            lease: 0,
+        };
+        // Without a load, the pace is the slowest one.
+        rocks.write(&[row], &[]).unwrap();
+        let much_later = Instant::now() + std::time::Duration::from_secs(3600);
+        rocks.pace.on_write(8_000_000, much_later);
+        rocks.flush().unwrap();
+        let began = Instant::now();
+        let end = VersionId::end_of(1);
+        let swept = rocks.compact(VersionId::default(), end, &SweepState::default());
+        assert!(swept.unwrap());
+        assert!(began.elapsed().as_millis() > 200, "{:?}", began.elapsed());
     }
 
     /// Writes one row, and flushes it into a file of its own.
