@@ -423,13 +423,20 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
 async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
     let own = TailSourceNode::Own(OwnNode {
-        address: f.address(),
+        address: Some(f.address()),
         busy_bytes_per_second: 1,
     });
     for host in [l, f, g] {
         count_round_trips(cluster, host, TailSourceNode::Nearest, 1.35).await?;
     }
     count_round_trips(cluster, f, own.clone(), 1.35).await?;
+    let chosen = TailSourceNode::Own(OwnNode {
+        address: None,
+        busy_bytes_per_second: 1,
+    });
+    for host in [l, g] {
+        count_round_trips(cluster, host, chosen.clone(), 1.35).await?;
+    }
     // The leader's stream and answers take over.
     cluster.world.node(f).set_speed(disk(ms(300)));
     count_round_trips(cluster, f, TailSourceNode::Nearest, 2.35).await?;

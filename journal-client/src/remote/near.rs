@@ -4,8 +4,8 @@
 //!
 //! Nothing relies on the near node. A reader keeps the leader's stream, and takes each position
 //! from the stream that has it first. So it need not detect a slow or dead near node, and is never
-//! slower than with the leader alone. Only a reader with a node on its own machine leaves the
-//! leader's stream at times (`own.rs`).
+//! slower than with the leader alone. Only the reader of a busy journal leaves the leader's stream
+//! at times (`own.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
 use futures::stream::{self, BoxStream};
+use parking_lot::Mutex;
 use proto::Position;
 use proto::journal as wire;
 use proto::journal::tail_reply::Kind;
@@ -63,6 +64,7 @@ pub(super) async fn tail(
         address: None,
         changes: near.subscribe(),
         measuring: None,
+        follower: Arc::default(),
         offload: own.map(|node| LeaderOffload::new(node, Instant::now())),
         reader: TailRunVerifier::new(from),
         leader,
@@ -82,6 +84,8 @@ struct Both {
     near: SharedNearNode,
     changes: watch::Receiver<Option<NearNode>>,
     measuring: Option<Measuring>,
+    /// The nearest follower, unless it is farther than the leader.
+    follower: Arc<Mutex<Option<String>>>,
     offload: Option<LeaderOffload>,
     /// Delivers nothing while the reader is with its own node alone.
     from_leader: TailStream,
@@ -132,7 +136,8 @@ impl Both {
                 }
             };
             if self.measuring.is_none() && run.to >= run.watermark {
-                let task = tokio::spawn(measure(self.leader.clone(), self.near.clone()));
+                let follower = self.follower.clone();
+                let task = tokio::spawn(measure(self.leader.clone(), self.near.clone(), follower));
                 self.measuring = Some(Measuring {
                     task,
                     near: self.near.clone(),
@@ -140,7 +145,10 @@ impl Both {
             }
             if let Some(run) = unseen_part(&mut self.reader, run) {
                 let leader = self.leader.clone();
-                self.decide(|offload, now| offload.on_run(&run, || leader.known(), now));
+                let follower = self.follower.clone();
+                self.decide(|offload, now| {
+                    offload.on_run(&run, || leader.known(), || follower.lock().clone(), now);
+                });
                 return Some(Ok(run));
             }
         }
@@ -268,11 +276,21 @@ impl Drop for Measuring {
     }
 }
 
-async fn measure(leader: Arc<LeaderTracker>, near: SharedNearNode) {
+async fn measure(
+    leader: Arc<LeaderTracker>,
+    near: SharedNearNode,
+    follower: Arc<Mutex<Option<String>>>,
+) {
     let mut history = BTreeMap::new();
     loop {
         let term = leader.newest_term();
-        let found = find(&leader, &mut history).await;
+        let nearest = nearest_follower(&leader, &mut history).await;
+        let as_near = nearest.as_ref().filter(|it| it.is_as_near_as_the_leader());
+        *follower.lock() = as_near.map(|it| it.address.clone());
+        let found = match nearest {
+            Some(nearest) => as_near_node(&leader, nearest).await,
+            None => None,
+        };
         let address = found.as_ref().map(|near| near.address.clone());
         if near.send_replace(found).map(|before| before.address) != address {
             match address {
@@ -291,11 +309,28 @@ async fn measure(leader: Arc<LeaderTracker>, near: SharedNearNode) {
     }
 }
 
+struct NearestFollower {
+    address: String,
+    round_trip: Duration,
+    leaders_round_trip: Duration,
+}
+
+impl NearestFollower {
+    /// Entries through a farther follower would arrive later, and cross between zones once more.
+    fn is_as_near_as_the_leader(&self) -> bool {
+        self.round_trip <= self.leaders_round_trip + GAIN_MIN
+    }
+
+    fn is_much_nearer_than_the_leader(&self) -> bool {
+        self.round_trip + GAIN_MIN.max(self.round_trip) <= self.leaders_round_trip
+    }
+}
+
 /// `history` has the last measurements of each node.
-async fn find(
+async fn nearest_follower(
     leader: &Arc<LeaderTracker>,
     history: &mut BTreeMap<String, VecDeque<Duration>>,
-) -> Option<NearNode> {
+) -> Option<NearestFollower> {
     let leaders_address = leader.find().await.ok()?;
     let addresses = leader.nodes.addresses();
     history.retain(|address, _| addresses.contains(address));
@@ -308,11 +343,20 @@ async fn find(
         kept.truncate(MEASUREMENTS_KEPT);
         times.insert(address, *kept.iter().min()?);
     }
-    let round_trip = times.remove(&leaders_address)?;
-    let (address, time) = times.into_iter().min_by_key(|(_, time)| *time)?;
-    if time + GAIN_MIN.max(time) > round_trip {
+    let leaders_round_trip = times.remove(&leaders_address)?;
+    let (address, round_trip) = times.into_iter().min_by_key(|(_, time)| *time)?;
+    Some(NearestFollower {
+        address,
+        round_trip,
+        leaders_round_trip,
+    })
+}
+
+async fn as_near_node(leader: &LeaderTracker, follower: NearestFollower) -> Option<NearNode> {
+    if !follower.is_much_nearer_than_the_leader() {
         return None;
     }
+    let address = follower.address;
     // A node that refuses tail checks gets no notices either, so its entries arrive no earlier than
     // the leader's. That is so for a learner, and among five voters.
     if check_tail(leader, &address).await.is_err() {
@@ -322,7 +366,7 @@ async fn find(
     }
     Some(NearNode {
         address,
-        round_trip,
+        round_trip: follower.leaders_round_trip,
     })
 }
 

@@ -1,5 +1,5 @@
-//! Offloads the leader: a client that shares its machine with a node reads a busy journal from
-//! that node alone, so that the leader need not send each entry to the machine twice (ADR 37).
+//! Offloads the leader: a client reads a busy journal from one follower alone, its own node, so
+//! that the leader need not send each entry to this client as well (ADR 37).
 //!
 //! Only speed depends on this choice, because every node delivers only committed entries. The
 //! client hears of the journal's tail from the answers to its own appends and tail checks. So it
@@ -26,16 +26,18 @@ const LAG_MAX: Duration = Duration::from_millis(100);
 /// that remains slow delays the reader for less than a hundredth of the time.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// The node on the client's machine.
+/// The node from which a client reads a busy journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnNode {
-    pub address: String,
+    /// The node on the client's machine. Without one, the client takes the nearest follower,
+    /// unless that is farther than the leader.
+    pub address: Option<String>,
     /// From this rate of payloads on, the journal is busy. It is quiet again below half of it.
     pub busy_bytes_per_second: u64,
 }
 
 impl OwnNode {
-    pub fn at(address: String) -> OwnNode {
+    pub fn at(address: Option<String>) -> OwnNode {
         OwnNode {
             address,
             busy_bytes_per_second: BUSY_BYTES_PER_SECOND,
@@ -52,13 +54,14 @@ pub(super) struct LeaderOffload {
     counted_since: Instant,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     WithLeader {
         at_least_until: Instant,
     },
     /// At `check_at`, the reader must have reached `due`.
     Alone {
+        address: String,
         check_at: Instant,
         due: Position,
     },
@@ -78,7 +81,10 @@ impl LeaderOffload {
 
     /// The node's address, while the reader needs no other stream.
     pub fn alone(&self) -> Option<&str> {
-        self.check_at().map(|_| self.node.address.as_str())
+        match &self.state {
+            State::WithLeader { .. } => None,
+            State::Alone { address, .. } => Some(address),
+        }
     }
 
     /// When to call [`LeaderOffload::check`].
@@ -89,11 +95,13 @@ impl LeaderOffload {
         }
     }
 
-    /// Counts a run that the reader's caller gets. `leader` returns the leader's address.
+    /// Counts a run that the reader's caller gets. The two functions return the addresses of the
+    /// leader and of the nearest follower.
     pub fn on_run(
         &mut self,
         run: &EntryRun,
         leader: impl FnOnce() -> Option<String>,
+        follower: impl FnOnce() -> Option<String>,
         now: Instant,
     ) {
         let bytes: usize = run.entries.iter().map(|entry| entry.payload.len()).sum();
@@ -106,16 +114,17 @@ impl LeaderOffload {
         if is_busy
             && has_caught_up
             && now >= at_least_until
-            && leader().is_some_and(|leader| leader != self.node.address)
+            && let Some(address) = self.node.address.clone().or_else(follower)
+            && leader().is_some_and(|leader| leader != address)
         {
-            self.expect(run.to, now);
+            self.expect(address, run.to, now);
         }
     }
 
     /// Call this only while the node has nothing to deliver, so that a slow caller is not taken
     /// for a slow node. The reader is at `next`, and the client has heard of `tail`.
     pub fn check(&mut self, next: Position, tail: Position, now: Instant) {
-        let State::Alone { due, .. } = self.state else {
+        let State::Alone { address, due, .. } = self.state.clone() else {
             return;
         };
         if next < due {
@@ -125,7 +134,7 @@ impl LeaderOffload {
                 at_least_until: now,
             };
         } else {
-            self.expect(tail, now);
+            self.expect(address, tail, now);
         }
     }
 
@@ -136,9 +145,13 @@ impl LeaderOffload {
         };
     }
 
-    fn expect(&mut self, due: Position, now: Instant) {
+    fn expect(&mut self, address: String, due: Position, now: Instant) {
         let check_at = now + LAG_MAX;
-        self.state = State::Alone { check_at, due };
+        self.state = State::Alone {
+            address,
+            check_at,
+            due,
+        };
     }
 
     /// If a period is over, begins the next, and returns its rate relative to a busy journal's.

@@ -222,10 +222,15 @@ struct BesideNode {
 
 impl BesideNode {
     async fn new() -> BesideNode {
+        BesideNode::with_own_node(Some(2)).await
+    }
+
+    /// With `None`, the client is on no node's machine after all.
+    async fn with_own_node(node: Option<usize>) -> BesideNode {
         let world = World::new(3);
         let journal = world.journal();
         let own = TailSourceNode::Own(OwnNode {
-            address: world.address(2),
+            address: node.map(|node| world.address(node)),
             busy_bytes_per_second: 1000,
         });
         let next = Position(2);
@@ -271,6 +276,21 @@ async fn only_a_busy_journal_is_read_from_the_own_node_alone() {
     assert_eq!(client.senders(10).await, [true, false]);
     assert_eq!(client.senders(500).await, [false, true]);
     assert_eq!(client.senders(10).await, [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_without_a_node_reads_a_busy_journal_from_a_follower_that_works() {
+    for fail in [World::freeze, World::kill] {
+        let mut client = BesideNode::with_own_node(None).await;
+        assert_eq!(client.senders(10).await, [true, false]);
+        assert_eq!(client.senders(500).await, [false, false]);
+        assert!(read(&client.world.counts(1).tail_bytes) > 0);
+
+        fail(&client.world, 1);
+        let longest = client.write(40, 500).await;
+        assert!(longest < Duration::from_millis(220), "{longest:?}");
+        assert_eq!(client.senders(500).await, [false, true]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -115,13 +115,16 @@ impl Adapters {
         let readers = Invariants::new(world.trace.clone());
         let stop_reading = CancellationToken::new();
         let mut reading = JoinSet::new();
-        let own = journal_client::OwnNode {
-            address: world.nodes[0].host.address(),
-            busy_bytes_per_second: 1,
+        let own = |address| {
+            TailSourceNode::Own(journal_client::OwnNode {
+                address,
+                busy_bytes_per_second: 1,
+            })
         };
         for (name, from) in [
             ("e-leader", TailSourceNode::Leader),
-            ("e-own", TailSourceNode::Own(own)),
+            ("e-own", own(Some(world.nodes[0].host.address()))),
+            ("e-chosen", own(None)),
             ("e-n2", TailSourceNode::Node(world.nodes[1].host.address())),
         ] {
             let reader = Reader {

@@ -106,14 +106,10 @@ impl JournalFinder {
         };
         let connector = Arc::new(CountingConnector { connector, metrics });
         // A member lists its own node first.
-        let tail_from = match (&config.node, source.endpoints.first()) {
-            (Some(node), Some(address)) if !node.is_retiring => {
-                TailSourceNode::Own(journal_client::OwnNode::at(address.clone()))
-            }
-            _ => TailSourceNode::Nearest,
-        };
+        let has_node = config.node.is_some_and(|node| !node.is_retiring);
+        let own_node = source.endpoints.first().filter(|_| has_node).cloned();
         let settings = ClientSettings {
-            tail_from,
+            tail_from: TailSourceNode::Own(journal_client::OwnNode::at(own_node)),
             ..ClientSettings::default()
         };
         let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
