@@ -275,15 +275,21 @@ fn encode(
     })
 }
 
-/// Appends a message with gRPC's prefix: the compression flag (off), then the length.
+/// Appends a message with its prefix.
 pub(super) fn write_message(message: &impl Message, out: &mut Vec<u8>) -> Result<(), Status> {
     let length = message.encoded_len();
+    out.reserve(5 + length);
+    write_prefix(length, out)?;
+    message.encode_raw(out);
+    Ok(())
+}
+
+/// Appends gRPC's prefix of a message: the compression flag (off), then the length.
+pub(super) fn write_prefix(length: usize, out: &mut Vec<u8>) -> Result<(), Status> {
     let Ok(prefix) = u32::try_from(length) else {
         return Err(status::answer_too_large(length, u32::MAX as usize));
     };
-    out.reserve(5 + length);
     out.put_u8(0);
     out.put_u32(prefix);
-    message.encode_raw(out);
     Ok(())
 }

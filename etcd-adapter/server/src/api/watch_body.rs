@@ -1,10 +1,12 @@
 //! Encodes the responses of a watch stream, each chunk into a buffer of its own. tonic's encoder
 //! would keep the buffer of the largest response for the life of the stream.
 //!
-//! Streams share their events, but encoding makes a copy for each stream. So a large response waits
-//! for a reservation first, and keeps it until it is sent. A stream that keeps it for too long
-//! while others wait is ended.
+//! Streams share their events, but each stream copies the small ones, and keeps the large ones in
+//! memory until it has sent them. So a large response waits for a reservation of its whole size
+//! first, and keeps it until it is sent. A stream that keeps it for too long while others wait is
+//! ended.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Poll, Wake, ready};
 
@@ -20,13 +22,15 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::unary::write_message;
+use super::unary::{write_message, write_prefix};
 
 /// Queued responses are joined into one chunk until it has this many bytes.
 const CHUNK_BYTES: usize = 32 << 10;
 /// A response above this many bytes needs a reservation. Smaller ones count only against the
 /// connection's share.
 const UNRESERVED_BYTES_MAX: usize = 128 << 10;
+/// A large response does not copy a piece of its events that has this many bytes.
+const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// A response's share of the memory for events, and of its tenant's limit.
 pub type HeldEventMemoryShare = (PoolCharge, Option<PoolCharge>);
@@ -49,7 +53,9 @@ pub fn body(
     sending: Arc<SendProgress>,
 ) -> Body {
     // The large response that waits for its reservation.
-    let mut large: Option<BoxFuture<'static, Result<Bytes, Status>>> = None;
+    let mut large: Option<BoxFuture<'static, Result<VecDeque<Bytes>, Status>>> = None;
+    // The chunks of a large response that the connection has not taken yet.
+    let mut unsent = VecDeque::new();
     // The status of the call, once it is known, and whether it was sent.
     let mut end = None::<Status>;
     let mut has_ended = false;
@@ -57,6 +63,7 @@ pub fn body(
         let mut chunk = Vec::new();
         while end.is_none()
             && large.is_none()
+            && unsent.is_empty()
             && chunk.len() < CHUNK_BYTES
             && let Poll::Ready(response) = responses.poll_next_unpin(context)
         {
@@ -80,9 +87,12 @@ pub fn body(
             let encoded = ready!(encoding.poll_unpin(context));
             large = None;
             match encoded {
-                Ok(chunk) => return Poll::Ready(Some(Ok(http_body::Frame::data(chunk)))),
+                Ok(chunks) => unsent = chunks,
                 Err(status) => end = Some(status),
             }
+        }
+        if let Some(chunk) = unsent.pop_front() {
+            return Poll::Ready(Some(Ok(http_body::Frame::data(chunk))));
         }
         let Some(status) = &end else {
             return Poll::Pending;
@@ -105,11 +115,27 @@ async fn encode_large(
     frame: WatchResponseFrame,
     _counted: HeldEventMemoryShare,
     charge: RequestCharge,
-) -> Result<Bytes, Status> {
-    charge.reserve(frame.encoded_len()).await;
-    let mut message = Vec::new();
-    write_message(&frame, &mut message)?;
-    Ok(Bytes::from_owner(ChargedBytes(message.into(), charge)))
+) -> Result<VecDeque<Bytes>, Status> {
+    let length = frame.encoded_len();
+    charge.reserve(length).await;
+    let mut head = Vec::new();
+    write_prefix(length, &mut head)?;
+    frame.head.encode_raw(&mut head);
+    let mut chunks = VecDeque::from([Bytes::from(head)]);
+    let is_small = |piece: &Bytes| piece.len() < SHARED_BYTES_MIN;
+    for pieces in frame
+        .events
+        .chunk_by(|one, next| is_small(one) && is_small(next))
+    {
+        chunks.push_back(match pieces {
+            [piece] if !is_small(piece) => piece.clone(),
+            _ => pieces.concat().into(),
+        });
+    }
+    // The connection sends the chunks in order, so the last one holds the reservation of all.
+    let last = chunks.pop_back().unwrap_or_default();
+    chunks.push_back(Bytes::from_owner(ChargedBytes(last, charge)));
+    Ok(chunks)
 }
 
 #[cfg(test)]
@@ -145,6 +171,7 @@ mod tests {
         };
         let (mut unread, of_unread) = stream();
         let (mut other, of_other) = stream();
+        let _head = unread.frame().await;
         let unsent = unread.frame().await;
         assert!(
             timeout(Duration::from_secs(5), other.frame())
@@ -154,17 +181,9 @@ mod tests {
         );
         assert!(of_unread.is_lost() && !of_other.is_lost());
         drop(unsent);
-        assert!(
-            other
-                .frame()
-                .await
-                .unwrap()
-                .unwrap()
-                .into_data()
-                .unwrap()
-                .len()
-                > MIB
-        );
+        let _head = other.frame().await;
+        let event = other.frame().await.unwrap().unwrap();
+        assert_eq!(event.into_data().unwrap().len(), MIB);
         assert_eq!(
             other
                 .frame()
@@ -175,5 +194,30 @@ mod tests {
                 .unwrap()["grpc-status"],
             "0"
         );
+    }
+
+    #[tokio::test]
+    async fn a_large_response_is_sent_whole_and_copies_no_large_piece() {
+        let large = Bytes::from(vec![1; 100_000]);
+        let small = Bytes::from_static(b"small");
+        let frame = WatchResponseFrame {
+            events: [&small, &small, &large, &large, &small]
+                .map(Bytes::clone)
+                .into(),
+            ..Default::default()
+        };
+        let mut expected = Vec::new();
+        write_message(&frame, &mut expected).unwrap();
+        let budget = MemoryBudget::new(12 << 20);
+        let counted = (budget.watches.count(0), None);
+        let responses = futures::stream::iter([(Ok(frame), counted)]).boxed();
+        let mut body = body(responses, budget.watch_copies.charges(None), Arc::default());
+        let mut chunks = Vec::new();
+        while let Ok(chunk) = body.frame().await.unwrap().unwrap().into_data() {
+            chunks.push(chunk);
+        }
+        assert_eq!(chunks.concat(), expected);
+        let shared = chunks.iter().filter(|it| it.as_ptr() == large.as_ptr());
+        assert_eq!(shared.count(), 2);
     }
 }
