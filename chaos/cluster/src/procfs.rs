@@ -92,12 +92,6 @@ fn processor_time_in(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(10 * (in_user_mode + in_kernel)))
 }
 
-/// Proportional set size of a process, in bytes: each shared page is divided among the processes
-/// that map it.
-pub fn proportional_bytes(pid: u32) -> Option<u64> {
-    memory(pid, "smaps_rollup", "Pss:")
-}
-
 /// Resident memory of a process without the files that it maps, in bytes.
 pub fn anonymous_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "RssAnon:")

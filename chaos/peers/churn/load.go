@@ -32,6 +32,8 @@ type loadReport struct {
 	P99     float64 `json:"p99_ms"`
 	P999    float64 `json:"p999_ms"`
 	Longest float64 `json:"longest_ms"`
+	// The slowest tenth of these latencies, from which the caller can compute the p99 of several runs.
+	Slowest []float64 `json:"slowest_ms"`
 	// What went wrong, and how often. This includes the warm-up.
 	Problems map[string]int `json:"problems"`
 }
@@ -276,6 +278,9 @@ func (r *run) measure(duration time.Duration) loadReport {
 	report.P99 = percentile(r.latencies, 0.99)
 	report.P999 = percentile(r.latencies, 0.999)
 	report.Longest = percentile(r.latencies, 1)
+	for _, latency := range r.latencies[len(r.latencies)*9/10:] {
+		report.Slowest = append(report.Slowest, latency.Seconds()*1000)
+	}
 	return report
 }
 

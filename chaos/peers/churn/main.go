@@ -4,6 +4,8 @@
 //	churn record    has a real kube-apiserver encode the objects, and keeps them in a file
 //	churn load      replays that file as a load, and reports its rate and latency
 //	churn compare   runs the loads of large pods on kube-journal and on etcd in turns, and prints a table
+//	churn fill      writes synthetic objects
+//	churn list      lists those objects, and reports the time
 //
 // The last line of the output of `load` is a report in JSON.
 package main
@@ -50,11 +52,11 @@ func storeFlags(prefix, name string) *store {
 }
 
 // Each command defines its own flags, and returns the function that runs it.
-var commands = map[string]func() func(){"record": record, "load": load, "compare": compare}
+var commands = map[string]func() func(){"record": record, "load": load, "compare": compare, "fill": fill, "list": list}
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: churn record|load|compare FLAGS; --help after a command lists its flags")
+		fmt.Fprintln(os.Stderr, "usage: churn record|load|compare|fill|list FLAGS; --help after a command lists its flags")
 		os.Exit(2)
 	}
 	run := commands[os.Args[1]]()

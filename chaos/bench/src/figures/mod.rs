@@ -1,5 +1,5 @@
 //! The figures. A figure is one measurement that a user would ask for, usually with a target, and
-//! often with a value for each shape. There are at most 35, so a new one replaces an old one. This
+//! often with a value for each shape. There are at most 37, so a new one replaces an old one. This
 //! module measures the figures and writes them as a table.
 //!
 //! Each figure has one line in the table, which also says how the figure was measured. A figure
@@ -34,6 +34,8 @@ pub async fn measure(plan: &Plan) -> Table {
     table.record_part("pods", result);
     let result = pods::kinds::measure(plan, &mut table).await;
     table.record_part("kinds", result);
+    let result = pods::objects::measure(plan, &mut table).await;
+    table.record_part("a store full of objects", result);
     let result = pods::kwok::measure(plan, &mut table).await;
     table.record_part("a control plane with KWOK", result);
     if plan.wants(&[exchange::NAME]) {

@@ -5,7 +5,6 @@
 mod failover;
 mod flood;
 mod loads;
-mod memory;
 mod recover;
 pub(super) mod scene;
 mod tiers;
@@ -25,10 +24,6 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if watch_cache::wanted(plan) {
         let result = watch_cache::measure(plan, table).await;
         table.record_part("calls through kube-apiserver", result);
-    }
-    if plan.wants(&[memory::NAME]) {
-        let result = memory::measure(plan, table).await;
-        table.record_part("memory", result);
     }
     failover::measure(plan, table).await;
     if plan.wants(&[zones::NAME]) {

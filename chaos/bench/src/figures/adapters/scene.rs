@@ -1,7 +1,6 @@
 //! A scene is the deployment that a benchmark runs against: either adapters on three journal nodes,
 //! or three etcd members. Each scene is one side of a comparison.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -28,7 +27,11 @@ pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
 
 /// Three members, each of which can run our program or stock etcd.
 pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
-    Deployment::members(3)
+    members_setup(plan, stock, 3)
+}
+
+pub fn members_setup(plan: &Plan, stock: &Stock, count: usize) -> Setup {
+    Deployment::members(count)
         .timers(Timers::Production)
         .below(&plan.dir)
         .stock(stock.clone())
@@ -83,15 +86,6 @@ pub async fn pids(scene: &Deployment) -> anyhow::Result<Vec<u32>> {
         .into_iter()
         .chain(cluster.others(leader).map(|(_, node)| node));
     Ok(nodes.filter_map(|node| node.pid()).chain(servers).collect())
-}
-
-/// The files of the first server: an adapter's whole store, or the database of an etcd member.
-pub fn replica_files(scene: &Deployment) -> PathBuf {
-    if scene.has_nodes() {
-        scene[0].data_dir()
-    } else {
-        scene[0].data_dir().join("member/snap/db")
-    }
 }
 
 /// Runs a load on a separate thread, because the caller may watch the servers meanwhile.

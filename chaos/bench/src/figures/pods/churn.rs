@@ -10,6 +10,7 @@ use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage, TOKE
 use local_cluster::members::{Program, Stock};
 use local_cluster::{Deployment, Server, build_peer};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
@@ -32,7 +33,16 @@ pub struct LoadReport {
     pub p99_ms: f64,
     pub p999_ms: f64,
     pub longest_ms: f64,
+    /// The latencies of the slowest tenth of the writes.
+    pub slowest_ms: Vec<f64>,
     pub problems: Problems,
+}
+
+/// The results of a list.
+#[derive(Debug, Deserialize)]
+pub struct ListReport {
+    pub seconds: f64,
+    pub objects: u64,
 }
 
 /// The program, and its recording of real objects.
@@ -97,6 +107,23 @@ impl Churn {
         Running::start(command)
     }
 
+    /// Writes objects with these flags, which spaces separate.
+    pub async fn fill(&self, servers: &[Server], objects: u64, flags: &str) -> anyhow::Result<()> {
+        let mut command = self.command("fill", servers);
+        command.arg(format!("--objects={objects}"));
+        command.args(flags.split_whitespace());
+        let status = command.status().await?;
+        ensure!(status.success(), "the filling ended with {status}");
+        Ok(())
+    }
+
+    /// Lists what [`Churn::fill`] has written, in pages of this many objects.
+    pub async fn list(&self, servers: &[Server], page: u32) -> anyhow::Result<ListReport> {
+        let mut command = self.command("list", servers);
+        command.arg(format!("--page={page}"));
+        Running::start(command)?.report().await
+    }
+
     fn command(&self, name: &str, members: &[Server]) -> Command {
         let urls: Vec<_> = members.iter().map(Server::client_url).collect();
         let mut command = Command::new(&self.program);
@@ -140,7 +167,7 @@ impl Running {
     }
 
     /// Waits for the last line.
-    pub async fn report(mut self) -> anyhow::Result<LoadReport> {
+    pub async fn report<Report: DeserializeOwned>(mut self) -> anyhow::Result<Report> {
         let line = self.next_line().await?;
         serde_json::from_str(&line).with_context(|| format!("the load printed `{line}`"))
     }

@@ -8,6 +8,7 @@ mod churn;
 mod cloud;
 pub(super) mod kinds;
 pub(super) mod kwok;
+pub(super) mod objects;
 mod scenarios;
 
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use tokio::time::sleep;
 use super::plan::ADAPTER_WARM_UP;
 use super::shape::{Rounds, Shape, stock};
 use super::{Figure, Plan, Table, lowest, median, print_step, range, ratios};
-use churn::{Churn, Problems};
+use churn::{Churn, LoadReport, Problems};
 use cloud::{Cloud, Machines};
 use scenarios::{Quantity, Row, SCENARIOS, Scenario, Summary};
 
@@ -37,6 +38,9 @@ struct Tools {
 /// The results of one scenario on one cluster.
 struct Run {
     values: BTreeMap<Quantity, f64>,
+    writes: u64,
+    /// See [`LoadReport::slowest_ms`].
+    slowest_ms: Vec<f64>,
     problems: Problems,
 }
 
@@ -146,7 +150,7 @@ async fn run_once(
     let before = Counters::read(&machines)?;
     running.wait_for("end").await?;
     let after = Counters::read(&machines)?;
-    let report = running.report().await?;
+    let report: LoadReport = running.report().await?;
 
     let writes = report.writes as f64;
     let used = after.processor_time.saturating_sub(before.processor_time);
@@ -162,6 +166,8 @@ async fn run_once(
     ]);
     Ok(Run {
         values,
+        writes: report.writes,
+        slowest_ms: report.slowest_ms,
         problems: report.problems,
     })
 }
@@ -208,6 +214,15 @@ fn medians(quantity: Quantity, ours: &[Run], etcd: &[Run]) -> anyhow::Result<Str
     Ok(format!("{ours:.digits$}, etcd {etcd:.digits$}"))
 }
 
+/// The p99 of the writes of all runs together.
+fn p99_of_all(runs: &[Run]) -> anyhow::Result<f64> {
+    let writes: u64 = runs.iter().map(|run| run.writes).sum();
+    let mut slowest: Vec<f64> = runs.iter().flat_map(|run| run.slowest_ms.clone()).collect();
+    slowest.sort_by(|one, other| other.total_cmp(one));
+    let p99 = slowest.get(writes as usize / 100);
+    p99.copied().context("the runs have too few writes")
+}
+
 /// Returns the ratio to etcd, and the figure's note.
 fn summarise(row: &Row, ours: &[Run], etcd: &[Run]) -> anyhow::Result<(f64, String)> {
     let our_values = values(row.quantity, ours)?;
@@ -218,6 +233,16 @@ fn summarise(row: &Row, ours: &[Run], etcd: &[Run]) -> anyhow::Result<(f64, Stri
             let medians = medians(row.quantity, ours, etcd)?;
             let note = format!("{}; {medians}", range(&ratios, 2));
             (median(ratios), note)
+        }
+        Summary::P99OfAllRuns => {
+            let our_p99 = p99_of_all(ours)?;
+            let etcd_p99 = p99_of_all(etcd)?;
+            let note = format!(
+                "{our_p99:.1}, etcd {etcd_p99:.1}; single runs {}, etcd {}",
+                range(&our_values, 1),
+                range(&etcd_values, 1)
+            );
+            (our_p99 / etcd_p99, note)
         }
         Summary::BestRun => {
             let digits = row.quantity.digits();
@@ -288,6 +313,8 @@ mod tests {
     fn runs(quantity: Quantity, values: [f64; 3]) -> [Run; 3] {
         values.map(|value| Run {
             values: BTreeMap::from([(quantity, value)]),
+            writes: 100,
+            slowest_ms: vec![value; 10],
             problems: Problems::new(),
         })
     }
@@ -312,6 +339,14 @@ mod tests {
         let etcd = runs(Quantity::P999, [20.0, 200.0, 100.0]);
         let (ratio, _) = summarise(row("pods_steady_p999"), &ours, &etcd).unwrap();
         assert_eq!(ratio, 1.5);
+    }
+
+    #[test]
+    fn one_bad_run_shows_in_the_p99_of_all_runs() {
+        let ours = runs(Quantity::P99, [5.0, 40.0, 5.0]);
+        let etcd = runs(Quantity::P99, [8.0; 3]);
+        let (ratio, _) = summarise(row("quiet_leases_p99"), &ours, &etcd).unwrap();
+        assert_eq!(ratio, 5.0);
     }
 
     #[test]

@@ -45,6 +45,9 @@ pub enum Summary {
     /// The ratio of each side's lowest value. This is for a tail latency, because a noisy disk can
     /// only raise it.
     BestRun,
+    /// The ratio of each side's p99 over the writes of all its runs. This is for background work
+    /// that only some runs meet.
+    P99OfAllRuns,
 }
 
 /// One figure.
@@ -125,6 +128,20 @@ pub const SCENARIOS: &[Scenario] = &[
             },
         ],
     },
+    // Each compaction makes the stores sweep their files.
+    Scenario {
+        what: "3.6 MB/s of encrypted pods of 100 KB, beside leases and a compaction every 6 s",
+        flags: &["--pod-kb=100 --encrypt --pod-rate=40 --lease-rate=30 --compact-every=6s"],
+        seconds: 36,
+        rows: &[Row {
+            name: "pods_swept_p99",
+            quantity: Quantity::P99,
+            summary: Summary::Median,
+            comparison: AtMost,
+            target: 1.5,
+            noted: Some(Quantity::P999),
+        }],
+    },
     // Each write has a commit of its own, as in most clusters at most times.
     Scenario {
         what: "100 watched leases and one write of a pod a second",
@@ -138,6 +155,14 @@ pub const SCENARIOS: &[Scenario] = &[
                 comparison: AtMost,
                 target: 0.85,
                 noted: Some(Quantity::Syncs),
+            },
+            Row {
+                name: "quiet_leases_p99",
+                quantity: Quantity::P99,
+                summary: Summary::P99OfAllRuns,
+                comparison: AtMost,
+                target: 1.1,
+                noted: None,
             },
             Row {
                 name: "quiet_idle_cpu",
