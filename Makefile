@@ -134,5 +134,5 @@ test-robustness: prepare ### etcd's robustness tests, under faults and through a
 	@$(CARGO) build $(OPTIMISED) --bins --test member
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test member -- robustness:: --include-ignored --test-threads=1 --nocapture
 
-soak: prepare ### the randomized tests, for hours: crash cases, simulation seeds, cluster faults
-	@.ci/test/soak
+soak: prepare ### the randomized tests with new seeds, for a day (.ci/test/soak has the parts for ARGS, and the sizes)
+	@.ci/test/soak $(ARGS)

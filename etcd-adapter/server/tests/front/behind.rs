@@ -127,7 +127,7 @@ async fn reopen(endpoint: Endpoint, kind: usize, revision: i64) -> usize {
 /// Prints the cost of reopening all watch streams of an API server at a past revision.
 /// `BEHIND=50000` sets how many revisions behind they start.
 #[test]
-#[ignore = "a benchmark"]
+#[ignore = "a benchmark: make soak runs it"]
 fn cost_of_streams_that_reopen_in_the_past() {
     let behind: usize = std::env::var("BEHIND").map_or(50_000, |behind| behind.parse().unwrap());
     let servers = runtime("adapter");
