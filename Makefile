@@ -6,7 +6,7 @@
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures
-.PHONY: test-kubernetes test-storage test-machines test-robustness model soak
+.PHONY: test-kubernetes test-control-planes test-storage test-machines test-robustness model soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -79,7 +79,7 @@ endif
 	@[ -z "$$COSIGN_KEY" ] || .ci/dist/sign
 
 more: ## list the rarer commands
-	@awk -F ':.* ### ' '/^[a-z-]+:.* ### / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.* ### ' '/^[a-z-]+:.* ### / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 prepare: ### install what a build needs, after which plain cargo works; the other commands do this, too
 	@.ci/build/prepare
@@ -98,16 +98,18 @@ figures: release ### measure every figure, against etcd on the same disk
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
-test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
-	@chaos/peers/kubernetes/build >/dev/null
-	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
-	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+test-kubernetes: test-control-planes ### the two commands below, in both shapes, and etcd's end-to-end tests
 	@chaos/peers/storage-tests/run "$(TARGET)/optimised"
 	@SHAPE=separate chaos/peers/storage-tests/run "$(TARGET)/optimised"
 	@chaos/peers/etcd-tests/run "$(TARGET)/optimised"
-	@$(MAKE) --no-print-directory test-machines
 
-test-storage: ### a part of it: Kubernetes' own storage tests on the program etcd (needs Go; PROGRAMS=stock is the control)
+test-control-planes: prepare ### Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
+	@.ci/peers/go --needed
+	@chaos/peers/kubernetes/build >/dev/null
+	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
+	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+
+test-storage: ### Kubernetes' own storage tests on the program etcd (needs Go; PROGRAMS=stock is the control)
 ifeq ($(PROGRAMS),)
 	@.ci/peers/go --needed
 	@.ci/build/prepare
@@ -117,7 +119,7 @@ ifeq ($(PROGRAMS),)
 endif
 	@chaos/peers/storage-tests/run "$(or $(PROGRAMS),$(TARGET)/optimised)" $(ARGS)
 
-test-machines: ### its last part: installs the release in dist on kubeadm clusters (needs root, and `make dist` first)
+test-machines: ### installs the release in dist on kubeadm clusters (needs root, and `make dist` first)
 	@chaos/machines/chart
 	@chaos/machines/drop-in
 	@chaos/machines/packages new
