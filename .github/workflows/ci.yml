@@ -6,6 +6,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  # The release workflow runs CI on the commit of its tag.
+  workflow_call:
 
 permissions:
   contents: read
