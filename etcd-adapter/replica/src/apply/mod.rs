@@ -4,8 +4,8 @@
 //! It decodes entries, lets the `mvcc` state machine compute their effects, and writes the changes
 //! in one batch (group commit). Then it publishes the new revision to readers, notifies the
 //! watchers, and answers the waiting clients, always in this order. A store failure ends the
-//! process. If an entry needs a higher feature level than this program supports, apply stops before
-//! that entry.
+//! process. If this program cannot read an entry that a later release would apply, apply stops
+//! before that entry (ADR 55).
 //!
 //! The [`Applier`] has a part for each of its other jobs. `StoreFlusher` and `MvccGarbageCollector`
 //! maintain the store, `StateHashComparison` compares the state with that of other adapters, and
@@ -655,14 +655,18 @@ impl Applier {
     ) -> Result<Option<(EntryBody, ApplyResult)>, Stop> {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
-            Err(DecodeError::AboveLevel { level }) => {
+            Err(DecodeError::UnknownContent { header, why })
+                if self.state.read().expects(header) =>
+            {
                 tracing::error!(
                     trouble = %Trouble::UPGRADE_NEEDED,
                     position = %entry.position,
-                    level,
+                    level = header.level,
+                    %why,
                     "an entry needs a higher feature level: upgrade this adapter"
                 );
-                return Err(Stop::Level(level));
+                // New content needs a new level, even if the entry's writer has not named one.
+                return Err(Stop::Level(header.level.max(command::LEVEL + 1)));
             }
             Err(DecodeError::UnknownFormat { format }) => {
                 tracing::error!(
@@ -686,8 +690,8 @@ impl Applier {
                 tracing::debug!(position = %entry.position, "skipping an empty entry");
                 return Ok(None);
             }
-            Err(DecodeError::Malformed(why)) => {
-                tracing::warn!(position = %entry.position, "skipping an entry that no adapter wrote: {why}");
+            Err(DecodeError::Malformed(why) | DecodeError::UnknownContent { why, .. }) => {
+                tracing::warn!(position = %entry.position, "skipping an entry that no adapter applies: {why}");
                 return Ok(None);
             }
         };

@@ -174,6 +174,64 @@ async fn apply_skips_stray_bytes_and_stops_before_an_unknown_format() {
     assert!(applier.apply_status.lock().stopped_by_level.is_some());
 }
 
+/// Applies a `Hello`, a put, this payload, and the producer's second put. Returns the next position
+/// to apply, the revision, and whether apply has stopped.
+fn apply_between_two_puts(payload: &[u8]) -> (Position, i64, bool) {
+    let mut payloads = payloads([vec![put("before")], vec![put("after")]]);
+    payloads.insert(2, Bytes::copy_from_slice(payload));
+    let mut applier = applier(Arc::new(MemoryEngine::new()));
+    applier.apply(vec![run(Position(1), &payloads)]).unwrap();
+    let has_stopped = applier.apply_status.lock().stopped_by_level.is_some();
+    (applier.view.applied(), applier.view.revision(), has_stopped)
+}
+
+/// Each payload begins with the format, the level, the producer and the sequence number.
+#[tokio::test]
+async fn apply_stops_before_an_adapters_entry_that_it_cannot_read() {
+    for (what, payload) in [
+        (
+            "a flag of a put",
+            &b"\x01\x01\x01\x02\0\x01\x01\x80\0\x01k\0"[..],
+        ),
+        ("a command", b"\x01\x01\x01\x02\0\x01\x3f"),
+        ("a flag of the entry", b"\x01\x01\x01\x02\x80\0"),
+        ("a field at the end", b"\x01\x01\x01\x02\0\0more"),
+        ("a level", b"\x01\x7f\x01\x02\0\0"),
+        (
+            "a field of a `Hello`",
+            b"\x01\x01\0\0\0\x01\x0f\x01c\0\0\x02\0\x01more",
+        ),
+        ("the level of a `Hello`", b"\x01\x7f\0\0\0\x01\x0f"),
+    ] {
+        assert_eq!(
+            apply_between_two_puts(payload),
+            (Position(3), 2, true),
+            "{what}"
+        );
+    }
+}
+
+/// These payloads begin like an entry, but no release would apply them here.
+#[tokio::test]
+async fn stray_bytes_that_resemble_an_entry_stop_no_adapter() {
+    for (what, payload) in [
+        ("a text after the byte 1", &b"\x01hello, world"[..]),
+        ("the number 1", &1u64.to_le_bytes()),
+        ("the number 257", &257u64.to_le_bytes()),
+        ("the number 513", &513u64.to_le_bytes()),
+        ("no level", b"\x01\0\x01\x02more"),
+        ("a producer that is not live", b"\x01\x01\x02\x01more"),
+        ("a repeated sequence number", b"\x01\x01\x01\x01more"),
+        ("an early sequence number", b"\x01\x7f\x01\x03more"),
+    ] {
+        assert_eq!(
+            apply_between_two_puts(payload),
+            (Position(5), 3, false),
+            "{what}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_signed_entry_that_does_not_decompress_is_not_skipped() {
     // A block that is cut, a length beyond the limit, and a header that is cut.

@@ -702,6 +702,10 @@ impl ProposalSendingLoop {
                 <= ENVELOPE_BYTES_MAX + waiters.iter().map(|(bytes, _)| bytes).sum::<usize>(),
             "the estimate of a command's size is never too low"
         );
+        debug_assert!(
+            command::decode(payload.clone()).is_ok(),
+            "every adapter would stop at an entry that its own writer cannot read"
+        );
         let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
         let batch = batch
             .map(|((command, caller), (_, rejoin))| rejoin(command, caller))

@@ -391,16 +391,11 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     .await
     .unwrap();
     let level = LEVEL + 1;
-    let body = EntryBody {
-        producer: proto::Position(1),
-        seq: 1,
-        level,
-        status_report: None,
-        commands: vec![],
-        callers: vec![],
-    };
+    // The level is the second byte of an entry.
+    let mut payload = encode(&EntryBody::restored(1, 1)).to_vec();
+    payload[1] = level as u8;
     journal
-        .append(journal_client::Entry::new(encode(&body)))
+        .append(journal_client::Entry::new(payload))
         .await
         .unwrap();
 

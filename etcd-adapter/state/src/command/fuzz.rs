@@ -17,7 +17,7 @@ pub fn read(payload: &[u8]) -> &'static str {
                 "compressed"
             }
         }
-        Err(DecodeError::AboveLevel { .. }) => "of a higher level",
+        Err(DecodeError::UnknownContent { .. }) => "of unknown content",
         Err(DecodeError::UnknownFormat { .. }) => "of an unknown format",
         Err(DecodeError::Damaged) => "damaged",
         Err(DecodeError::Malformed(_)) => "malformed",

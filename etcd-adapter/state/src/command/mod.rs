@@ -15,7 +15,9 @@ mod validate;
 pub mod wire;
 
 pub use auth::{AccessType, AuthCommand, Caller, PasswordHash, Permission};
-pub use codec::{DecodeError, TXN_DEPTH_MAX, decode, decoded_len, encode, encoded_len};
+pub use codec::{
+    DecodeError, EntryHeader, TXN_DEPTH_MAX, decode, decoded_len, encode, encoded_len,
+};
 pub(crate) use codec::{
     alarm, alarm_byte, permission, put_permission, put_status_report, status_report,
 };

@@ -6,8 +6,8 @@ use proto::{NodeId, Position};
 use super::auth::{AuthCommand, Caller};
 
 /// The highest feature level (version of the set of commands) that this program understands. An
-/// adapter stops applying when it reaches an entry of a higher level. It is then not ready, refuses
-/// writes and reports `upgrade-needed`.
+/// adapter stops applying when it reaches an entry of a higher level, or another adapter's entry
+/// that it cannot read. It is then not ready, refuses writes and reports `upgrade-needed`.
 ///
 /// The level that the cluster uses, the *level in force*, may be lower. The leading adapter raises
 /// it with [`Command::RaiseLevel`] once all members have supported a higher level for a day, or at

@@ -33,7 +33,7 @@ use super::types::{
     ValueReader, Version,
 };
 use super::{alarms, auth, compaction, lease};
-use crate::command::{AlarmAction, Caller, Command, EntryBody, JournaledStatusReport};
+use crate::command::{AlarmAction, Caller, Command, EntryBody, EntryHeader, JournaledStatusReport};
 
 /// A lease revocation is quick to decide if the lease has at most this many keys. A Txn is quick if
 /// it has no ranges and at most this many operations. A quick command is decided under the write
@@ -418,11 +418,25 @@ fn admit_in_sequence(state: &MvccState, body: &EntryBody) -> Result<(), EntrySki
             Err(EntrySkipReason::Misplaced)
         };
     }
-    let producer = state
-        .producer(body.producer)
-        .ok_or(EntrySkipReason::NotLive)?;
+    check_sequence(state, body.producer, body.seq)
+}
+
+impl MvccState {
+    /// Whether an entry with this header may take effect if it is applied next. If not, every
+    /// release skips the entry, whatever follows the header.
+    pub fn expects(&self, header: EntryHeader) -> bool {
+        if header.producer == Position::NONE {
+            header.seq == 0
+        } else {
+            check_sequence(self, header.producer, header.seq).is_ok()
+        }
+    }
+}
+
+fn check_sequence(state: &MvccState, producer: Position, seq: u64) -> Result<(), EntrySkipReason> {
+    let producer = state.producer(producer).ok_or(EntrySkipReason::NotLive)?;
     let expected = producer.last_seq + 1;
-    match body.seq {
+    match seq {
         seq if seq < expected => Err(EntrySkipReason::Repeated),
         seq if seq > expected => Err(EntrySkipReason::Early { expected }),
         _ => Ok(()),

@@ -1,7 +1,8 @@
 //! The encoding of an entry.
 //!
 //! ```text
-//! entry   = format:1 = 1, level, producer, seq, flags:1 (1 = report), [report], count, command*
+//! entry   = header, flags:1 (1 = report), [report], count, command*
+//! header  = format:1 = 1, level, producer, seq
 //! report  = applied, hash:16, revision, time_ms, flushed, level, flags:1 (1 = ready, 2 = listens)
 //! command = [caller], tag:1, fields
 //! caller  = 128 or 129 (the command is essential), user, revision of users and roles
@@ -9,6 +10,9 @@
 //!
 //! `:n` marks a field of exactly n bytes, and `[report]` is present if `flags` is 1. Other numbers
 //! are varints (signed ones are zig-zag encoded). Strings and lists are prefixed with their length.
+//!
+//! The header is the same in every release, because it decides whether an adapter stops at an entry
+//! that it cannot read, or skips it as stray bytes (ADR 55).
 //!
 //! Tags from 64 to 127 are notes: messages between adapters that do not change the state. A note
 //! begins with its length, so that an adapter can skip an unknown note. A later release may also
@@ -38,7 +42,7 @@ use commands::{command, put_command};
 pub use format::decoded_len;
 
 /// Maximum depth of nested Txns. An adapter refuses to propose a deeper Txn, and an entry that
-/// contains one is malformed. The depth is limited because decoding and apply recurse, and a stack
+/// contains one cannot be read. The depth is limited because decoding and apply recurse, and a stack
 /// overflow cannot be caught.
 pub const TXN_DEPTH_MAX: usize = 128;
 
@@ -51,17 +55,30 @@ const FLAG_REPORT: u8 = 1;
 const CALLER: u8 = 128;
 /// Stands in the place of [`CALLER`] if the command is essential.
 const ESSENTIAL_CALLER: u8 = 129;
+/// The bytes after the header of an entry without a producer, in every release: no flags, and one
+/// command. Such a header is mostly zeros, so it could also be a small number in little-endian.
+const ONE_COMMAND: [u8; 2] = [0, 1];
+
+/// The first fields of an entry, which every release can read. [`EntryBody`] explains them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntryHeader {
+    pub level: u32,
+    pub producer: Position,
+    pub seq: u64,
+}
 
 /// Why an entry could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A newer version wrote the entry. The adapter stops applying before this entry, and does not
-    /// skip it.
-    #[error(
-        "the entry needs feature level {level}, but this program supports only levels up to {LEVEL}"
-    )]
-    AboveLevel { level: u32 },
-    /// A newer version wrote the entry, so the adapter stops here, too.
+    /// The bytes begin like an entry, but this program cannot read the rest. If the state
+    /// [expects](crate::mvcc::MvccState::expects) the entry, a newer version wrote it, and the
+    /// adapter stops applying before it. Otherwise no version applies it.
+    #[error("the entry cannot be read: {why}")]
+    UnknownContent {
+        header: EntryHeader,
+        why: MalformedBytes,
+    },
+    /// A newer version wrote the entry, so the adapter stops applying before it.
     #[error("the entry has format {format}, which this program does not know")]
     UnknownFormat { format: u8 },
     /// The signature shows that an adapter wrote the entry. The adapter stops, because the entry may
@@ -112,24 +129,50 @@ pub fn encoded_len(command: &Command) -> usize {
 
 /// Decodes an entry. Keys and values are slices of `payload`, or of what it expands to.
 pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
-    let mut reader = FieldReader::new(format::unpack(payload)?);
-    if reader.byte()? != FORMAT {
-        return Err(MalformedBytes::Unknown("format").into());
+    let is_signed = payload.starts_with(&format::SIGNATURE);
+    let entry = format::unpack(payload)?;
+    let mut reader = FieldReader::new(entry.clone());
+    match reader.byte()? {
+        FORMAT => {}
+        format if is_signed => return Err(DecodeError::UnknownFormat { format }),
+        _ => return Err(MalformedBytes::Unknown("format").into()),
     }
-    let level = reader.u32()?;
+    let header = EntryHeader {
+        level: reader.u32()?,
+        producer: Position(reader.uint()?),
+        seq: reader.uint()?,
+    };
+    if header.level == 0 {
+        return Err(MalformedBytes::Number.into());
+    }
+    let rest = &entry[entry.len() - reader.left()..];
+    body(header, reader).map_err(|why| {
+        if header.producer != Position::NONE || rest.starts_with(&ONE_COMMAND) {
+            DecodeError::UnknownContent { header, why }
+        } else {
+            DecodeError::Malformed(why)
+        }
+    })
+}
+
+/// Reads everything after the header.
+fn body(header: EntryHeader, mut reader: FieldReader) -> Result<EntryBody, MalformedBytes> {
+    let EntryHeader {
+        level,
+        producer,
+        seq,
+    } = header;
     if level > LEVEL {
-        return Err(DecodeError::AboveLevel { level });
+        return Err(MalformedBytes::Unknown("feature level"));
     }
-    let producer = Position(reader.uint()?);
-    let seq = reader.uint()?;
     let status_report = match reader.byte()? {
         0 => None,
         FLAG_REPORT => Some(status_report(&mut reader)?),
-        _ => return Err(MalformedBytes::Unknown("flag").into()),
+        _ => return Err(MalformedBytes::Unknown("flag")),
     };
     let count = reader.count()?;
     if count > COMMANDS_MAX {
-        return Err(MalformedBytes::Number.into());
+        return Err(MalformedBytes::Number);
     }
     let mut commands = Vec::with_capacity(count.min(reader.left() / 4 + 1));
     let mut callers: Vec<Option<Caller>> = Vec::new();

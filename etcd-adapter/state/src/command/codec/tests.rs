@@ -267,7 +267,7 @@ fn an_entry() -> impl Strategy<Value = EntryBody> {
             }
         });
     let commands = vec((proptest::option::of(caller), a_command()), 0..6);
-    (any::<(u64, u64)>(), 0..=LEVEL, status_report, commands).prop_map(
+    (any::<(u64, u64)>(), 1..=LEVEL, status_report, commands).prop_map(
         |(n, level, status_report, commands)| {
             let (mut callers, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
             callers.truncate(
@@ -310,10 +310,11 @@ proptest! {
     }
 
     #[test]
-    fn a_truncated_entry_is_malformed(entry in an_entry(), at: usize) {
+    fn a_truncated_entry_is_refused(entry in an_entry(), at: usize) {
         let bytes = encode(&entry);
         let cut = decode(bytes.slice(..at % bytes.len()));
-        prop_assert!(matches!(cut, Err(DecodeError::Malformed(_))), "{:?}", cut);
+        let is_refused = matches!(cut, Err(DecodeError::Malformed(_) | DecodeError::UnknownContent { .. }));
+        prop_assert!(is_refused, "{:?}", cut);
     }
 }
 
@@ -384,21 +385,25 @@ fn the_encoding_of_an_entry_is_stable() {
 }
 
 #[test]
-fn a_higher_level_is_distinguished_from_a_malformed_entry() {
-    let entry = EntryBody {
-        producer: Position(7),
-        seq: 1,
+fn an_entry_of_a_higher_level_keeps_its_header() {
+    let header = EntryHeader {
         level: LEVEL + 1,
-        status_report: None,
-        commands: vec![],
-        callers: vec![],
+        producer: Position(7),
+        seq: 3,
     };
-    let mut bytes = encode(&entry).to_vec();
-    bytes.extend_from_slice(b"fields of a newer version");
+    let bytes = vec![FORMAT, header.level as u8, 7, 3, 0, 0];
+    let why = MalformedBytes::Unknown("feature level");
     assert_eq!(
         decode(bytes.into()),
-        Err(DecodeError::AboveLevel { level: LEVEL + 1 })
+        Err(DecodeError::UnknownContent { header, why })
     );
+}
+
+/// Earlier releases rely on these bytes to tell such an entry from stray bytes.
+#[test]
+fn an_entry_without_a_producer_begins_with_fixed_bytes() {
+    let bytes = encode(&EntryBody::restored(1, 1));
+    assert_eq!(bytes[2..6], [0, 0, 0, 1]);
 }
 
 #[test]
@@ -408,6 +413,10 @@ fn an_unknown_format_is_distinguished_from_the_bytes_of_a_stranger() {
         decode(later.into()),
         Err(DecodeError::UnknownFormat { format: 3 })
     );
+    assert_eq!(
+        decode(format::pack(vec![4; 5000])),
+        Err(DecodeError::UnknownFormat { format: 4 })
+    );
     for stray in [&b"hello"[..], b"\x03anything"] {
         let malformed = MalformedBytes::Unknown("format").into();
         assert_eq!(decode(Bytes::from_static(stray)), Err(malformed));
@@ -415,7 +424,7 @@ fn an_unknown_format_is_distinguished_from_the_bytes_of_a_stranger() {
 }
 
 #[test]
-fn txns_nested_too_deep_are_malformed() {
+fn txns_nested_too_deep_are_refused() {
     let nested = |depth: usize| {
         let mut txn = Txn::default();
         for _ in 1..depth {
@@ -435,8 +444,11 @@ fn txns_nested_too_deep_are_malformed() {
         }))
     };
     assert!(nested(TXN_DEPTH_MAX).is_ok());
-    assert_eq!(
+    assert!(matches!(
         nested(TXN_DEPTH_MAX + 1),
-        Err(DecodeError::Malformed(MalformedBytes::Deep))
-    );
+        Err(DecodeError::UnknownContent {
+            why: MalformedBytes::Deep,
+            ..
+        })
+    ));
 }
