@@ -152,7 +152,6 @@ mod tests {
             let body = EntryBody {
                 producer,
                 seq,
-                level: 1,
                 status_report: Some(status_report),
                 commands: Vec::new(),
                 callers: Vec::new(),

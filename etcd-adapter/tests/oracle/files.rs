@@ -490,7 +490,6 @@ impl Content {
             let body = EntryBody {
                 producer,
                 seq,
-                level: 1,
                 status_report: None,
                 commands: vec![command.unwrap()],
                 callers: Vec::new(),

@@ -279,7 +279,6 @@ impl Producer {
         let payload = encode(&EntryBody {
             producer: self.id,
             seq: self.seq,
-            level: 1,
             status_report: None,
             commands,
             callers: Vec::new(),

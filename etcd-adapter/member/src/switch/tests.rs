@@ -110,7 +110,6 @@ impl Etcd {
         let body = EntryBody {
             producer: Position(1),
             seq: self.seq,
-            level: 1,
             status_report: None,
             commands: vec![command],
             callers: Vec::new(),

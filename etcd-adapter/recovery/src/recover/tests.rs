@@ -953,7 +953,6 @@ async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn ReadJo
         let body = EntryBody {
             producer,
             seq,
-            level: 1,
             status_report: None,
             commands,
             callers: Vec::new(),

@@ -300,7 +300,6 @@ impl ClusterContent {
             let body = EntryBody {
                 producer,
                 seq,
-                level: 1,
                 status_report: None,
                 commands: vec![command?],
                 callers: Vec::new(),

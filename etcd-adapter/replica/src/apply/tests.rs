@@ -88,7 +88,6 @@ fn payloads(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<Bytes> {
     let entry = |(commands, seq)| EntryBody {
         producer: Position(1),
         seq,
-        level: 1,
         status_report: None,
         commands,
         callers: vec![],
@@ -557,7 +556,6 @@ async fn a_producer_that_left_no_longer_disputes() {
         command::encode(&EntryBody {
             producer,
             seq,
-            level: 1,
             status_report,
             commands,
             callers: vec![],
@@ -627,7 +625,6 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
         let body = EntryBody {
             producer: Position(1),
             seq: 1,
-            level: 1,
             status_report: Some(status_report),
             commands: vec![],
             callers: vec![],
@@ -694,7 +691,6 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
         let body = EntryBody {
             producer,
             seq: 1,
-            level: 1,
             status_report: Some(status_report),
             commands: Vec::new(),
             callers: Vec::new(),
@@ -731,7 +727,6 @@ async fn a_dispute_is_saved_in_the_store() {
     let body = |seq| EntryBody {
         producer: Position(1),
         seq,
-        level: 1,
         status_report: Some(status_report),
         commands: vec![put("k")],
         callers: vec![],

@@ -374,7 +374,6 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
             let body = EntryBody {
                 producer: Position(1),
                 seq,
-                level: 1,
                 status_report: None,
                 commands,
                 callers,

@@ -228,7 +228,6 @@ impl World {
         let body = EntryBody {
             producer,
             seq,
-            level: 1,
             status_report: None,
             commands,
             callers,

@@ -35,9 +35,6 @@ pub(super) const BATCH_BYTES_MAX: usize = PARTITION_BYTES_MAX;
 const ENTRIES_AFTER_QUEUE: u32 = 2;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
-/// The feature level written into each entry of commands. It is enough for every command that this
-/// program knows.
-const COMMANDS_LEVEL: u32 = 1;
 /// Entries under way at once: one that the nodes are syncing, and one in transit to them. More
 /// would make batches smaller, and each batch costs work on every node.
 const IN_FLIGHT_MAX: usize = 2;
@@ -668,7 +665,6 @@ impl ProposalSendingLoop {
         let mut body = EntryBody {
             producer,
             seq,
-            level: COMMANDS_LEVEL,
             status_report,
             commands: Vec::with_capacity(batch.len()),
             callers: Vec::with_capacity(batch.len()),
@@ -932,7 +928,6 @@ mod tests {
             let body = EntryBody {
                 producer: Position(u64::MAX),
                 seq: u64::MAX,
-                level: 1,
                 status_report,
                 commands,
                 callers: vec![],

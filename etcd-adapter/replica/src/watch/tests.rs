@@ -115,7 +115,6 @@ impl World {
         let rows = self.apply(EntryBody {
             producer: Position(1),
             seq: position.0 - 1,
-            level: 1,
             status_report: None,
             commands: vec![command],
             callers: Vec::new(),
@@ -229,7 +228,6 @@ fn a_watcher_from_now_gets_no_earlier_event() {
         EntryBody {
             producer: Position(1),
             seq,
-            level: 1,
             status_report: None,
             commands: vec![Command::Put(put)],
             callers: vec![],

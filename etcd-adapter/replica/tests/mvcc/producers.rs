@@ -36,7 +36,6 @@ pub fn entry(producer: Position, seq: u64, commands: Vec<Command>) -> EntryBody 
     EntryBody {
         producer,
         seq,
-        level: 1,
         status_report: None,
         commands,
         callers: vec![],

@@ -279,7 +279,6 @@ impl Recorder {
         self.append(encode(&EntryBody {
             producer,
             seq,
-            level: 1,
             status_report,
             commands,
             callers,
@@ -500,7 +499,6 @@ fn random_commands(recorder: &mut Recorder) {
                 recorder.append(encode(&EntryBody {
                     producer,
                     seq,
-                    level: 1,
                     status_report: None,
                     commands,
                     callers: vec![],

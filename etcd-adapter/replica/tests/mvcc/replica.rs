@@ -51,7 +51,6 @@ pub fn entries(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<(Positio
         let body = EntryBody {
             producer: Position(1),
             seq,
-            level: 1,
             status_report: None,
             commands,
             callers: vec![],

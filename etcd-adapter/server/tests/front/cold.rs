@@ -359,7 +359,6 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
         let body = EntryBody {
             producer: Position(1),
             seq,
-            level: 1,
             status_report: Some(status_report),
             commands,
             callers: Vec::new(),

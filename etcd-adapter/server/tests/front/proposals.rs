@@ -467,7 +467,6 @@ pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
     let body = EntryBody {
         producer,
         seq: 1,
-        level: 1,
         status_report: Some(status_report),
         commands: vec![],
         callers: vec![],

@@ -37,7 +37,6 @@ pub fn corpus() -> Vec<Vec<u8>> {
         let body = EntryBody {
             producer: Position(1),
             seq: 1,
-            level: 1,
             status_report: None,
             commands: (0..puts).map(put).collect(),
             callers: Vec::new(),

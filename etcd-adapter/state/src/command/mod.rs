@@ -10,6 +10,7 @@ mod codec;
 pub mod convert;
 #[cfg(feature = "testing")]
 pub mod fuzz;
+mod level;
 mod types;
 mod validate;
 pub mod wire;

@@ -25,8 +25,6 @@ pub struct EntryBody {
     /// The sequence number of the entry within its producer: 1 for the first entry after the
     /// `Hello`.
     pub seq: u64,
-    /// The level a reader needs in order to understand this entry.
-    pub level: u32,
     /// The producer's status report, which it writes at least once a second.
     pub status_report: Option<JournaledStatusReport>,
     pub commands: Vec<Command>,
@@ -50,7 +48,6 @@ impl EntryBody {
         EntryBody {
             producer: Position::NONE,
             seq: 0,
-            level: 1,
             status_report: None,
             commands: vec![command],
             callers: Vec::new(),

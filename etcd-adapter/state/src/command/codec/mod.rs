@@ -23,7 +23,7 @@
 //! none.
 //!
 //! A long entry is compressed ([`format`](mod@format)). Decoding never panics, whatever the input,
-//! and each entry has only one plain encoding.
+//! and each entry has only one plain encoding, apart from its level.
 
 mod auth;
 mod commands;
@@ -59,11 +59,14 @@ const ESSENTIAL_CALLER: u8 = 129;
 /// command. Such a header is mostly zeros, so it could also be a small number in little-endian.
 const ONE_COMMAND: [u8; 2] = [0, 1];
 
-/// The first fields of an entry, which every release can read. [`EntryBody`] explains them.
+/// The first fields of an entry, which every release can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryHeader {
+    /// See [`EntryBody::level`].
     pub level: u32,
+    /// See [`EntryBody::producer`].
     pub producer: Position,
+    /// See [`EntryBody::seq`].
     pub seq: u64,
 }
 
@@ -94,7 +97,7 @@ pub enum DecodeError {
 pub fn encode(body: &EntryBody) -> Bytes {
     let mut out = Vec::with_capacity(64 + body.commands.iter().map(size_hint).sum::<usize>());
     out.push(FORMAT);
-    put_uint(&mut out, body.level.into());
+    put_uint(&mut out, body.level().into());
     put_uint(&mut out, body.producer.0);
     put_uint(&mut out, body.seq);
     out.push(if body.status_report.is_some() {
@@ -192,7 +195,6 @@ fn body(header: EntryHeader, mut reader: FieldReader) -> Result<EntryBody, Malfo
     Ok(EntryBody {
         producer,
         seq,
-        level,
         status_report,
         commands,
         callers,

@@ -267,25 +267,22 @@ fn an_entry() -> impl Strategy<Value = EntryBody> {
             }
         });
     let commands = vec((proptest::option::of(caller), a_command()), 0..6);
-    (any::<(u64, u64)>(), 1..=LEVEL, status_report, commands).prop_map(
-        |(n, level, status_report, commands)| {
-            let (mut callers, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
-            callers.truncate(
-                callers
-                    .iter()
-                    .rposition(Option::is_some)
-                    .map_or(0, |last| last + 1),
-            );
-            EntryBody {
-                producer: Position(n.0),
-                seq: n.1,
-                level,
-                status_report,
-                commands,
-                callers,
-            }
-        },
-    )
+    (any::<(u64, u64)>(), status_report, commands).prop_map(|(n, status_report, commands)| {
+        let (mut callers, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
+        callers.truncate(
+            callers
+                .iter()
+                .rposition(Option::is_some)
+                .map_or(0, |last| last + 1),
+        );
+        EntryBody {
+            producer: Position(n.0),
+            seq: n.1,
+            status_report,
+            commands,
+            callers,
+        }
+    })
 }
 
 proptest! {
@@ -305,6 +302,8 @@ proptest! {
         let at = at % bytes.len();
         bytes[at] = byte;
         if let Ok(other) = decode(bytes.clone().into()) {
+            // The decoder accepts every level that it supports, and the encoder writes the lowest.
+            bytes[1] = other.level() as u8;
             prop_assert_eq!(encode(&other).to_vec(), bytes);
         }
     }
@@ -355,7 +354,6 @@ fn the_encoding_of_an_entry_is_stable() {
     let entry = EntryBody {
         producer: Position(200),
         seq: 7,
-        level: 1,
         status_report: Some(status_report),
         commands,
         callers,
@@ -437,7 +435,6 @@ fn txns_nested_too_deep_are_refused() {
         decode(encode(&EntryBody {
             producer: Position(1),
             seq: 1,
-            level: 1,
             status_report: None,
             commands,
             callers: vec![],
