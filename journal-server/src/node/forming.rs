@@ -20,6 +20,7 @@ use crate::process::env::Rng;
 use crate::process::health::HealthCheckHandle;
 use crate::raft::PeerDialer;
 use crate::refusal::{Refusal, RefusalReason};
+use crate::state::kind_in;
 
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
@@ -97,18 +98,27 @@ impl ClusterFormer {
                 "the offer's cluster id cannot be read",
             )
         })?;
-        let member = |m: wire::Member| NodeFileMember {
-            node_id: NodeId(m.node_id),
-            kind: m.kind(),
-            name: m.name,
-            address: m.address,
-            voter: true,
+        let member = |m: wire::Member| {
+            kind_in(m.kind).map(|kind| NodeFileMember {
+                node_id: NodeId(m.node_id),
+                kind,
+                name: m.name,
+                address: m.address,
+                voter: true,
+            })
         };
+        let members: Result<_, _> = request.members.into_iter().map(member).collect();
+        let members = members.map_err(|error| {
+            Refusal::new(
+                RefusalReason::Invalid,
+                format!("the offer is refused, because {error}"),
+            )
+        })?;
         let offer = MembershipOffer {
             from,
             cluster,
             list_hash: request.list_hash,
-            members: request.members.into_iter().map(member).collect(),
+            members,
             join: request.join,
         };
         let own = self.0.identity.level();
@@ -325,7 +335,7 @@ impl ClusterFormer {
         };
         Ok(IdentityProbeAnswer {
             node_id: NodeId(reply.node_id),
-            kind: reply.kind(),
+            kind: kind_in(reply.kind).map_err(|error| error.to_string())?,
             name: reply.name,
             cluster,
             list_hash: reply.list_hash,

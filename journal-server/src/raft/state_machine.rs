@@ -12,7 +12,7 @@
 //! receives all entries from `start` on, and a purge never removes entries that a reader may still
 //! ask for.
 //!
-//! A control entry that needs a higher feature level than this build supports *freezes* the state:
+//! A control entry that this build cannot read, as one of a higher feature level, *freezes* the state:
 //! that entry and all later ones have no effect. `apply` skips these entries instead of failing,
 //! because openraft would otherwise stop the group. The applied position on disk stays below that
 //! control entry, so the node applies the skipped entries when it restarts after an upgrade. A node

@@ -1,7 +1,7 @@
 //! openraft's type parameters, and the conversions between openraft's types and those of the log
 //! (disk) and of the peers' messages (wire).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 
@@ -14,7 +14,7 @@ use proto::peer;
 
 use super::responder::AppendResponder;
 use super::runtime::{RaftRuntime, nonce};
-use crate::state::{CommandOutcome, GroupMember, member_in, member_out};
+use crate::state::{CommandOutcome, GroupMember, check_known_fields, member_out, members_in};
 use journal_log::{self, EntryKind, EntryStamp, WriterNameTable};
 
 /// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at
@@ -165,7 +165,8 @@ pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<OpenraftEntry> {
             })
         }
         EntryKind::Membership => {
-            let wire = peer::Membership::decode(entry.body).map_err(io::Error::other)?;
+            let wire = peer::Membership::decode(&entry.body[..]).map_err(io::Error::other)?;
+            check_known_fields(&wire, &entry.body).map_err(io::Error::other)?;
             EntryPayload::Membership(membership_in(wire).map_err(io::Error::other)?)
         }
     };
@@ -319,7 +320,7 @@ pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, Malfor
         .into_iter()
         .map(|set| set.node_ids.into_iter().collect())
         .collect();
-    let nodes: BTreeMap<u64, GroupMember> = from.members.into_iter().map(member_in).collect();
+    let nodes = members_in(from.members).map_err(|error| malformed(error.to_string()))?;
     Membership::new(configs, nodes).map_err(|error| malformed(error.to_string()))
 }
 
@@ -368,5 +369,19 @@ mod tests {
             position: (1 << 61) - 1,
         };
         assert_eq!(id_out(&id_in(near).unwrap()), near);
+    }
+
+    /// A follower encodes a membership anew, so it would store the entry without the field.
+    #[test]
+    fn a_membership_with_an_unknown_field_is_refused() {
+        let nodes = std::collections::BTreeMap::from([(1, GroupMember::separate("a", "a:1"))]);
+        let membership = Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
+        let known = membership_out(&membership).encode_to_vec();
+        let read = |body: Vec<u8>| {
+            let id = journal_log::LogId::new(1, 1);
+            entry(journal_log::LogEntry::new(id, EntryKind::Membership, body))
+        };
+        assert!(read([&known[..], &[0xc0, 0x3e, 1]].concat()).is_err());
+        assert!(read(known).is_ok());
     }
 }

@@ -1,11 +1,14 @@
 //! Encodes and decodes control entries, and versions of a group's replicated state. Each encoded
 //! value includes the feature level that a node needs to read it.
+//!
+//! Protobuf drops unknown fields, and reads unknown numbers of an enum as its default. This module
+//! refuses both, because a node that ignored them would have another state than the others (ADR 55).
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::{peer, state as wire};
+use proto::{NodeKind, peer, state as wire};
 
 use super::{
     BeginCheckpoint, Catalogue, CheckpointCatalogueRecord, ControlCommand, FilledFrom, GroupMember,
@@ -22,6 +25,8 @@ pub const LEVEL: u32 = 1;
 pub enum BadState {
     #[error("it needs feature level {0}, and this build knows {LEVEL}: upgrade this node")]
     Level(u32),
+    #[error("it has a field that this build does not know: upgrade this node")]
+    UnknownField,
     #[error("it cannot be read: {0}")]
     Malformed(String),
 }
@@ -34,6 +39,15 @@ impl From<prost::DecodeError> for BadState {
 
 fn missing(what: &str) -> BadState {
     BadState::Malformed(format!("{what} is missing"))
+}
+
+/// Fails if `bytes` have a field, at any depth, that the `message` decoded from them lacks.
+pub fn check_known_fields(message: &impl Message, bytes: &[u8]) -> Result<(), BadState> {
+    if message.encoded_len() == bytes.len() {
+        Ok(())
+    } else {
+        Err(BadState::UnknownField)
+    }
 }
 
 pub fn encode_command(command: &ControlCommand) -> Bytes {
@@ -133,13 +147,14 @@ pub fn decode_command(bytes: &[u8]) -> Result<ControlCommand, BadState> {
     if control.level > LEVEL {
         return Err(BadState::Level(control.level));
     }
+    check_known_fields(&control, bytes)?;
     Ok(
         match control.command.ok_or_else(|| missing("the command"))? {
             Wire::Trim(trim) => ControlCommand::Trim {
                 before: trim.before,
             },
             Wire::Found(found) => ControlCommand::Found {
-                members: members_in(found.members),
+                members: members_in(found.members)?,
             },
             Wire::Create(record) => ControlCommand::CreateJournal(record_in(record)?),
             Wire::Delete(delete) => ControlCommand::DeleteJournal { id: delete.id },
@@ -194,7 +209,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<ControlCommand, BadState> {
                 journal: begin.journal_id,
                 replaces: begin.replaces,
                 bytes_max: begin.bytes_max,
-                voters: members_in(begin.voters),
+                voters: members_in(begin.voters)?,
                 lineage: begin.lineage,
                 time_ms: begin.time_ms,
             }),
@@ -262,6 +277,7 @@ pub fn decode_version(
     if version.level > LEVEL {
         return Err(BadState::Level(version.level));
     }
+    check_known_fields(&version, bytes)?;
     let state = match version.state.ok_or_else(|| missing("the state"))? {
         Wire::Journal(journal) => GroupState::Journal(JournalGroupState {
             start: journal.start,
@@ -331,15 +347,20 @@ pub fn member_out(node: u64, member: &GroupMember) -> peer::Member {
     }
 }
 
-pub fn member_in(member: peer::Member) -> (u64, GroupMember) {
-    (
+pub fn kind_in(kind: i32) -> Result<NodeKind, BadState> {
+    NodeKind::try_from(kind)
+        .map_err(|_| BadState::Malformed(format!("no kind of node has number {kind}")))
+}
+
+fn member_in(member: peer::Member) -> Result<(u64, GroupMember), BadState> {
+    Ok((
         member.node_id,
         GroupMember {
-            kind: member.kind(),
+            kind: kind_in(member.kind)?,
             name: member.name,
             address: member.address,
         },
-    )
+    ))
 }
 
 fn members_out(members: &BTreeMap<u64, GroupMember>) -> Vec<peer::Member> {
@@ -349,7 +370,7 @@ fn members_out(members: &BTreeMap<u64, GroupMember>) -> Vec<peer::Member> {
         .collect()
 }
 
-fn members_in(members: Vec<peer::Member>) -> BTreeMap<u64, GroupMember> {
+pub fn members_in(members: Vec<peer::Member>) -> Result<BTreeMap<u64, GroupMember>, BadState> {
     members.into_iter().map(member_in).collect()
 }
 
@@ -382,7 +403,7 @@ fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
             .ok_or_else(|| missing("the change of members"))?
         {
             Wire::AddLearner(member) => {
-                let (node, member) = member_in(member);
+                let (node, member) = member_in(member)?;
                 MemberChange::AddLearner { node, member }
             }
             Wire::Promote(node) => MemberChange::Promote { node },
@@ -392,7 +413,7 @@ fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
                     replace
                         .new_member
                         .ok_or_else(|| missing("the new member"))?,
-                );
+                )?;
                 MemberChange::Replace {
                     old: replace.old_node,
                     new,
@@ -400,7 +421,7 @@ fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
                 }
             }
             Wire::SetAddress(member) => {
-                let (node, member) = member_in(member);
+                let (node, member) = member_in(member)?;
                 MemberChange::SetAddress { node, member }
             }
             Wire::Exchange(exchange) => MemberChange::Exchange {
@@ -534,7 +555,7 @@ fn record_in(record: wire::JournalRecord) -> Result<JournalRecord, BadState> {
         policy: policy_in(record.policy)?,
         quota_bytes: record.quota_bytes,
         retention: retention_in(record.retention),
-        voters: members_in(record.voters),
+        voters: members_in(record.voters)?,
         lineage: record.lineage,
         generation: record.generation,
         first: record.first,
@@ -589,7 +610,7 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
         catalogue.journals.insert(record.id, record_in(record)?);
     }
     for record in wire.members {
-        let (node, member) = member_in(record.member.ok_or_else(|| missing("a member"))?);
+        let (node, member) = member_in(record.member.ok_or_else(|| missing("a member"))?)?;
         catalogue.members.insert(
             node,
             MemberRecord {
@@ -623,10 +644,7 @@ mod tests {
     use super::*;
 
     fn member() -> impl Strategy<Value = GroupMember> {
-        let kind = prop_oneof![
-            Just(proto::NodeKind::Separate),
-            Just(proto::NodeKind::Managed)
-        ];
+        let kind = prop_oneof![Just(NodeKind::Separate), Just(NodeKind::Managed)];
         ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| {
             GroupMember {
                 name,
@@ -864,5 +882,37 @@ mod tests {
             decode_command(&[0xff; 9]),
             Err(BadState::Malformed(_))
         ));
+    }
+
+    /// The field 1000 with the value 1, which no message has.
+    const UNKNOWN_FIELD: [u8; 3] = [0xc0, 0x3e, 1];
+
+    /// Protobuf would drop the field, and this node's state would differ from that of the others.
+    #[test]
+    fn a_command_or_a_version_with_an_unknown_field_is_refused() {
+        let trim = [&[8, 7][..], &UNKNOWN_FIELD].concat();
+        let control = |trim: &[u8]| [&[8, 1, 18, trim.len() as u8], trim].concat();
+        assert_eq!(
+            decode_command(&control(&trim[..2])),
+            Ok(ControlCommand::Trim { before: 7 })
+        );
+        assert!(decode_command(&control(&trim)).is_err());
+        let state = GroupState::Catalogue(Catalogue::default());
+        let version = encode_version(&state, Default::default());
+        assert!(decode_version(&[&version[..], &UNKNOWN_FIELD].concat()).is_err());
+    }
+
+    /// Reading an unknown kind as `Separate` would let the cluster exchange or retire the node.
+    #[test]
+    fn a_member_of_an_unknown_kind_is_refused() {
+        let members = vec![peer::Member {
+            kind: 100,
+            ..peer::Member::default()
+        }];
+        let control = wire::Control {
+            level: LEVEL,
+            command: Some(wire::control::Command::Found(wire::Found { members })),
+        };
+        assert!(decode_command(&control.encode_to_vec()).is_err());
     }
 }

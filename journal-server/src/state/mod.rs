@@ -18,8 +18,8 @@ mod types;
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, CheckpointCatalogueRecord, RegisteredCheckpoint};
 pub use codec::{
-    BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, member_in,
-    member_out, terms_of, with_terms,
+    BadState, LEVEL, check_known_fields, decode_command, decode_version, encode_command,
+    encode_version, kind_in, member_out, members_in, terms_of, with_terms,
 };
 pub use command::{CommandOutcome, CommandRefused, ControlCommand, MemberChange};
 pub use exchange::MemberExchangeStepNote;
