@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use proto::NodeKind;
+
 use super::{
-    BeginCheckpoint, GroupMember, JournalRecord, MemberExchangeStepNote, RegisteredCheckpoint,
-    Retention, SupersededClusters,
+    BeginCheckpoint, FilledFrom, GroupMember, JournalRecord, MemberExchangeStepNote, NameStage,
+    RegisteredCheckpoint, Retention, SupersededClusters, TrimPolicy,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,11 +95,139 @@ pub enum ControlCommand {
 }
 
 impl ControlCommand {
-    /// The feature level that a node must know to apply this command. So far, all commands have
-    /// level 1. For a command that a later release adds, return the level that introduces it.
+    /// The feature level that a node must know to apply this command.
+    ///
+    /// The patterns name every variant and field, so that the compiler asks for the level of each
+    /// new one. Never use `..`, or an arm that matches everything (ADR 55).
     pub fn level(&self) -> u32 {
-        1
+        match self {
+            Self::CreateJournal(record) | Self::BeginFilling { record, holder: _ } => {
+                level_of_record(record)
+            }
+            Self::ChangeMembers(change)
+            | Self::AutomaticChange {
+                change,
+                after: _,
+                step:
+                    MemberExchangeStepNote {
+                        time_ms: _,
+                        text: _,
+                    },
+            } => level_of_change(change),
+            Self::Found { members: voters }
+            | Self::BeginCheckpoint(BeginCheckpoint {
+                journal: _,
+                replaces: _,
+                bytes_max: _,
+                voters,
+                lineage: _,
+                time_ms: _,
+            }) => level_of_members(voters),
+            Self::SetRetention { id: _, retention } => level_of_retention(*retention),
+            Self::FinishCheckpoint { id: _, registered } => level_of_registered(registered),
+            Self::Trim { before: _ }
+            | Self::Close
+            | Self::DeleteJournal { id: _ }
+            | Self::Publish {
+                id: _,
+                holder: _,
+                superseded:
+                    SupersededClusters {
+                        clusters: _,
+                        awaited: _,
+                    },
+            }
+            | Self::AbandonFilling { id: _ }
+            | Self::SetQuota {
+                id: _,
+                quota_bytes: _,
+            }
+            | Self::SetZone { node: _, zone: _ }
+            | Self::ChangeReconciled {
+                change_id: _,
+                group_id: _,
+            }
+            | Self::Quarantine { node: _ }
+            | Self::RaiseLevel {
+                level: _,
+                members: _,
+            }
+            | Self::KeepNewestCheckpoint { journal: _ } => 1,
+        }
     }
+}
+
+fn level_of_record(record: &JournalRecord) -> u32 {
+    let JournalRecord {
+        name: _,
+        policy: TrimPolicy::Free | TrimPolicy::Checkpointed,
+        quota_bytes: _,
+        retention,
+        voters,
+        lineage: _,
+        generation: _,
+        first: _,
+        parent: _,
+        // Only the catalogue sets this field, when it applies `BeginCheckpoint`.
+        checkpoint: _,
+        stage: NameStage::Published | NameStage::Filling | NameStage::Replaced,
+        replaces: _,
+        filled_from:
+            None
+            | Some(FilledFrom {
+                key: _,
+                position: _,
+            }),
+        covered: _,
+    } = record;
+    level_of_retention(*retention).max(level_of_members(voters))
+}
+
+fn level_of_retention(retention: Retention) -> u32 {
+    let Retention {
+        age_seconds: _,
+        bytes: _,
+    } = retention;
+    1
+}
+
+fn level_of_registered(registered: &RegisteredCheckpoint) -> u32 {
+    let RegisteredCheckpoint {
+        position: _,
+        end: _,
+        bytes: _,
+        hash: _,
+        time_ms: _,
+    } = registered;
+    1
+}
+
+fn level_of_change(change: &MemberChange) -> u32 {
+    match change {
+        MemberChange::AddLearner { node: _, member }
+        | MemberChange::Replace {
+            old: _,
+            new: _,
+            member,
+        }
+        | MemberChange::SetAddress { node: _, member } => level_of_member(member),
+        MemberChange::Promote { node: _ }
+        | MemberChange::Remove { node: _ }
+        | MemberChange::Exchange { old: _, new: _ } => 1,
+    }
+}
+
+fn level_of_members(members: &BTreeMap<u64, GroupMember>) -> u32 {
+    members.values().map(level_of_member).fold(1, u32::max)
+}
+
+fn level_of_member(member: &GroupMember) -> u32 {
+    let GroupMember {
+        name: _,
+        address: _,
+        kind: NodeKind::Separate | NodeKind::Managed,
+    } = member;
+    1
 }
 
 /// One change of members. At most one is under way at a time. `Replace` removes the old node,
