@@ -281,6 +281,38 @@ fn get_id(bytes: &[u8], at: usize, present: bool) -> Option<LogId> {
     present.then(|| LogId::new(get_u64(bytes, at), get_u64(bytes, at + 8)))
 }
 
+/// True if the bytes begin with an undamaged frame header that was written for this log, segment
+/// and offset.
+fn is_intact(bytes: &[u8], ids: &OwnerIds, segment: u64, offset: u64) -> bool {
+    bytes.len() >= FRAME_HEADER_BYTES
+        && get_u32(bytes, 0) == FRAME_MAGIC
+        && crc32fast::hash(&bytes[8..FRAME_HEADER_BYTES]) == get_u32(bytes, 4)
+        && get_u64(bytes, 8) == salt(ids, segment, get_u32(bytes, 24))
+        && get_u64(bytes, 16) == offset
+}
+
+/// The kind of the frame with this intact header. `None` if this build does not know the kind, its
+/// subtype or one of the flags.
+fn known_kind(header: &[u8]) -> Option<FrameKind> {
+    use FrameKind::*;
+    let kind = FrameKind::from_u8(header[28])?;
+    let sub_max = match kind {
+        State => SUB_INCARNATION,
+        Purge | Snapshot => SUB_DROPPED,
+        Mark => SUB_IDLE,
+        Entries | Vote | Truncate | Version | Seal => 0,
+    };
+    let is_known = header[47] <= sub_max
+        && header[29] & !(FLAG_COPY | FLAG_DOUBLED) == 0
+        && get_u16(header, 30) & !PRESENT_ALL == 0;
+    is_known.then_some(kind)
+}
+
+/// True if the bytes begin with a frame header that is intact, but that this build cannot read.
+pub(crate) fn is_of_later_release(bytes: &[u8], ids: &OwnerIds, segment: u64, offset: u64) -> bool {
+    is_intact(bytes, ids, segment, offset) && known_kind(bytes).is_none()
+}
+
 impl FrameHeader {
     pub(crate) fn encode(&self, ids: &OwnerIds, out: &mut [u8]) {
         debug_assert_eq!(out.len(), FRAME_HEADER_BYTES);
@@ -335,23 +367,13 @@ impl FrameHeader {
         segment: u64,
         offset: u64,
     ) -> Option<FrameHeader> {
-        if bytes.len() < FRAME_HEADER_BYTES || get_u32(bytes, 0) != FRAME_MAGIC {
+        if !is_intact(bytes, ids, segment, offset) {
             return None;
         }
-        let bytes = &bytes[..FRAME_HEADER_BYTES];
-        if crc32fast::hash(&bytes[8..]) != get_u32(bytes, 4) {
-            return None;
-        }
+        let kind = known_kind(bytes)?;
         let incarnation = get_u32(bytes, 24);
-        if get_u64(bytes, 8) != salt(ids, segment, incarnation) || get_u64(bytes, 16) != offset {
-            return None;
-        }
-        let kind = FrameKind::from_u8(bytes[28])?;
         let flags = bytes[29];
         let present = get_u16(bytes, 30);
-        if flags & !(FLAG_COPY | FLAG_DOUBLED) != 0 || present & !PRESENT_ALL != 0 {
-            return None;
-        }
         let header = FrameHeader {
             segment,
             offset,

@@ -58,6 +58,8 @@
 //!   node sends a vote only after syncing it. Then: cut.
 //! - Both copies of a segment's header are bad, its frames were synced: beyond repair. Then:
 //!   refused, untouched.
+//! - An intact header with an unknown kind, subtype or flag: a frame of a later release. Then:
+//!   refused, untouched.
 //! - Leftovers of cut frames, after the end of the log: data from an earlier opening of the log (an
 //!   older incarnation). Then: zeroed before anything is appended.
 //! - Blocks that cannot be read, after the end of the log or in a preallocated segment: never used.

@@ -798,6 +798,36 @@ fn a_segment_without_header_is_refused_if_it_held_data() {
     );
 }
 
+/// The frame is the Mark after the first entry. If it counted as damaged, recovery would skip it,
+/// because it holds no entries.
+#[test]
+fn a_frame_of_a_later_release_is_refused_and_untouched() {
+    // The kind, a flag, a field that is present, and the subtype.
+    for field in [28, 29, 31, 47] {
+        let mut case = default_case();
+        case.append(1);
+        let (path, end) = case.end();
+        case.append(2);
+        case.power_cut();
+        let mark = end - BATCH_END;
+        let bytes = case.machine.disk.durable_bytes(&path).unwrap();
+        let mut header = bytes[mark as usize..end as usize].to_vec();
+        header[field] |= 0x80;
+        let crc = crc32fast::hash(&header[8..]);
+        header[4..8].copy_from_slice(&crc.to_le_bytes());
+        for (at, byte) in (mark..).zip(header) {
+            case.overwrite(&path, at..at + 1, byte);
+        }
+        let before = case.bytes();
+        let is_refused = matches!(case.open(), Err(journal_log::Error::Invalid { .. }));
+        assert!(is_refused, "byte {field}");
+        assert!(
+            case.bytes() == before,
+            "the files of a refused log must not change"
+        );
+    }
+}
+
 #[test]
 fn cut_frames_never_reappear() {
     let mut case = default_case();

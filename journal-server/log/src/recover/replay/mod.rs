@@ -32,7 +32,7 @@ use crate::format::scan::{
 use crate::format::{
     BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameHeaderLogState, FrameKind,
     NOT_TRUNCATED, RaftHints, SealIndex, SegmentHeader, TRAILER_BYTES, decode_trailer,
-    decode_versions,
+    decode_versions, is_of_later_release,
 };
 use crate::shared::index::{Segment, SparseIndex};
 use crate::shared::open_hole::OpenHole;
@@ -447,6 +447,13 @@ impl SegmentReplayer {
                 }
                 unread => unread,
             };
+            let head = window.get(at, FRAME_HEADER_BYTES as u64).map_err(reading)?;
+            if is_of_later_release(&head, &self.ids, begun.number, at) {
+                return Err(Error::Invalid {
+                    path: begun.path.clone(),
+                    why: format!("a later release wrote the frame at {at}: upgrade this node"),
+                });
+            }
             // A frame that is written twice is good if either copy is good.
             if let Some((copy, payload)) =
                 second_copy(&mut window, &self.ids, begun.number, at, incarnation)
