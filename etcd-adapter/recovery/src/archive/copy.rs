@@ -158,7 +158,8 @@ pub enum CopyError {
     Forked(JournalForked),
     /// The journal is of another cluster than this archived timeline.
     Foreign(Timeline),
-    /// The archive has another key, or the journal belongs to another program. No retry helps.
+    /// The archive has another key or a later format, or the journal belongs to another program. No
+    /// retry helps.
     Unsuitable(anyhow::Error),
     Failed(anyhow::Error),
 }
@@ -329,7 +330,9 @@ impl ArchiveCopier {
             .timelines()
             .await
             .map_err(|error| match error {
-                ArchiveReadError::WrongKey { .. } => CopyError::Unsuitable(error.into()),
+                ArchiveReadError::WrongKey { .. } | ArchiveReadError::UnknownFormat { .. } => {
+                    CopyError::Unsuitable(error.into())
+                }
                 ArchiveReadError::Missing(error)
                 | ArchiveReadError::Unavailable(error)
                 | ArchiveReadError::Damaged(error) => CopyError::Failed(error),
@@ -498,7 +501,11 @@ impl ArchiveCopier {
                 }
                 // A damaged part proves nothing, and must not stop the archiving. A trial restore
                 // reports the damage.
-                Err(ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_)) => Vec::new(),
+                Err(
+                    ArchiveReadError::WrongKey { .. }
+                    | ArchiveReadError::UnknownFormat { .. }
+                    | ArchiveReadError::Damaged(_),
+                ) => Vec::new(),
             };
             if let Some(mark) = archived.last().and_then(|run| run.mark) {
                 // Every later call compares the mark, too.
@@ -694,6 +701,9 @@ impl ArchiveCopier {
         let has_record = match self.archive.record(timeline).await {
             Ok(_) => true,
             Err(ArchiveReadError::Unavailable(error)) => return Err(error.into()),
+            Err(error @ ArchiveReadError::UnknownFormat { .. }) => {
+                return Err(CopyError::Unsuitable(error.into()));
+            }
             Err(_) => false,
         };
         let restorable = &self.metrics.restorable;

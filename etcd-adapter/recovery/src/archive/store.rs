@@ -206,6 +206,9 @@ pub enum ArchiveReadError {
     Unavailable(anyhow::Error),
     #[error("cannot read {path} from the archive: {why}")]
     WrongKey { path: Path, why: WrongKey },
+    /// A later release has written the timeline.
+    #[error("{path} is of format {format}, which this program does not know: upgrade this program")]
+    UnknownFormat { path: Path, format: u32 },
     /// The object was read, but its content cannot be used.
     #[error(transparent)]
     Damaged(anyhow::Error),
@@ -343,7 +346,7 @@ impl Archive {
     ///
     /// Fails with [`ArchiveReadError::WrongKey`] if the key suits no record. Readers and the copier
     /// begin here, so the copier never takes the archive of another key for an empty one, and never
-    /// mixes two keys in it.
+    /// mixes two keys in it. For the same reason, it fails if a timeline has an unknown format.
     pub async fn timelines(&self) -> Result<Vec<ListedTimeline>, ArchiveReadError> {
         let listed = self.stores.quick.list_with_delimiter(Some(&self.root));
         let listed = listed.await.map_err(cannot_list);
@@ -356,6 +359,7 @@ impl Archive {
                     Ok(record) => Some(record),
                     // A store that does not answer proves nothing about the record.
                     Err(error @ ArchiveReadError::Unavailable(_)) => return Err(error),
+                    Err(error @ ArchiveReadError::UnknownFormat { .. }) => return Err(error),
                     Err(error @ ArchiveReadError::WrongKey { .. }) => {
                         wrong_key = Some(error);
                         None
@@ -380,7 +384,7 @@ impl Archive {
     ) -> Result<ArchivedJournalRecord, ArchiveReadError> {
         let path = self.directory(timeline).join("journal");
         let stored = self.get(&path).await?;
-        read_journal_record(&path, &stored).map_err(ArchiveReadError::Damaged)
+        read_journal_record(path, &stored)
     }
 
     /// Creates the timeline of a journal. Idempotent.
@@ -498,6 +502,7 @@ impl Archive {
             Ok(checkpoint) => Ok(Some(checkpoint)),
             Err(ArchiveReadError::Missing(_)) => Ok(None),
             Err(ArchiveReadError::Unavailable(error)) => Err(error),
+            Err(error @ ArchiveReadError::UnknownFormat { .. }) => Err(error.into()),
             Err(error @ (ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_))) => {
                 tracing::error!(%path, "the record of an archived checkpoint is damaged: {error:#}");
                 Ok(None)
@@ -559,6 +564,7 @@ impl Archive {
                 Err(ArchiveReadError::Missing(error) | ArchiveReadError::Unavailable(error)) => {
                     return Err(error);
                 }
+                Err(error @ ArchiveReadError::UnknownFormat { .. }) => return Err(error.into()),
                 Err(error @ (ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_))) => {
                     ensure!(
                         listed - parts.len() < UNREADABLE_END_MAX,
@@ -751,7 +757,9 @@ fn read_error(part: &ArchivePart, error: ArchiveReadError) -> TailError {
         ArchiveReadError::Missing(error) | ArchiveReadError::Unavailable(error) => {
             unavailable(error)
         }
-        ArchiveReadError::WrongKey { .. } | ArchiveReadError::Damaged(_) => {
+        ArchiveReadError::WrongKey { .. }
+        | ArchiveReadError::UnknownFormat { .. }
+        | ArchiveReadError::Damaged(_) => {
             tracing::error!("a part of the archive cannot be read: {error:#}");
             TailError::Gap { start: part.to }
         }
@@ -777,14 +785,21 @@ fn read_part(part: &ArchivePart, compressed: &[u8]) -> anyhow::Result<Vec<EntryR
     Ok(runs)
 }
 
-fn read_journal_record(path: &Path, record: &[u8]) -> anyhow::Result<ArchivedJournalRecord> {
-    let record: ArchivedJournalRecord = serde_json::from_slice(record)?;
-    ensure!(
-        record.format <= FORMAT,
-        "{path} is of format {}, which this program does not know",
-        record.format
-    );
-    Ok(record)
+/// Reads the format first, because a later format may lack the other fields.
+fn read_journal_record(
+    path: Path,
+    record: &[u8],
+) -> Result<ArchivedJournalRecord, ArchiveReadError> {
+    #[derive(Deserialize)]
+    struct AnyFormat {
+        format: u32,
+    }
+    let damaged = |error: serde_json::Error| ArchiveReadError::Damaged(error.into());
+    let AnyFormat { format } = serde_json::from_slice(record).map_err(damaged)?;
+    if format > FORMAT {
+        return Err(ArchiveReadError::UnknownFormat { path, format });
+    }
+    serde_json::from_slice(record).map_err(damaged)
 }
 
 fn read_record(position: Position, record: &[u8]) -> anyhow::Result<RegisteredCheckpoint> {
@@ -1174,6 +1189,17 @@ mod tests {
             names,
             [(TIMELINE, None), (whole, Some("whole".to_owned()))].into()
         );
+    }
+
+    /// If the record counted as damaged, the copier would write its own over it, and go on.
+    #[tokio::test]
+    async fn an_archive_with_a_timeline_of_a_later_format_is_refused() {
+        let archive = archive(&[(10, 30)], &[]).await;
+        let path = archive.directory(TIMELINE).join("journal");
+        let record = format!(r#"{{"format":{}}}"#, FORMAT + 1);
+        archive.put(&path, record.into()).await.unwrap();
+        let error = archive.timelines().await.unwrap_err().to_string();
+        assert!(error.contains("upgrade this program"), "{error}");
     }
 
     #[tokio::test]
