@@ -73,6 +73,7 @@ pub enum DirectoryState {
 
 /// How a member came to its journal. Writing the record commits the directory to the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct MemberOriginRecord {
     pub origin: MemberOrigin,
     /// `None` for a member without a node.
@@ -100,6 +101,7 @@ pub enum MemberOrigin {
 
 /// How a member's node starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodePlan {
     /// The node's first address (`host:port`), after which it is named.
     pub address: String,
@@ -533,5 +535,14 @@ mod tests {
                 .to_string()
                 .contains("holds both etcd's data and a journal")
         );
+    }
+
+    /// The member would drop the field when it writes the record again.
+    #[test]
+    fn a_record_with_an_unknown_field_is_refused() {
+        let record = MemberOriginRecord::new(MemberOrigin::Formed, None, Vec::new());
+        let mut json = serde_json::to_value(record).unwrap();
+        json["later"] = true.into();
+        assert!(serde_json::from_value::<MemberOriginRecord>(json).is_err());
     }
 }

@@ -53,6 +53,7 @@ impl JournalForked {
 
 /// The record as JSON, so that an operator can read it.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct File {
     journal: String,
     cluster_id: String,
@@ -143,5 +144,19 @@ impl LocalJournalRecord {
             is_ahead,
             fork: fork.map(JournalForked),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Like `fork`, a later field may forbid the adapter to serve.
+    #[test]
+    fn a_record_with_an_unknown_field_is_refused() {
+        let known = r#""journal":"k","cluster_id":"c","id":3,"key":1,"lineage":2,"generation":0,"is_ahead":false"#;
+        let decode = |more| LocalJournalRecord::decode(format!("{{{known}{more}}}").as_bytes());
+        assert!(decode("").is_ok());
+        assert!(decode(r#","later":true"#).is_err());
     }
 }

@@ -51,6 +51,7 @@ const DELETED_BYTES_PER_SECOND: f64 = 400e6;
 
 /// The attempt in which this member may have said `Checked`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct UndecidedAttempt {
     /// The lineage of the journal `switch`. In another journal, the same position would be another
     /// attempt.
@@ -63,6 +64,7 @@ pub struct UndecidedAttempt {
 
 /// Names the journal and the store that the rollback keeps until stock etcd has served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct JournalKeptByRollback {
     /// The lineage of the journal `switch`, which identifies the cluster of the nodes.
     pub lineage: u64,

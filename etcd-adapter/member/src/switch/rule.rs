@@ -20,6 +20,7 @@ pub type MemberNodeId = u64;
 
 /// What the members must agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SwitchTerms {
     pub to: ServingEngine,
     /// All members, each with its peer address.
@@ -27,6 +28,7 @@ pub struct SwitchTerms {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum SwitchEntry {
     Ready {
         node: MemberNodeId,
@@ -41,6 +43,7 @@ pub enum SwitchEntry {
 
 /// The part of etcd's history that is imported as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ImportBase {
     pub revision: i64,
     pub compact_revision: i64,
@@ -48,6 +51,7 @@ pub struct ImportBase {
 
 /// The journal that holds the base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ImportedJournal {
     pub journal: u64,
     /// The sum of the hashes of the base's rows.
@@ -56,6 +60,7 @@ pub struct ImportedJournal {
 
 /// How far etcd's writes since the base are in that journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FeedProgress {
     /// The position after their last entry.
     pub tail: u64,
@@ -65,6 +70,7 @@ pub struct FeedProgress {
 
 /// `Base`, `Imported`, `Warm`, `Fed` and `Sealed` occur only on the way to the journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum SwitchStep {
     /// A heartbeat. It is also each member's first step.
     Alive,
@@ -532,5 +538,19 @@ mod tests {
                 [None, (done.len() == 3).then_some(SwitchAction::Seal), None]
             );
         });
+    }
+
+    /// A member that ignored the field could reach another verdict than the others.
+    #[test]
+    fn an_entry_with_an_unknown_field_is_refused() {
+        let entry = step(1, 1, SwitchStep::Fed(FeedProgress { tail: 2, sum: 3 }));
+        for object in ["/Step", "/Step/step/Fed"] {
+            let mut json = serde_json::to_value(&entry).unwrap();
+            json.pointer_mut(object).unwrap()["later"] = true.into();
+            assert!(
+                serde_json::from_value::<SwitchEntry>(json).is_err(),
+                "{object}"
+            );
+        }
     }
 }
