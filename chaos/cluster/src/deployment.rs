@@ -391,6 +391,24 @@ impl Deployment {
         Ok(())
     }
 
+    /// Installs the programs of this directory for the server and the node with this number, from
+    /// their next start on.
+    pub fn install_programs(&self, number: usize, programs: &Path) -> anyhow::Result<()> {
+        if let Some(node) = self.nodes().get(number) {
+            node.set_program(programs.join("journal-server"));
+        }
+        let server = &self[number];
+        let program = programs.join("etcd-adapter");
+        if self.setup.has_members {
+            let link = server.bin().join("etcd");
+            std::fs::remove_file(&link)?;
+            std::os::unix::fs::symlink(program, link)?;
+        } else {
+            server.set_program(program);
+        }
+        Ok(())
+    }
+
     /// Cuts these zones off from the others, until [`Deployment::join_zones`]. Their running
     /// processes still reach each other, and clients still reach every server. Separate adapters
     /// also reach each other. Panics without [`Setup::zones`].

@@ -21,7 +21,7 @@ pub struct Node {
     node: NodeLayout,
     /// The node's directory, which contains `data/` and the file `log`.
     home: PathBuf,
-    server: PathBuf,
+    program: Mutex<PathBuf>,
     flags: Vec<String>,
     timers: Timers,
     overrides: Mutex<Overrides>,
@@ -62,7 +62,7 @@ impl Node {
         Ok(Node {
             node,
             home,
-            server,
+            program: Mutex::new(server),
             flags,
             timers,
             overrides,
@@ -122,6 +122,11 @@ impl Node {
             .insert(name.to_owned(), value.into());
     }
 
+    /// Replaces the program, from the next start on.
+    pub(crate) fn set_program(&self, program: PathBuf) {
+        *self.program.lock() = program;
+    }
+
     pub(crate) fn set_launcher(&self, launcher: Vec<PathBuf>) {
         self.overrides.lock().launcher = launcher;
     }
@@ -129,8 +134,9 @@ impl Node {
     /// Starts the process. The node is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
         let overrides = self.overrides.lock();
-        let mut command = Command::new(overrides.launcher.first().unwrap_or(&self.server));
-        command.args(overrides.launcher.iter().chain([&self.server]).skip(1));
+        let program = self.program.lock().clone();
+        let mut command = Command::new(overrides.launcher.first().unwrap_or(&program));
+        command.args(overrides.launcher.iter().chain([&program]).skip(1));
         let is_kept = |flag: &&String| {
             !overrides
                 .flags
