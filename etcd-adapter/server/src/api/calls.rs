@@ -401,6 +401,7 @@ impl RunningCall {
                 body,
                 started: self,
                 deadline,
+                messages: MessageCounter::default(),
             })
         })
     }
@@ -448,22 +449,33 @@ fn code_of(headers: &HeaderMap) -> Option<usize> {
     )
 }
 
-/// The number of messages in a chunk of a response. Each chunk consists of whole messages.
-fn messages_in(mut chunk: &[u8]) -> u64 {
-    let mut messages = 0;
-    while let Some(length) = chunk.get(1..).and_then(number) {
-        chunk = chunk
-            .get(GRPC_PREFIX_BYTES + length as usize..)
-            .unwrap_or_default();
-        messages += 1;
+/// Finds the messages in the chunks of a response. A message may span chunks, but its prefix never
+/// does.
+#[derive(Default)]
+struct MessageCounter {
+    /// The bytes of the last message that are still to come.
+    missing_bytes: usize,
+}
+
+impl MessageCounter {
+    /// Returns the number of messages that begin in this chunk.
+    fn count(&mut self, chunk: &[u8]) -> u64 {
+        let mut messages = 0;
+        let mut next = self.missing_bytes;
+        while let Some(length) = chunk.get(next + 1..).and_then(number) {
+            next += GRPC_PREFIX_BYTES + length as usize;
+            messages += 1;
+        }
+        self.missing_bytes = next.saturating_sub(chunk.len());
+        messages
     }
-    messages
 }
 
 struct CountedBody {
     body: Body,
     started: RunningCall,
     deadline: Option<Pin<Box<Sleep>>>,
+    messages: MessageCounter,
 }
 
 impl http_body::Body for CountedBody {
@@ -475,6 +487,7 @@ impl http_body::Body for CountedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         if self.started.code.is_none()
+            && self.messages.missing_bytes == 0
             && let Some(deadline) = &mut self.deadline
             && deadline.as_mut().poll(context).is_ready()
         {
@@ -493,9 +506,10 @@ impl http_body::Body for CountedBody {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let (Some(data), Some(method)) = (frame.data_ref(), self.started.method)
         {
+            let messages = self.messages.count(data);
             self.started.calls.counts[method]
                 .sent
-                .fetch_add(messages_in(data), Ordering::Relaxed);
+                .fetch_add(messages, Ordering::Relaxed);
         }
         polled
     }
@@ -512,6 +526,14 @@ impl http_body::Body for CountedBody {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_of_many_chunks_counts_once() {
+        let mut messages = MessageCounter::default();
+        assert_eq!(messages.count(b"\0\0\0\0\x01a\0\0\0\0\x15b"), 2);
+        assert_eq!(messages.count(&[0; 20]), 0);
+        assert_eq!(messages.count(&[0; 5]), 1);
+    }
 
     #[test]
     fn methods_are_sorted_so_that_each_is_found() {

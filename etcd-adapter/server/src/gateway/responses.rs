@@ -11,6 +11,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use etcd_http2::grpc::{GRPC_PREFIX_BYTES, number};
+use etcd_memory::ChargedBytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::Full;
@@ -36,10 +38,7 @@ const WHOLE_BYTES: usize = 16 << 10;
 /// status depends on which of the two arrives.
 pub async fn translate(method: &'static MethodSchema, response: Response<Body>) -> Response<Body> {
     let (parts, body) = response.into_parts();
-    let mut messages = Messages {
-        body,
-        unread: Bytes::new(),
-    };
+    let mut messages = Messages::new(body);
     let first = match Status::from_header_map(&parts.headers) {
         Some(status) => Err(status),
         None => messages.next().await.transpose(),
@@ -187,9 +186,46 @@ impl Line {
 struct Messages {
     body: Body,
     unread: Bytes,
+    /// The chunks of a message that is not complete yet. A large watch response has many.
+    joined: Vec<u8>,
+}
+
+/// The length of the first message with its prefix, once that prefix is there. The compression flag
+/// in the first byte is never set, because no request asks for compression.
+fn message_end(bytes: &[u8]) -> Option<usize> {
+    let length = number(bytes.get(1..)?)?;
+    Some(GRPC_PREFIX_BYTES + length as usize)
 }
 
 impl Messages {
+    fn new(body: Body) -> Messages {
+        Messages {
+            body,
+            unread: Bytes::new(),
+            joined: Vec::new(),
+        }
+    }
+
+    fn push(&mut self, chunk: Bytes) {
+        if self.unread.is_empty() && self.joined.is_empty() {
+            self.unread = chunk;
+            return;
+        }
+        let begun = std::mem::take(&mut self.unread);
+        self.joined.extend_from_slice(&begun);
+        self.joined.extend_from_slice(&chunk);
+        let Some(end) = message_end(&self.joined) else {
+            return;
+        };
+        if self.joined.len() < end {
+            self.joined.reserve_exact(end - self.joined.len());
+            return;
+        }
+        // The last chunk holds the reservation of the whole message, so the copy keeps it.
+        let joined = std::mem::take(&mut self.joined);
+        self.unread = Bytes::from_owner(ChargedBytes(joined.into(), chunk));
+    }
+
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         poll_fn(|context| self.poll_next(context)).await
     }
@@ -197,17 +233,11 @@ impl Messages {
     /// The next message, or the status if the call failed.
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            // Skip the compression flag in the first byte. It is never set, because no request asks
-            // for compression.
-            if let Some(length) = self
-                .unread
-                .get(1..5)
-                .and_then(|length| length.try_into().ok())
+            if let Some(end) = message_end(&self.unread)
+                && self.unread.len() >= end
             {
-                let end = 5 + u32::from_be_bytes(length) as usize;
-                if self.unread.len() >= end {
-                    return Poll::Ready(Some(Ok(self.unread.split_to(end).slice(5..))));
-                }
+                let message = self.unread.split_to(end).slice(GRPC_PREFIX_BYTES..);
+                return Poll::Ready(Some(Ok(message)));
             }
             match ready!(http_body::Body::poll_frame(
                 Pin::new(&mut self.body),
@@ -215,10 +245,7 @@ impl Messages {
             )) {
                 None => return Poll::Ready(None),
                 Some(frame) => match frame?.into_data() {
-                    Ok(data) if self.unread.is_empty() => self.unread = data,
-                    // Joining copies the bytes, but little is ever left in `unread`, because tonic
-                    // yields whole messages.
-                    Ok(data) => self.unread = [&self.unread[..], &data[..]].concat().into(),
+                    Ok(chunk) => self.push(chunk),
                     Err(frame) => {
                         let status = frame
                             .into_trailers()
@@ -286,4 +313,33 @@ fn http_status(code: Code) -> StatusCode {
         Code::DeadlineExceeded => 504,
     };
     StatusCode::from_u16(number).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use http_body_util::StreamBody;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_message_of_many_chunks_keeps_its_reservation() {
+        let reservation = Arc::new(());
+        let chunks = [
+            Bytes::from_static(b"\0\0\0\0\x06ab"),
+            Bytes::from_static(b"cd"),
+            Bytes::from_owner(ChargedBytes("ef".into(), reservation.clone())),
+            Bytes::from_static(b"\0\0\0\0\x01g"),
+        ];
+        let frames = chunks.map(|chunk| Ok::<_, Status>(Frame::data(chunk)));
+        let mut messages = Messages::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
+
+        let message = messages.next().await.unwrap().unwrap();
+        assert_eq!(message, "abcdef");
+        assert_eq!(Arc::strong_count(&reservation), 2);
+        drop(message);
+        assert_eq!(Arc::strong_count(&reservation), 1);
+        assert_eq!(messages.next().await.unwrap().unwrap(), "g");
+    }
 }
