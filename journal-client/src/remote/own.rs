@@ -19,9 +19,12 @@ use crate::journal::EntryRun;
 const BUSY_BYTES_PER_SECOND: u64 = 5_000_000;
 /// The rate of bytes is averaged over at least this time.
 const RATE_PERIOD: Duration = Duration::from_secs(1);
-/// The node keeps up if it delivers an entry within this time after the client has heard of it.
-/// It is also the interval of that check, so a stall costs up to twice this time.
-const LAG_MAX: Duration = Duration::from_millis(100);
+/// The interval of the checks. The node is late at a check if it has not delivered an entry of which
+/// the client had heard at an earlier one.
+const CHECK_EVERY: Duration = Duration::from_millis(10);
+/// The node has fallen behind once its late checks outnumber the others by this many. That takes a
+/// stall of 100 ms, or a steady lag of over 20 ms.
+const LATE_CHECKS_MAX: u32 = 10;
 /// After the node has fallen behind, the reader stays with the leader for this time. So a node
 /// that remains slow delays the reader for less than a hundredth of the time.
 const PAUSE: Duration = Duration::from_secs(30);
@@ -59,11 +62,12 @@ enum State {
     WithLeader {
         at_least_until: Instant,
     },
-    /// At `check_at`, the reader must have reached `due`.
+    /// At `check_at`, the reader should have reached `due`.
     Alone {
         address: String,
         check_at: Instant,
         due: Position,
+        late_checks: u32,
     },
 }
 
@@ -117,24 +121,40 @@ impl LeaderOffload {
             && let Some(address) = self.node.address.clone().or_else(follower)
             && leader().is_some_and(|leader| leader != address)
         {
-            self.expect(address, run.to, now);
+            self.state = State::Alone {
+                address,
+                check_at: now + CHECK_EVERY,
+                due: run.to,
+                late_checks: 0,
+            };
         }
     }
 
     /// Call this only while the node has nothing to deliver, so that a slow caller is not taken
     /// for a slow node. The reader is at `next`, and the client has heard of `tail`.
     pub fn check(&mut self, next: Position, tail: Position, now: Instant) {
-        let State::Alone { address, due, .. } = self.state.clone() else {
+        let State::Alone {
+            check_at,
+            due,
+            late_checks,
+            ..
+        } = &mut self.state
+        else {
             return;
         };
-        if next < due {
+        *check_at = now + CHECK_EVERY;
+        if next < *due {
+            *late_checks += 1;
+        } else {
+            *late_checks = late_checks.saturating_sub(1);
+            *due = tail;
+        }
+        if *late_checks >= LATE_CHECKS_MAX {
             self.on_failure(now);
         } else if self.take_load(now).is_some_and(|load| load < 0.5) {
             self.state = State::WithLeader {
                 at_least_until: now,
             };
-        } else {
-            self.expect(address, tail, now);
         }
     }
 
@@ -142,15 +162,6 @@ impl LeaderOffload {
     pub fn on_failure(&mut self, now: Instant) {
         self.state = State::WithLeader {
             at_least_until: now + PAUSE,
-        };
-    }
-
-    fn expect(&mut self, address: String, due: Position, now: Instant) {
-        let check_at = now + LAG_MAX;
-        self.state = State::Alone {
-            address,
-            check_at,
-            due,
         };
     }
 
@@ -163,5 +174,36 @@ impl LeaderOffload {
         self.counted_since = now;
         let rate = std::mem::take(&mut self.bytes) as f64 / period.as_secs_f64();
         Some(rate / self.node.busy_bytes_per_second as f64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A journal gets an entry each millisecond, which the node delivers `lag_ms` later. Returns
+    /// whether the reader is still with that node alone after 0.9 s.
+    fn stays_with_lag(lag_ms: u64) -> bool {
+        let began = Instant::now();
+        let mut offload = LeaderOffload::new(OwnNode::at(None), began);
+        offload.state = State::Alone {
+            address: "follower".into(),
+            check_at: began,
+            due: Position(0),
+            late_checks: 0,
+        };
+        for ms in (0..900).step_by(CHECK_EVERY.as_millis() as usize) {
+            let tail = 1000 + ms;
+            let now = began + Duration::from_millis(ms);
+            offload.check(Position(tail - lag_ms), Position(tail), now);
+        }
+        offload.alone().is_some()
+    }
+
+    #[test]
+    fn a_node_that_lags_steadily_is_left() {
+        assert!(stays_with_lag(20));
+        assert!(!stays_with_lag(25));
+        assert!(!stays_with_lag(90));
     }
 }
