@@ -319,8 +319,15 @@ impl MvccGarbageCollector {
             );
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
-        let is_urgent = self.is_sweeping() && self.is_space_awaited(Revision::MAX);
+        let is_urgent = self.is_sweeping() && !self.may_pace_sweep();
         self.view.store().set_urgent(is_urgent);
+    }
+
+    /// A paced sweep leaves garbage for longer. That pays only if it protects the syncs of a log on
+    /// the same disk, so never on a tmpfs of the adapter's own.
+    fn may_pace_sweep(&self) -> bool {
+        let space = self.store_space.as_ref();
+        space.is_some_and(StoreSpace::is_shared) && !self.is_space_awaited(Revision::MAX)
     }
 
     /// Whether the store is short of space, or a client waits for Defragment up to `floor`.

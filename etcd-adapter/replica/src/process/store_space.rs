@@ -126,6 +126,10 @@ impl StoreSpace {
         }
     }
 
+    pub fn is_shared(&self) -> bool {
+        self.file_system == FileSystemSharing::Shared
+    }
+
     /// Whether the free space was below the reserve at the last [`StoreSpace::refresh`].
     pub fn is_below_reserve(&self) -> bool {
         self.below_reserve.load(Ordering::Relaxed)
