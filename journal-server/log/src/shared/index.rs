@@ -243,6 +243,12 @@ impl SparseIndex {
         self.segments.values().map(|segment| segment.end).sum()
     }
 
+    /// The written bytes of the segment that the writer fills.
+    pub(crate) fn newest_segment_bytes(&self) -> u64 {
+        let newest = self.segments.values().next_back();
+        newest.map_or(0, |segment| segment.end)
+    }
+
     /// Bytes from the first place above a position to the end of the log.
     pub(crate) fn bytes_above(&self, position: u64) -> u64 {
         let Some(first) = self.spots_from(position.saturating_add(1)).next() else {

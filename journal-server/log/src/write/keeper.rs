@@ -20,6 +20,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// a piece, so the pieces follow the load: the writer wakes the keeper as it fills the present
 /// segment. Without that, the keeper pauses this long between two pieces.
 const PIECE_PAUSE: Duration = Duration::from_secs(1);
+/// The pause while the zeros lag behind the writes, as after large batches or a start. It leaves
+/// most of the disk to the writer.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(4);
 
 pub struct SegmentKeeper {
     shared: Arc<LogShared>,
@@ -150,12 +153,21 @@ impl SegmentKeeper {
     fn pause_after(&self, done: &io::Result<WorkLeft>) -> Option<Duration> {
         match done {
             Ok(WorkLeft::Nothing) => None,
+            Ok(WorkLeft::More) if self.is_behind() => Some(CATCH_UP_PAUSE),
             Ok(WorkLeft::More) => Some(PIECE_PAUSE),
             Err(error) => {
                 self.log_error(error);
                 Some(RETRY_DELAY)
             }
         }
+    }
+
+    /// The zeros begin at a quarter of the present segment, and advance twice as fast as its writes.
+    fn is_behind(&self) -> bool {
+        let preallocator = &self.shared.preallocator;
+        let written = self.shared.index.read().newest_segment_bytes();
+        let due = 2 * written.saturating_sub(self.shared.options.segment_bytes / 4);
+        preallocator.disk_bytes() + preallocator.piece_bytes() < due
     }
 }
 
@@ -238,20 +250,25 @@ mod tests {
         std::mem::take(&mut log.shared.keeper.state.lock().requested)
     }
 
-    /// A burst of zeros would delay the syncs of a quiet journal.
+    /// A burst of zeros would delay the syncs of a quiet journal. A large entry spans several pieces,
+    /// but wakes the keeper only once.
     #[test]
     fn zeros_follow_the_writes_and_are_ready_in_time() {
         const SEGMENT_BYTES: u64 = 1 << 20;
-        let (log, mut writer, mut keeper) = open_empty(&FaultDisk::new(1), SEGMENT_BYTES);
-        let mut position = 0;
-        while !log.shared.preallocator.is_ready() {
-            position += 1;
-            if append_wakes(&log, &mut writer, position, 300) {
-                keeper.step().unwrap();
+        for entry_bytes in [300, 10_000] {
+            let (log, mut writer, mut keeper) = open_empty(&FaultDisk::new(1), SEGMENT_BYTES);
+            let mut position = 0;
+            while !log.shared.preallocator.is_ready() {
+                position += 1;
+                let mut is_due = append_wakes(&log, &mut writer, position, entry_bytes);
+                while is_due {
+                    let done = keeper.step();
+                    is_due = keeper.pause_after(&done) == Some(CATCH_UP_PAUSE);
+                }
             }
+            let percent = 100 * log.written_bytes() / SEGMENT_BYTES;
+            assert!((70..80).contains(&percent), "ready at {percent} %");
         }
-        let percent = 100 * log.written_bytes() / SEGMENT_BYTES;
-        assert!((70..80).contains(&percent), "ready at {percent} %");
     }
 
     /// After a failed step, write batches must not wake the keeper before its `RETRY_DELAY` is
