@@ -213,11 +213,17 @@ func (l *sharedLease) get(client *clientv3.Client, ttl time.Duration) (clientv3.
 // It first refuses a real cluster, because the load would overwrite that key and compact.
 func markAsKubernetes(clients []*clientv3.Client) {
 	for _, client := range clients {
+		refuseKubernetes(client)
 		ctx, cancel := callContext()
-		if must(client.Get(ctx, "/registry/namespaces/default", clientv3.WithCountOnly())).Count > 0 {
-			check(fmt.Errorf("refusing %s, because it holds Kubernetes' data", urlOf(client)))
-		}
 		must(client.Put(ctx, "/registry/namespaces/kube-system", "kube-system"))
 		cancel()
+	}
+}
+
+func refuseKubernetes(client *clientv3.Client) {
+	ctx, cancel := callContext()
+	defer cancel()
+	if must(client.Get(ctx, "/registry/namespaces/default", clientv3.WithCountOnly())).Count > 0 {
+		check(fmt.Errorf("refusing %s, because it holds Kubernetes' data", urlOf(client)))
 	}
 }

@@ -238,6 +238,13 @@ func (r *run) startCompactions(every time.Duration) {
 func (r *run) compact(client *clientv3.Client, every time.Duration) {
 	var previous int64
 	for ; !r.hasEnded.Load(); time.Sleep(every) {
+		// An API server may have begun to use the cluster since the last check.
+		if keyRoot == ownPrefix {
+			if err := refuseForeignKeys([]*clientv3.Client{client}); err != nil {
+				r.problems.add("a compaction was left out: "+err.Error(), 1)
+				continue
+			}
+		}
 		ctx, cancel := callContext()
 		response, err := client.Put(ctx, keyRoot+"compact_rev_key", fmt.Sprint(previous))
 		if err == nil && previous > 0 {

@@ -23,6 +23,7 @@ func fill() func() {
 	isEncrypted := flag.Bool("encrypt", false, "write values that do not compress")
 	return func() {
 		client := mainStore.connect()[0]
+		refuseKubernetes(client)
 		const atOnce = 10
 		transactions := slices.Collect(slices.Chunk(mathrand.Perm(*count), atOnce))
 		forEach(len(transactions), createdAtOnce, func(i int) {
