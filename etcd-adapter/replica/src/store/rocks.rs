@@ -755,7 +755,8 @@ mod tests {
     fn a_sweep_writes_no_faster_than_the_pace() {
         let dir = tempfile::tempdir().unwrap();
         let rocks = open_attached(dir.path());
-        let noise = (0..1_000_000u64)
+        // 32 MB, because the limiter may have 16 MB left of what it has granted at full speed.
+        let noise = (0..4_000_000u64)
             .flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
         let row = Row {
             at: VersionId::start_of(1),
