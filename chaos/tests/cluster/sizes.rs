@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use journal_client::{AppendError, Entry, Journal, ReadJournal, RefusalReason};
 use local_cluster::check::traffic::read_all;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, eventually};
 use proto::journal::journal_client::JournalClient;
 use proto::journal::{self as wire, AppendRequest};
 use tonic::Code;
@@ -62,14 +62,6 @@ async fn clients_respect_a_small_message_limit() {
 async fn a_message_above_the_limit_ends_its_stream() {
     let cluster = cluster("1KiB").await;
     let journal = cluster.journal("small").await.unwrap();
-    // This waits until the new leader serves, because the call below is not repeated.
-    journal.check_tail().await.unwrap();
-    let leader = cluster
-        .node(cluster.leader_of(journal.id()).await.unwrap())
-        .endpoint();
-    let channel = Endpoint::from_shared(format!("http://{leader}"))
-        .unwrap()
-        .connect_lazy();
     let payload = vec![7; 900];
     let entry = wire::Entry {
         crc: crc32fast::hash(&payload),
@@ -83,12 +75,16 @@ async fn a_message_above_the_limit_ends_its_stream() {
         mark: None,
         at: None,
     };
-    let messages = tokio_stream::iter([message(1), message(100)]);
-    let mut replies = JournalClient::new(channel)
-        .append(messages)
-        .await
-        .unwrap()
-        .into_inner();
+    // A new leader refuses streams at first, and only our own client would ask again.
+    let open = async || {
+        let leader = cluster.leader_of(journal.id()).await?;
+        let address = cluster.node(leader).endpoint();
+        let channel = Endpoint::from_shared(format!("http://{address}"))?.connect_lazy();
+        let messages = tokio_stream::iter([message(1), message(100)]);
+        let replies = JournalClient::new(channel).append(messages).await?;
+        anyhow::Ok(replies.into_inner())
+    };
+    let mut replies = eventually("a stream is open", open).await.unwrap();
     let end = loop {
         match replies.message().await {
             Ok(Some(_)) => {}
