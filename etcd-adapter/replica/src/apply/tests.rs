@@ -184,7 +184,8 @@ fn apply_between_two_puts(payload: &[u8]) -> (Position, i64, bool) {
     (applier.view.applied(), applier.view.revision(), has_stopped)
 }
 
-/// Each payload begins with the format, the level, the producer and the sequence number.
+/// Each entry begins with the format, the level, the producer and the sequence number. Before a
+/// `Hello` stand the signature, the format of LZ4, and the entry's length, also in LZ4's own way.
 #[tokio::test]
 async fn apply_stops_before_an_adapters_entry_that_it_cannot_read() {
     for (what, payload) in [
@@ -198,9 +199,12 @@ async fn apply_stops_before_an_adapters_entry_that_it_cannot_read() {
         ("a level", b"\x01\x7f\x01\x02\0\0"),
         (
             "a field of a `Hello`",
-            b"\x01\x01\0\0\0\x01\x0f\x01c\0\0\x02\0\x01more",
+            b"\xf5kv\x02\x12\xf0\x03\x01\x01\0\0\0\x01\x0f\x01c\0\0\x02\0\x01more",
         ),
-        ("the level of a `Hello`", b"\x01\x7f\0\0\0\x01\x0f"),
+        (
+            "the level of a `Hello`",
+            b"\xf5kv\x02\x07\x70\x01\x7f\0\0\0\x01\x0f",
+        ),
     ] {
         assert_eq!(
             apply_between_two_puts(payload),
@@ -218,6 +222,7 @@ async fn stray_bytes_that_resemble_an_entry_stop_no_adapter() {
         ("the number 1", &1u64.to_le_bytes()),
         ("the number 257", &257u64.to_le_bytes()),
         ("the number 513", &513u64.to_le_bytes()),
+        ("a version, a type and a count", b"\x01\x07\0\0\0\x01more"),
         ("no level", b"\x01\0\x01\x02more"),
         ("a producer that is not live", b"\x01\x01\x02\x01more"),
         ("a repeated sequence number", b"\x01\x01\x01\x01more"),

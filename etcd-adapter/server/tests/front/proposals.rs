@@ -358,7 +358,7 @@ async fn alarms(channel: &Channel) -> Vec<AlarmType> {
 
 #[tokio::test]
 async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
-    use etcd_state::command::{EntryBody, LEVEL, encode};
+    use etcd_state::command::LEVEL;
     let journal = journal();
     // This test waits for the request timeout, which the flag sets to 7 s.
     let config = config("one", &["--election-timeout=1000"]);
@@ -391,9 +391,8 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     .await
     .unwrap();
     let level = LEVEL + 1;
-    // The level is the second byte of an entry.
-    let mut payload = encode(&EntryBody::restored(1, 1)).to_vec();
-    payload[1] = level as u8;
+    // The signature and a block of LZ4, which holds the header of an entry without a producer.
+    let payload = [&b"\xf5kv\x02\x04\x40"[..], &[1, level as u8, 0, 0]].concat();
     journal
         .append(journal_client::Entry::new(payload))
         .await

@@ -9,6 +9,9 @@
 //! That tells the format of a later release, at which an adapter must stop, from the bytes of a
 //! mistaken `journal append`, which must not stop a cluster.
 //!
+//! An entry without a producer always has the signature, because it has no sequence number by which
+//! an adapter could know it (ADR 55).
+//!
 //! Only the writer compresses, and the state depends on the decoded entry alone. So adapters agree
 //! even if their versions of LZ4 compress differently.
 
@@ -20,7 +23,7 @@ use crate::command::wire::{FieldReader, put_uint};
 /// No text in UTF-8 contains the first of these bytes.
 pub(super) const SIGNATURE: [u8; 3] = [0xf5, b'k', b'v'];
 pub(super) const LZ4: u8 = 2;
-/// A shorter entry stays plain, because it takes no more than one page and one record of TLS.
+/// A shorter entry is not worth compressing, because it takes no more than one page and one record of TLS.
 const COMPRESSED_FROM_BYTES: usize = 4 << 10;
 /// Limits what a payload may expand to. No journal takes a longer plain entry either.
 pub(super) const EXPANDED_BYTES_MAX: usize = 16 << 20;
@@ -34,13 +37,28 @@ pub(super) fn pack(entry: Vec<u8>) -> Bytes {
     compress(&entry).unwrap_or(entry).into()
 }
 
+/// A payload with the signature, even if that is longer than the plain entry.
+pub(super) fn pack_signed(entry: Vec<u8>) -> Bytes {
+    match lz4::block::compress(&entry, None, false) {
+        Ok(block) => [header(&entry), block].concat().into(),
+        // LZ4 refuses only gigabytes, which no journal takes.
+        Err(_) => entry.into(),
+    }
+}
+
+/// The bytes before an entry's block of LZ4.
+fn header(entry: &[u8]) -> Vec<u8> {
+    let mut header = SIGNATURE.to_vec();
+    header.push(LZ4);
+    put_uint(&mut header, entry.len() as u64);
+    header
+}
+
 fn compress(entry: &[u8]) -> Option<Vec<u8>> {
     if !(COMPRESSED_FROM_BYTES..=EXPANDED_BYTES_MAX).contains(&entry.len()) {
         return None;
     }
-    let mut header = SIGNATURE.to_vec();
-    header.push(LZ4);
-    put_uint(&mut header, entry.len() as u64);
+    let header = header(entry);
     // LZ4 gives up if the block does not fit.
     let mut payload = vec![0; entry.len() - entry.len() / SAVED_PART];
     let (start, block) = payload.split_at_mut(header.len());

@@ -55,9 +55,6 @@ const FLAG_REPORT: u8 = 1;
 const CALLER: u8 = 128;
 /// Stands in the place of [`CALLER`] if the command is essential.
 const ESSENTIAL_CALLER: u8 = 129;
-/// The bytes after the header of an entry without a producer, in every release: no flags, and one
-/// command. Such a header is mostly zeros, so it could also be a small number in little-endian.
-const ONE_COMMAND: [u8; 2] = [0, 1];
 
 /// The first fields of an entry, which every release can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +117,11 @@ pub fn encode(body: &EntryBody) -> Bytes {
         }
         put_command(&mut out, command);
     }
-    format::pack(out)
+    if body.producer == Position::NONE {
+        format::pack_signed(out)
+    } else {
+        format::pack(out)
+    }
 }
 
 /// Number of bytes that a command takes in a plain entry, without its caller.
@@ -134,7 +135,7 @@ pub fn encoded_len(command: &Command) -> usize {
 pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
     let is_signed = payload.starts_with(&format::SIGNATURE);
     let entry = format::unpack(payload)?;
-    let mut reader = FieldReader::new(entry.clone());
+    let mut reader = FieldReader::new(entry);
     match reader.byte()? {
         FORMAT => {}
         format if is_signed => return Err(DecodeError::UnknownFormat { format }),
@@ -148,9 +149,8 @@ pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
     if header.level == 0 {
         return Err(MalformedBytes::Number.into());
     }
-    let rest = &entry[entry.len() - reader.left()..];
     body(header, reader).map_err(|why| {
-        if header.producer != Position::NONE || rest.starts_with(&ONE_COMMAND) {
+        if header.producer != Position::NONE || is_signed {
             DecodeError::UnknownContent { header, why }
         } else {
             DecodeError::Malformed(why)

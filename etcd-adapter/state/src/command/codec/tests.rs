@@ -397,11 +397,13 @@ fn an_entry_of_a_higher_level_keeps_its_header() {
     );
 }
 
-/// Earlier releases rely on these bytes to tell such an entry from stray bytes.
+/// Earlier releases rely on the signature to tell such an entry from stray bytes.
 #[test]
-fn an_entry_without_a_producer_begins_with_fixed_bytes() {
-    let bytes = encode(&EntryBody::restored(1, 1));
-    assert_eq!(bytes[2..6], [0, 0, 0, 1]);
+fn an_entry_without_a_producer_has_the_signature() {
+    let entry = EntryBody::restored(1, 1);
+    let payload = encode(&entry);
+    assert!(payload.starts_with(&format::SIGNATURE));
+    assert_eq!(decode(payload), Ok(entry));
 }
 
 #[test]
