@@ -14,9 +14,17 @@ mod support;
 
 use std::path::Path;
 
+use bytes::Bytes;
 use local_cluster::{Deployment, Recorder, Server, Setup, Workload, sibling_program};
+use proto::etcd::compare::{CompareTarget, TargetUnion};
+use proto::etcd::lease_client::LeaseClient;
+use proto::etcd::request_op::Request;
+use proto::etcd::{
+    CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    PutRequest, RequestOp, TxnRequest,
+};
 
-use support::{metric_at, metric_value};
+use support::{compressible, metric_at, metric_value};
 
 const MACHINES: usize = 3;
 /// The variable of `--checkpoint-tail-bytes`, which members read, too. Zero means no checkpoints.
@@ -60,10 +68,12 @@ async fn roll_there_and_back(setup: Setup, earlier: &Path, present: &Path) {
             .wait_until("registering a checkpoint", has_registered)
             .await
             .unwrap();
-        // Each kill leaves a majority with one machine of each release. The first victim loads a
-        // checkpoint of the other release.
+        // Each kill leaves a majority with one machine of each release, and each release leads
+        // once. The first victim loads a checkpoint of the other release.
+        deployment.move_leader_to(0).await.unwrap();
         kill_and_refill(&deployment, &recorder, 1).await;
         replace(&deployment, &recorder, 1, programs).await;
+        deployment.move_leader_to(2).await.unwrap();
         kill_and_refill(&deployment, &recorder, 0).await;
         replace(&deployment, &recorder, 2, programs).await;
     }
@@ -133,9 +143,70 @@ async fn check(deployment: &Deployment, recorder: &Recorder) {
     deployment.wait_ready().await.unwrap();
     for server in deployment.iter() {
         recorder.wait_for_write(server).await.unwrap();
+        write_like_kubernetes(server, deployment).await;
+    }
+    for server in deployment.iter() {
         check_state_hash(server).await;
     }
-    recorder.check_so_far(deployment).await.unwrap();
+    let revision = recorder.check_so_far(deployment).await.unwrap();
+    let compaction = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    deployment.client(0).kv.compact(compaction).await.unwrap();
+}
+
+/// The recorder sends only small puts. These calls add compressed entries, Txns and leases, and
+/// leave one object with a lease for the next checkpoint.
+async fn write_like_kubernetes(server: &Server, readers: &[Server]) {
+    let (kept, _) = create_object(server).await;
+    let (deleted, _) = create_object(server).await;
+    let (revoked, id) = create_object(server).await;
+    let deletion = DeleteRangeRequest {
+        key: deleted.clone().into(),
+        ..Default::default()
+    };
+    server.client().kv.delete_range(deletion).await.unwrap();
+    let revocation = LeaseRevokeRequest { id };
+    let mut leases = LeaseClient::new(server.channel());
+    leases.lease_revoke(revocation).await.unwrap();
+
+    for reader in readers {
+        let value = async |key| Some(reader.client().get(key).await.unwrap()?.0);
+        assert_eq!(value(&kept).await, Some(compressible().into()));
+        assert_eq!(value(&deleted).await, None);
+        assert_eq!(value(&revoked).await, None);
+    }
+}
+
+/// Returns the new key and its lease.
+async fn create_object(server: &Server) -> (String, i64) {
+    let grant = LeaseGrantRequest { ttl: 86_400, id: 0 };
+    let mut leases = LeaseClient::new(server.channel());
+    let lease = leases.lease_grant(grant).await.unwrap().into_inner().id;
+    let name = format!("objects/{lease}");
+    let key = Bytes::from(name.clone());
+    let is_absent = Compare {
+        target: CompareTarget::Mod.into(),
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(0)),
+        ..Default::default()
+    };
+    let put = PutRequest {
+        key,
+        value: compressible().into(),
+        lease,
+        ..Default::default()
+    };
+    let txn = TxnRequest {
+        compare: vec![is_absent],
+        success: vec![RequestOp {
+            request: Some(Request::RequestPut(put)),
+        }],
+        failure: Vec::new(),
+    };
+    server.client().kv.txn(txn).await.unwrap();
+    (name, lease)
 }
 
 async fn check_state_hash(server: &Server) {
