@@ -39,14 +39,21 @@ pub use wire::PREFACE;
 
 /// A response of one message, and the memory that it holds until it is sent.
 pub struct UnaryResponse {
+    /// The message, or its first piece.
     pub message: Bytes,
+    /// The other pieces of a long message. `held` must count their memory.
+    pub rest: Option<MessagePieces>,
     pub held: Option<HeldResponseMemory>,
 }
+
+/// The pieces of a message. Each is made only once the previous one is sent.
+pub type MessagePieces = Box<dyn Iterator<Item = Bytes> + Send>;
 
 impl From<Bytes> for UnaryResponse {
     fn from(message: Bytes) -> UnaryResponse {
         UnaryResponse {
             message,
+            rest: None,
             held: None,
         }
     }

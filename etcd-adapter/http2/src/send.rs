@@ -30,7 +30,7 @@ const PIECES_MAX: usize = 16;
 enum Sent {
     /// The client's window is used up. `h2` raises an event when it grows.
     Window,
-    /// A whole frame is sent, and more data is pending.
+    /// A frame is sent, and more data follows.
     Frame,
     /// No data is pending, and the call may produce more.
     Piece,
@@ -73,12 +73,27 @@ impl<C> Http2Stream<C> {
                 return Ok(Sent::Stream);
             }
         }
+        if self.rest.is_some() {
+            return Ok(Sent::Frame);
+        }
         match self.last.take() {
             None => return Ok(Sent::Piece),
             Some(StreamEnding::Data) => sender.send_data(Bytes::new(), true)?,
             Some(StreamEnding::Trailers(trailers)) => sender.send_trailers(trailers)?,
         }
         Ok(Sent::Stream)
+    }
+
+    /// Makes the next piece of a long unary response, if the previous one is sent.
+    fn refill(&mut self) {
+        if self.pending.is_empty()
+            && let Some(rest) = &mut self.rest
+        {
+            match rest.next() {
+                Some(piece) => self.pending = piece,
+                None => self.rest = None,
+            }
+        }
     }
 
     /// Holds the memory of the response. `eviction` is woken if the response must be dropped
@@ -255,7 +270,7 @@ impl<A: RequestHandler> Http2Session<A> {
     }
 
     /// Sends a complete unary response. Usually it fits into the windows and is written at once.
-    fn send_message(&mut self, slot: usize, UnaryResponse { message, held }: UnaryResponse) {
+    fn send_message(&mut self, slot: usize, response: UnaryResponse) {
         let Some(stream) = self.streams.get(slot) else {
             return;
         };
@@ -274,9 +289,10 @@ impl<A: RequestHandler> Http2Session<A> {
         );
         stream.sender = Some(sender);
         stream.phase = StreamPhase::Sending;
-        stream.pending = message;
+        stream.pending = response.message;
+        stream.rest = response.rest;
         stream.last = Some(StreamEnding::Trailers(trailers));
-        stream.hold(held, &self.eviction);
+        stream.hold(response.held, &self.eviction);
         self.unsent += stream.unsent();
         self.parked += stream.parked();
         self.send(slot);
@@ -326,6 +342,7 @@ impl<A: RequestHandler> Http2Session<A> {
         let before = stream.pending.len();
         let sent = stream.send_frame();
         self.bandwidth_ping.sent_bytes += before - stream.pending.len();
+        stream.refill();
         self.unsent += stream.unsent();
         self.parked += stream.parked();
         match sent {

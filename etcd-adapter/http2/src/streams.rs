@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::UnaryResponse;
 use super::inbox::RequestBodyInbox;
 use super::wakes::{SlotWakeHandle, SlotWakeQueue};
+use super::{MessagePieces, UnaryResponse};
 
 /// Approximate bytes that a stream takes in the tables of `h2` and in its slot.
 pub const STREAM_BYTES: usize = 1 << 10;
@@ -47,7 +47,9 @@ pub struct Http2Stream<C> {
     pub charge: Option<RequestCharge>,
     /// Data that is blocked by flow control.
     pub pending: Bytes,
-    /// How the stream ends after the pending data, once that is known.
+    /// The pieces of a long unary response that follow the pending data.
+    pub rest: Option<MessagePieces>,
+    /// How the stream ends after that data, once that is known.
     pub last: Option<StreamEnding>,
     /// Whether some of the response's data was sent. Headers alone do not count.
     pub answered: bool,
@@ -93,7 +95,7 @@ pub enum StreamPhase<C> {
     Serving(BoxFuture<'static, Response<Body>>),
     /// The response is read from its body piece by piece.
     Streaming(Body),
-    /// The rest of the response is in the stream's `pending` and `last`.
+    /// The rest of the response is in the stream's `pending`, `rest` and `last`.
     Sending,
 }
 

@@ -75,6 +75,7 @@ impl<A: RequestHandler> Http2Session<A> {
             admitted_bytes: 0,
             charge: None,
             pending: Bytes::new(),
+            rest: None,
             last: None,
             answered: false,
             held: None,

@@ -13,7 +13,8 @@ use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
 use prost::Message;
 use proto::codec::{self, ELEMENT_BYTES, TXN_OPERATIONS_MAX};
-use proto::etcd::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest};
+use proto::etcd::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, RangeResponse};
+use proto::mvccpb::KeyValue;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
@@ -23,6 +24,11 @@ use crate::auth::{Credentials, token_of};
 /// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and
 /// does not charge it to the memory budget, so the copy must be small.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
+/// A longer response to a range is encoded piece by piece while it is sent. One buffer for all of it
+/// would be fresh memory, whose page faults take longer than the encoding.
+const WHOLE_BYTES_MAX: usize = 1 << 20;
+/// A piece of such a response ends once it has this many bytes.
+const PIECE_BYTES: usize = 128 << 10;
 
 /// A unary call, as parsed from its headers.
 #[derive(Debug, Clone)]
@@ -152,9 +158,13 @@ impl GrpcServices {
             ..connection
         };
         match call.method {
-            Method::Range => respond(shared, call, message, async move |shared, request| {
-                shared.range(&client, request).await
-            }),
+            Method::Range => respond_with(
+                encode_range,
+                shared,
+                call,
+                message,
+                async move |shared, request| shared.range(&client, request).await,
+            ),
             Method::Put => respond(shared, call, message, async move |shared, request| {
                 shared.put(&client, request).await
             }),
@@ -213,7 +223,22 @@ fn respond<Request, Response, Running>(
 ) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>>
 where
     Request: Message + Default + 'static,
-    Response: Message,
+    Response: Message + 'static,
+    Running: Future<Output = Result<ResponseWithMemoryClaim<Response>, Status>> + Send,
+{
+    respond_with(encode::<Response>, shared, call, message, run)
+}
+
+fn respond_with<Request, Response, Running>(
+    encode: fn(ResponseWithMemoryClaim<Response>) -> Result<etcd_http2::UnaryResponse, Status>,
+    shared: Arc<SharedApiState>,
+    call: UnaryCall,
+    message: Bytes,
+    run: impl FnOnce(Arc<SharedApiState>, Request) -> Running + Send + 'static,
+) -> BoxFuture<'static, Result<etcd_http2::UnaryResponse, Status>>
+where
+    Request: Message + Default + 'static,
+    Response: Message + 'static,
     Running: Future<Output = Result<ResponseWithMemoryClaim<Response>, Status>> + Send,
 {
     Box::pin(async move {
@@ -263,8 +288,8 @@ fn decode<Request: Message + Default + 'static>(
 }
 
 /// Encodes a response, and keeps only the memory that the encoded message needs.
-fn encode(
-    ResponseWithMemoryClaim { message, claim }: ResponseWithMemoryClaim<impl Message>,
+fn encode<Response: Message>(
+    ResponseWithMemoryClaim { message, claim }: ResponseWithMemoryClaim<Response>,
 ) -> Result<etcd_http2::UnaryResponse, Status> {
     let mut bytes = Vec::new();
     write_message(&message, &mut bytes)?;
@@ -272,6 +297,59 @@ fn encode(
     Ok(etcd_http2::UnaryResponse {
         held: claim.finish(bytes.len()),
         message: bytes.into(),
+        rest: None,
+    })
+}
+
+/// Like [`encode`], but a long response keeps its keys and values until they are sent. The pieces
+/// are messages with some of the fields each, and protobuf joins those by concatenation.
+fn encode_range(
+    response: ResponseWithMemoryClaim<RangeResponse>,
+) -> Result<etcd_http2::UnaryResponse, Status> {
+    let length = response.message.encoded_len();
+    if length <= WHOLE_BYTES_MAX {
+        return encode(response);
+    }
+    let RangeResponse {
+        header,
+        kvs,
+        more,
+        count,
+    } = response.message;
+    let head = RangeResponse {
+        header,
+        ..Default::default()
+    };
+    let end = RangeResponse {
+        more,
+        count,
+        ..Default::default()
+    };
+    let mut first = Vec::new();
+    write_prefix(length, &mut first)?;
+    head.encode_raw(&mut first);
+    let held_bytes = length + kvs.capacity() * size_of::<KeyValue>() + PIECE_BYTES;
+    let rest = pieces_of(kvs).chain([end.encode_to_vec().into()]);
+    Ok(etcd_http2::UnaryResponse {
+        held: response.claim.finish(held_bytes),
+        message: first.into(),
+        rest: Some(Box::new(rest)),
+    })
+}
+
+/// Encodes the field `kvs` of a response to a range.
+fn pieces_of(kvs: Vec<KeyValue>) -> impl Iterator<Item = Bytes> {
+    let mut left = kvs.into_iter();
+    std::iter::from_fn(move || {
+        let mut piece = RangeResponse::default();
+        let mut bytes = 0;
+        while bytes < PIECE_BYTES
+            && let Some(kv) = left.next()
+        {
+            bytes += kv.encoded_len();
+            piece.kvs.push(kv);
+        }
+        (!piece.kvs.is_empty()).then(|| piece.encode_to_vec().into())
     })
 }
 
@@ -292,4 +370,32 @@ pub(super) fn write_prefix(length: usize, out: &mut Vec<u8>) -> Result<(), Statu
     out.put_u8(0);
     out.put_u32(prefix);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pieces_of_a_long_range_are_its_whole_encoding() {
+        let kv = |number: usize| KeyValue {
+            key: number.to_string().into(),
+            value: vec![number as u8; 100 * number].into(),
+            ..Default::default()
+        };
+        let range = RangeResponse {
+            header: Some(Default::default()),
+            kvs: (0..300).map(kv).collect(),
+            more: true,
+            count: 1000,
+        };
+        let mut whole = Vec::new();
+        write_message(&range, &mut whole).unwrap();
+
+        let response = encode_range(ResponseWithMemoryClaim::free(range)).unwrap();
+        let mut pieces = vec![response.message];
+        pieces.extend(response.rest.unwrap());
+        assert!(pieces.iter().all(|piece| piece.len() < 2 * PIECE_BYTES));
+        assert!(pieces.concat() == whole);
+    }
 }
