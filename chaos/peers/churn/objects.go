@@ -24,7 +24,9 @@ func fill() func() {
 	return func() {
 		client := mainStore.connect()[0]
 		refuseKubernetes(client)
-		const atOnce = 10
+		// etcd keeps its last 10,000 requests in memory, so larger ones would make it hold all objects twice.
+		const transactionBytes = 10_000
+		atOnce := max(1, transactionBytes/max(1, *size))
 		transactions := slices.Collect(slices.Chunk(mathrand.Perm(*count), atOnce))
 		forEach(len(transactions), createdAtOnce, func(i int) {
 			var puts []clientv3.Op
