@@ -147,6 +147,8 @@ pub struct ApplierContext {
     /// The disk space of the store. `None` if the store is not in a data directory.
     pub store_space: Option<StoreSpace>,
     pub served: ServedPositionRecorder,
+    /// The highest feature level that this adapter supports.
+    pub level: u32,
 }
 
 impl Default for ApplierContext {
@@ -158,6 +160,7 @@ impl Default for ApplierContext {
             forget_after: FORGET_AFTER,
             store_space: None,
             served: ServedPositionRecorder::default(),
+            level: command::LEVEL,
         }
     }
 }
@@ -198,6 +201,8 @@ pub struct Applier {
     pub view: ReadView,
     /// The hash that identifies the journal (see `boot::journal_key`).
     journal: u64,
+    /// The highest feature level that this adapter supports.
+    level: u32,
     pub apply_status: SharedApplyStatus,
     pub metrics: Arc<AdapterMetrics>,
     /// Reports progress within a long entry, so that the supervisor does not mistake that entry for
@@ -281,6 +286,7 @@ impl Applier {
             store,
             view,
             journal,
+            level: options.level,
             apply_status,
             metrics: options.metrics,
             work: options.work,
@@ -698,11 +704,27 @@ impl Applier {
         let mut applied = self
             .in_steps(entry.position, &body, batch)
             .map_err(|lost| Stop::Fatal(lost.into()))?;
+        self.check_level_in_force().map_err(Stop::Fatal)?;
         self.metrics.entry(&applied);
         self.show_changes(entry, &body, &applied, batch)
             .map_err(|lost| Stop::Fatal(lost.into()))?;
         batch.add(std::mem::take(&mut applied.changes), &applied.dirty);
         Ok(Some((body, applied)))
+    }
+
+    /// Ends this process before it writes or shows what it has applied under a level that it lacks,
+    /// because such a level may change the hashes and costs of known commands, too. The level
+    /// cannot pass a running member, so this happens at the start of a release that was put back.
+    fn check_level_in_force(&self) -> Result<(), AdapterEndReason> {
+        let in_force = self.state.read().level();
+        if in_force <= self.level {
+            return Ok(());
+        }
+        Err(AdapterEndReason::Failed(anyhow::anyhow!(
+            "{}: the cluster is at feature level {in_force}, and this program knows {}: upgrade this adapter",
+            Trouble::UPGRADE_NEEDED,
+            self.level
+        )))
     }
 
     /// Applies an entry in steps. The state is unlocked between them, so that readers wait for one

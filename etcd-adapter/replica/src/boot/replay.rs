@@ -87,6 +87,7 @@ pub async fn replay(
                 position: served_position,
                 data_directory: env.data_directory.clone(),
             },
+            level: config.level,
         };
         let journal_key = boot::journal_key(&description);
         let mut applier =

@@ -208,6 +208,20 @@ async fn the_level_rises_by_command_only_if_all_members_support_it() {
     }
 }
 
+/// It could read every entry here. But it would stop at the first new one, after the operator has
+/// believed it, and has put the other machines back, too.
+#[tokio::test]
+async fn an_adapter_below_the_level_in_force_does_not_start() {
+    let journal = MemoryJournal::new("upkeep");
+    let one = start_at_level(&journal, "one", LEVEL + 1, Duration::ZERO).await;
+    until(&one, |state| state.level() == LEVEL + 1).await;
+
+    let earlier = config(&["--name", "two"], "http://127.0.0.1:0");
+    let started = Adapter::start_on(earlier, Some(Arc::new(journal.clone()))).await;
+    let refusal = format!("{:?}", started.err());
+    assert!(refusal.contains("upgrade-needed"), "{refusal}");
+}
+
 #[tokio::test]
 async fn an_adapter_that_has_left_holds_no_level_back() {
     let journal = MemoryJournal::new("upkeep");
