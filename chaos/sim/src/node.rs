@@ -233,6 +233,11 @@ impl SimNode {
         self.state.lock().level += 1;
     }
 
+    /// From its next start on, the node supports one feature level less.
+    pub fn downgrade(&self) {
+        self.state.lock().level -= 1;
+    }
+
     /// Sets whether the server should run. If so, it is restarted whenever it exits.
     pub fn set_enabled(&self, enabled: bool) {
         self.state.lock().enabled = enabled;

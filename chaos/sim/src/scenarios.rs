@@ -100,7 +100,7 @@ pub enum Scenario {
     /// A journal's state machine stops at an entry whose feature level is too high for every node.
     AboveLevel,
     /// The nodes are upgraded one after the other, twice. The feature level rises after a wait, and
-    /// then by command.
+    /// then by command. A node that goes back afterwards is not ready.
     Upgrade,
     /// A journal has a limit by age. One clock after the other is wrong, while nodes fail and the
     /// leader changes.
@@ -1121,6 +1121,22 @@ async fn upgrade(cluster: &mut TestCluster) -> anyhow::Result<()> {
         })
         .await?;
     }
+
+    let node = cluster.world.node(nodes[0]);
+    node.downgrade();
+    node.end(End::Kill, "a late downgrade");
+    let deadline = Instant::now() + RECOVERY;
+    let is_too_old = |trouble: &String| trouble.starts_with("upgrade-needed");
+    loop {
+        let status = admin.status(&nodes[0].address()).await;
+        if status.is_ok_and(|it| !it.ready && it.troubles.iter().any(is_too_old)) {
+            break;
+        }
+        ensure!(Instant::now() < deadline, "a node hides that it is too old");
+        sleep(Duration::from_millis(100)).await;
+    }
+    node.upgrade();
+    node.end(End::Kill, "an upgrade");
     cluster.recovers().await
 }
 

@@ -107,6 +107,16 @@ pub fn troubles(is_removed: bool, groups: &RaftGroups) -> BTreeMap<Trouble, Stri
             "this node is not a member, as far as it knows",
         );
     }
+    // The node may still understand every entry. But if it were ready, the operator would put the
+    // previous release back on all machines, and each would stop at the first entry that it replays.
+    let in_force = groups.with_catalogue(|catalogue| catalogue.level);
+    let known = groups.shared().env.level;
+    if in_force > known {
+        let why = format!(
+            "the cluster is at feature level {in_force}, and this build knows {known}: upgrade this node"
+        );
+        return only(Trouble::UPGRADE_NEEDED, &why);
+    }
     let closed = groups
         .closed()
         .into_iter()
