@@ -31,9 +31,15 @@ pub struct NodeSurvey {
 impl AdminClient {
     /// Asks the nodes that this client knows, and then every address that an answer names.
     pub async fn survey(&self) -> NodeSurvey {
+        self.survey_including(Vec::new()).await
+    }
+
+    /// A survey that begins with these addresses, too.
+    pub async fn survey_including(&self, addresses: Vec<String>) -> NodeSurvey {
         let admin = self.cluster().fresh().admin();
         let mut survey = NodeSurvey::default();
         let mut to_ask = self.nodes.addresses();
+        to_ask.extend(addresses);
         while !to_ask.is_empty() {
             let replies = join_all(to_ask.iter().map(|address| admin.status(address))).await;
             survey.nodes.extend(to_ask.into_iter().zip(replies));

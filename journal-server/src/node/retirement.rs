@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{Config, StartMode};
 use crate::identity::forming::list_hash;
-use crate::identity::{NodeIdentity, retired};
+use crate::identity::{NodeFile, NodeIdentity, retired};
 use crate::journal::{Leadership, RaftGroup};
 use crate::node::LocalNode;
 use crate::node::catalogue::RaftGroups;
@@ -176,9 +176,11 @@ impl NodeRetirement {
             self.retire("an administrator has decided its fork").await;
             return Ok(());
         }
+        let membership = self.groups().and_then(|groups| members(groups.system()));
+        let contacts = contacts_of_newcomer(&self.identity.file(), membership.as_ref());
         let survey = NodeSurvey {
             gone,
-            ..self.admin.survey().await
+            ..self.admin.survey_including(contacts).await
         };
         let not_ready = |why: String| {
             Refusal::new(
@@ -414,4 +416,55 @@ fn members(system: &RaftGroup) -> Option<wire::Members> {
         term,
         end: at + 1,
     })
+}
+
+/// The addresses of the nodes that admitted this one, unless its `membership` lists it already.
+///
+/// A node that has just joined may have only the beginning of the catalogue, whose members were
+/// replaced long ago. Its survey would find none of the present nodes, and it would never retire.
+fn contacts_of_newcomer(file: &NodeFile, membership: Option<&wire::Members>) -> Vec<String> {
+    let mut listed = membership.into_iter().flat_map(|it| &it.nodes);
+    if listed.any(|node| node.node_id == file.node_id.0) {
+        return Vec::new();
+    }
+    let contacts = file.cluster.iter().flat_map(|cluster| &cluster.members);
+    contacts.map(|node| node.address.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::{ClusterId, JoinedCluster, NodeFileMember, NodeOrigin};
+
+    #[test]
+    fn a_newcomer_that_knows_only_the_founders_asks_the_nodes_that_admitted_it() {
+        let admitter = NodeFileMember {
+            node_id: NodeId(2),
+            name: "n2".into(),
+            address: "n2:7400".into(),
+            voter: true,
+            kind: NodeKind::Separate,
+        };
+        let mut file = NodeFile::new(NodeId(4));
+        file.cluster = Some(JoinedCluster {
+            id: ClusterId(5),
+            origin: NodeOrigin::Joined,
+            list_hash: 0,
+            members: vec![admitter],
+        });
+        let contacts_with = |node_ids: &[u64]| {
+            let named = |node_id: &u64| wire::NamedNode {
+                node_id: *node_id,
+                ..wire::NamedNode::default()
+            };
+            let membership = wire::Members {
+                nodes: node_ids.iter().map(named).collect(),
+                ..wire::Members::default()
+            };
+            contacts_of_newcomer(&file, Some(&membership))
+        };
+        assert_eq!(contacts_with(&[1]), ["n2:7400"]);
+        // By now, another cluster may have that address.
+        assert!(contacts_with(&[3, 4]).is_empty());
+    }
 }
