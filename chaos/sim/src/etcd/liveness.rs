@@ -203,12 +203,14 @@ pub async fn minority(
     cluster.recovers().await
 }
 
-/// Changes the two faults of a minority that make the checks fail together with slowness
-/// (`docs/troubleshooting/index.md`).
+/// Changes the three faults of a minority that make the checks fail together with slowness
+/// (`docs/known-issues.md`).
 ///
 /// A leader that misses a node which another voter reaches hands over, and that takes so long on
 /// slow machines that watches end. So such a node is cut off completely. And a leader with a full
 /// disk finds no successor among slow disks, and refuses writes. So that disk gets its space back.
+/// Finally, slow disks offer their leaderships to a good one each minute, even if that node is too
+/// far away to keep them. So its links become fast again.
 fn end_reasons_for_transfers(cluster: &TestCluster, majority: &[Host], slowness: Slowness) {
     let world = &cluster.world;
     let mut minority = cluster.operator.used();
@@ -220,6 +222,7 @@ fn end_reasons_for_transfers(cluster: &TestCluster, majority: &[Host], slowness:
         }
         if has_slow_disks(slowness) {
             world.node(host).restore_disk_capacity();
+            world.wire.slow(host, Duration::ZERO);
         }
     }
 }
