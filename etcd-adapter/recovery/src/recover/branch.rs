@@ -433,7 +433,9 @@ fn which_is_which(survey: &RecoverySurvey, name: &str, latest: &SurveyedJournal)
     let copy = copy.or_else(|| survey.archived().find(is_foreign))?;
     let restored = &copy.journal;
     let is_original = |it: &SurveyedJournal| {
-        it.cluster_id != restored.cluster_id && (restored.continues(it) || it.continues(restored))
+        // A snapshot does not name its nodes, and may come from the restored copy.
+        let has_other_nodes = !it.cluster_id.is_empty() && it.cluster_id != restored.cluster_id;
+        has_other_nodes && (restored.continues(it) || it.continues(restored))
     };
     let originals = survey.copies(name).into_iter();
     let originals = originals.filter(|(_, it)| is_original(it));

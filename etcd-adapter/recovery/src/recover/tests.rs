@@ -607,6 +607,25 @@ fn a_drill_does_not_outrank_a_copy_that_went_on() {
     assert!(why.contains("The original is in the adapter a1"), "{why}");
 }
 
+/// A snapshot does not name its nodes, so it may well come from the restored copy.
+#[test]
+fn a_snapshot_is_never_called_the_original() {
+    let of_drill = StoreSummary {
+        key: drill().key,
+        lineage: drill().lineage.0,
+        generation: drill().generation,
+        applied: 1000,
+        time_ms: 200,
+        ..StoreSummary::default()
+    };
+    let lost = survey_of([empty(11), empty(12), empty(13)]);
+    let mut survey = lost.with_archive(50).with_drill();
+    let snapshot = (CopyLocation::Given("snapshot.db".into()), of_drill);
+    survey.stores.push(snapshot);
+    let why = survey.plan(&[]).unwrap_err().why;
+    assert!(why.contains("The original is in the archive"), "{why}");
+}
+
 #[test]
 fn two_branches_that_never_met_stop_the_plan() {
     let marked = |name, end, since, nonce| StoreSummary {
