@@ -552,6 +552,9 @@ impl Inner {
         // later than the write.
         while let Some(report) = self.reports.iter().find(|report| report.new == journal) {
             if report.old.generation <= written_to.generation {
+                if self.is_on_old_nodes_after(&write.call, report) {
+                    return Ok(Excuse::OldNodes);
+                }
                 return self
                     .check_report(write, report)
                     .map(|()| Excuse::RecoveryReported);
@@ -563,6 +566,16 @@ impl Inner {
             .is_some_and(|restore| restore.reported_loss);
         ensure!(is_reported, "no restore or recovery has reported the loss");
         Ok(Excuse::RestoreReported)
+    }
+
+    /// Whether the operator has brought back nodes that this recovery had given up, and they have
+    /// answered the call. A report cannot know of a later call.
+    fn is_on_old_nodes_after(&self, call: &Call, report: &RecoveryReport) -> bool {
+        let old = &self.journals[&call.journal.key];
+        let new = self.journals.get(&report.new.key);
+        self.allowed.contains(&Excuse::OldNodes)
+            && call.answered_ms > report.new.generation
+            && new.is_some_and(|new| new.cluster_id != old.cluster_id)
     }
 
     /// Checks that this recovery may have lost this write.
