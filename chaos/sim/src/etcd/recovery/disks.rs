@@ -160,6 +160,10 @@ impl Recovery {
         }
     }
 
+    pub(super) fn has_stopped_machine(&self) -> bool {
+        self.machines().iter().any(|node| node.server().is_none())
+    }
+
     /// Starts an empty node on each machine of the site that is no member, and keeps its disk.
     pub(super) async fn start_empty_beside_members(&mut self) {
         let members = self.member_hosts();

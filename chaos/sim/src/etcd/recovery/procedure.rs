@@ -12,6 +12,7 @@ use etcd_recovery::blocked::BlockedCause;
 use etcd_recovery::recover::RecoveryOutcome;
 use etcd_replica::boot::find;
 use journal_client::{JournalDescription, JournalFillingKind};
+use rand::seq::IteratorRandom;
 use tokio::time::timeout;
 
 use super::adapters::Adapter;
@@ -103,13 +104,16 @@ impl Recovery {
                 BlockedCause::Forked => {
                     flags.continues = match self.copies_of_original() {
                         Some(names) => names.into_iter().cycle().nth(attempt as usize),
-                        None => self.draw_copy(attempt < ATTEMPTS / 2),
+                        None => self.choose_copy(attempt, &blocked.why).await?,
                     }
                 }
                 // The first failure may come from nodes that are still starting.
                 BlockedCause::MayReturn | BlockedCause::HasLeader if attempt == 0 => {}
                 BlockedCause::MayReturn | BlockedCause::HasLeader if !self.has_majority().await => {
                     self.start_new(true).await?
+                }
+                BlockedCause::MayReturn if self.has_stopped_machine() => {
+                    self.start_empty_beside_members().await
                 }
                 BlockedCause::MayReturn | BlockedCause::NoSource => {
                     if !self.go_back().await? {
@@ -121,6 +125,19 @@ impl Recovery {
             }
         }
         anyhow::bail!("`recover` has failed {ATTEMPTS} times")
+    }
+
+    /// The name for `--continue`. The first attempts guess. The later ones take a timeline from the
+    /// `refusal`, because the name `archive` does not tell two timelines apart.
+    async fn choose_copy(&mut self, attempt: u32, refusal: &str) -> anyhow::Result<Option<String>> {
+        if attempt < ATTEMPTS / 2 {
+            return Ok(self.draw_copy(true));
+        }
+        let timelines = self.surroundings.archive.timelines().await?;
+        let names = timelines.iter().map(|(timeline, _)| timeline.to_string());
+        let listed = names.filter(|name| refusal.contains(name));
+        let chosen = listed.choose(&mut self.rng);
+        Ok(chosen.or_else(|| self.draw_copy(false)))
     }
 
     /// Whether the site's journal has no entry.
