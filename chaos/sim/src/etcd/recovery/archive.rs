@@ -37,6 +37,10 @@ impl Recovery {
             {
                 continue;
             }
+            // The archiver may have lost the journal before it had copied the first entry.
+            if contents.checkpoints.is_empty() && contents.timed_parts().next().is_none() {
+                continue;
+            }
             if self.world.bug == Some(PlantedBug::ArchiveSpliced) {
                 splice(&archive, timeline).await?;
             }
