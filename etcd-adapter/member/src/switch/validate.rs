@@ -780,10 +780,7 @@ async fn etcd_is_healthy(
     // A member whose etcd is down may be guarded, and still need the old nodes for its verdict.
     let metrics = stock.page("/metrics").await?;
     let metrics = String::from_utf8_lossy(metrics.body());
-    let is_active = |peer: u64| {
-        let line = format!("etcd_network_active_peers{{Local=\"{id:x}\",Remote=\"{peer:x}\"}} 1");
-        peer == id || metrics.lines().any(|found| found == line)
-    };
+    let is_active = |peer: u64| peer == id || is_connected(&metrics, id, peer);
     let absent = list.members.iter().filter(|member| !is_active(member.id));
     let absent: Vec<&str> = absent.map(|member| member.name.as_str()).collect();
     ensure!(
@@ -821,6 +818,16 @@ async fn etcd_is_healthy(
         addresses: addresses.into_values().collect(),
         own,
     })
+}
+
+/// Whether etcd's `metrics` show a connection from the member `local` to the member `remote`.
+///
+/// The gauge counts etcd's records of that peer. A member that has just joined has a second record,
+/// which stays counted if it has sent a message before the first one could.
+fn is_connected(metrics: &str, local: u64, remote: u64) -> bool {
+    let series = format!("etcd_network_active_peers{{Local=\"{local:x}\",Remote=\"{remote:x}\"}} ");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+    value.is_some_and(|value| value.parse().is_ok_and(|count: u32| count > 0))
 }
 
 /// Starts the provisional node with etcd's member list. The old node is deleted if it was formed
@@ -869,6 +876,17 @@ async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_that_etcd_counts_twice_is_connected() {
+        let metrics = r#"
+etcd_network_active_peers{Local="a",Remote="b"} 0
+etcd_network_active_peers{Local="a",Remote="c"} 1
+etcd_network_active_peers{Local="a",Remote="d"} 2
+"#;
+        let connected = [0xb, 0xc, 0xd, 0xe].map(|remote| is_connected(metrics, 0xa, remote));
+        assert_eq!(connected, [false, true, true, false]);
+    }
 
     #[tokio::test]
     async fn an_etcd_before_3_5_has_no_rollback() {
