@@ -47,6 +47,10 @@ const CLOCK_STEP_SECONDS: i64 = 365 * 24 * 3600;
 const FILL_EVERY: Duration = Duration::from_secs(1);
 /// The exit code of a node whose disk has refused a write or a sync. Its unit starts it again.
 const FAILED_DISK: i32 = 4;
+/// The exit code of a node whose disk has hung for ten seconds. Its unit starts it again.
+const HUNG_DISK: i32 = 5;
+/// The metric of a node whose disk has hung for that long. It is set before the node exits.
+const DISK_HANGS: &str = "journal_disk_health 3";
 /// The time after which systemd and the kubelet kill a process that they have asked to stop.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
@@ -72,6 +76,8 @@ pub enum Fault {
     /// The machines can call the others, but cannot be called.
     Unreachable,
     SlowSyncs,
+    /// A separate node may exit after ten seconds of this fault or the next, and is then started
+    /// again.
     HangDisk,
     /// Every write waits, and not only a sync. That includes a write to a mapped file.
     FreezeDisk,
@@ -375,11 +381,14 @@ impl Deployment {
                     self.signal_children(machines, word, Signal::Continue);
                 }
             }
-            Fault::KillAdapter | Fault::TransferLeadership | Fault::FreezeDisk => {}
+            Fault::KillAdapter | Fault::TransferLeadership => {}
             Fault::CutOff | Fault::Unreachable => self.join_zones(),
-            Fault::SlowSyncs | Fault::HangDisk => {
+            Fault::SlowSyncs => around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?,
+            Fault::HangDisk => {
                 around().try_for_each(|it| it.syncs.delay(Duration::ZERO))?;
+                self.restart_hung_nodes(machines).await?;
             }
+            Fault::FreezeDisk => self.restart_hung_nodes(machines).await?,
             Fault::FailSyncs => {
                 for node in self.nodes_of(machines) {
                     let exits = async || has_failed_disk(node);
@@ -419,6 +428,21 @@ impl Deployment {
                 around().try_for_each(|it| it.set_dns(Dns::Works))?;
             }
             Fault::StepClock => around().try_for_each(|it| it.set_clock_step(0))?,
+        }
+        Ok(())
+    }
+
+    /// Waits for each node's decision, because a node cannot finish its exit while its disk hangs.
+    async fn restart_hung_nodes(&self, machines: &[usize]) -> anyhow::Result<()> {
+        for node in self.nodes_of(machines) {
+            let has_decided = async || {
+                let metrics = node.page("/metrics").await;
+                !node.runs() || metrics.is_ok_and(|page| !page.body.contains(DISK_HANGS))
+            };
+            eventually("a node exits, or finds that its disk works", has_decided).await?;
+            if node.end().and_then(|status| status.code()) == Some(HUNG_DISK) {
+                node.start()?;
+            }
         }
         Ok(())
     }

@@ -137,6 +137,21 @@ async fn a_frozen_disk_is_not_mistaken_for_a_long_entry() {
     recorder.check(&members).await.unwrap();
 }
 
+/// A node exits for such a disk, but can finish that exit only after the thaw.
+#[tokio::test]
+async fn a_node_returns_after_its_disk_was_frozen_for_long() {
+    let Some(deployment) = start_with_disks(Deployment::separate(3)).await else {
+        return;
+    };
+    let recorder = deployment.record();
+    let hangs = let_pass(Duration::from_secs(12), "a node gives its disk up");
+    let frozen = deployment.during(Fault::FreezeDisk, &[0], hangs);
+    frozen.await.unwrap();
+    deployment.wait_ready().await.unwrap();
+    assert!(deployment.nodes().iter().all(|node| node.runs()));
+    recorder.check(&deployment).await.unwrap();
+}
+
 /// All adapters hold the same data, so their file systems tend to fill together.
 #[tokio::test]
 async fn writes_return_after_every_tmpfs_was_full() {
