@@ -24,9 +24,10 @@ use anyhow::{Context, anyhow};
 use etcd_state::mvcc::MvccState;
 use futures::StreamExt;
 use journal_client::{
-    CheckedTail, Error, JournalDescription, ReadJournal, RegisteredCheckpoint, TailError,
+    CheckedTail, Error, JournalDescription, JournalIdentity, ReadJournal, RegisteredCheckpoint,
+    TailError,
 };
-use proto::{JournalId, Position, Trouble};
+use proto::{JournalId, Lineage, Position, Trouble};
 use tokio::time::sleep;
 
 use super::find::{is_unused, is_whole, recover_advice};
@@ -47,6 +48,8 @@ const RETRY: Duration = Duration::from_millis(500);
 /// The condition of the local store at a start.
 enum Local {
     Usable(Store, Box<MvccState>),
+    /// The store has no record, and the journal replaces the one that is described here.
+    Replaced(LocalJournalRecord),
     Unusable,
     Empty,
 }
@@ -99,6 +102,10 @@ impl BootSources<'_> {
             }
             record => match self.reopen(record).await? {
                 Local::Usable(store, state) => return Ok((store, *state)),
+                Local::Replaced(earlier) => {
+                    self.follow(&earlier).await?;
+                    false
+                }
                 Local::Unusable => true,
                 Local::Empty => false,
             },
@@ -264,6 +271,9 @@ impl BootSources<'_> {
                     Err(JournalMismatch::Behind { .. }) => {
                         return refuse(&"it holds entries that the journal has lost");
                     }
+                    Err(JournalMismatch::Foreign) if record.is_none() => {
+                        return self.classify_unrecorded(origin, &state);
+                    }
                     Err(why) => {
                         if let Some(record) = record {
                             let record = match why {
@@ -304,6 +314,41 @@ impl BootSources<'_> {
         };
         tracing::warn!("the store in {place} cannot be used, and will be rebuilt: {why}");
         Ok(Local::Unusable)
+    }
+
+    /// Decides about a store of another journal, which a first start has left before it could write
+    /// its record. The store shows the journal's key and lineage, and a lower bound of its
+    /// generation. The bound is exact if a client has seen the store, because an adapter enters the
+    /// generation before it serves. So no client is taken back to an older generation.
+    fn classify_unrecorded(
+        &self,
+        origin: StoreJournalPosition,
+        state: &MvccState,
+    ) -> Result<Local, AdapterEndReason> {
+        let identity = JournalIdentity {
+            key: origin.journal,
+            lineage: Lineage(state.cluster()),
+            generation: state.generation(),
+        };
+        if !self.description.is_replacement_of(&identity) {
+            return Err(AdapterEndReason::CannotContinue(CannotContinue(format!(
+                "the store in {} cannot be used, because {}: if the journal `{}` has the data that you want, \
+                 move this adapter's data directory away. Otherwise {}",
+                self.data_directory.place(),
+                JournalMismatch::Foreign,
+                self.description.name,
+                recover_advice()
+            ))));
+        }
+        Ok(Local::Replaced(LocalJournalRecord {
+            name: self.description.name.clone(),
+            // The store does not name the journal's nodes.
+            cluster_id: String::new(),
+            id: JournalId(0),
+            identity,
+            is_ahead: false,
+            fork: None,
+        }))
     }
 
     async fn begin_at_the_first_entry(&self) -> Result<(Store, MvccState), AdapterEndReason> {

@@ -132,6 +132,30 @@ async fn no_created_journal_copy_or_older_generation_is_followed() {
     }
 }
 
+/// A first start writes its record only after the replay, and the journal may be replaced before.
+#[tokio::test]
+async fn a_store_without_a_record_makes_way_for_a_replacement() {
+    let journal = journal("a", 9).await;
+    let old = journal.describe().await.unwrap();
+    let new = replacement(&old, 5);
+    let dir = tempfile::tempdir().unwrap();
+    let directory = Arc::new(StoreDirectory::below(dir.path()));
+    fill(directory.clone(), &journal).await.flush().unwrap();
+    assert_eq!(directory.record().unwrap(), None);
+
+    let copy = JournalDescription {
+        lineage: Lineage(1),
+        ..new.clone()
+    };
+    let refused = refusal(directory.clone(), &journal, &copy).await;
+    assert!(refused.contains("move this adapter's data"), "{refused}");
+
+    let (_, state) = begin(directory.clone(), &journal, &new).await.unwrap();
+    assert_eq!(state.applied(), Position(1));
+    let (identity, _, state) = read_stopped(Path::new(&directory.kept()[0])).unwrap();
+    assert_eq!((identity, state.applied()), (old.identity(), Position(10)));
+}
+
 #[tokio::test]
 async fn a_store_without_a_record_is_kept_on_another_journal() {
     let journal = journal("a", 3).await;
