@@ -85,9 +85,10 @@ impl Recovery {
                 .iter()
                 .map(|it| (it.recorded(), it.keys()))
                 .collect();
-            // An adapter without a store is silent until it has a journal.
-            let empty = self.adapters.iter().filter(|it| it.keys().is_empty());
-            flags.gone = empty.map(|it| it.machine.host.address()).collect();
+            // An adapter that has started without a store is silent until it has a journal.
+            let is_silent = |it: &&Adapter| it.keys().is_empty() || it.recorded().is_none();
+            let silent = self.adapters.iter().filter(is_silent);
+            flags.gone = silent.map(|it| it.machine.host.address()).collect();
             let blocked = match self.recover(&flags, Kill::Never).await {
                 Ok(RecoveryOutcome::Recovered(report)) => {
                     // After a fork, an adapter of the same journal may hold the other branch.
