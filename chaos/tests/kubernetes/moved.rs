@@ -163,16 +163,19 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack
         .drive(&[&server], "load", &["--for=4s", "--namespace=lost"])
         .await;
-    run(
-        &etcdctl,
-        &[
-            "--endpoints",
-            &address.to_string(),
-            "del",
-            "--prefix",
-            "/registry/configmaps/kept/",
-        ],
-    );
+    // Only one object, because the API server's checker of its cache panics if a revision has two.
+    let endpoints = format!("--endpoints={address}");
+    let prefix = "/registry/configmaps/kept/";
+    let first = [
+        &endpoints,
+        "get",
+        "--prefix",
+        prefix,
+        "--keys-only",
+        "--limit=1",
+    ];
+    let key = String::from_utf8(run(&etcdctl, &first)).unwrap();
+    assert_eq!(run(&etcdctl, &[&endpoints, "del", key.trim()]), b"1\n");
     let restore = [
         "restore",
         "--from=journal:kubernetes",
