@@ -549,6 +549,11 @@ impl SegmentReplayer {
         if let GoodFrame::Entries(entries) = &frame {
             self.check_continues(tail, entries.header.first())?;
         }
+        if frame.header().kind == FrameKind::Truncate
+            && let Some(kept) = frame.header().at
+        {
+            self.check_truncation(tail, kept)?;
+        }
         if frame.header().kind != FrameKind::State {
             // If the oldest segment does not begin with a State frame, that frame was lost. This
             // happens in a repaired segment, because a repair leaves out an unreadable State frame.
@@ -623,6 +628,29 @@ impl SegmentReplayer {
                 id_or_none(last)
             ),
         })
+    }
+
+    /// Refuses a Truncate frame that gives the last kept entry a lower term than the log does,
+    /// because replay would take that term. The checksums are valid, so the cause is a bug and not
+    /// damage. Replay ignores a higher term, which a repair may have guessed.
+    fn check_truncation(&self, tail: &ReplayedTail, kept: LogId) -> Result<(), Error> {
+        let outline = &self.registers.outline;
+        // The terms in a hole are guesses, which a Truncate frame may correct.
+        let is_in_hole = self
+            .open_holes
+            .iter()
+            .any(|OpenHole { hole, .. }| (hole.first..=hole.last).contains(&kept.position));
+        let term_is_known = !is_in_hole && outline.is_complete();
+        match outline.id_at(kept.position) {
+            Some(held) if term_is_known && kept.term < held.term => Err(Error::Invalid {
+                path: PathBuf::from(crate::format::file_name(tail.number)),
+                why: format!(
+                    "the frame at byte {} truncates the log after {kept}, but the log holds {held}",
+                    tail.offset
+                ),
+            }),
+            _ => Ok(()),
+        }
     }
 
     fn end_segment(&mut self, begun: &SegmentWithHeader, end: u64, sealed: bool) {
