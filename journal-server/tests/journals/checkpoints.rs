@@ -39,10 +39,12 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     );
     let id = journal.describe().await.unwrap().id;
     let older = fill_and_checkpoint(&*journal, "a").await;
-    assert_eq!(
-        node.status().await.group(id).unwrap().trim_waits_for,
-        "a second checkpoint"
-    );
+    // A trim follows the catalogue that the node has synced, which lags behind the acknowledgement.
+    eventually("the trim waits for a second checkpoint", async || {
+        node.status().await.group(id).unwrap().trim_waits_for == "a second checkpoint"
+    })
+    .await
+    .unwrap();
     let shown = node.tool(&["status"]);
     assert!(
         shown.contains("the next trim of kubernetes is waiting for a second checkpoint"),
