@@ -70,9 +70,9 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let disk_bytes = |status: &NodeStatus, id| status.group(id).unwrap().disk_bytes;
     let trimmed = eventually("the trimmed segments are deleted", async || {
         let status = node.status().await;
-        // What remains: the entries between the two checkpoints, the segment that is being written,
-        // and a preallocated one.
-        (disk_bytes(&status, description.id) < 6 << 20).then_some(status)
+        // The two fillings alone take 6,000 KiB. What remains of them: the entries between the two
+        // checkpoints, the segment that is being written, and a preallocated one.
+        (disk_bytes(&status, description.id) < 6000 << 10).then_some(status)
     })
     .await
     .unwrap();
