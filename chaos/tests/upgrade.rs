@@ -134,7 +134,11 @@ async fn kill_and_refill(deployment: &Deployment, recorder: &Recorder, machine: 
     }
     server.start().unwrap();
     check(deployment, recorder).await;
-    assert!(server.log_text()[logged..].contains("the checkpoint is loaded"));
+    let has_loaded = async || server.log_text()[logged..].contains("the checkpoint is loaded");
+    server
+        .wait_until("loading a checkpoint", has_loaded)
+        .await
+        .unwrap();
 }
 
 /// Requires that every server is ready, takes writes, agrees with the others, and has all that the

@@ -546,6 +546,8 @@ impl Server {
         self.0.log.clone()
     }
 
+    /// The whole log. A running server writes a line some time after the event, so a test that
+    /// expects the line uses [`Server::wait_log`].
     pub fn log_text(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(self.log()).unwrap_or_default()).into_owned()
     }

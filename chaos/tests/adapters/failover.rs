@@ -171,9 +171,12 @@ async fn each_frozen_adapter_is_killed_and_its_clients_fail_over() {
     eventually("a client is served again", is_served)
         .await
         .unwrap();
-    let log = first.log_text();
     let early = "the adapter is killed: it is frozen, and a standby adapter is ready";
-    assert_eq!(log.matches(early).count(), 2, "{log}");
+    let has_both = async || first.log_text().matches(early).count() == 2;
+    first
+        .wait_until("logging two early kills", has_both)
+        .await
+        .unwrap();
     deployment.stop().await.unwrap();
 }
 

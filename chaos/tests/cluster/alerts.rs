@@ -214,8 +214,10 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
             &without_majority,
         )
         .await;
-    let log = adapters[0].log_text();
-    assert!(log.contains("the journal does not answer"), "{log}");
+    adapters[0]
+        .wait_log("the journal does not answer")
+        .await
+        .unwrap();
     cluster.nodes()[..2]
         .iter()
         .for_each(|node| node.start().unwrap());

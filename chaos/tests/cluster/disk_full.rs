@@ -30,12 +30,12 @@ async fn one_full_disk_does_not_stop_appends() {
     };
     let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
-    let log = std::fs::read_to_string(cluster.node(0).log()).unwrap();
-    assert_eq!(
-        log.matches("is on tmpfs: it is memory").count(),
-        1,
-        "the log does not warn about the file system"
-    );
+    eventually("the log warns once about the file system", async || {
+        let log = std::fs::read_to_string(cluster.node(0).log()).unwrap();
+        log.matches("is on tmpfs: it is memory").count() == 1
+    })
+    .await
+    .unwrap();
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     let [full, third] = [0, 1].map(|which| cluster.others(leader).nth(which).unwrap().0);
     disks[full].fill();

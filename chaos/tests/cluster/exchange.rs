@@ -148,12 +148,12 @@ async fn a_spare_takes_the_vote_of_a_killed_leader() {
 
     let step = &view.steps[0].text;
     assert!(tool(&test).stdout(&["status"]).contains(step));
-    let logs = test
-        .cluster
-        .nodes()
-        .iter()
-        .map(|node| std::fs::read_to_string(node.log()).unwrap());
-    assert!(logs.collect::<String>().contains(step));
+    let has_step = |node: &Node| std::fs::read_to_string(node.log()).unwrap().contains(step);
+    eventually("a node logs the step", async || {
+        test.cluster.nodes().iter().any(has_step)
+    })
+    .await
+    .unwrap();
     let metrics = test.cluster.node(3).page("/metrics").await.unwrap().body;
     let time = metrics
         .lines()

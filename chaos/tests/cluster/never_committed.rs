@@ -79,12 +79,13 @@ async fn damage_and_expect_cut(
     .await
     .unwrap();
     test.assert_same_entries_on(old).await;
-    let log = std::fs::read_to_string(node.log()).unwrap();
-    assert!(
-        log.contains("truncated damaged entries that were never committed"),
-        "nothing was cut"
-    );
-    log
+    eventually("the node logs the cut", async || {
+        let log = std::fs::read_to_string(node.log()).unwrap();
+        log.contains("truncated damaged entries that were never committed")
+            .then_some(log)
+    })
+    .await
+    .unwrap()
 }
 
 #[tokio::test]

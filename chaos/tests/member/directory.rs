@@ -252,10 +252,9 @@ async fn force_new_cluster_keeps_what_only_the_store_holds() {
 
     member.set_flag("force-new-cluster", "true");
     member.replace(Program::Ours).await.unwrap();
-    assert!(
-        member
-            .log_text()
-            .contains("/member/adapter, up to position")
-    );
+    member
+        .wait_log("/member/adapter, up to position")
+        .await
+        .unwrap();
     written.check(member).await.unwrap();
 }

@@ -251,11 +251,10 @@ async fn self_signed_peers_form_a_cluster_with_a_warning() {
         member.start_as(Program::Ours).unwrap();
     }
     members.record().check(&members).await.unwrap();
-    assert!(
-        members[0]
-            .log_text()
-            .contains("the peer port is as open as etcd's")
-    );
+    members[0]
+        .wait_log("the peer port is as open as etcd's")
+        .await
+        .unwrap();
 }
 
 /// systemd sends SIGTERM to all processes of a unit.

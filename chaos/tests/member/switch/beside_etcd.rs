@@ -174,7 +174,7 @@ async fn a_compaction_that_overtakes_the_feeder_costs_no_pause() {
     compact(member, client.put("last", "write").await.unwrap()).await;
     Signal::Continue.send_to(feeder);
     wait_engine(&members, Engine::Journal).await;
-    assert!(member.log_text().contains("has overtaken the copy"));
+    member.wait_log("has overtaken the copy").await.unwrap();
     assert_eq!(logs[0].count("stopping"), 1);
     assert_eq!(member.client().get("deleted").await.unwrap(), None);
 }

@@ -123,11 +123,10 @@ async fn a_small_store_is_announced_and_its_alarm_allows_the_rollback() {
     };
     assert_eq!((mebibytes("total"), mebibytes("reserve")), (400, 256));
     assert!((256..400).contains(&mebibytes("free")));
-    assert!(
-        member
-            .log_text()
-            .contains("the store's file system is too small for the quota")
-    );
+    member
+        .wait_log("the store's file system is too small for the quota")
+        .await
+        .unwrap();
 
     // Less than the reserve of 15 % stays free, even when a restart has deleted the ballast.
     let filler = std::fs::File::create(disk.0.join("filler")).unwrap();
