@@ -80,4 +80,4 @@ pub use slow_disk::SlowDiskLibrary;
 pub use slow_syncs::SlowSyncs;
 pub use timers::Timers;
 pub use tls::{CertificateFiles, Renewal, certificate_files, issue};
-pub use tool::{Running, run};
+pub use tool::{Running, run, write_script};

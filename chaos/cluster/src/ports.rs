@@ -6,9 +6,11 @@
 //! restarts.
 
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
+
+use tokio::net::TcpSocket;
 
 /// Ports per node or server. Each listens on the first few of its ports.
 pub const PER_NODE: u16 = 10;
@@ -87,13 +89,50 @@ pub(crate) fn local(port: u16) -> std::net::SocketAddr {
 }
 
 /// Whether a server could listen on the port now.
+///
+/// The probe binds, and never listens. A child that another thread is just starting keeps a copy
+/// of the probe until its `exec`, and a listening copy would block the port for that long. With
+/// `SO_REUSEADDR`, which all servers set, only a listening socket blocks a port.
 pub fn is_free(port: u16) -> bool {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+    let probe = || {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(local(port))
+    };
+    probe().is_ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+    use std::process::Command;
+
     use super::*;
+    use crate::Process;
+
+    #[test]
+    fn a_port_with_a_listener_is_not_free() {
+        let ports = Ports::claim().unwrap();
+        let _listener = TcpListener::bind(local(ports.first())).unwrap();
+        assert!(!is_free(ports.first()));
+    }
+
+    #[test]
+    fn a_probe_blocks_no_port_while_programs_start() {
+        let ports = Ports::claim().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let start_programs = || {
+            for _ in 0..200 {
+                Process::spawn(Command::new("true"), &dir.path().join("log")).unwrap();
+            }
+        };
+        std::thread::scope(|scope| {
+            let starter = scope.spawn(start_programs);
+            while !starter.is_finished() {
+                assert!(is_free(ports.first()));
+            }
+        });
+    }
 
     #[test]
     fn two_clusters_never_share_a_port() {

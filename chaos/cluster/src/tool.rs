@@ -1,10 +1,10 @@
 //! Runs command-line tools: to their end, or in the background.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use tokio::time::{Instant, sleep};
 
 use crate::process::{ProcessSlot, Signal};
@@ -27,6 +27,17 @@ pub fn run(command: &mut Command) -> Result<String, String> {
     } else {
         Err(text)
     }
+}
+
+/// Creates an executable shell script.
+///
+/// Another process writes the file. If this one did, a child that another thread is just starting
+/// would keep the file open until its `exec`, and the script could not be run meanwhile.
+pub fn write_script(path: &Path, script: &str) -> anyhow::Result<()> {
+    let write = r#"printf '#!/bin/sh\n%s\n' "$1" > "$0" && chmod 755 "$0""#;
+    run(Command::new("sh").args(["-c", write]).arg(path).arg(script))
+        .map(drop)
+        .map_err(|printed| anyhow!("cannot write {}: {printed}", path.display()))
 }
 
 /// A command in the background. Dropping it kills the process.

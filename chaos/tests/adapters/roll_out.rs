@@ -6,14 +6,13 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use local_cluster::{
     Adapter, Deployment, Options, Process, Recorder, Signal, SlowDiskLibrary, Timers, Workload,
-    eventually, let_pass, repository, sibling_program,
+    eventually, let_pass, repository, sibling_program, write_script,
 };
 use tokio::time::Instant;
 
@@ -50,11 +49,6 @@ enum Meanwhile {
     Send(Signal),
 }
 
-fn write_program(path: &Path, line: &str) {
-    fs::write(path, format!("#!/bin/sh\n{line}\n")).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-}
-
 impl Machine {
     async fn start(kind: Canary) -> Option<Machine> {
         let mut options = Options {
@@ -80,7 +74,7 @@ impl Machine {
                 preload.display(),
                 real.display()
             );
-            write_program(&path(name), &line);
+            write_script(&path(name), &line).unwrap();
         };
         for (name, define) in [
             ("slowed", "-DSLOW".to_owned()),
@@ -109,20 +103,22 @@ impl Machine {
         for name in ["old", "same", "same-again"] {
             release(name, Path::new(""));
         }
-        write_program(&path("broken"), "exit 1");
-        write_program(
+        write_script(&path("broken"), "exit 1").unwrap();
+        write_script(
             &path("systemctl"),
             &format!(
                 "[ \"$1\" != restart ] || touch {}",
                 path("restart").display()
             ),
-        );
+        )
+        .unwrap();
         let running = fs::read_to_string(path("old")).unwrap();
         fs::write(path("installed"), &running).unwrap();
-        write_program(
+        write_script(
             &path("start"),
             &format!("exec sh {} \"$@\"", path("installed").display()),
-        );
+        )
+        .unwrap();
 
         deployment[0].set_program(path("start"));
         deployment.start().await.unwrap();

@@ -70,6 +70,9 @@ async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
         );
     }
     drop(listener);
+    // A child that another test is just starting keeps the listener until its `exec`.
+    let is_closed = async || local_cluster::is_free(third.endpoint().port());
+    eventually("the port is free", is_closed).await.unwrap();
 
     // The false voter: a real node, which the leader would send every entry to.
     start(third, "adapter-a", "journal:*");

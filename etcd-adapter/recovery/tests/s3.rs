@@ -8,11 +8,11 @@
 mod world;
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
 use etcd_recovery::archive::store::Archive;
-use local_cluster::eventually;
+use local_cluster::{Ports, eventually};
 use tempfile::TempDir;
 use world::any_moment_is_restored;
 
@@ -20,6 +20,7 @@ use world::any_moment_is_restored;
 struct S3 {
     process: Child,
     port: u16,
+    _ports: Ports,
     _dir: TempDir,
 }
 
@@ -30,14 +31,8 @@ impl S3 {
         let identity = r#"{"identities":[{"name":"t","credentials":[{"accessKey":"tests","secretKey":"secret"}],
             "actions":["Admin","Read","Write","List"]}]}"#;
         std::fs::write(&identities, identity).unwrap();
-        let free: Vec<TcpListener> = (0..8)
-            .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
-            .collect();
-        let ports: Vec<u16> = free
-            .iter()
-            .map(|listener| listener.local_addr().unwrap().port())
-            .collect();
-        drop(free);
+        let reserved = Ports::claim().unwrap();
+        let ports: Vec<u16> = (0..8).map(|which| reserved.of(0, which)).collect();
         let names = ["master", "volume", "filer", "s3"]
             .iter()
             .flat_map(|part| [format!("{part}.port"), format!("{part}.port.grpc")]);
@@ -72,6 +67,7 @@ impl S3 {
         S3 {
             process,
             port,
+            _ports: reserved,
             _dir: dir,
         }
     }

@@ -15,7 +15,7 @@ use crate::peers::repository;
 use crate::process::{log_end, sibling_program};
 use crate::server::{Server, wait_gone};
 use crate::tls::CertificateFiles;
-use crate::tool::Running;
+use crate::tool::{Running, run};
 
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Limit on the time of one script. Some commands of the pages wait without a limit of their own.
@@ -112,9 +112,10 @@ impl Machine {
 
     /// Copies a file of the host, such as a [`crate::peer`], to this path of the machine.
     pub fn copy_in(&self, file: &Path, path: &str) -> anyhow::Result<()> {
-        std::fs::copy(file, self.path(path))
+        // Another process writes the file, for the reason that `write_script` gives.
+        run(Command::new("cp").arg(file).arg(self.path(path)))
             .map(drop)
-            .with_context(|| format!("cannot copy to {path}"))
+            .map_err(|printed| anyhow!("cannot copy to {path}: {printed}"))
     }
 
     /// Moves this thread into the machine's network, until the site is dropped. Its connections

@@ -13,7 +13,6 @@ mod validation;
 mod witnesses;
 
 use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -137,12 +136,7 @@ fn wrap(member: &Member, program: &str, script: &str) {
     std::fs::remove_file(&path).unwrap();
     let real = real.display();
     let home = member.home().display();
-    std::fs::write(
-        &path,
-        format!("#!/bin/sh\nreal='{real}' home='{home}'\n{script}\n"),
-    )
-    .unwrap();
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    local_cluster::write_script(&path, &format!("real='{real}' home='{home}'\n{script}")).unwrap();
 }
 
 /// Makes each rehearsal wait in `etcdutl`, until the returned file is deleted.

@@ -172,7 +172,11 @@ async fn a_unix_socket_serves_as_a_port_does() {
     adapter.shutdown().await;
     assert!(!path.exists(), "the socket's file is still there");
     // Leave a socket file behind, as a dead process does. The next adapter must replace that file.
-    drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+    // The socket never listens, because a child that another test is just starting would keep it
+    // alive until its `exec`.
+    let dead = tokio::net::UnixSocket::new_stream().unwrap();
+    dead.bind(&path).unwrap();
+    drop(dead);
     start(&[], &format!("unix://{}", path.display())).await;
 }
 
