@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 
+use super::eventually::eventually;
 use super::http::{self, Page};
 use super::layout::NodeLayout;
 use super::ports::local;
@@ -230,6 +231,20 @@ impl Node {
             }
             Err(error) => Err(error.to_string()),
         }
+    }
+
+    /// The whole log. A running node writes a line some time after the event, so a test that
+    /// expects the line uses [`Node::wait_log`].
+    pub fn log_text(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(self.log()).unwrap_or_default()).into_owned()
+    }
+
+    /// Waits until the log contains `text`. The log also holds what earlier processes of this node
+    /// wrote.
+    pub async fn wait_log(&self, text: &str) -> anyhow::Result<()> {
+        let what = format!("{} logs `{text}`", self.name());
+        let found = eventually(&what, async || self.log_text().contains(text)).await;
+        found.with_context(|| self.log_end())
     }
 
     /// The end of its log, for error messages.

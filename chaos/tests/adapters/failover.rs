@@ -172,12 +172,13 @@ async fn each_frozen_adapter_is_killed_and_its_clients_fail_over() {
         .await
         .unwrap();
     let early = "the adapter is killed: it is frozen, and a standby adapter is ready";
-    let has_both = async || first.log_text().matches(early).count() == 2;
+    let has_both = async || first.log_text().matches(early).count() >= 2;
     first
         .wait_until("logging two early kills", has_both)
         .await
         .unwrap();
     deployment.stop().await.unwrap();
+    assert_eq!(first.log_text().matches(early).count(), 2);
 }
 
 /// Nothing restarts a frozen supervisor. Its adapter process keeps serving, so the freeze would go

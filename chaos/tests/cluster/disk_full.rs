@@ -30,12 +30,8 @@ async fn one_full_disk_does_not_stop_appends() {
     };
     let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
-    eventually("the log warns once about the file system", async || {
-        let log = std::fs::read_to_string(cluster.node(0).log()).unwrap();
-        log.matches("is on tmpfs: it is memory").count() == 1
-    })
-    .await
-    .unwrap();
+    let warning = "is on tmpfs: it is memory";
+    cluster.node(0).wait_log(warning).await.unwrap();
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     let [full, third] = [0, 1].map(|which| cluster.others(leader).nth(which).unwrap().0);
     disks[full].fill();
@@ -49,6 +45,8 @@ async fn one_full_disk_does_not_stop_appends() {
     })
     .await
     .unwrap();
+
+    assert_eq!(cluster.node(0).log_text().matches(warning).count(), 1);
 
     // Once another node is down, every commit needs the node whose disk is full. Appends must then
     // be refused instead of hanging, and a trim must still be possible.

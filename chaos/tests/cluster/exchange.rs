@@ -148,7 +148,7 @@ async fn a_spare_takes_the_vote_of_a_killed_leader() {
 
     let step = &view.steps[0].text;
     assert!(tool(&test).stdout(&["status"]).contains(step));
-    let has_step = |node: &Node| std::fs::read_to_string(node.log()).unwrap().contains(step);
+    let has_step = |node: &Node| node.log_text().contains(step);
     eventually("a node logs the step", async || {
         test.cluster.nodes().iter().any(has_step)
     })

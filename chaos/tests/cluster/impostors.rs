@@ -90,7 +90,8 @@ async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
             !has("not-for-adapters", third.dir()),
             "the false voter has received the entry"
         );
-        has("TLS connection refused: received fatal alert", third.log())
+        let refusal = "TLS connection refused: received fatal alert";
+        third.log_text().contains(refusal)
     };
     eventually("the nodes refuse the false voter", is_refused)
         .await

@@ -79,13 +79,9 @@ async fn damage_and_expect_cut(
     .await
     .unwrap();
     test.assert_same_entries_on(old).await;
-    eventually("the node logs the cut", async || {
-        let log = std::fs::read_to_string(node.log()).unwrap();
-        log.contains("truncated damaged entries that were never committed")
-            .then_some(log)
-    })
-    .await
-    .unwrap()
+    let cut = "truncated damaged entries that were never committed";
+    node.wait_log(cut).await.unwrap();
+    node.log_text()
 }
 
 #[tokio::test]

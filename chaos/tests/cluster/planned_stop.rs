@@ -108,7 +108,7 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
     let node = cluster.node(0);
     // Check only the log lines that the node writes from now on. Earlier lines may be about
     // transfers that a slow disk caused, and not about the stop.
-    let before = std::fs::read_to_string(node.log()).unwrap().len();
+    let before = node.log_text().len();
     node.terminate();
     let end = node.wait_end().await;
     assert!(
@@ -116,7 +116,7 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
         "{end:?}; {}",
         node.log_end()
     );
-    let log = std::fs::read_to_string(node.log()).unwrap();
+    let log = node.log_text();
     for problem in ["the stop took longer", "could not be handed over"] {
         assert!(
             !log[before..].contains(problem),

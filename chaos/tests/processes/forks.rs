@@ -210,13 +210,7 @@ async fn a_node_from_an_old_image_causes_a_fork_that_every_holder_reports() {
     cluster.wait_ready().await.unwrap();
     assert!(has_entry(&kept.dir(), "retired"));
     for node in cluster.nodes() {
-        assert!(
-            !std::fs::read_to_string(node.log())
-                .unwrap()
-                .contains("panicked"),
-            "{}",
-            node.log_end()
-        );
+        assert!(!node.log_text().contains("panicked"), "{}", node.log_end());
     }
 }
 

@@ -119,7 +119,7 @@ async fn a_cluster_heals_without_a_command() {
     let logs: String = cluster
         .nodes()
         .iter()
-        .map(|node| std::fs::read_to_string(node.log()).unwrap())
+        .map(local_cluster::Node::log_text)
         .collect();
     let steps = logs
         .lines()

@@ -175,7 +175,7 @@ async fn a_compaction_that_overtakes_the_feeder_costs_no_pause() {
     Signal::Continue.send_to(feeder);
     wait_engine(&members, Engine::Journal).await;
     member.wait_log("has overtaken the copy").await.unwrap();
-    assert_eq!(logs[0].count("stopping"), 1);
+    assert_eq!(logs[0].wait_count("stopping").await, 1);
     assert_eq!(member.client().get("deleted").await.unwrap(), None);
 }
 
@@ -207,6 +207,8 @@ async fn a_member_that_is_stopped_in_an_attempt_begins_another() {
     pause_at(&members[0], &mut logs[0], "loading", COPY).await;
     members[0].replace(Program::Ours).await.unwrap();
     wait_engine(&members, Engine::Journal).await;
-    assert!(logs.iter_mut().all(|log| log.count("stopping") == 1));
+    for log in &mut logs {
+        assert_eq!(log.wait_count("stopping").await, 1);
+    }
     writer.check(&members).await.unwrap();
 }

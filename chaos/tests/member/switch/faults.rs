@@ -196,7 +196,7 @@ async fn a_killed_import_costs_no_pause_and_is_not_repeated() {
     Signal::Kill.send_to(job_of(feeder, &mut logs[number]));
     assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
     wait_reason(feeder, "SIGKILL").await;
-    let attempts = logs[number].count("beginning");
+    let attempts = logs[number].wait_count("beginning").await;
     let_pass(5 * AFTER, "no second attempt may begin meanwhile").await;
     feeder.replace(Program::Ours).await.unwrap();
     let_pass(5 * AFTER, "nor after a restart").await;

@@ -224,7 +224,14 @@ impl Log {
         }
     }
 
-    /// How often the member has reached this step.
+    /// Waits until the member has logged this step, and returns how often it has reached it.
+    async fn wait_count(&mut self, step: &str) -> usize {
+        first_at(std::slice::from_mut(self), step).await;
+        self.count(step)
+    }
+
+    /// How often the member has logged this step so far. A running member writes a line some time
+    /// after the step, so a test that expects the step uses [`Log::wait_count`].
     fn count(&mut self, step: &str) -> usize {
         let steps = self.steps().iter();
         steps.filter(|reached| *reached == step).count()

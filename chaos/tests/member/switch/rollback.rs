@@ -62,7 +62,7 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
 
     std::fs::remove_file(damages).unwrap();
     assert!(!member.wait_end().await.unwrap().success());
-    assert_eq!(logs[0].count("settled"), 1);
+    assert_eq!(logs[0].wait_count("settled").await, 1);
     // Neither another start nor a takeover deletes anything.
     member.start_as(Program::Ours).unwrap();
     assert!(!member.wait_end().await.unwrap().success());

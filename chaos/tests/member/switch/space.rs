@@ -82,7 +82,8 @@ async fn a_switch_commits_only_if_the_journal_has_room_to_run() {
         "MiB of free space: free some, or enlarge it): delete",
     )
     .await;
-    assert_eq!((log.count("checking"), log.count("guarding")), (1, 0));
+    assert_eq!(log.wait_count("checking").await, 1);
+    assert_eq!(log.count("guarding"), 0);
 
     std::fs::write(&at_stop, disk.leaving(0)).unwrap();
     disk.leave(2000);
