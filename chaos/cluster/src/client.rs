@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use journal_client::tls::TlsIdentity;
 use journal_client::{
-    ClientSettings, Error, NodeStatus, RefusalReason, RemoteJournal, TcpConnector, TlsFiles,
-    TrimPolicy,
+    ClientSettings, Error, NodeStatus, ReadJournal, RefusalReason, RemoteJournal, TcpConnector,
+    TlsFiles, TrimPolicy,
 };
 use proto::{JournalId, JournalName};
 
@@ -124,6 +124,24 @@ impl Cluster {
             best.map(|(_, number)| number)
         };
         eventually(&format!("journal {journal} has a leader"), find).await
+    }
+
+    /// Waits until node `number` has synced and applied all that this journal has committed so far.
+    /// A write needs only a majority, so a test calls this before it kills a node whose files it
+    /// relies on.
+    ///
+    /// The node's disk records that these entries are committed only with its next write.
+    pub async fn wait_caught_up(&self, number: usize, journal: &str) -> anyhow::Result<()> {
+        let journal = self.client()?.journal(&journal.parse()?).await?;
+        let tail = journal.check_tail().await?.tail;
+        let has_all = async || {
+            let status = self.status(number).await?;
+            let group = status.group(journal.id());
+            let group = group.context("the node lacks the journal")?;
+            ensure!(group.durable.min(group.applied) >= tail.0, "{group:?}");
+            anyhow::Ok(())
+        };
+        eventually("the node has caught up", has_all).await
     }
 
     /// The certificate files of the node or client `name`, if the cluster uses TLS.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use journal_client::{Entry, Journal, MembershipChange, ReadJournal};
 use local_cluster::{
-    Client, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload,
-    eventually, let_pass, run,
+    Client, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload, eventually,
+    let_pass, run,
 };
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
@@ -39,7 +39,11 @@ async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     let mut client = deployment.client(0);
     let process = adapter.child("child");
     put(&deployment[0], "early").await;
-    wait_current(deployment.cluster(), 2).await;
+    deployment
+        .cluster()
+        .wait_caught_up(2, "kubernetes")
+        .await
+        .unwrap();
     // a2 lacks the last write too, because either of two equal copies may become the source. It is
     // killed, because a recovery does not wait for an adapter that was seen to stop. The
     // restart has flushed its store.
@@ -152,7 +156,11 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
     assert!(page.body.contains(r#""journal":"kubernetes-pods""#));
 
     // The events survive only in the log of n3, and the pods also in their adapter.
-    wait_current_in(deployment.cluster(), "kubernetes-events", 2).await;
+    deployment
+        .cluster()
+        .wait_caught_up(2, "kubernetes-events")
+        .await
+        .unwrap();
     events.wipe().unwrap();
     check_fails_with("Writes have stopped: for events, no adapter is ready").await;
     lose_disks(&deployment.cluster().nodes()[..2]);
@@ -304,13 +312,14 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     let followers: Vec<&Node> = cluster.others(leader).map(|(_, node)| node).collect();
     followers.iter().for_each(|node| node.kill9());
     let mut client = adapter.client();
-    timeout(
-        Duration::from_secs(1),
-        client.put("lock", "never acknowledged"),
-    )
-    .await
-    .map(Result::ok)
-    .ok();
+    let lost = tokio::spawn(async move { client.put("lock", "never acknowledged").await });
+    let mut search = Command::new("grep");
+    search.args(["-rqF", "never acknowledged"]);
+    search.arg(cluster.node(leader).dir());
+    eventually("the leader holds the write", async || run(&mut search))
+        .await
+        .unwrap();
+    lost.abort();
     adapter.wipe().unwrap();
     cluster.node(leader).kill9();
     followers.iter().for_each(|node| node.start().unwrap());
@@ -488,12 +497,16 @@ async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
         |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from).arg(to)).unwrap();
     put(&deployment[0], "common").await;
     deployment[1].stop().await.unwrap();
-    wait_current(cluster, 1).await;
+    cluster.wait_caught_up(1, "kubernetes").await.unwrap();
     nodes[2].kill9();
     restart_nodes(&nodes[1..2], |node| drop(copy(&node.dir(), image.as_ref())));
     let archiver = deployment
         .archiver(&["--every=100ms", "--verify-every=0s"])
         .unwrap();
+    put(&deployment[0], "true").await;
+    // A node reports a fork only for entries that its disk knows to be committed (ADR 40). The
+    // second write needs n1, and so records the commit of the first one there.
+    cluster.wait_caught_up(0, "kubernetes").await.unwrap();
     put(&deployment[0], "true").await;
     wait_archived(&deployment, 2).await;
     archiver.stop().await.unwrap();
@@ -616,7 +629,11 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     let put_beyond_the_second_adapter = async |key: &str| {
         deployment[1].stop().await.unwrap();
         put(&deployment[0], key).await;
-        wait_current(deployment.cluster(), 2).await;
+        deployment
+            .cluster()
+            .wait_caught_up(2, "kubernetes")
+            .await
+            .unwrap();
         deployment[0].wipe().unwrap();
         nodes[2].kill9();
         lose_disks(&nodes[..2]);
@@ -737,6 +754,11 @@ async fn an_adapter_that_has_started_after_the_end_of_all_other_copies_is_found(
     let nodes = deployment.cluster().nodes();
     deployment[0].stop().await.unwrap();
     deployment.client(1).put("early", "x").await.unwrap();
+    deployment
+        .cluster()
+        .wait_caught_up(2, "kubernetes")
+        .await
+        .unwrap();
     nodes[2].kill9();
     deployment[1].stop().await.unwrap();
     deployment[0].start().unwrap();
@@ -884,36 +906,6 @@ async fn wait_archived(deployment: &Deployment, keys: usize) {
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
     eventually("the keys are archived", async || {
         read_source(deployment, &deployment.archive(), &[]).is_ok_and(has_keys)
-    })
-    .await
-    .unwrap();
-}
-
-/// Waits until a node has synced all that the journal holds now.
-async fn wait_current(cluster: &Cluster, number: usize) {
-    wait_current_in(cluster, "kubernetes", number).await;
-}
-
-async fn wait_current_in(cluster: &Cluster, name: &str, number: usize) {
-    let journal = cluster
-        .client()
-        .unwrap()
-        .journal(&name.parse().unwrap())
-        .await
-        .unwrap();
-    let tail = journal.check_tail().await.unwrap().tail.0;
-    let durable = async || {
-        Some(
-            cluster
-                .status(number)
-                .await
-                .ok()?
-                .group(journal.id())?
-                .durable,
-        )
-    };
-    eventually("the node is current", async || {
-        durable().await >= Some(tail)
     })
     .await
     .unwrap();

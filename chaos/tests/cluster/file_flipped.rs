@@ -111,6 +111,7 @@ async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     let mut test = ClusterTest::begin().await;
     let damaged = test.follower().await;
     test.end().await;
+    test.cluster.wait_caught_up(damaged, "test").await.unwrap();
     let node = test.cluster.node(damaged);
     node.kill9();
     let file = node.dir().join("groups/0/0000000000000001.seg");

@@ -13,6 +13,7 @@ async fn opening_a_journal_is_retried() {
     let mut test = ClusterTest::begin().await;
     let number = test.follower().await;
     test.end().await;
+    test.cluster.wait_caught_up(number, "test").await.unwrap();
     let node = test.cluster.node(number);
     node.kill9();
     let file = node

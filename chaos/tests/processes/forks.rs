@@ -162,9 +162,11 @@ async fn a_node_from_an_old_image_causes_a_fork_that_every_holder_reports() {
     other.stop().await.unwrap();
     stale.kill9();
     take_images(std::slice::from_ref(imaged));
-    for key in ["late-1", "late-2"] {
-        put(holder, key).await;
-    }
+    put(holder, "late-1").await;
+    // A node reports a fork only for entries that its disk knows to be committed (ADR 40). The
+    // second write needs the kept node, and so records the commit of the first one there.
+    cluster.wait_caught_up(0, "kubernetes").await.unwrap();
+    put(holder, "late-2").await;
     wait_archived(&deployment, 3).await;
     archiver.stop().await.unwrap();
     holder.send(Signal::Stop);

@@ -157,7 +157,8 @@ async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
     .unwrap();
     assert_snapshot_for_root_only(adapter).await;
     eventually("the store is flushed", async || {
-        metric_value(adapter, "adapter_flushed_position").await > 1
+        let applied = metric_value(adapter, "adapter_applied_position").await;
+        applied > 1 && metric_value(adapter, "adapter_flushed_position").await >= applied
     })
     .await
     .unwrap();

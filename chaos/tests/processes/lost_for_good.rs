@@ -57,17 +57,7 @@ async fn a_recovered_journal_keeps_all_revisions() {
     }
     let old_cluster_id = cluster_id(&mut client).await;
     lost[0].kill9();
-    let tail = journal.check_tail().await.unwrap().tail;
-    eventually("the remaining node has all entries", async || {
-        cluster
-            .status(2)
-            .await
-            .unwrap()
-            .group(journal.id())
-            .is_some_and(|group| group.durable >= tail.0)
-    })
-    .await
-    .unwrap();
+    cluster.wait_caught_up(2, "kubernetes").await.unwrap();
     cluster.nodes().iter().for_each(|node| node.kill9());
 
     let mut new = Deployment::separate(0).start().await.unwrap();
