@@ -8,26 +8,36 @@
 #![warn(clippy::disallowed_methods)]
 
 mod backups;
+mod capacity;
 mod certificates;
 mod clients;
 mod etcdctl;
 mod failover;
+mod forks;
 mod history;
 mod huge_delete;
 mod journal_failures;
 mod load;
+mod local_nodes;
+mod lost_for_good;
 mod memory;
 mod moving;
 mod nearest;
+mod open_ports;
+mod other_programs;
 mod patroni;
 mod power;
 mod recover;
+mod restores;
 mod roll_out;
 mod same_output;
 mod soak;
 mod space;
+mod split;
 #[path = "../support/adapters.rs"]
 mod support;
 mod terminal;
 mod tier_check;
+mod two_writers;
 mod undelete;
+mod usage;

@@ -10,6 +10,7 @@
 #![warn(clippy::disallowed_methods)]
 
 mod alerts;
+mod all_killed;
 mod alone;
 mod catalogue_past;
 mod certificates_made;

@@ -22,6 +22,7 @@ mod new;
 mod operator;
 mod recover;
 mod robustness;
+mod single;
 mod small_third;
 mod stock;
 mod surroundings;

@@ -7,23 +7,12 @@
 // These tests run in real time, so they wait for conditions and assert no times. See clippy.toml.
 #![warn(clippy::disallowed_methods)]
 
-mod all_killed;
-mod capacity;
 mod failover;
-mod forks;
 mod killed;
 mod last_copy;
-mod local_nodes;
-mod lost_for_good;
 mod member;
-mod open_ports;
-mod other_programs;
 mod private_files;
 mod reference;
-mod restores;
-mod split;
-mod two_writers;
-mod usage;
 
 #[expect(dead_code, unused_imports, reason = "the long tests use the rest")]
 #[path = "../support/nodes.rs"]

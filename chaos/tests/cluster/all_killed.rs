@@ -4,7 +4,7 @@
 
 use local_cluster::{Cluster, Options, eventually};
 
-use crate::nodes::{ClusterTest, append};
+use crate::support::{ClusterTest, append};
 
 #[tokio::test]
 async fn killing_all_nodes_loses_no_acknowledged_entry() {
