@@ -28,6 +28,7 @@ mod other_programs;
 mod patroni;
 mod power;
 mod recover;
+mod replacements;
 mod restores;
 mod roll_out;
 mod same_output;

@@ -3,16 +3,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use local_cluster::{Cluster, Deployment, Options, PATIENCE, get};
+use local_cluster::{Cluster, Deployment, PATIENCE, get};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-fn one_node() -> Options {
-    Options {
-        nodes: Some(1),
-        ..Options::default()
-    }
-}
+use crate::support::one_node;
 
 /// Sends a request from this address, and returns the connection and the status line of the answer.
 async fn ask(
@@ -27,44 +22,6 @@ async fn ask(
     stream.write_all(request.as_bytes()).await?;
     stream.read_exact(&mut status).await?;
     Ok((stream, String::from_utf8_lossy(&status).into_owned()))
-}
-
-#[tokio::test]
-async fn metrics_ports_name_no_key() {
-    let deployment = Deployment::separate(1)
-        .nodes(one_node())
-        .start()
-        .await
-        .unwrap();
-    let adapter = &deployment[0];
-    let node = deployment.cluster().node(0);
-    deployment
-        .client(0)
-        .put("/payroll/key", "value")
-        .await
-        .unwrap();
-    assert!(
-        get(adapter.endpoint(), "/adapter/usage", PATIENCE)
-            .await
-            .unwrap()
-            .body
-            .contains("payroll")
-    );
-    for page in [
-        adapter.page("/metrics").await,
-        node.page("/metrics").await,
-        node.page("/status.json").await,
-    ] {
-        assert!(page.is_ok_and(|page| page.status == 200 && !page.body.contains("payroll")));
-    }
-    for path in [
-        "/adapter/usage",
-        "/adapter/capacity",
-        "/adapter/hash",
-        "/debug/vars",
-    ] {
-        assert_eq!(adapter.page(path).await.unwrap().status, 404, "{path}");
-    }
 }
 
 #[tokio::test]

@@ -198,23 +198,3 @@ async fn a_missing_archive_directory_stops_only_the_archiver() {
         member.log_end()
     );
 }
-
-/// As `kubeadm reset` leaves it. An adapter dies of its missing files sooner or later.
-#[tokio::test]
-async fn a_data_directory_that_is_emptied_under_a_member_stays_empty() {
-    let members = Deployment::members(1).start().await.unwrap();
-    let member = &members[0];
-    std::fs::rename(
-        member.data_dir().join("member"),
-        members.dir().join("deleted"),
-    )
-    .unwrap();
-    member.kill_child("child").unwrap();
-    assert!(!member.wait_end().await.unwrap().success());
-    assert!(
-        member.log_text().contains("the data directory was emptied"),
-        "{}",
-        member.log_end()
-    );
-    assert_eq!(std::fs::read_dir(member.data_dir()).unwrap().count(), 0);
-}

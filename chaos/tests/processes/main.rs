@@ -1,6 +1,6 @@
-//! The most telling tests with real processes, for `make test`. They need no other software and no
-//! root, and they wait for events instead of measuring times. The long ones are in `../cluster` and
-//! `../adapters`.
+//! The few tests with real processes that show the product best, for `make test`. They need no
+//! other software and no root. Each has passed 200 rounds of `make repeat`. Other tests with real
+//! processes belong in `../adapters`, `../cluster` and `../member`.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -10,6 +10,7 @@
 mod failover;
 mod killed;
 mod last_copy;
+mod lost_data;
 mod member;
 mod private_files;
 mod reference;

@@ -1,10 +1,12 @@
-//! Other local users cannot read an adapter's data.
+//! Other local users cannot read an adapter's data, and a port without a certificate shows no key.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use local_cluster::{Deployment, Options};
+use local_cluster::{Deployment, PATIENCE, get};
+
+use crate::support::one_node;
 
 fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o777
@@ -21,10 +23,7 @@ fn tree(path: PathBuf) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn files_are_private_and_sockets_keep_the_usual_mode() {
-    let setup = Deployment::separate(1).nodes(Options {
-        nodes: Some(1),
-        ..Options::default()
-    });
+    let setup = Deployment::separate(1).nodes(one_node());
     let deployment = setup.prepare().await.unwrap();
     let adapter = &deployment[0];
     let socket = deployment.dir().join("metrics");
@@ -60,4 +59,42 @@ async fn files_are_private_and_sockets_keep_the_usual_mode() {
         .collect();
     assert!(open.is_empty(), "{open:?}");
     deployment.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn metrics_ports_name_no_key() {
+    let deployment = Deployment::separate(1)
+        .nodes(one_node())
+        .start()
+        .await
+        .unwrap();
+    let adapter = &deployment[0];
+    let node = deployment.cluster().node(0);
+    deployment
+        .client(0)
+        .put("/payroll/key", "value")
+        .await
+        .unwrap();
+    assert!(
+        get(adapter.endpoint(), "/adapter/usage", PATIENCE)
+            .await
+            .unwrap()
+            .body
+            .contains("payroll")
+    );
+    for page in [
+        adapter.page("/metrics").await,
+        node.page("/metrics").await,
+        node.page("/status.json").await,
+    ] {
+        assert!(page.is_ok_and(|page| page.status == 200 && !page.body.contains("payroll")));
+    }
+    for path in [
+        "/adapter/usage",
+        "/adapter/capacity",
+        "/adapter/hash",
+        "/debug/vars",
+    ] {
+        assert_eq!(adapter.page(path).await.unwrap().status, 404, "{path}");
+    }
 }

@@ -5,7 +5,20 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 
-use local_cluster::{Adapter, CertificateFiles, Deployment, Node, PATIENCE, eventually, get, peer};
+use local_cluster::{
+    Adapter, CertificateFiles, Deployment, Node, Options, PATIENCE, eventually, get, peer,
+};
+
+/// A cluster of one node, for tests that need no majority. Its segments are small, because a
+/// restart reads them to their end.
+pub fn one_node() -> Options {
+    let flags = vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()];
+    Options {
+        nodes: Some(1),
+        flags,
+        ..Options::default()
+    }
+}
 
 /// Makes an adapter require certificates of its clients, and present the certificate in `files`.
 pub fn require_certificates(adapter: &Adapter, files: &CertificateFiles) {
@@ -277,4 +290,19 @@ impl Drop for RunningCommand {
 
 fn error_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Waits until `/readyz` fails with this trouble and this advice.
+pub async fn wait_unready(adapter: &Adapter, trouble: &str, advice: &str) {
+    eventually(
+        &format!("{} reports {trouble} and {advice}", adapter.name()),
+        async || {
+            let page = adapter.page("/readyz").await;
+            let page = page.map(|page| page.body).unwrap_or_default();
+            assert!(adapter.runs(), "{}", adapter.log_end());
+            page.contains(&format!("failed: {trouble}: ")) && page.contains(advice)
+        },
+    )
+    .await
+    .unwrap();
 }
