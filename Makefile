@@ -5,7 +5,7 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run demo test t verify test-all release image dist more prepare fix docs figures
+.PHONY: help run demo test t repeat verify test-all release image dist more prepare fix docs figures
 .PHONY: test-kubernetes test-control-planes test-storage test-machines test-robustness model soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -83,6 +83,9 @@ more: ## list the rarer commands
 
 prepare: ### install what a build needs, after which plain cargo works; the other commands do this, too
 	@.ci/build/prepare
+
+repeat: prepare ### hunt races: repeat tests beside a load, as in: make repeat T=a_killed_leader TIMES=200
+	@.ci/test/repeat $(T)
 
 fix: prepare ### fix the findings of `make verify` that tools can fix
 	@set -e; . .ci/test/steps; use_oldest_rust; set -x; \
