@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use journal_log::disk::real::RealFs;
 use journal_server::identity::NodeFile;
 use proto::NodeKind;
 
@@ -10,7 +11,7 @@ use super::directory::SWITCH_STATUS;
 use super::peers::nodes_in;
 
 /// The data directory that kubeadm and most other installers choose.
-pub const USUAL_DATA_DIR: &str = "/var/lib/etcd";
+const USUAL_DATA_DIR: &str = "/var/lib/etcd";
 
 /// Where commands look for this machine's member.
 pub(crate) fn own_data_dir() -> String {
@@ -39,11 +40,6 @@ pub fn switch() -> Option<Switch> {
     })
 }
 
-/// Whether this machine has the data of stock etcd. On the journal, `snap` is the guard file.
-pub fn has_stock_data() -> bool {
-    Path::new(&own_data_dir()).join("member/snap").is_dir()
-}
-
 /// The directories of the node and the store, if the place is a member's data directory, or the
 /// `member` in one. Otherwise the place itself. The node comes first, because its lock shows
 /// whether the member runs.
@@ -66,8 +62,7 @@ pub fn parts(place: String) -> Vec<String> {
 pub fn nodes(places: &[String]) -> Option<String> {
     let own = parts(own_data_dir());
     own.iter().chain(places).find_map(|dir| {
-        // A node opens its file for writing, too, which fails on a read-only disk.
-        let file = NodeFile::decode(&std::fs::read(Path::new(dir).join("node")).ok()?).ok()?;
+        let file = NodeFile::load(&RealFs, &Path::new(dir).join("node")).ok()?;
         let addresses: Vec<&str> = nodes_in(&file)
             .iter()
             .map(|node| node.address.as_str())

@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::node::LocalNode;
-use crate::node::calls::EndedCall;
 use crate::node::catalogue::RaftGroups;
 use crate::node::changes::ChangeLogger;
 use crate::node::charts::ChartSample;
@@ -85,16 +84,9 @@ pub async fn run(
             let task = groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 let asked = ClockReading::of(&own_groups.shared().env.wall_clock);
-                let answer = peer.control(health, LONG_DEADLINE).await;
-                let call = EndedCall {
-                    node: id,
-                    address: peer.address(),
-                    began,
-                    error: answer.as_ref().err(),
-                    is_heard: node.reachable(NodeId(id)),
-                };
-                node.calls.lock().on_call(call, Instant::now());
-                if let Ok(control_reply::Kind::Health(health)) = answer {
+                if let Ok(control_reply::Kind::Health(health)) =
+                    peer.control(health, LONG_DEADLINE).await
+                {
                     node.removal.on_report(&health);
                     // A clock is known only to within the round trip, so a late answer would make
                     // a right clock seem to be ahead.
@@ -113,7 +105,7 @@ pub async fn run(
                     }
                     node.links
                         .lock()
-                        .on_answer(id, &health, began, Instant::now());
+                        .on_answer(id, &health.reaches, Instant::now());
                     node.on_report(NodeId(id), health);
                 }
             });
@@ -130,12 +122,8 @@ pub async fn run(
         node.peer_disks
             .lock()
             .set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
-        let unable = node.peer_disks.lock().unable_to_vote();
-        node.links
-            .lock()
-            .set_voters(own, status.configs.clone(), unable);
         node.transfer_when_short_of_space(&groups).await;
-        node.transfer_around_broken_link(&groups);
+        node.transfer_around_broken_link(&groups).await;
         node.transfer_as_last_resort(&groups).await;
         node.transfer_to_spread_leaders(&groups).await;
         // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that
@@ -145,10 +133,9 @@ pub async fn run(
         transfer_requested &= health >= DiskHealth::Slow;
         if transfer_requested && node.peer_disks.lock().should_transfer(health) {
             tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
-            let stranded = node.links.lock().stranded(Instant::now());
-            let is_fit =
-                |id| node.peer_disks.lock().is_better(id, health) && !stranded.contains(&id);
-            groups.hand_over(is_fit).await;
+            groups
+                .hand_over(|id| node.peer_disks.lock().is_better(id, health))
+                .await;
             transfer_requested = false;
         }
         disk.set_peers_healthy(node.peer_disks.lock().may_exit());

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::assert_promise;
-use journal_service::log::RetryLog;
 use proto::JournalId;
 use proto::journal::{CheckTailRequest, journal_client::JournalClient};
 use proto::peer::{ProposeRequest, peer_client::PeerClient};
@@ -50,15 +49,11 @@ pub async fn reconcile(groups: Arc<RaftGroups>, mut lost: mpsc::Receiver<u64>) {
     let stop = groups.shared().stop.clone();
     let mut catalogue = groups.system().replica().watch_state();
     let mut system_leadership = groups.system().watch_leadership();
-    let mut retries = RetryLog::default();
     loop {
         let busy = match reconcile_once(&groups).await {
-            Ok(busy) => {
-                retries.succeeded();
-                busy
-            }
+            Ok(busy) => busy,
             Err(error) => {
-                retries.failed(format_args!("membership not reconciled yet: {error:#}"));
+                tracing::debug!("membership reconciliation failed: {error:#}");
                 true
             }
         };
@@ -66,7 +61,7 @@ pub async fn reconcile(groups: Arc<RaftGroups>, mut lost: mpsc::Receiver<u64>) {
             biased;
             () = stop.cancelled() => return,
             node = lost.recv() => if let Some(node) = node {
-                quarantine(&groups, node).await;
+                report(&groups, ControlCommand::Quarantine { node }).await;
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
@@ -122,7 +117,6 @@ async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
     let synced = tokio::time::timeout(ANSWER_TIMEOUT, groups.syncs.up_to(tail)).await?;
     let catalogue = synced.catalogue();
     let mut busy = catalogue.change.is_some();
-    let mut failure = None;
     for (group, term) in led {
         if synced.has_deleted(group.id()) {
             continue;
@@ -130,10 +124,13 @@ async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
         // A group that can take no step now must not hold up the others.
         match steps(groups, &group, term, catalogue).await {
             Ok(more) => busy |= more,
-            Err(error) => failure = Some(error.context(format!("journal {}", group.name()))),
+            Err(error) => {
+                tracing::debug!(journal = group.name(), "membership step failed: {error:#}");
+                busy = true;
+            }
         }
     }
-    failure.map_or(Ok(busy), Err)
+    Ok(busy)
 }
 
 /// A leader that has lost its quorum through a wrong address can take no step that corrects the
@@ -209,14 +206,7 @@ async fn report_lost_entries(groups: &RaftGroups) {
         groups.with_catalogue(|it| it.members.contains_key(node) && !it.quarantined.contains(node))
     };
     for node in found.into_iter().filter(is_unreported) {
-        quarantine(groups, node).await;
-    }
-}
-
-/// A failure needs no warning, because the loss has been logged, and each run reports it again.
-async fn quarantine(groups: &RaftGroups, node: u64) {
-    if let Err(error) = report(groups, ControlCommand::Quarantine { node }).await {
-        tracing::debug!(node, "quarantine not recorded yet: {error:#}");
+        report(groups, ControlCommand::Quarantine { node }).await;
     }
 }
 
@@ -288,7 +278,7 @@ async fn steps(
             group,
             successors(groups.shared().node(), id, &view, &step),
         )
-        .await?
+        .await
         {
             return Ok(true);
         }
@@ -299,7 +289,8 @@ async fn steps(
                 return Ok(false);
             }
             MemberStep::WaitFor(_) | MemberStep::WaitForCommit => {
-                anyhow::bail!("the next step is {step:?}");
+                tracing::debug!(journal = group.name(), ?step, "membership step waits");
+                return Ok(true);
             }
             _ => {
                 tokio::time::timeout(ANSWER_TIMEOUT, replica.take_step(term, step.clone()))
@@ -334,19 +325,15 @@ fn successors(
 /// Tries to transfer the leadership. Returns false if each of the `successors` has a slow disk or is
 /// silent. A leader must not wait for a healthy successor, because this change may be the one that
 /// replaces the slow disks. The others elect a new leader once it has removed itself.
-async fn give_way(
-    groups: &RaftGroups,
-    group: &RaftGroup,
-    mut successors: BTreeSet<u64>,
-) -> anyhow::Result<bool> {
+async fn give_way(groups: &RaftGroups, group: &RaftGroup, mut successors: BTreeSet<u64>) -> bool {
     successors.retain(|node| groups.shared().admission.may_lead(*node));
     if successors.is_empty() {
-        return Ok(false);
+        return false;
     }
     if let Err(refusal) = group.transfer(None, |it| successors.contains(&it)).await {
-        anyhow::bail!("the leadership is not handed over: {refusal}");
+        tracing::debug!(journal = group.name(), "not handed over yet: {refusal}");
     }
-    Ok(true)
+    true
 }
 
 /// Tells the catalogue that the group has completed the pending change, if it waits for that.
@@ -379,12 +366,13 @@ async fn report_done(
         change_id,
         group_id,
     };
-    report(groups, reconciled).await
+    report(groups, reconciled).await;
+    Ok(())
 }
 
 /// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next
 /// run proposes it again.
-async fn report(groups: &RaftGroups, command: ControlCommand) -> anyhow::Result<()> {
+async fn report(groups: &RaftGroups, command: ControlCommand) {
     let answer = async {
         match groups.system().command(&command).await {
             Ok(CommandOutcome::Refused(why)) => anyhow::bail!("{why}"),
@@ -405,8 +393,9 @@ async fn report(groups: &RaftGroups, command: ControlCommand) -> anyhow::Result<
         Ok(())
     };
     let in_time = async { tokio::time::timeout(ANSWER_TIMEOUT, answer).await? };
-    let reported = in_time.await;
-    reported.map_err(|error| error.context("the report did not reach the catalogue"))
+    if let Err(error) = in_time.await {
+        tracing::debug!(?command, "a command did not reach the catalogue: {error:#}");
+    }
 }
 
 #[cfg(test)]

@@ -4,20 +4,19 @@ use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
-use proto::tool::TOOL;
 
 use crate::tool::checkpoints;
 use crate::tool::connect::ConnectionFlags;
 use crate::tool::format::{TextTable, age, bytes, count, generation, limits, millis, plural};
-use crate::view::{ClusterView, JournalView, NodeView, OutageCause, StatusVerdict};
+use crate::view::{ClusterView, JournalView, NodeView, StatusVerdict};
 
 /// How long a step of automatic exchange is shown. A week leaves time to look at its ticket.
 const STEP_SHOWN: Duration = Duration::from_secs(7 * 86_400);
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-The first sentence says whether the nodes accept writes, and the lines after it say what to do. It speaks only for the
-nodes: `etcd-adapter status` says what clients get.
+The first sentence says whether writes work, and the lines after it say what to do. It judges only the nodes:
+`etcd-adapter status` covers the adapters, too.
 Times are milliseconds of the last minute: median, 99th percentile, longest. LAG is how far the slowest
 follower is behind its leader, in positions. RESTORED is the generation of a journal: the time of its
 restore. TAIL of a checkpoint is the size of the entries after it, which a reader must replay after loading the
@@ -40,14 +39,11 @@ pub struct Args {
 pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let view = ClusterView::collect(&connection.admin()?).await;
     let mut out = std::io::stdout().lock();
-    if let Err(error) = &view
-        && !args.json
-    {
+    if view.is_err() && !args.json {
         let verdict = StatusVerdict::unknown(
             "no node answers",
             "Check that the nodes run, and check their addresses.",
-        )
-        .with_cause(OutageCause::of_certificate(&format!("{error:#}")));
+        );
         writeln!(out, "{}\n{}", verdict.sentence, verdict.advice)?;
     }
     let view = view?;
@@ -79,9 +75,7 @@ pub fn head(view: &ClusterView) -> Vec<String> {
 /// The whole view as text.
 pub fn lines(view: &ClusterView) -> Vec<String> {
     let mut lines = head(view);
-    let scope =
-        format!("This speaks only for the nodes. `{TOOL} status` says what etcd's clients get.");
-    lines.extend([String::new(), scope, summary(view), String::new()]);
+    lines.extend([String::new(), summary(view), String::new()]);
     lines.extend(nodes(&view.nodes).lines());
     if !view.journals.is_empty() {
         lines.push(String::new());
@@ -206,7 +200,7 @@ pub fn nodes(nodes: &[NodeView]) -> TextTable {
             Some(disk) => row.extend([
                 bytes(disk.journal_bytes),
                 bytes(disk.free_bytes),
-                space(node, &disk.space_level),
+                disk.space_level.clone(),
                 disk.health.clone(),
                 millis(disk.sync_p50_us),
                 millis(disk.sync_p99_us),
@@ -222,16 +216,6 @@ pub fn nodes(nodes: &[NodeView]) -> TextTable {
         table.row(row);
     }
     table
-}
-
-/// The space level, unless inodes are short although bytes are not.
-fn space(node: &NodeView, space_level: &str) -> String {
-    let text = if node.lacks_inodes() {
-        "no inodes"
-    } else {
-        space_level
-    };
-    text.to_owned()
 }
 
 pub fn journals(journals: &[JournalView]) -> TextTable {

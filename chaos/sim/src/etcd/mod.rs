@@ -11,7 +11,6 @@ mod adapters;
 mod checker;
 mod checkpoints;
 mod client;
-pub mod directions;
 mod faults;
 mod flood;
 mod history;

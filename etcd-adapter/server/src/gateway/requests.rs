@@ -267,8 +267,7 @@ where
                 Some(status)
                     if this.method.streams_requests && status.code() == Code::InvalidArgument =>
                 {
-                    // The parser's message is left out, because it may quote a value.
-                    tracing::debug!("a client's malformed request is ignored");
+                    tracing::debug!("a client's request is ignored: {}", status.message());
                 }
                 refused => return Poll::Ready(refused.map(Err)),
             }

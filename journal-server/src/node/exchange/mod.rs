@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use journal_service::log::RetryLog;
 use proto::{NodeId, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
@@ -49,7 +48,6 @@ pub async fn run(node: Arc<LocalNode>, groups: Arc<RaftGroups>) {
         }
     };
     let act = async {
-        let mut retries = RetryLog::default();
         loop {
             sleep(INTERVAL).await;
             if matches!(groups.system().leadership(), Leadership::Leading { .. })
@@ -57,9 +55,7 @@ pub async fn run(node: Arc<LocalNode>, groups: Arc<RaftGroups>) {
                     .await
                     .unwrap_or_else(|it| Err(it.into()))
             {
-                retries.failed(format_args!("exchange step not taken: {error:#}"));
-            } else {
-                retries.succeeded();
+                tracing::debug!("exchange step not taken: {error:#}");
             }
         }
     };
