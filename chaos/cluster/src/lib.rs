@@ -30,7 +30,6 @@ mod cgroup;
 pub mod check;
 mod client;
 mod cluster;
-mod connections;
 mod cpu_quota;
 mod deployment;
 mod disk_limit;

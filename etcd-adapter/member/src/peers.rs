@@ -237,11 +237,13 @@ impl PeerConnector {
             Some(_) => &self.to_nodes,
             None => &self.to_etcd,
         };
-        let stream: Box<dyn Io> = match &url.place {
-            SocketAddress::Tcp(address) => Box::new(tcp.connect_tcp(address).await?),
-            SocketAddress::Unix(path) => Box::new(UnixStream::connect(path).await?),
-        };
-        self.secure(stream, url, protocol).await
+        let secure = |stream: Box<dyn Io>| self.secure(stream, url, protocol);
+        match &url.place {
+            SocketAddress::Tcp(address) => {
+                tcp.connect_with(address, |it| secure(Box::new(it))).await
+            }
+            SocketAddress::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
+        }
     }
 
     /// Does the TLS handshake, if the URL asks for it.
@@ -314,23 +316,21 @@ pub struct NodeConnector {
 #[async_trait]
 impl Connector for NodeConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        if address != self.address {
+        let is_own = address == self.address || {
+            // The cluster may know the node under an earlier address.
             let directory = self.directory.clone();
-            let file = tokio::task::spawn_blocking(move || directory.node_file()).await?;
-            let file = file.ok().flatten();
-            let nodes = file.as_ref().map_or(&[][..], nodes_in);
-            let own = file.as_ref().map(|file| file.node_id);
-            // The cluster may list the own node under an earlier address. Another member may have
-            // got that address since, so that member comes first.
-            let is_own = nodes
-                .iter()
-                .any(|it| Some(it.node_id) == own && it.address == address);
-            if !is_own || nodes.len() > 1 {
-                let connected = self.peers.connect(address).await;
-                if !is_own || connected.is_ok() {
-                    return connected;
-                }
-            }
+            let file = tokio::task::spawn_blocking(move || directory.node_file())
+                .await?
+                .ok()
+                .flatten();
+            file.is_some_and(|file| {
+                nodes_in(&file)
+                    .iter()
+                    .any(|it| it.node_id == file.node_id && it.address == address)
+            })
+        };
+        if !is_own {
+            return self.peers.connect(address).await;
         }
         let (ours, theirs) = UnixStream::pair()?;
         passed::send(&self.own, theirs, PLAIN)?;
@@ -389,18 +389,16 @@ async fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
     asking.any(std::future::ready).await
 }
 
-/// Whether DNS gives this address to a name in a certificate, or did in its last answer.
+/// Whether DNS gives this address to a name in a certificate, or did when the name last worked.
 async fn is_at(host: &str, address: IpAddr) -> bool {
     match host.strip_prefix('*') {
         Some(domain) => {
             let is_within = |name: &String| name.trim_end_matches('.').ends_with(domain);
-            let names = NAMES.resolve(&address.to_string()).await;
-            names.is_ok_and(|names| names.iter().any(is_within))
+            NAMES.confirm_any(&address.to_string(), is_within).await
         }
         None => {
             let is_same = |found: &IpAddr| found.to_canonical() == address;
-            let found = HOSTS.resolve(host).await;
-            found.is_ok_and(|found| found.iter().any(is_same))
+            HOSTS.confirm_any(host, is_same).await
         }
     }
 }

@@ -26,7 +26,7 @@ pub fn each_with_targets(faults: Vec<Fault>) -> Vec<(Fault, Target)> {
         Fault::Kill => &[Target::Leader, Target::Followers, Target::All][..],
         Fault::Freeze | Fault::CutOff => &[Target::Leader, Target::Followers],
         Fault::SlowSyncs | Fault::HangDisk | Fault::StepClock => &[Target::Leader, Target::All],
-        _ if fault.hinders_new_connections() => &[Target::All],
+        _ if fault.is_of_dns() => &[Target::All],
         _ => &[Target::Leader],
     };
     let with_targets = |fault| targets(fault).iter().map(move |target| (fault, *target));
@@ -38,11 +38,9 @@ impl Run {
     pub async fn inject(&mut self, fault: Fault, target: Target) {
         println!("    {fault:?}: {target:?}");
         let victims = self.choose(fault, target).await;
-        if fault.hinders_new_connections() {
-            self.deployment.wait_connected().await.unwrap();
-        }
         let meanwhile = async {
-            if fault.hinders_new_connections() {
+            if fault.is_of_dns() {
+                // Only new connections need DNS.
                 self.kill_leader().await;
             } else if fault.ends_leadership() && target != Target::All {
                 self.go_on_without(&victims).await;
