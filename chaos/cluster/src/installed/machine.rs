@@ -113,9 +113,12 @@ impl Machine {
     /// Copies a file of the host, such as a [`crate::peer`], to this path of the machine.
     pub fn copy_in(&self, file: &Path, path: &str) -> anyhow::Result<()> {
         // Another process writes the file, for the reason that `write_script` gives.
-        run(Command::new("cp").arg(file).arg(self.path(path)))
-            .map(drop)
-            .map_err(|printed| anyhow!("cannot copy to {path}: {printed}"))
+        run(Command::new("cp")
+            .arg("--preserve=mode")
+            .arg(file)
+            .arg(self.path(path)))
+        .map(drop)
+        .map_err(|printed| anyhow!("cannot copy to {path}: {printed}"))
     }
 
     /// Moves this thread into the machine's network, until the site is dropped. Its connections
