@@ -1,6 +1,6 @@
 //! The few tests with real processes that show the product best, for `make test`. They need no
-//! other software and no root. Each has passed 200 rounds of `make repeat`. Other tests with real
-//! processes belong in `../adapters`, `../cluster` and `../member`.
+//! other software and no root. A new one first passes 200 rounds of `make repeat`. Other tests with
+//! real processes belong in `../adapters`, `../cluster` and `../member`.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
