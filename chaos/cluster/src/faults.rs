@@ -140,7 +140,10 @@ impl Fault {
     pub fn ends_leadership(self) -> bool {
         use Fault::*;
         let ends_syncs = matches!(self, HangDisk | FreezeDisk | FailSyncs);
-        self.loses_data() || ends_syncs || matches!(self, Kill | Stop | Freeze | CutOff)
+        self.loses_data()
+            || ends_syncs
+            || self.is_partition()
+            || matches!(self, Kill | Stop | Freeze)
     }
 
     /// Whether the fault touches no process and no file, so that the same machine may have another.

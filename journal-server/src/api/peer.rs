@@ -260,7 +260,7 @@ impl PeerService {
                 control_reply::Kind::LeaderTail(group.tail_for(from.0)?)
             }
             control_request::Kind::Health(health) => {
-                self.node.on_report(from, health);
+                self.node.on_call(from, health);
                 control_reply::Kind::Health(self.node.answer(from, &context.groups))
             }
         })

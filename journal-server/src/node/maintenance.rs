@@ -105,7 +105,7 @@ pub async fn run(
                     }
                     node.links
                         .lock()
-                        .on_answer(id, &health.reaches, Instant::now());
+                        .on_answer(id, &health, began, Instant::now());
                     node.on_report(NodeId(id), health);
                 }
             });
@@ -122,8 +122,12 @@ pub async fn run(
         node.peer_disks
             .lock()
             .set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
+        let unable = node.peer_disks.lock().unable_to_vote();
+        node.links
+            .lock()
+            .set_voters(own, status.configs.clone(), unable);
         node.transfer_when_short_of_space(&groups).await;
-        node.transfer_around_broken_link(&groups).await;
+        node.transfer_around_broken_link(&groups);
         node.transfer_as_last_resort(&groups).await;
         node.transfer_to_spread_leaders(&groups).await;
         // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that
@@ -132,11 +136,13 @@ pub async fn run(
         let health = disk.health();
         transfer_requested &= health >= DiskHealth::Slow;
         if transfer_requested && node.peer_disks.lock().should_transfer(health) {
-            tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
-            groups
-                .hand_over(|id| node.peer_disks.lock().is_better(id, health))
-                .await;
-            transfer_requested = false;
+            let mut successors = node.links.lock().callable(Instant::now());
+            successors.retain(|id| node.peer_disks.lock().is_better(*id, health));
+            if !successors.is_empty() {
+                tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
+                groups.hand_over(|id| successors.contains(&id)).await;
+                transfer_requested = false;
+            }
         }
         disk.set_peers_healthy(node.peer_disks.lock().may_exit());
         disk.set_journal_bytes(

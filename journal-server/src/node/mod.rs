@@ -44,7 +44,7 @@ use crate::node::clocks::{ClockReading, MajorityWallClock};
 use crate::node::exchange::checks::FailureDetector;
 use crate::node::forming::ClusterFormer;
 use crate::node::last_resort::LastResortLeaderHandoff;
-use crate::node::links::PeerReachability;
+use crate::node::links::{PeerReachability, WorseLinks};
 use crate::node::peer_disks::{PeerDisks, PeerStatusReport};
 use crate::node::spread::{LeaderBalancer, LeadershipsPerNode};
 use crate::process::disk::{DiskHealth, NodeDisk, SpaceLevel, UrgentRateLimit};
@@ -233,18 +233,14 @@ impl LocalNode {
             .all()
             .iter()
             .any(|it| it.replica().acknowledged().is_quarantined(node.0));
-        let reaches = self
-            .links
-            .lock()
-            .reached(Instant::now())
-            .into_iter()
-            .collect();
+        let links = self.links.lock().own_links(Instant::now());
         let time_ms = groups.shared().env.wall_clock.now_ms();
         NodeHealth {
             catalogue_applied,
             you_left,
             you_are_quarantined,
-            reaches,
+            reaches: links.reaches.into_iter().collect(),
+            reached_by: links.reached_by.into_iter().collect(),
             time_ms,
             ..self.health_report(groups)
         }
@@ -257,6 +253,12 @@ impl LocalNode {
 
     fn is_removed(&self) -> bool {
         *self.removal.removed.borrow()
+    }
+
+    /// Takes the report with which another member has called this node.
+    pub fn on_call(&self, from: NodeId, health: NodeHealth) {
+        self.links.lock().on_call(from.0, Instant::now());
+        self.on_report(from, health);
     }
 
     pub fn on_report(&self, from: NodeId, health: NodeHealth) {
@@ -334,39 +336,48 @@ impl LocalNode {
     /// If only this node is short of disk space, transfers its leaderships to nodes that have
     /// enough.
     async fn transfer_when_short_of_space(&self, groups: &RaftGroups) {
+        let callable = self.links.lock().callable(Instant::now());
+        let is_fit = |id| self.peer_disks.lock().has_space_to_lead(id) && callable.contains(&id);
         let failed = self
             .peer_disks
             .lock()
             .can_take_over(self.disk.space_level(), false)
-            && !groups
-                .hand_over(|id| self.peer_disks.lock().has_space_to_lead(id))
-                .await;
+            && !groups.hand_over(is_fit).await;
         self.handover.failed.store(failed, Ordering::Relaxed);
     }
 
-    /// If another voter reaches members that this node does not, transfers this node's leaderships
-    /// there.
-    async fn transfer_around_broken_link(&self, groups: &RaftGroups) {
-        let mut better = self
-            .links
-            .lock()
-            .better_leaders(groups.shared().node(), Instant::now());
-        better.retain(|id| self.peer_disks.lock().has_space_to_lead(*id));
-        let has_successor = |group: &Arc<RaftGroup>| {
-            group.transferable_term().is_some()
-                && group
-                    .status()
-                    .configs
-                    .iter()
-                    .flatten()
-                    .any(|id| better.contains(id))
+    /// If another voter has better links, begins to transfer this node's leaderships there.
+    fn transfer_around_broken_link(&self, groups: &Arc<RaftGroups>) {
+        let is_fit = |id, why| match why {
+            // A slow or full disk serves more clients than a leader that they cannot call.
+            WorseLinks::Stranded => self.peer_disks.lock().space_level(id).is_some(),
+            WorseLinks::Fewer => self.peer_disks.lock().has_space_to_lead(id),
         };
-        if !better.is_empty() && groups.all().iter().any(has_successor) {
-            tracing::warn!(
-                "another voter reaches more members than this node: giving leadership away"
-            );
-            groups.hand_over(|id| better.contains(&id)).await;
+        let Some((why, successors)) = self.links.lock().successors(is_fit, Instant::now()) else {
+            return;
+        };
+        let has_successor = |group: &Arc<RaftGroup>| {
+            let voters = group.status().configs;
+            let is_among_voters = voters.iter().flatten().any(|id| successors.contains(id));
+            group.transferable_term().is_some() && is_among_voters
+        };
+        if !groups.all().iter().any(has_successor) {
+            return;
         }
+        self.links.lock().on_transfer();
+        match why {
+            WorseLinks::Stranded => tracing::warn!(
+                address = self.address,
+                "a majority cannot call this node, so check its address and its firewall: giving leadership away"
+            ),
+            WorseLinks::Fewer => tracing::warn!(
+                "another voter has more working links than this node: giving leadership away"
+            ),
+        }
+        // The health reports must go on meanwhile, or the ranks of the other nodes would change.
+        let led = groups.clone();
+        let transfer = async move { led.hand_over(|id| successors.contains(&id)).await };
+        groups.shared().tasks.spawn(transfer);
     }
 
     /// If this node leads only as a last resort, transfers its leaderships to a voter that is fit
@@ -378,7 +389,7 @@ impl LocalNode {
         let successors = {
             let now = Instant::now();
             let mut last_resort = last_resort.lock();
-            let as_good = self.links.lock().as_good(groups.shared().node(), now);
+            let as_good = self.links.lock().as_good(now);
             let disks = self.peer_disks.lock();
             let mut fit = disks.willing();
             if fit.is_empty()
@@ -437,8 +448,7 @@ impl LocalNode {
         if groups.with_catalogue(|catalogue| catalogue.change.is_some()) {
             return BTreeSet::new();
         }
-        let own = groups.shared().node();
-        let as_good = self.links.lock().as_good(own, Instant::now());
+        let as_good = self.links.lock().as_good(Instant::now());
         let disks = self.peer_disks.lock();
         let mut fit = disks.willing();
         fit.retain(|id| disks.is_sound(*id) && as_good.contains(id));

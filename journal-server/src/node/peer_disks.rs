@@ -160,6 +160,13 @@ impl PeerDisks {
         self.disk(node).is_some_and(|disk| disk < DiskHealth::Slow)
     }
 
+    /// The members that are quarantined, or that report a disk that hangs.
+    pub fn unable_to_vote(&self) -> BTreeSet<u64> {
+        let hangs = |node: &u64| self.disk(*node) == Some(DiskHealth::Failed);
+        let hanging = self.reports.keys().copied().filter(hangs);
+        hanging.chain(self.quarantined.iter().copied()).collect()
+    }
+
     pub fn leads_last(&self, node: u64) -> bool {
         self.reports
             .get(&node)

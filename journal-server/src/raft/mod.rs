@@ -60,7 +60,7 @@ pub use ingress::ReplicationAdmission;
 pub use peers::{MESSAGE_BYTES_MAX, PeerConnection, PeerConnections, PeerDialer, SenderIdentity};
 pub use runtime::seed_thread;
 pub use state_machine::begin_log;
-pub use types::{MalformedMessage, log_entry_in, log_entry_out, writers_out};
+pub use types::{MalformedMessage, is_majority, log_entry_in, log_entry_out, writers_out};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
