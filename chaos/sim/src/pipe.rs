@@ -81,7 +81,7 @@ impl AsyncRead for End {
             if pipe.reset || !switch.runs(pipe.to) {
                 return Poll::Ready(Err(reset()));
             }
-            let cut = switch.is_cut(pipe.from.0, pipe.to.0);
+            let cut = switch.holds_back(pipe);
             if !cut {
                 switch.receive(this.reads);
             }

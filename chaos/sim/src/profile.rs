@@ -121,6 +121,8 @@ impl DiskSpeed {
 
 #[derive(Debug, Clone)]
 pub struct Profile {
+    /// For scenarios that go through a list of cases.
+    pub seed: u64,
     pub nodes: usize,
     /// The number of spare machines, which can join the cluster later.
     pub extra_nodes: usize,
@@ -128,6 +130,8 @@ pub struct Profile {
     pub two_sites: bool,
     /// Whether the cluster heals by itself: it exchanges voters, and the archiver recovers.
     pub heals: bool,
+    /// Whether the world mostly waits.
+    pub is_idle: bool,
     pub kinds: Vec<Kind>,
     /// The average time between two faults.
     pub pause: Duration,
@@ -182,13 +186,13 @@ impl Profile {
 
     /// Whether the world is long and mostly idle, so that frequent polls would be much of its cost.
     pub fn is_long(&self) -> bool {
-        self.heals || self.slowness.is_some()
+        self.is_idle || self.heals || self.slowness.is_some()
     }
 
     /// Lets the history expire in one world of four, and turns it off in another, so that archives
     /// still get gaps.
-    pub fn vary_history(&mut self, seed: u64) {
-        self.sizes.history = [DAY, ms(5000), DAY, Duration::ZERO][(seed % 4) as usize];
+    pub fn vary_history(&mut self) {
+        self.sizes.history = [DAY, ms(5000), DAY, Duration::ZERO][(self.seed % 4) as usize];
     }
 
     /// Gives two of three worlds a latency between each pair of zones.
@@ -198,7 +202,7 @@ impl Profile {
         }
     }
 
-    pub fn draw(rng: &mut StdRng, nodes: Option<usize>) -> Profile {
+    pub fn draw(seed: u64, rng: &mut StdRng, nodes: Option<usize>) -> Profile {
         let drawn = if rng.random_bool(0.3) { 5 } else { 3 };
         let share = *[0.2, 0.4, 0.7].choose(rng).expect("not empty");
         let mut kinds: Vec<Kind> = KINDS
@@ -227,10 +231,12 @@ impl Profile {
             spike: ms(rng.random_range(20..400)),
         };
         Profile {
+            seed,
             nodes: nodes.unwrap_or(drawn),
             extra_nodes: 2,
             two_sites: false,
             heals: false,
+            is_idle: false,
             kinds,
             pause: ms(*[150, 400, 900].choose(rng).expect("not empty")),
             outage: ms(*[300, 1000, 3000].choose(rng).expect("not empty")),

@@ -77,9 +77,9 @@ fn run_here(seed: u64, options: Options) -> Outcome {
     runtime.block_on(async {
         let trace = Trace::new(options.detail);
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut profile = Profile::draw(&mut rng, options.nodes);
+        let mut profile = Profile::draw(seed, &mut rng, options.nodes);
         profile.draw_zones(&mut StdRng::seed_from_u64(seed ^ ZONES_SEED_MASK));
-        profile.vary_history(seed);
+        profile.vary_history();
         let adapters = options
             .adapters
             .or(options.scenario.and_then(Scenario::adapters));

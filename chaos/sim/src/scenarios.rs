@@ -122,7 +122,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 79] = [
+    pub const ALL: [(&'static str, Scenario); 81] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -232,6 +232,11 @@ impl Scenario {
         ),
         ("far-apart", Scenario::Adapters(etcd::Scenario::FarApart)),
         ("minority", Scenario::Adapters(etcd::Scenario::Minority)),
+        ("directions", Scenario::Adapters(etcd::Scenario::Directions)),
+        (
+            "directions-of-five",
+            Scenario::Adapters(etcd::Scenario::DirectionsOfFive),
+        ),
         ("late-reply", Scenario::Zones(zones::Story::LateReply)),
         (
             "only-announced",
@@ -308,6 +313,12 @@ impl Scenario {
             spike_in: 0,
             spike: ms(0),
         };
+        if self == Scenario::Adapters(etcd::Scenario::Directions) {
+            etcd::directions::set(profile, 3);
+        }
+        if self == Scenario::Adapters(etcd::Scenario::DirectionsOfFive) {
+            etcd::directions::set(profile, 5);
+        }
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
         }

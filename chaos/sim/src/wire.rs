@@ -73,6 +73,15 @@ pub enum EndOf {
     Power,
 }
 
+/// How a firewall treats the calls that it blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Block {
+    /// It answers each packet with a reset.
+    Refused,
+    /// It drops each packet.
+    Silent,
+}
+
 /// The latency of messages.
 #[derive(Debug, Clone, Copy)]
 pub struct Latency {
@@ -99,6 +108,8 @@ pub(super) struct Switch {
     latency: Latency,
     /// The links that are cut, as `(from, to)`. Each direction is cut separately.
     cut: BTreeSet<(Host, Host)>,
+    /// The calls that a firewall blocks, as `(caller, callee)`.
+    blocked: BTreeMap<(Host, Host), Block>,
     /// Machines whose process is paused.
     frozen: BTreeSet<Host>,
     /// Additional latency of all links of a host.
@@ -151,6 +162,8 @@ pub(super) struct Chunk {
 pub(super) struct Pipe {
     pub from: (Host, u32),
     pub to: (Host, u32),
+    /// The host that has opened the connection, and the host that has accepted it.
+    call: (Host, Host),
     pub chunks: VecDeque<Chunk>,
     pub bytes: usize,
     /// The arrival time of the chunk that was sent last. The next chunk arrives no earlier, even if
@@ -187,6 +200,7 @@ impl Wire {
             rng: StdRng::seed_from_u64(seed),
             latency,
             cut: BTreeSet::new(),
+            blocked: BTreeMap::new(),
             frozen: BTreeSet::new(),
             slow: BTreeMap::new(),
             processors: BTreeMap::new(),
@@ -310,6 +324,27 @@ impl Wire {
         self.changed.notify_waiters();
     }
 
+    /// Blocks the connections that `caller` opens to `callee`, including those that are open.
+    /// Connections that `callee` opens to `caller` still carry data both ways.
+    pub fn block(&self, caller: Host, callee: Host, block: Block) {
+        let mut switch = self.state.lock();
+        switch.blocked.insert((caller, callee), block);
+        match block {
+            Block::Refused => switch.reset_if(|pipe| pipe.call == (caller, callee)),
+            Block::Silent => switch.on_paths_changed(),
+        }
+    }
+
+    fn unblock_all(&self) {
+        let mut switch = self.state.lock();
+        for (caller, callee) in std::mem::take(&mut switch.blocked).into_keys() {
+            switch.redeliver(caller, callee);
+            switch.redeliver(callee, caller);
+            switch.on_paths_changed();
+            self.changed.notify_waiters();
+        }
+    }
+
     /// Pauses all traffic of the machine until [`Wire::thaw`].
     pub fn freeze(&self, host: Host) {
         self.state.lock().frozen.insert(host);
@@ -338,6 +373,7 @@ impl Wire {
         let cut: Vec<_> = self.state.lock().cut.iter().copied().collect();
         cut.into_iter()
             .for_each(|(from, to)| self.restore_link(from, to));
+        self.unblock_all();
         self.state.lock().slow.clear();
     }
 
@@ -390,6 +426,21 @@ impl Switch {
         self.cut.contains(&(from, to)) || self.frozen.contains(&from) || self.frozen.contains(&to)
     }
 
+    /// Whether a firewall drops the packets of this call.
+    fn is_dropped(&self, call: (Host, Host)) -> bool {
+        self.blocked.get(&call) == Some(&Block::Silent)
+    }
+
+    /// Whether the bytes in this pipe are held back.
+    pub fn holds_back(&self, pipe: &Pipe) -> bool {
+        self.is_cut(pipe.from.0, pipe.to.0) || self.is_dropped(pipe.call)
+    }
+
+    /// Whether the two kernels cannot exchange the packets of this call.
+    fn breaks(&self, call: (Host, Host)) -> bool {
+        self.is_broken(call.0, call.1) || self.is_dropped(call)
+    }
+
     /// Whether the kernels of two hosts cannot exchange packets in both directions.
     fn is_broken(&self, a: Host, b: Host) -> bool {
         let has_power = |host| self.hosts.get(&host).is_some_and(|state| state.power);
@@ -401,7 +452,7 @@ impl Switch {
         let now = Instant::now();
         let mut pipes = std::mem::take(&mut self.pipes);
         for pipe in pipes.values_mut() {
-            if self.is_broken(pipe.from.0, pipe.to.0) {
+            if self.breaks(pipe.call) {
                 if pipe.last_arrival > now {
                     pipe.unacknowledged_since.get_or_insert(now);
                 }
@@ -451,11 +502,13 @@ impl Switch {
 
     /// Sends a chunk through the pipe `number`. The chunk gets its own random latency.
     pub fn send(&mut self, number: u64, bytes: Bytes) {
-        let Some((from, to)) = self.pipes.get(&number).map(|pipe| (pipe.from.0, pipe.to.0)) else {
+        let Some(pipe) = self.pipes.get(&number) else {
             return;
         };
+        let is_broken = self.breaks(pipe.call);
+        let from = pipe.from.0;
+        let to = pipe.to.0;
         let arrival = self.work(from, 1) + self.latency(from, to);
-        let is_broken = self.is_broken(from, to);
         let pipe = self.pipes.get_mut(&number).expect("just seen");
         if is_broken {
             pipe.unacknowledged_since.get_or_insert_with(Instant::now);
@@ -513,12 +566,13 @@ impl Switch {
         }
     }
 
-    fn pipe(&mut self, from: (Host, u32), to: (Host, u32)) -> u64 {
+    fn pipe(&mut self, from: (Host, u32), to: (Host, u32), call: (Host, Host)) -> u64 {
         let number = self.next_pipe;
         self.next_pipe += 1;
         let pipe = Pipe {
             from,
             to,
+            call,
             chunks: VecDeque::new(),
             bytes: 0,
             last_arrival: Instant::now(),
@@ -576,13 +630,17 @@ impl HostNet {
             self.shake_hands(to).await;
         }
         let mut switch = self.wire.lock();
+        let call = (self.host, to);
+        if switch.blocked.get(&call) == Some(&Block::Refused) {
+            return Err(refused("connection refused by a firewall"));
+        }
         let state = switch.hosts.get(&to).copied().unwrap_or_default();
         let listener = switch.listeners.get(&to).cloned().filter(|_| state.up);
         let listener = listener.ok_or_else(|| refused("connection refused"))?;
         let near = (self.host, self.process);
         let far = (to, state.number);
-        let there = switch.pipe(near, far);
-        let back = switch.pipe(far, near);
+        let there = switch.pipe(near, far, call);
+        let back = switch.pipe(far, near, call);
         drop(switch);
         self.wire.trace.number("connection", there);
         let far_end = End::accepted(self.wire.clone(), there, back);
@@ -596,7 +654,7 @@ impl HostNet {
 
     /// Waits until the kernels have made one round trip.
     async fn reach(&self, to: Host) -> io::Result<()> {
-        self.wait_until(|switch| !switch.is_broken(self.host, to))
+        self.wait_until(|switch| !switch.breaks((self.host, to)))
             .await?;
         let round_trip = {
             let mut switch = self.wire.lock();

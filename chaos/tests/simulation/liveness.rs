@@ -1,5 +1,6 @@
-//! Slow machines. The environment variable `SIM_LIVENESS_SEEDS` sets the number of random worlds
-//! with a liveness phase, and `SIM_FIRST` the first seed.
+//! Slow machines and firewalls. The variable `SIM_LIVENESS_SEEDS` sets the number of random worlds
+//! with a liveness phase, `SIM_DIRECTION_SEEDS` that of worlds with firewalls, and `SIM_FIRST` the
+//! first seed.
 
 use super::recovery::run;
 use super::{assert_found, number, run_scenario, share_of};
@@ -51,4 +52,18 @@ fn a_transfer_among_five_slow_voters_takes_one_election() {
 #[test]
 fn a_watch_in_a_minority_ends_within_five_seconds() {
     run_scenario("minority", 4);
+}
+
+/// 64 worlds have every set of blocked calls among three nodes, and 256 have each in all four ways.
+#[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn a_majority_of_three_that_can_talk_serves() {
+    run("directions", number("SIM_DIRECTION_SEEDS", share_of(64)));
+}
+
+#[test]
+#[ignore = "one world takes seconds: make test-all"]
+fn a_majority_of_five_that_can_talk_serves() {
+    let count = number("SIM_DIRECTION_SEEDS", share_of(64)).div_ceil(8);
+    run("directions-of-five", count);
 }

@@ -11,6 +11,7 @@ mod adapters;
 mod checker;
 mod checkpoints;
 mod client;
+pub mod directions;
 mod faults;
 mod flood;
 mod history;

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::adapters::Adapters;
 use super::checkpoints;
 use super::client::{all, key};
+use super::directions;
 use super::history::Outcome;
 use super::keeper;
 use super::liveness;
@@ -64,6 +65,10 @@ pub enum Scenario {
     FarApart,
     /// An adapter reaches only one node, which is cut off from the others.
     Minority,
+    /// Firewalls block calls among three nodes. The first 256 seeds are all such cases.
+    Directions,
+    /// Firewalls block random calls among five nodes.
+    DirectionsOfFive,
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -97,6 +102,9 @@ impl Scenario {
             Scenario::StalledFollowers => liveness::stalled_followers(cluster, adapters, rng).await,
             Scenario::FarApart => liveness::far_apart(cluster, adapters).await,
             Scenario::Minority => liveness::minority(cluster, adapters, rng).await,
+            Scenario::Directions | Scenario::DirectionsOfFive => {
+                directions::run(cluster, adapters, rng).await
+            }
         }
     }
 }
