@@ -145,7 +145,7 @@ pub const SETTINGS: &[FlagDefinition] = &[
         "log-level",
         "LEVEL",
         "info",
-        "error, warn, info, debug or trace; or directives for parts of the \
+        "error, warn, info or debug; or directives for parts of the \
         program, separated by commas. The lines of openraft are off at every level \
         unless a directive names it, such as openraft=warn",
     ),

@@ -132,9 +132,9 @@ pub fn pattern(text: &str) -> Result<String, String> {
 /// off openraft's logging, because openraft logs dozens of warnings a second while another node is
 /// down, and these hide all other lines.
 pub fn log_level(text: &str) -> Result<String, String> {
-    match tracing_subscriber::EnvFilter::try_new(text) {
+    match journal_service::log::filter(text) {
         Ok(_) => Ok(format!("info,openraft=off,{text}")),
-        Err(error) => Err(format!("write error, warn, info, debug or trace ({error})")),
+        Err(error) => Err(format!("write error, warn, info or debug ({error})")),
     }
 }
 

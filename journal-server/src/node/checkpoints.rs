@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use journal_service::log::RetryLog;
+use parking_lot::Mutex;
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
@@ -285,21 +287,19 @@ pub fn allowed_trim(node: &LocalNode, groups: &RaftGroups, journal: &RaftGroup) 
 
 /// Trims each journal that this node leads as far as its checkpoints allow, until the node stops.
 pub async fn trim(node: Arc<LocalNode>, groups: Arc<RaftGroups>, stop: CancellationToken) {
+    let retries = Mutex::new(RetryLog::default());
     let trim_one = async |(journal, before): (Arc<RaftGroup>, u64)| {
         let name = journal.name();
-        match tokio::time::timeout(STEP_MAX, journal.trim(before)).await {
+        let why = match tokio::time::timeout(STEP_MAX, journal.trim(before)).await {
             Ok(Ok(start)) => {
-                tracing::info!(journal = name, start, "journal trimmed up to a checkpoint")
+                tracing::info!(journal = name, start, "journal trimmed up to a checkpoint");
+                return retries.lock().succeeded();
             }
-            Ok(Err(error)) => {
-                tracing::debug!(journal = name, before, "journal not trimmed yet: {error}")
-            }
-            Err(_) => tracing::debug!(
-                journal = name,
-                before,
-                "journal not trimmed yet: no answer in {STEP_MAX:?}"
-            ),
-        }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no answer in {STEP_MAX:?}"),
+        };
+        let mut retries = retries.lock();
+        retries.failed(format_args!("journal {name} not trimmed yet: {why}"));
     };
     while stop
         .run_until_cancelled(tokio::time::sleep(TRIM_EVERY))
@@ -329,6 +329,9 @@ pub async fn trim(node: Arc<LocalNode>, groups: Arc<RaftGroups>, stop: Cancellat
             }
         });
         let due: Vec<_> = due.collect();
+        if due.is_empty() {
+            retries.lock().succeeded();
+        }
         stream::iter(due).for_each_concurrent(TRIMS, trim_one).await;
     }
 }

@@ -17,9 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::assert_promise;
-use proto::JournalId;
+use journal_service::log::RetryLog;
 use proto::journal::{CheckTailRequest, journal_client::JournalClient};
 use proto::peer::{ProposeRequest, peer_client::PeerClient};
+use proto::{JournalId, NodeId};
 use tokio::sync::mpsc;
 
 use crate::journal::{Leadership, RaftGroup};
@@ -49,11 +50,17 @@ pub async fn reconcile(groups: Arc<RaftGroups>, mut lost: mpsc::Receiver<u64>) {
     let stop = groups.shared().stop.clone();
     let mut catalogue = groups.system().replica().watch_state();
     let mut system_leadership = groups.system().watch_leadership();
+    let mut retries = RetryLog::default();
     loop {
         let busy = match reconcile_once(&groups).await {
-            Ok(busy) => busy,
+            Ok(busy) => {
+                retries.succeeded();
+                busy
+            }
             Err(error) => {
-                tracing::debug!("membership reconciliation failed: {error:#}");
+                retries.failed(format_args!(
+                    "the change of members is not complete yet: {error:#}"
+                ));
                 true
             }
         };
@@ -61,7 +68,7 @@ pub async fn reconcile(groups: Arc<RaftGroups>, mut lost: mpsc::Receiver<u64>) {
             biased;
             () = stop.cancelled() => return,
             node = lost.recv() => if let Some(node) = node {
-                report(&groups, ControlCommand::Quarantine { node }).await;
+                quarantine(&groups, node).await;
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
@@ -117,6 +124,7 @@ async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
     let synced = tokio::time::timeout(ANSWER_TIMEOUT, groups.syncs.up_to(tail)).await?;
     let catalogue = synced.catalogue();
     let mut busy = catalogue.change.is_some();
+    let mut failure = None;
     for (group, term) in led {
         if synced.has_deleted(group.id()) {
             continue;
@@ -124,13 +132,10 @@ async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
         // A group that can take no step now must not hold up the others.
         match steps(groups, &group, term, catalogue).await {
             Ok(more) => busy |= more,
-            Err(error) => {
-                tracing::debug!(journal = group.name(), "membership step failed: {error:#}");
-                busy = true;
-            }
+            Err(error) => failure = Some(error.context(format!("journal {}", group.name()))),
         }
     }
-    Ok(busy)
+    failure.map_or(Ok(busy), Err)
 }
 
 /// A leader that has lost its quorum through a wrong address can take no step that corrects the
@@ -206,7 +211,14 @@ async fn report_lost_entries(groups: &RaftGroups) {
         groups.with_catalogue(|it| it.members.contains_key(node) && !it.quarantined.contains(node))
     };
     for node in found.into_iter().filter(is_unreported) {
-        report(groups, ControlCommand::Quarantine { node }).await;
+        quarantine(groups, node).await;
+    }
+}
+
+/// A failure needs no warning, because the loss has been logged, and each run reports it again.
+async fn quarantine(groups: &RaftGroups, node: u64) {
+    if let Err(error) = report(groups, ControlCommand::Quarantine { node }).await {
+        tracing::debug!(node, "quarantine not recorded yet: {error:#}");
     }
 }
 
@@ -278,7 +290,7 @@ async fn steps(
             group,
             successors(groups.shared().node(), id, &view, &step),
         )
-        .await
+        .await?
         {
             return Ok(true);
         }
@@ -288,10 +300,11 @@ async fn steps(
                 report_done(groups, group, term, catalogue).await?;
                 return Ok(false);
             }
-            MemberStep::WaitFor(_) | MemberStep::WaitForCommit => {
-                tracing::debug!(journal = group.name(), ?step, "membership step waits");
-                return Ok(true);
+            MemberStep::WaitFor(nodes) => {
+                let nodes = Vec::from_iter(nodes.iter().map(|id| NodeId(*id).to_string()));
+                anyhow::bail!("waiting for {} to answer and catch up", nodes.join(" and "));
             }
+            MemberStep::WaitForCommit => anyhow::bail!("waiting for a majority to commit a step"),
             _ => {
                 tokio::time::timeout(ANSWER_TIMEOUT, replica.take_step(term, step.clone()))
                     .await??
@@ -325,15 +338,19 @@ fn successors(
 /// Tries to transfer the leadership. Returns false if each of the `successors` has a slow disk or is
 /// silent. A leader must not wait for a healthy successor, because this change may be the one that
 /// replaces the slow disks. The others elect a new leader once it has removed itself.
-async fn give_way(groups: &RaftGroups, group: &RaftGroup, mut successors: BTreeSet<u64>) -> bool {
+async fn give_way(
+    groups: &RaftGroups,
+    group: &RaftGroup,
+    mut successors: BTreeSet<u64>,
+) -> anyhow::Result<bool> {
     successors.retain(|node| groups.shared().admission.may_lead(*node));
     if successors.is_empty() {
-        return false;
+        return Ok(false);
     }
     if let Err(refusal) = group.transfer(None, |it| successors.contains(&it)).await {
-        tracing::debug!(journal = group.name(), "not handed over yet: {refusal}");
+        anyhow::bail!("the leadership is not handed over: {refusal}");
     }
-    true
+    Ok(true)
 }
 
 /// Tells the catalogue that the group has completed the pending change, if it waits for that.
@@ -366,13 +383,12 @@ async fn report_done(
         change_id,
         group_id,
     };
-    report(groups, reconciled).await;
-    Ok(())
+    report(groups, reconciled).await
 }
 
 /// Proposes a command to the catalogue, wherever its leader is. If the command is lost, the next
 /// run proposes it again.
-async fn report(groups: &RaftGroups, command: ControlCommand) {
+async fn report(groups: &RaftGroups, command: ControlCommand) -> anyhow::Result<()> {
     let answer = async {
         match groups.system().command(&command).await {
             Ok(CommandOutcome::Refused(why)) => anyhow::bail!("{why}"),
@@ -393,9 +409,8 @@ async fn report(groups: &RaftGroups, command: ControlCommand) {
         Ok(())
     };
     let in_time = async { tokio::time::timeout(ANSWER_TIMEOUT, answer).await? };
-    if let Err(error) = in_time.await {
-        tracing::debug!(?command, "a command did not reach the catalogue: {error:#}");
-    }
+    let reported = in_time.await;
+    reported.map_err(|error| error.context("the report did not reach the catalogue"))
 }
 
 #[cfg(test)]

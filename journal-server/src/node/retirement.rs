@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use journal_client::{AdminClient, NodeSurvey};
+use journal_service::log::RetryLog;
 use parking_lot::Mutex;
 use proto::peer::{Generation, ProbeReply, ProbeRequest, Supersession, peer_client::PeerClient};
 use proto::{NodeId, NodeKind, Trouble, journal as wire};
@@ -306,8 +307,9 @@ impl NodeRetirement {
             }
         };
         let probe = async {
+            let mut retries = RetryLog::default();
             loop {
-                self.probe(&node, &groups, &*dial).await;
+                self.probe(&node, &groups, &*dial, &mut retries).await;
                 sleep(PROBE_INTERVAL).await;
             }
         };
@@ -316,7 +318,13 @@ impl NodeRetirement {
 
     /// Probes the awaited nodes, and the members that do not answer, because a node of another
     /// cluster may have the address of such a member.
-    async fn probe(&self, node: &LocalNode, groups: &RaftGroups, dial: &dyn PeerDialer) {
+    async fn probe(
+        &self,
+        node: &LocalNode,
+        groups: &RaftGroups,
+        dial: &dyn PeerDialer,
+        retries: &mut RetryLog,
+    ) {
         let awaited = groups.with_catalogue(|catalogue| catalogue.superseded.awaited.clone());
         let members = groups.system().status().nodes.into_iter();
         let silent =
@@ -340,13 +348,16 @@ impl NodeRetirement {
             if is_free && awaited.get(address) == Some(&reply.name) {
                 match add_spare(node, groups, address, &reply.name).await {
                     Ok(()) => {
+                        retries.succeeded();
                         tracing::info!(
                             name = reply.name,
                             address,
                             "node of a superseded cluster added as a spare"
                         )
                     }
-                    Err(why) => tracing::debug!(address, "spare not added yet: {why}"),
+                    Err(why) => {
+                        retries.failed(format_args!("spare at {address} not added yet: {why}"))
+                    }
                 }
             }
         }

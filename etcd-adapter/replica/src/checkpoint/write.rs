@@ -11,6 +11,7 @@ use futures::StreamExt;
 use journal_client::{
     Error, Journal, JournalDescription, RefusalReason, RegisteredCheckpoint, assert_promise,
 };
+use journal_service::log::RetryLog;
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::time::{Instant, sleep, timeout};
@@ -84,18 +85,20 @@ pub struct CheckpointTask {
 impl CheckpointTask {
     /// Makes checkpoints for as long as the adapter runs.
     pub async fn run(self, mut schedule: CheckpointSchedule) {
+        let mut retries = RetryLog::default();
         loop {
             // Adapters check at random times, so that two rarely begin at once.
             let below = u64::try_from(self.every.as_millis()).unwrap_or(u64::MAX);
             sleep(self.every / 2 + Duration::from_millis(self.random.below(below))).await;
             let id = match self.begin(&mut schedule).await {
-                Ok(Some(id)) => id,
-                Ok(None) => continue,
+                Ok(id) => id,
                 Err(error) => {
-                    tracing::debug!("no checkpoint can be begun: {error}");
+                    retries.failed(format_args!("no checkpoint can be begun: {error}"));
                     continue;
                 }
             };
+            retries.succeeded();
+            let Some(id) = id else { continue };
             let began = Instant::now();
             let result = self.write_and_register(id).await;
             let mut progress = self.progress.lock();

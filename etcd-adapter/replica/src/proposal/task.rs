@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use journal_client::{AppendError, AppendTicket, Appender, Backoff, Entry, Journal, RefusalReason};
+use journal_service::log::RetryLog;
 use proto::{Position, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -252,16 +253,18 @@ impl ProposalSendingLoop {
 
     async fn run_stream(&mut self) -> AdapterEndReason {
         let mut backoff = Backoff::CALL;
+        let mut retries = RetryLog::default();
         loop {
             let appender = match self.journal.appender().await {
                 Ok(appender) => appender,
                 Err(error) => {
-                    tracing::debug!("no append stream: {error}");
+                    retries.failed(format_args!("no append stream: {error}"));
                     self.forget_unwanted();
                     sleep(backoff.next_delay()).await;
                     continue;
                 }
             };
+            retries.succeeded();
             self.acknowledged = false;
             match self.on_stream(appender).await {
                 Break::Fatal(ended) => return ended,

@@ -267,7 +267,8 @@ where
                 Some(status)
                     if this.method.streams_requests && status.code() == Code::InvalidArgument =>
                 {
-                    tracing::debug!("a client's request is ignored: {}", status.message());
+                    // The parser's message is left out, because it may quote a value.
+                    tracing::debug!("a client's malformed request is ignored");
                 }
                 refused => return Poll::Ready(refused.map(Err)),
             }

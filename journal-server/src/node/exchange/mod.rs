@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use journal_service::log::RetryLog;
 use proto::{NodeId, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
@@ -48,6 +49,7 @@ pub async fn run(node: Arc<LocalNode>, groups: Arc<RaftGroups>) {
         }
     };
     let act = async {
+        let mut retries = RetryLog::default();
         loop {
             sleep(INTERVAL).await;
             if matches!(groups.system().leadership(), Leadership::Leading { .. })
@@ -55,7 +57,9 @@ pub async fn run(node: Arc<LocalNode>, groups: Arc<RaftGroups>) {
                     .await
                     .unwrap_or_else(|it| Err(it.into()))
             {
-                tracing::debug!("exchange step not taken: {error:#}");
+                retries.failed(format_args!("exchange step not taken: {error:#}"));
+            } else {
+                retries.succeeded();
             }
         }
     };
