@@ -209,7 +209,22 @@ fn command() -> Command {
 
 /// Parses the command line, with the program's name first.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
-    command().try_get_matches_from(args.into_iter().map(config::with_two_dashes))
+    let args = Vec::from_iter(args.into_iter().map(config::with_two_dashes));
+    let is_word = |arg: &OsString| !arg.as_encoded_bytes().starts_with(b"-");
+    let mut command = command();
+    if args.get(1).is_some_and(is_word) {
+        // A correct command never gets here. With their names, the error suggests the nearest one.
+        let commands = listed_commands().map(Command::new);
+        command = command.subcommands(commands).disable_help_subcommand(true);
+    }
+    command.try_get_matches_from(args)
+}
+
+/// The names of the commands in [`ABOUT`].
+fn listed_commands() -> impl Iterator<Item = &'static str> {
+    let rows = ABOUT.lines().filter_map(|line| line.strip_prefix("  "));
+    rows.filter_map(|row| row.split("  ").next())
+        .flat_map(|names| names.split(", "))
 }
 
 impl GivenFlags {
@@ -464,6 +479,14 @@ pub mod tests {
             &parse(args).map_err(ConfigLoadError::Usage)?,
             &environment,
         )?)
+    }
+
+    #[test]
+    fn a_mistyped_command_gets_a_suggestion() {
+        for (typed, meant) in [("staus", "'status'"), ("raise-levl", "'raise-level'")] {
+            let error = parse(["etcd", typed].map(OsString::from)).unwrap_err();
+            assert!(error.to_string().contains(meant), "{error}");
+        }
     }
 
     #[test]
