@@ -403,7 +403,9 @@ impl RecoveryHost for Machine {
             }
             // The plan names the lost nodes, so `--yes` answers for them.
             (None, FencedProcessKind::Node) => return Ok(()),
-            (None, FencedProcessKind::Adapter) => return Err("there is no --fence".into()),
+            (None, FencedProcessKind::Adapter) => {
+                return Err("nothing shows that it is lost for good".into());
+            }
             // The image has no program `true`.
             (Some(program), _) if Path::new(program).ends_with("true") => {
                 return if kind == FencedProcessKind::Node {
@@ -442,7 +444,12 @@ impl RecoveryHost for Machine {
     fn on_event(&self, event: RecoveryEvent<'_>) {
         let text = match event {
             RecoveryEvent::Step(text) | RecoveryEvent::Plan(text) => text.to_owned(),
-            RecoveryEvent::Blocked(blocked) => format!("blocked, trying again: {blocked}"),
+            RecoveryEvent::Blocked(blocked) if self.is_archiver => {
+                format!("blocked, trying again: {blocked}")
+            }
+            RecoveryEvent::Blocked(blocked) => {
+                format!("blocked, and giving up unless this changes soon: {blocked}")
+            }
             RecoveryEvent::Copies(lines) => {
                 lines.iter().fold("Copies:".to_owned(), |text, line| {
                     format!("{text}\n- {line}")
