@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use journal_log::disk::real::RealFs;
 use journal_server::identity::NodeFile;
 use proto::NodeKind;
 
@@ -11,7 +10,7 @@ use super::directory::SWITCH_STATUS;
 use super::peers::nodes_in;
 
 /// The data directory that kubeadm and most other installers choose.
-const USUAL_DATA_DIR: &str = "/var/lib/etcd";
+pub const USUAL_DATA_DIR: &str = "/var/lib/etcd";
 
 /// Where commands look for this machine's member.
 pub(crate) fn own_data_dir() -> String {
@@ -62,7 +61,8 @@ pub fn parts(place: String) -> Vec<String> {
 pub fn nodes(places: &[String]) -> Option<String> {
     let own = parts(own_data_dir());
     own.iter().chain(places).find_map(|dir| {
-        let file = NodeFile::load(&RealFs, &Path::new(dir).join("node")).ok()?;
+        // A node opens its file for writing, too, which fails on a read-only disk.
+        let file = NodeFile::decode(&std::fs::read(Path::new(dir).join("node")).ok()?).ok()?;
         let addresses: Vec<&str> = nodes_in(&file)
             .iter()
             .map(|node| node.address.as_str())

@@ -37,6 +37,9 @@ type Group = Vec<(&'static str, String)>;
 struct Access {
     /// The node's directory, which has the current list of the nodes.
     node_dir: String,
+    /// Where the node listens. The list has another address until `etcdctl member update` follows a
+    /// move.
+    node_address: Option<String>,
     /// `ETCD_JOURNAL_ENDPOINTS`.
     separate_nodes: Vec<String>,
     /// `None` if commands cannot verify the peers, as with `--peer-auto-tls`.
@@ -91,6 +94,7 @@ impl Access {
         });
         Access {
             node_dir: absolute(MemberDirectory::of(settings).node),
+            node_address: Some(settings.address.clone()),
             separate_nodes: settings.journal_endpoints.clone(),
             peer_port: Security::of(given, "peer-", settings.peer_url.tls),
             client_port,
@@ -101,7 +105,12 @@ impl Access {
     /// The addresses of the nodes, separated by commas.
     fn nodes(&self) -> Option<String> {
         if self.separate_nodes.is_empty() {
-            place::nodes(std::slice::from_ref(&self.node_dir))
+            let listed = place::nodes(std::slice::from_ref(&self.node_dir))?;
+            let is_unlisted = |own: &&String| listed.split(',').all(|it| it != *own);
+            Some(match self.node_address.as_ref().filter(is_unlisted) {
+                Some(own) => format!("{own},{listed}"),
+                None => listed,
+            })
         } else {
             Some(self.separate_nodes.join(","))
         }
