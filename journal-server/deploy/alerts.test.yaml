@@ -81,7 +81,7 @@ tests:
       - {eval_time: 14m30s, alertname: JournalDiskFilling, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalDiskFilling, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
-           exp_annotations: {summary: "n3:7401: less than a third of the disk is free",
+           exp_annotations: {summary: "n3:7401: under a third of the disk, or hardly an inode, is free",
              runbook_url: "file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldiskfilling"}}]}
       - {eval_time: 14m30s, alertname: JournalDiskLow, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalDiskLow, exp_alerts: [

@@ -33,11 +33,13 @@ groups:
           summary: "{{ with $labels.name }}journal {{ . }}{{ else }}the journal{{ end }} has no leader: its writes wait"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journalnoleader
       - alert: JournalDiskFilling
-        expr: journal_disk_free_bytes / journal_disk_total_bytes < 0.33
+        expr: >-
+          journal_disk_free_bytes / journal_disk_total_bytes < 0.33
+          or ignoring (trouble) journal_trouble{trouble="disk-filling"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: less than a third of the disk is free"
+          summary: "{{ $labels.instance }}: under a third of the disk, or hardly an inode, is free"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#journaldiskfilling
       - alert: JournalDiskLow
         expr: journal_space_level > 0

@@ -125,7 +125,7 @@ troubles! {
     STARTING = "starting",
     /// The process is handing over its work before it stops or reloads. Wait.
     STOPPING = "stopping",
-    /// On a node, less than a third of the disk is free: see
+    /// On a node, less than a third of the disk, or hardly an inode, is free: see
     /// [A full disk](../troubleshooting/disks.md#a-full-disk). On an adapter, the store's file
     /// system has less than twice its reserve free, and below the reserve writes can stop. Enlarge
     /// it, or see [Database space exceeded](../guides/quotas.md#database-space-exceeded).

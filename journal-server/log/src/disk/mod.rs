@@ -48,6 +48,8 @@ pub trait Fs: Debug + Send + Sync + 'static {
 pub struct DiskSpace {
     pub total_bytes: u64,
     pub free_bytes: u64,
+    /// Whether under a hundredth of the inodes, or under a hundred, are free.
+    pub lacks_inodes: bool,
 }
 
 /// An open file. Handles are shared; there is no cursor.

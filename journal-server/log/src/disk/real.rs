@@ -119,6 +119,8 @@ impl Fs for RealFs {
         Ok(DiskSpace {
             total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
             free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+            // A file system without a limit on inodes, such as btrfs, reports a total of 0.
+            lacks_inodes: stats.f_files > 0 && stats.f_favail < (stats.f_files / 100).max(100),
         })
     }
 }

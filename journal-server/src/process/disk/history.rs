@@ -507,6 +507,7 @@ pub(crate) mod tests {
             let space = DiskSpace {
                 total_bytes: total * GIB,
                 free_bytes: free * GIB,
+                lacks_inodes: false,
             };
             let quota_left = quota_left.map(|left: u64| left * GIB);
             let spare = spare_bytes(space, needed * GIB, quota_left);

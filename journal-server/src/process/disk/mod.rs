@@ -21,7 +21,7 @@ mod urgent_rate_limit;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use journal_service::metrics::{Histogram, SYNC_BOUNDS};
@@ -81,6 +81,7 @@ struct Inner {
     space_levels: watch::Sender<SpaceLevel>,
     reserve_use: Mutex<ReserveBytesTaken>,
     total_bytes: AtomicU64,
+    lacks_inodes: AtomicBool,
     estimate: Mutex<SpaceEstimate>,
     /// Bytes that ordinary entries must now leave free for checkpoints.
     kept_free: AtomicU64,
@@ -126,6 +127,7 @@ impl NodeDisk {
             space_levels: watch::Sender::new(SpaceLevel::Ok),
             reserve_use: Mutex::default(),
             total_bytes: AtomicU64::new(0),
+            lacks_inodes: AtomicBool::new(false),
             estimate: Mutex::default(),
             kept_free: AtomicU64::new(0),
             kept_free_next: AtomicU64::new(0),
@@ -205,6 +207,7 @@ impl NodeDisk {
         DiskSpace {
             total_bytes: self.0.total_bytes.load(Ordering::Relaxed),
             free_bytes: self.0.estimate.lock().free.bytes,
+            lacks_inodes: self.0.lacks_inodes.load(Ordering::Relaxed),
         }
     }
 
@@ -291,6 +294,7 @@ impl NodeDisk {
     pub async fn watch_space(self, env: NodeEnv, check: HealthCheckHandle) {
         let gauges = Gauges::new();
         let mut reported = SpaceLevel::Ok;
+        let mut reported_inodes = false;
         let mut warned = false;
         loop {
             let space_level = self.space_level();
@@ -299,6 +303,18 @@ impl NodeDisk {
                 self.log_level_change(reported, space_level, &check);
                 reported = space_level;
             }
+            // The check has one trouble at a time, and a lack of space is the worse one.
+            let lacks_inodes = space_level == SpaceLevel::Ok && self.space().lacks_inodes;
+            if lacks_inodes && !reported_inodes {
+                let trouble = Trouble::DISK_FILLING;
+                let why = "the disk has hardly any free inodes";
+                tracing::error!(%trouble, dir = %self.0.dir.display(), "{why}");
+                check.degraded(trouble, why);
+            } else if !lacks_inodes && reported_inodes && space_level == SpaceLevel::Ok {
+                tracing::info!("the disk has free inodes again");
+                check.ok();
+            }
+            reported_inodes = lacks_inodes;
             tokio::time::sleep(self.until_next_sample()).await;
             let disk = self.clone();
             let sample = move || disk.0.fs.space(disk.dir()).map(|it| disk.make_room(it));
@@ -379,6 +395,9 @@ impl NodeDisk {
         self.0
             .total_bytes
             .store(space.total_bytes, Ordering::Relaxed);
+        self.0
+            .lacks_inodes
+            .store(space.lacks_inodes, Ordering::Relaxed);
         self.update(|estimate| {
             estimate.free = MeasuredSpace {
                 bytes: space.free_bytes,
@@ -582,6 +601,7 @@ mod tests {
                 disk.make_room(DiskSpace {
                     total_bytes: 60 * GIB,
                     free_bytes: (free * GIB).saturating_sub(held_bytes() + copy_bytes),
+                    lacks_inodes: false,
                 });
             };
             sample_with(0);

@@ -563,6 +563,7 @@ impl Fs for Mount {
         Ok(DiskSpace {
             total_bytes,
             free_bytes: total_bytes.saturating_sub(state.used_bytes()),
+            lacks_inodes: false,
         })
     }
 }

@@ -165,7 +165,8 @@ fn a_full_disk_accepts_partial_writes_and_overwrites() {
         fs.space(dir()).unwrap(),
         DiskSpace {
             total_bytes: 8192,
-            free_bytes: 4096
+            free_bytes: 4096,
+            lacks_inodes: false,
         }
     );
     let error = write(&*file, &[2; 8192], 2048).unwrap_err();
