@@ -90,6 +90,35 @@ pub fn measure(path: &Path) -> io::Result<FileSystemSpace> {
     })
 }
 
+/// Why no server can create and write files in this directory, as a predicate such as `is full`.
+/// `None` if nothing shows that, or if there is no such directory.
+fn disk_fault(dir: &Path) -> Option<&'static str> {
+    /// A start of an adapter or a node needs about as many new files, and as many bytes.
+    const INODES_MIN: u64 = 16;
+    const BYTES_MIN: u64 = 16 << 20;
+    let stats = match rustix::fs::statvfs(dir) {
+        Ok(stats) => stats,
+        Err(error) => return (error == rustix::io::Errno::IO).then_some("cannot be read"),
+    };
+    let bytes_min = BYTES_MIN.min(stats.f_blocks * stats.f_frsize / 100);
+    if stats.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
+        Some("is read-only")
+    } else if stats.f_files > 0 && stats.f_favail < INODES_MIN {
+        Some("has no free inodes")
+    } else {
+        (stats.f_bavail * stats.f_frsize < bytes_min).then_some("is full")
+    }
+}
+
+/// Names the first of these directories that has a fault, as a clause about the disk of
+/// `owner`.
+pub fn describe_disk_fault(owner: &str, dirs: &[PathBuf]) -> Option<String> {
+    dirs.iter().find_map(|dir| {
+        let fault = disk_fault(dir)?;
+        Some(format!("the disk of {owner} at {} {fault}", dir.display()))
+    })
+}
+
 /// The disk space of one data directory.
 #[derive(Clone)]
 pub struct StoreSpace {

@@ -142,6 +142,12 @@ pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
 }
 
 impl Config {
+    /// The directories to which the adapter writes.
+    pub fn dirs(&self) -> Vec<PathBuf> {
+        let dirs = [&self.data_dir].into_iter().chain(&self.record_dir);
+        dirs.cloned().collect()
+    }
+
     /// The kind whose journal this adapter serves. `None` for the main adapter.
     pub fn kind(&self) -> Option<ObjectKind> {
         self.source.kind()

@@ -31,9 +31,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use etcd_replica::failover::served;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
-use futures::future::join;
+use etcd_replica::process::store_space::describe_disk_fault;
+use futures::future::{join, join_all};
 use journal_client::Backoff;
 use proto::{Position, Trouble};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -153,6 +155,7 @@ async fn run_on(
         was_ready: false,
         children: 0,
         restarts,
+        disk_fault: None,
         inside: None,
         member,
     };
@@ -233,6 +236,8 @@ struct Supervisor {
     /// How often the supervisor has tried to start an adapter process.
     children: u64,
     restarts: RestartCounter,
+    /// What was wrong with the disk when the last adapter process ended.
+    disk_fault: Option<String>,
     /// The entry that is taking long to apply, with its progress at the time of the last log line
     /// about it.
     inside: Option<LongEntryProgress>,
@@ -272,6 +277,9 @@ impl SupervisedChild for AdapterProcesses {
                     .into(),
             ),
         };
+        if matches!(next, RestartDecision::After(_)) {
+            supervisor.check_disk();
+        }
         match next {
             RestartDecision::Stop => Ok(RestartDecision::Stop),
             RestartDecision::AtOnce => Ok(RestartDecision::AtOnce),
@@ -283,6 +291,9 @@ impl SupervisedChild for AdapterProcesses {
     }
 
     fn next_pause(&mut self, backoff: &mut Backoff, lived: Duration) -> Duration {
+        if self.supervisor.disk_fault.is_some() {
+            return self.supervisor.restarts.died_of_disk(backoff);
+        }
         let reached = reached(&self.supervisor.config);
         let pause = self.supervisor.restarts.died(backoff, reached, lived);
         let at_one_place = self.supervisor.restarts.at_one_place;
@@ -307,6 +318,26 @@ impl SupervisedChild for AdapterProcesses {
     }
 }
 
+/// Answers every request with the fault of the disk, because no adapter process can serve the health
+/// pages. Never returns.
+async fn answer_probes(listener: &ClientListener, fault: &str) {
+    let body = format!("[-]disk failed: {}: {fault}\n", Trouble::DISK_LOW);
+    let page = format!(
+        "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    loop {
+        let mut stream = listener.next().await.bare();
+        let answer = async {
+            // Closing a socket with an unread request would reset the connection.
+            let _request_bytes = stream.read(&mut [0; 4096]).await?;
+            stream.write_all(page.as_bytes()).await
+        };
+        // An error means that the client has left.
+        let _ = timeout(CHECK_EVERY, answer).await;
+    }
+}
+
 /// Whether the adapter process is started again. While no process has been ready yet, an exit code
 /// or a failed start ends the supervisor, because an operator has to correct the logged problem
 /// first.
@@ -322,11 +353,30 @@ fn may_restart(why: &SupervisorError, was_ready: bool) -> bool {
 }
 
 impl Supervisor {
+    /// Looks whether the disk explains the end of an adapter process, and logs it if so.
+    fn check_disk(&mut self) {
+        self.disk_fault = describe_disk_fault(&self.config.name, &self.config.dirs());
+        if let Some(fault) = &self.disk_fault {
+            tracing::error!(trouble = %Trouble::DISK_LOW, "the adapter has ended, and {fault}");
+        }
+    }
+
     /// Waits before the next start. A signal for a planned restart ends the pause, because the
     /// operator may have fixed the cause of the last exit. Returns false if the supervisor must
     /// stop.
     async fn pause(&mut self, pause: Duration, signals: &mut Signals) -> bool {
-        let mut over = pin!(sleep(pause));
+        let listeners = self.listeners.clone();
+        let fault = self.disk_fault.clone();
+        let mut over = pin!(async {
+            let answers = fault.iter().flat_map(|fault| {
+                let for_probes = listeners
+                    .iter()
+                    .filter(|it| it.role == ListenerRole::Metrics && !it.url.tls);
+                for_probes.map(|listener| answer_probes(listener, fault))
+            });
+            let answering = timeout(pause, join_all(Vec::from_iter(answers)));
+            join(sleep(pause), answering).await
+        });
         loop {
             tokio::select! {
                 biased;
@@ -338,7 +388,7 @@ impl Supervisor {
                         }
                     }
                 },
-                () = &mut over => return true,
+                _ = &mut over => return true,
             }
         }
     }
@@ -406,6 +456,9 @@ impl Supervisor {
                     policy.on_silence(Instant::now(), child.has_run(), self.failover.standby_adapters.last_caught_up());
                 }
                 _ = stats.tick() => {
+                    if self.restarts.at_one_place > 1 {
+                        self.restarts.advanced(reached(&self.config));
+                    }
                     child.send(SupervisorOrder::Stats(self.stats(policy)));
                     if let Some(member) = &self.member {
                         child.send(SupervisorOrder::Notes(member.notes.borrow().clone()));
@@ -713,6 +766,7 @@ mod tests {
             was_ready: true,
             children: 1,
             restarts: RestartCounter::new(Position::NONE),
+            disk_fault: None,
             inside: None,
             member: None,
         };

@@ -321,6 +321,23 @@ impl RestartCounter {
         }
     }
 
+    /// Records how far the running process has got. Once it has passed the position at which the
+    /// others ended, that trouble is over.
+    pub fn advanced(&mut self, reached: Position) {
+        if reached > self.reached {
+            self.at_one_place = 0;
+        }
+    }
+
+    /// Like [`RestartCounter::died`], for a process whose disk takes no files. The journal's entries
+    /// are not the cause, so the pause stays short, and service returns soon after the repair.
+    pub fn died_of_disk(&mut self, backoff: &mut Backoff) -> Duration {
+        self.at_one_place = 0;
+        self.unplanned += 1;
+        *backoff = backoff.up_to(Backoff::RESTART.longest());
+        backoff.next_delay()
+    }
+
     /// Records that a process ended by itself or was killed. Returns how long to wait before the
     /// next start.
     pub fn died(&mut self, backoff: &mut Backoff, reached: Position, lived: Duration) -> Duration {
@@ -761,6 +778,22 @@ mod tests {
             Duration::from_millis(100)
         );
         assert_eq!(restarts.at_one_place, 1);
+    }
+
+    #[test]
+    fn the_count_of_exits_at_one_position_ends_with_its_cause() {
+        let mut restarts = RestartCounter::new(Position(5));
+        let mut backoff = Backoff::RESTART;
+        for _ in 0..20 {
+            restarts.died(&mut backoff, Position(5), Duration::ZERO);
+        }
+        restarts.advanced(Position(5));
+        assert_eq!(restarts.at_one_place, 20);
+        restarts.advanced(Position(6));
+        assert_eq!(restarts.at_one_place, 0);
+        let pause = restarts.died_of_disk(&mut backoff);
+        assert_eq!(pause, Backoff::RESTART.longest());
+        assert_eq!(restarts.at_one_place, 0);
     }
 
     #[test]
