@@ -16,12 +16,13 @@ use proto::Position;
 use tokio::time::{sleep, timeout};
 
 use crate::archive::as_of::JournalAsOf;
+use crate::archive::branches::choose_in;
 use crate::archive::copy::ArchiveCopier;
 use crate::archive::journal::{ArchivedJournal, bounds};
 use crate::archive::moment::{Moment, end_in_archive, end_in_journal};
-use crate::archive::store::{Archive, Timeline};
+use crate::archive::store::{Archive, ListingDetail, Timeline};
 use crate::metrics::now_ms;
-use crate::restore::{choose, env};
+use crate::restore::env;
 use crate::work::WorkDir;
 
 /// Before the first trial restore, the archiver lists the archive repeatedly, until the archive
@@ -36,7 +37,11 @@ pub async fn of_archive(
     since: Option<Moment>,
     env: &AdapterEnv,
 ) -> anyhow::Result<ReplayFindings> {
-    let contents = archive.contents(timeline).await?;
+    let detail = match since {
+        Some(_) => ListingDetail::EveryPart,
+        None => ListingDetail::Outline,
+    };
+    let contents = archive.contents_in(detail, timeline).await?;
     let end = contents.end().context("the archive is empty")?;
     let since = match since {
         Some(moment) => Some(end_in_archive(archive, &contents, moment).await?.until),
@@ -108,7 +113,13 @@ async fn timeline_of(copier: &ArchiveCopier) -> anyhow::Result<Timeline> {
         return Ok(own);
     }
     let name = Some(copier.name.as_str());
-    Ok(choose(&copier.archive, name, Moment::Newest).await?.0)
+    let chosen = choose_in(
+        ListingDetail::Outline,
+        &copier.archive,
+        name,
+        Moment::Newest,
+    );
+    Ok(chosen.await?.0)
 }
 
 /// Waits until the copier's timeline can be replayed up to its end. Checking more often than the
@@ -117,7 +128,10 @@ async fn until_restorable(copier: &ArchiveCopier) {
     loop {
         sleep(copier.every.max(LIST_EVERY_MIN)).await;
         if let Ok(timeline) = timeline_of(copier).await
-            && let Ok(contents) = copier.archive.contents(timeline).await
+            && let Ok(contents) = copier
+                .archive
+                .contents_in(ListingDetail::Outline, timeline)
+                .await
             && let Some(end) = contents.end()
             && contents.bases_before(end).next().is_some()
         {

@@ -13,7 +13,9 @@ use anyhow::ensure;
 use proto::tool::TOOL;
 
 use super::moment::{Moment, time};
-use super::store::{Archive, ArchivePart, ListedTimeline, Timeline, TimelineContents};
+use super::store::{
+    Archive, ArchivePart, ListedTimeline, ListingDetail, Timeline, TimelineContents,
+};
 
 /// By how many milliseconds the clocks of one cluster's nodes may differ.
 const SKEW_MS: u64 = 60_000;
@@ -130,6 +132,16 @@ pub async fn branches(
     name: Option<&str>,
     moment: Moment,
 ) -> anyhow::Result<Vec<UnendedTimeline>> {
+    branches_in(ListingDetail::EveryPart, archive, name, moment).await
+}
+
+/// Like [`branches`], with contents in this detail.
+pub(super) async fn branches_in(
+    detail: ListingDetail,
+    archive: &Archive,
+    name: Option<&str>,
+    moment: Moment,
+) -> anyhow::Result<Vec<UnendedTimeline>> {
     let mut listed = archive.timelines().await?;
     if let Moment::Time(time_ms) = moment {
         listed.retain(|(timeline, _)| timeline.generation <= time_ms);
@@ -137,7 +149,7 @@ pub async fn branches(
     let mut all = Vec::new();
     let mut contents = Vec::new();
     for (timeline, record) in listed {
-        let held = archive.contents(timeline).await?;
+        let held = archive.contents_in(detail, timeline).await?;
         // A file system keeps the directory of a timeline whose files have all expired.
         if record.is_some() || held.end().is_some() || !held.checkpoints.is_empty() {
             all.push(Timed::new((timeline, record), &held.parts));
@@ -175,7 +187,17 @@ pub async fn choose(
     name: Option<&str>,
     moment: Moment,
 ) -> anyhow::Result<(Timeline, TimelineContents)> {
-    let mut branches = branches(archive, name, moment).await?;
+    choose_in(ListingDetail::EveryPart, archive, name, moment).await
+}
+
+/// Like [`choose`], with contents in this detail.
+pub(crate) async fn choose_in(
+    detail: ListingDetail,
+    archive: &Archive,
+    name: Option<&str>,
+    moment: Moment,
+) -> anyhow::Result<(Timeline, TimelineContents)> {
+    let mut branches = branches_in(detail, archive, name, moment).await?;
     ensure!(
         branches.len() < 2,
         "{} Name one with --timeline, or move the other's folder out of the archive",

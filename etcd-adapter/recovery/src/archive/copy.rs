@@ -42,10 +42,11 @@ use proto::{JournalId, JournalName, Position, Trouble};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::archive::branches::{self, are_related, branches};
+use crate::archive::branches::{self, are_related, branches_in};
 use crate::archive::journal::bounds;
 use crate::archive::moment::Moment;
 use crate::archive::prune;
+use crate::archive::store::ListingDetail::Outline;
 use crate::archive::store::{
     Archive, ArchivePart, ArchiveReadError, ArchivedJournalRecord, Timeline, TimelineContents,
     holes,
@@ -449,7 +450,7 @@ impl ArchiveCopier {
                 }
                 self.copy_entries(timeline, earlier, received, &Notify::new())
                     .await?;
-                let mut contents = self.archive.contents(timeline).await?;
+                let mut contents = self.archive.contents_in(Outline, timeline).await?;
                 contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
                 let listing = Listing {
                     timeline,
@@ -554,7 +555,7 @@ impl ArchiveCopier {
         self.write_received(received).await?;
         received.timeline = Some(timeline);
         // List the archive first, so that another copier cannot have taken it beyond this tail.
-        let parts = self.archive.parts(&self.archive.entries(timeline)).await?;
+        let parts = self.archive.outline(timeline).await?;
         let parts = self.archive.without_unreadable_end(parts).await?;
         let bounds = bounds(journal).await?;
         self.compare(&parts, journal, bounds).await?;
@@ -677,7 +678,8 @@ impl ArchiveCopier {
         noticed: &mut Option<Noticed>,
     ) -> Result<Listing, CopyError> {
         self.metrics.restorable.lock().begin_listing();
-        let branches = branches(&self.archive, Some(self.name.as_str()), Moment::Newest).await?;
+        let name = Some(self.name.as_str());
+        let branches = branches_in(Outline, &self.archive, name, Moment::Newest).await?;
         let has_branches = branches.len() > 1;
         let had_branches = self
             .metrics
@@ -695,7 +697,7 @@ impl ArchiveCopier {
         let is_only_branch = own.is_some() && !has_branches;
         let mut contents = match own {
             Some(own) => own.contents,
-            None => self.archive.contents(timeline).await?,
+            None => self.archive.contents_in(Outline, timeline).await?,
         };
         contents.parts = self.archive.without_unreadable_end(contents.parts).await?;
         let has_record = match self.archive.record(timeline).await {

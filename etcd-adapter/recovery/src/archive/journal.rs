@@ -62,7 +62,7 @@ impl ArchivedJournal {
         until: Position,
     ) -> anyhow::Result<(ArchivedJournal, JournalDescription)> {
         let record = archive.record(timeline).await?;
-        let contents = archive.contents(timeline).await?;
+        let checkpoints = archive.complete_checkpoints(timeline).await?;
         let history = JournalDescription {
             id: JournalId(record.id),
             name: record.name,
@@ -80,7 +80,7 @@ impl ArchivedJournal {
             nodes: Vec::new(),
             entry_bytes_max: record.entry_bytes_max,
             disk_bytes: 0,
-            checkpoints: contents.checkpoints.iter().map(described).collect(),
+            checkpoints: checkpoints.iter().map(described).collect(),
         };
         let mut description = history.clone();
         description

@@ -16,6 +16,7 @@ pub mod copy;
 pub mod journal;
 pub mod key;
 pub mod moment;
+mod outline;
 mod prune;
 pub mod restorable;
 pub mod store;

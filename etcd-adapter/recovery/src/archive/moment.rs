@@ -161,17 +161,17 @@ impl Search {
         })
     }
 
-    /// Counts one entry. Skips an entry that was counted already, because the parts of an archive
-    /// may overlap.
-    fn add(&mut self, position: Position, time_ms: u64) {
+    /// Counts an entry with this number of votes. Skips an entry that was counted already, because
+    /// the parts of an archive may overlap.
+    fn add(&mut self, position: Position, time_ms: u64, votes: u32) {
         if !(self.next..self.end).contains(&position) {
             return;
         }
         self.next = position.next();
         self.balance += if self.time_ms.is_none_or(|last_ms| time_ms <= last_ms) {
-            1
+            i64::from(votes)
         } else {
-            -1
+            -i64::from(votes)
         };
         if self.balance >= self.highest {
             self.highest = self.balance;
@@ -182,7 +182,7 @@ impl Search {
     fn add_all(&mut self, run: &EntryRun) {
         run.entries
             .iter()
-            .for_each(|entry| self.add(entry.position, entry.time_ms));
+            .for_each(|entry| self.add(entry.position, entry.time_ms, 1));
     }
 
     /// Where the moment ends. `None` if all entries are later than the moment.
@@ -199,13 +199,14 @@ impl Search {
 }
 
 /// The first position of the last part that lies entirely at or before `moment`. `Search` counts
-/// each part as if it were one entry, so the parts with correct times outvote a few parts with
-/// wrong times.
+/// each object as if it were one entry, so the parts with correct times outvote a few parts with
+/// wrong times. A span votes with the latest time of its objects, so an outline never gives a later
+/// position than the whole listing.
 pub fn last_part(contents: &TimelineContents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
     contents
         .timed_parts()
-        .for_each(|part| search.add(part.from, part.time_ms));
+        .for_each(|part| search.add(part.from, part.time_ms, part.objects));
     Ok(search.last.map(|(from, _)| from))
 }
 
@@ -282,7 +283,7 @@ async fn part_around(
             let run = runs.try_next().await?;
             let run = run.context("the stream of the journal's entries ended early")?;
             if let Some(entry) = run.entries.first() {
-                search.add(position, entry.time_ms);
+                search.add(position, entry.time_ms, 1);
             }
         }
         let Position(last) = search.last.map_or(part.start, |(position, _)| position);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::branches::{have_same_nodes, replaces};
 use super::moment::{Moment, last_part};
-use super::store::{Archive, ListedTimeline, Timeline, TimelineContents};
+use super::store::{Archive, ListedTimeline, ListingDetail, Timeline, TimelineContents};
 use crate::metrics::now_ms;
 
 /// The first moment that must stay restorable, in milliseconds since 1970.
@@ -57,7 +57,7 @@ pub async fn delete_replaced(
         return Ok(());
     };
     for old in timelines.iter().filter(|it| replaces(own, it)) {
-        let contents = archive.contents(old.0).await?;
+        let contents = archive.contents_in(ListingDetail::Outline, old.0).await?;
         let last = contents.timed_parts().next_back();
         let is_old = |time_ms: u64| time_ms < oldest_ms;
         let replacements = Vec::from_iter(timelines.iter().filter(|it| replaces(it, old)));

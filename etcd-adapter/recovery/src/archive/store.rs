@@ -23,9 +23,10 @@
 //!
 //! With a key, every object is encrypted ([`key`]). Names and sizes are not.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fmt;
+use std::future::ready;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::connect::{ObjectStoreClients, store_error, transfer};
 use crate::archive::key::{self, DecryptError, EncryptionKey, WrongKey};
+use crate::archive::outline::{OutlineBuilder, Spans};
 
 const FORMAT: u32 = 1;
 /// The name of the object with a checkpoint's metadata.
@@ -61,6 +63,8 @@ const UNREADABLE_END_MAX: usize = 16;
 const READ_AHEAD: usize = 2;
 /// Number of `registered` objects (the metadata of checkpoints) that are read concurrently.
 const RECORDS_AT_ONCE: usize = 16;
+/// Number of objects that are listed before they are deleted. S3 deletes as many in one request.
+const DELETED_AT_ONCE: usize = 1000;
 
 /// The identity of an archived journal. Each import, restore and recovery has a timeline of its
 /// own, because it has a key of its own.
@@ -174,6 +178,8 @@ pub struct ArchivePart {
     pub time_ms: u64,
     /// Its size in the store.
     pub bytes: u64,
+    /// The number of objects that it stands for. Only a span of an outline has more than one.
+    pub(super) objects: u32,
     path: Path,
 }
 
@@ -190,9 +196,40 @@ impl ArchivePart {
             to: Position(to),
             time_ms,
             bytes: object.size,
+            objects: 1,
             path: object.location.clone(),
         })
     }
+
+    /// The same positions, time and size, as a part that cannot be read.
+    pub(super) fn without_object(&self) -> ArchivePart {
+        ArchivePart {
+            path: Path::default(),
+            ..*self
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn unstored(positions: Range<u64>, time_ms: u64) -> ArchivePart {
+        ArchivePart {
+            from: Position(positions.start),
+            to: Position(positions.end),
+            time_ms,
+            bytes: 0,
+            objects: 1,
+            path: Path::from("part"),
+        }
+    }
+}
+
+/// How much a listing says about a timeline's old parts.
+#[derive(Clone, Copy)]
+pub enum ListingDetail {
+    /// Every part, as a search for a moment needs. That takes memory for each.
+    EveryPart,
+    /// Only the newest parts can be read, and the older ones are joined between checkpoints. It
+    /// shows the same holes. A process that runs for months lists in this way.
+    Outline,
 }
 
 /// Why an object of the archive cannot be read.
@@ -446,45 +483,77 @@ impl Archive {
     /// Lists the archived entries of a timeline, and those of its checkpoints that have all their
     /// objects.
     pub async fn contents(&self, timeline: Timeline) -> anyhow::Result<TimelineContents> {
-        let parts = self.parts(&self.entries(timeline)).await?;
+        self.contents_in(ListingDetail::EveryPart, timeline).await
+    }
+
+    /// Like [`Archive::contents`], in this detail.
+    pub async fn contents_in(
+        &self,
+        detail: ListingDetail,
+        timeline: Timeline,
+    ) -> anyhow::Result<TimelineContents> {
+        let parts = match detail {
+            ListingDetail::EveryPart => self.parts(&self.entries(timeline)).await?,
+            ListingDetail::Outline => self.outline(timeline).await?,
+        };
+        let checkpoints = self.complete_checkpoints(timeline).await?;
+        Ok(TimelineContents { checkpoints, parts })
+    }
+
+    /// The parts of a timeline's entries, as [`ListingDetail::Outline`] describes.
+    pub(super) async fn outline(&self, timeline: Timeline) -> anyhow::Result<Vec<ArchivePart>> {
+        let store = &self.stores.quick;
+        let checkpoints = self.checkpoints(timeline);
+        let folders = store.list_with_delimiter(Some(&checkpoints)).await;
+        let folders = folders.map_err(cannot_list)?.common_prefixes.into_iter();
+        let positions = folders.filter_map(|it| it.filename()?.parse().ok().map(Position));
+        let mut outline = OutlineBuilder::new(positions.collect());
+        let entries = self.entries(timeline);
+        let mut objects = store.list(Some(&entries));
+        loop {
+            while let Some(object) = objects.try_next().await.map_err(cannot_list)? {
+                if let Some(part) = ArchivePart::parse(&object) {
+                    outline.add(part);
+                }
+            }
+            let Some(from) = outline.end_listing() else {
+                return Ok(outline.finish());
+            };
+            let offset = entries.clone().join(number(from.0));
+            objects = store.list_with_offset(Some(&entries), &offset);
+        }
+    }
+
+    /// The checkpoints of a timeline that have all their objects, in order.
+    pub(super) async fn complete_checkpoints(
+        &self,
+        timeline: Timeline,
+    ) -> anyhow::Result<Vec<RegisteredCheckpoint>> {
         // `registered` is written last. Without it, a checkpoint is still being copied, or its copy
         // was abandoned.
         let mut registered = Vec::new();
-        let mut pieces: BTreeMap<Position, Vec<ArchivePart>> = BTreeMap::new();
-        for (position, object) in self.checkpoint_objects(timeline).await? {
+        let mut pieces = Spans::default();
+        let mut objects = self.stores.quick.list(Some(&self.checkpoints(timeline)));
+        while let Some(object) = objects.try_next().await.map_err(cannot_list)? {
+            let Some(position) = checkpoint_of(&object) else {
+                continue;
+            };
             match ArchivePart::parse(&object) {
-                Some(part) => pieces.entry(position).or_default().push(part),
+                Some(part) => pieces.add(position, &part),
                 None if object.location.filename() == Some(REGISTERED) => registered.push(position),
                 None => {}
             }
         }
-        pieces.values_mut().for_each(|it| sort(it));
         let records = stream::iter(registered)
             .map(|position| self.registered(timeline, position))
             .buffer_unordered(RECORDS_AT_ONCE);
         let records: Vec<Option<RegisteredCheckpoint>> = records.try_collect().await?;
         let is_complete = |it: &RegisteredCheckpoint| {
-            let pieces = pieces.get(&it.position).map_or(&[][..], Vec::as_slice);
-            holes(pieces, Position(1)..it.end).is_empty()
+            holes(&pieces.of(it.position), Position(1)..it.end).is_empty()
         };
         let mut checkpoints = Vec::from_iter(records.into_iter().flatten().filter(is_complete));
         checkpoints.sort_by_key(|checkpoint| checkpoint.position);
-        Ok(TimelineContents { checkpoints, parts })
-    }
-
-    /// The objects of all checkpoints of a timeline, each with the position of its checkpoint.
-    async fn checkpoint_objects(
-        &self,
-        timeline: Timeline,
-    ) -> anyhow::Result<Vec<(Position, ObjectMeta)>> {
-        let position_of = |object: &ObjectMeta| {
-            let directory = object.location.parts().nth_back(1)?;
-            directory.as_ref().parse().ok().map(Position)
-        };
-        let objects = self.list(&self.checkpoints(timeline)).await?.into_iter();
-        Ok(Vec::from_iter(
-            objects.filter_map(|it| Some((position_of(&it)?, it))),
-        ))
+        Ok(checkpoints)
     }
 
     /// The metadata of a checkpoint. `None` if it is gone or damaged, because a restore can use the
@@ -510,6 +579,7 @@ impl Archive {
         }
     }
 
+    #[cfg(test)]
     async fn list(&self, directory: &Path) -> anyhow::Result<Vec<ObjectMeta>> {
         let objects = self.stores.quick.list(Some(directory));
         objects.try_collect().await.map_err(cannot_list)
@@ -541,8 +611,17 @@ impl Archive {
 
     /// The parts in a directory, in order.
     pub async fn parts(&self, directory: &Path) -> anyhow::Result<Vec<ArchivePart>> {
+        self.parts_where(directory, |_| true).await
+    }
+
+    async fn parts_where(
+        &self,
+        directory: &Path,
+        is_wanted: impl Fn(&ArchivePart) -> bool,
+    ) -> anyhow::Result<Vec<ArchivePart>> {
         let objects = self.stores.quick.list(Some(directory));
-        let parts = objects.try_filter_map(|object| async move { Ok(ArchivePart::parse(&object)) });
+        let parts = objects
+            .try_filter_map(|object| ready(Ok(ArchivePart::parse(&object).filter(&is_wanted))));
         let mut parts: Vec<ArchivePart> = parts.try_collect().await.map_err(cannot_list)?;
         sort(&mut parts);
         Ok(parts)
@@ -628,6 +707,7 @@ impl Archive {
             to,
             time_ms,
             bytes,
+            objects: 1,
             path,
         })
     }
@@ -644,8 +724,8 @@ impl Archive {
     pub fn runs(&self, directory: Path, from: Position) -> TailStream {
         let archive = self.clone();
         let opened = async move {
-            let parts = archive.parts(&directory).await.map_err(unavailable)?;
-            let parts: Vec<ArchivePart> = parts.into_iter().filter(|part| part.to > from).collect();
+            let parts = archive.parts_where(&directory, move |part| part.to > from);
+            let parts = parts.await.map_err(unavailable)?;
             let read = move |part: ArchivePart| {
                 let archive = archive.clone();
                 async move {
@@ -674,13 +754,14 @@ impl Archive {
         timeline: Timeline,
         position: Position,
     ) -> anyhow::Result<usize> {
-        let checkpoints = self.checkpoint_objects(timeline).await?.into_iter();
-        let checkpoints = checkpoints.filter(|(of, _)| *of < position);
-        let parts = self.parts(&self.entries(timeline)).await?.into_iter();
-        let parts = parts.filter(|part| part.to <= position);
         // The checkpoints go first, so that no other copier takes the missing entries for a loss.
-        let deleted = self.delete(checkpoints.map(|(_, it)| it.location).collect());
-        Ok(deleted.await? + self.delete(parts.map(|it| it.path).collect()).await?)
+        let checkpoints = self.delete_where(self.checkpoints(timeline), move |object| {
+            checkpoint_of(object).is_some_and(|of| of < position)
+        });
+        let parts = self.delete_where(self.entries(timeline), move |object| {
+            ArchivePart::parse(object).is_some_and(|part| part.to <= position)
+        });
+        Ok(checkpoints.await? + parts.await?)
     }
 
     /// Deletes a timeline with its report. The object `journal` goes last, because it says whose
@@ -688,9 +769,29 @@ impl Archive {
     pub async fn delete_timeline(&self, timeline: Timeline) -> anyhow::Result<()> {
         self.delete_before(timeline, Position(u64::MAX)).await?;
         self.delete(vec![self.report_path(timeline)]).await?;
-        let rest = self.list(&self.directory(timeline)).await?.into_iter();
-        self.delete(rest.map(|it| it.location).collect()).await?;
+        self.delete_where(self.directory(timeline), |_| true)
+            .await?;
         Ok(())
+    }
+
+    /// Deletes some objects of a directory while it lists them, and returns their number.
+    async fn delete_where(
+        &self,
+        directory: Path,
+        is_unwanted: impl Fn(&ObjectMeta) -> bool,
+    ) -> anyhow::Result<usize> {
+        let mut objects = self.stores.quick.list(Some(&directory));
+        let mut batch = Vec::new();
+        let mut deleted = 0;
+        while let Some(object) = objects.try_next().await.map_err(cannot_list)? {
+            if is_unwanted(&object) {
+                batch.push(object.location);
+            }
+            if batch.len() == DELETED_AT_ONCE {
+                deleted += self.delete(std::mem::take(&mut batch)).await?;
+            }
+        }
+        Ok(deleted + self.delete(batch).await?)
     }
 
     /// Deletes these objects, and returns their number. Another copier may have been faster.
@@ -708,6 +809,12 @@ impl Archive {
         }
         Ok(count)
     }
+}
+
+/// The position of the checkpoint in whose directory an object lies.
+fn checkpoint_of(object: &ObjectMeta) -> Option<Position> {
+    let directory = object.location.parts().nth_back(1)?;
+    directory.as_ref().parse().ok().map(Position)
 }
 
 fn cannot_list(error: object_store::Error) -> anyhow::Error {
