@@ -2,6 +2,7 @@
 //! of its adapter.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use etcd_member::place;
@@ -156,18 +157,37 @@ fn hints(installed: &BTreeMap<String, String>) -> Vec<String> {
         .collect()
 }
 
+/// A variable of the shell, or else of the installed settings.
+fn setting(installed: &BTreeMap<String, String>, name: &str) -> Option<String> {
+    let of_shell = std::env::var(name).ok();
+    of_shell.or_else(|| installed.get(name).cloned())
+}
+
+/// Where this machine's member, adapter or node keeps its files. An empty directory does not count,
+/// because an image may have one on its read-only file system.
+pub fn data_dirs(installed: &BTreeMap<String, String>) -> Vec<PathBuf> {
+    let dir = |name, usual: &str| PathBuf::from(setting(installed, name).unwrap_or(usual.into()));
+    let mut dirs = vec![
+        dir("ETCD_DATA_DIR", place::USUAL_DATA_DIR),
+        dir("JOURNAL_DATA_DIR", "/var/lib/journal"),
+    ];
+    dirs.retain(|dir| !dir.read_dir().is_ok_and(|mut files| files.next().is_none()));
+    dirs
+}
+
+/// The metrics port of this machine's member or adapter.
+pub fn metrics_url(installed: &BTreeMap<String, String>) -> String {
+    let urls = setting(installed, "ETCD_LISTEN_METRICS_URLS").unwrap_or_default();
+    let port = urls.rsplit_once(':').map_or("2381", |(_, port)| port);
+    format!("http://127.0.0.1:{port}")
+}
+
 /// The status page of the adapter on this machine.
 pub async fn local_page(
     installed: &BTreeMap<String, String>,
     kind: Option<ObjectKind>,
 ) -> Option<SystemStatus> {
-    const VARIABLE: &str = "ETCD_LISTEN_METRICS_URLS";
-    let urls = std::env::var(VARIABLE)
-        .ok()
-        .or_else(|| installed.get(VARIABLE).cloned())
-        .unwrap_or_default();
-    let port = urls.rsplit_once(':').map_or("2381", |(_, port)| port);
-    let mut url = format!("http://127.0.0.1:{port}");
+    let mut url = metrics_url(installed);
     if let Some(kind) = kind {
         url = kind::address_of(&url, kind)?;
     }

@@ -7,6 +7,7 @@ use std::io::Write;
 
 use anyhow::{Context, ensure};
 use etcd_member::{ARCHIVER_PATH, place};
+use etcd_replica::process::store_space::describe_disk_fault;
 use etcd_replica::summary::address_of;
 use etcd_server::config::JournalConfig;
 use etcd_server::front::kinds::KindStatus;
@@ -23,9 +24,12 @@ use journal_server::view::{ClusterView, NodeAnswers, NodeView};
 use proto::tool::TOOL;
 use tokio::time::timeout;
 
+use crate::ask::CertificateFlags;
 use crate::flags::JournalFlags;
 use crate::kinds;
-use crate::local::{ANSWER_MAX, NODES, installed, local_page, locate, nodes_on};
+use crate::local::{
+    ANSWER_MAX, NODES, data_dirs, installed, local_page, locate, metrics_url, nodes_on,
+};
 use crate::places::connect;
 use crate::rescue::{AdapterCredentialFlags, ENDPOINTS};
 
@@ -72,16 +76,18 @@ pub async fn run(
     }: Args,
 ) -> anyhow::Result<()> {
     let names_cluster = journal.journal().is_ok() || !endpoints.is_empty();
+    let mut installed = installed(&[]);
     let switch = match place::switch() {
         Some(switch) if !switch.is_on_journal && !names_cluster => {
+            print(vec![stock_health(&installed).await, String::new()]);
             print(switch.lines);
             ensure!(!check, "this member has not switched to the journal");
             return Ok(());
         }
         switch => switch,
     };
-    let mut installed = installed(&[]);
-    if !journal.names_nodes() && !installed.contains_key(NODES) {
+    let knows_nodes = journal.names_nodes() || installed.contains_key(NODES);
+    if !knows_nodes {
         let page = local_page(&installed, None).await;
         let nodes = page.as_ref().and_then(nodes_on);
         installed.insert(NODES.into(), nodes.unwrap_or("127.0.0.1:7400".into()));
@@ -126,6 +132,17 @@ pub async fn run(
     {
         system = page;
         is_page = true;
+    }
+    let is_silent = system.view.nodes.is_empty() && reports.is_empty() && !is_page;
+    if is_silent && !knows_nodes && place::has_stock_data() {
+        let advice = "To migrate to the journal, follow guides/migrate.md.";
+        print(vec![stock_health(&installed).await, advice.into()]);
+        print(switch.map(|it| it.lines).unwrap_or_default());
+        ensure!(!check, "this member has not switched to the journal");
+        return Ok(());
+    }
+    if let Some(fault) = describe_disk_fault("this machine", &data_dirs(&installed)) {
+        system.add_disk_fault(&fault);
     }
     print(lines(&system));
     if let Some(switch) = switch {
@@ -172,6 +189,24 @@ pub async fn run(
         system.view.verdict.sentence
     );
     Ok(())
+}
+
+/// What stock etcd on this machine says of its health. Its check includes a linearizable read, and
+/// the alarms.
+async fn stock_health(installed: &BTreeMap<String, String>) -> String {
+    let url = metrics_url(installed);
+    let plain = CertificateFlags::default();
+    let health = match timeout(ANSWER_MAX, plain.page(&url, "/health", None)).await {
+        Ok(Ok(_)) => {
+            return "This member runs stock etcd, which reports that it is healthy.".into();
+        }
+        Ok(Err(error)) => format!("{error:#}"),
+        Err(_) => "no answer".into(),
+    };
+    format!(
+        "This member runs stock etcd, which does not confirm its health at {url} ({health}). Run `etcdctl endpoint \
+         health --cluster`."
+    )
 }
 
 /// The answers of the adapters of one journal.

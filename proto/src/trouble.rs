@@ -31,7 +31,8 @@ macro_rules! troubles {
 troubles! {
     // Troubles of the cluster.
     /// A member or node does not answer. With three of them, a second failure stops all writes, so
-    /// restart no other. Read its log, look at its disk, and start it again. If its disk is lost,
+    /// restart no other. If it runs, the status names the link or the address that is wrong.
+    /// Otherwise read its log, look at its disk, and start it again. If its disk is lost,
     /// replace the [member](../guides/members.md#replace-a-member) or
     /// [node](../dedicated/operate.md#replace-a-node).
     NODE_DOWN = "node-down",

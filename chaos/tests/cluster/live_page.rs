@@ -31,6 +31,7 @@ const PHONE: u32 = 390;
 
 const WELL: &str = "All is well.";
 const AT_RISK: &str = "Writes work, but a failure would stop them: only";
+const NODES_AT_RISK: &str = "The nodes accept writes, but a failure would stop them: only";
 const STOPPED: &str = "Writes have stopped: 2 of 3 voters cannot be reached.";
 /// A script that returns the leader and the lag of each journal on the page.
 const LEADERS_AND_LAGS: &str = "[...document.querySelectorAll('#journals tr')].slice(1)\
@@ -71,7 +72,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     browser.open(address, DESKTOP).await;
     let expected = [
         "3 nodes, 1 journal",
-        WELL,
+        "All is well with the nodes.",
         "kubernetes",
         "sync p50",
         "append p50",
@@ -102,7 +103,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     browser.open(address, PHONE).await;
     let down = format!("node-down: {} does not answer", lost.name());
     browser
-        .wait_for_texts(&[AT_RISK, &down, &format!("unknown ({})", lost.name())])
+        .wait_for_texts(&[NODES_AT_RISK, &down, &format!("unknown ({})", lost.name())])
         .await;
     assert_eq!(browser.too_wide(PHONE).await, json!([]));
     browser.take_screenshot("page-phone.png").await;

@@ -39,6 +39,11 @@ pub fn switch() -> Option<Switch> {
     })
 }
 
+/// Whether this machine has the data of stock etcd. On the journal, `snap` is the guard file.
+pub fn has_stock_data() -> bool {
+    Path::new(&own_data_dir()).join("member/snap").is_dir()
+}
+
 /// The directories of the node and the store, if the place is a member's data directory, or the
 /// `member` in one. Otherwise the place itself. The node comes first, because its lock shows
 /// whether the member runs.

@@ -446,6 +446,7 @@ fn initial_health(config: &Config, env: &AdapterEnv) -> HealthResponder {
         metrics: Arc::new(AdapterMetrics::with_slow_from(config.slow)),
         data_directory: Some(boot::data_directory(&config.replica(), env)),
         has_node: config.node.is_some(),
+        dirs: config.dirs(),
         ..HealthResponder::default()
     }
 }

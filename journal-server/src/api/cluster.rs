@@ -119,12 +119,16 @@ impl cluster_server::Cluster for ClusterService {
         });
         let member_status = |(node, member, role): (u64, &GroupMember, MemberRole)| {
             let zone = catalogue.members.get(&node).map(|record| &record.zone);
+            let reachable = self.answers(&context, node);
+            let calls = self.node.calls.lock();
             wire::MemberStatus {
                 node_id: node,
                 name: member.name.clone(),
                 address: member.address.clone(),
                 role: role.as_str().to_owned(),
-                reachable: self.answers(&context, node),
+                reachable,
+                call_error: calls.error(node).unwrap_or_default().to_owned(),
+                is_one_way: calls.is_one_way(node, Instant::now()),
                 quarantined: catalogue.quarantined.contains(&node),
                 zone: zone.cloned().unwrap_or_default(),
                 kind: member.kind.into(),

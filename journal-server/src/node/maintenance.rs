@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::node::LocalNode;
+use crate::node::calls::EndedCall;
 use crate::node::catalogue::RaftGroups;
 use crate::node::changes::ChangeLogger;
 use crate::node::charts::ChartSample;
@@ -84,9 +85,16 @@ pub async fn run(
             let task = groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 let asked = ClockReading::of(&own_groups.shared().env.wall_clock);
-                if let Ok(control_reply::Kind::Health(health)) =
-                    peer.control(health, LONG_DEADLINE).await
-                {
+                let answer = peer.control(health, LONG_DEADLINE).await;
+                let call = EndedCall {
+                    node: id,
+                    address: peer.address(),
+                    began,
+                    error: answer.as_ref().err(),
+                    is_heard: node.reachable(NodeId(id)),
+                };
+                node.calls.lock().on_call(call, Instant::now());
+                if let Ok(control_reply::Kind::Health(health)) = answer {
                     node.removal.on_report(&health);
                     // A clock is known only to within the round trip, so a late answer would make
                     // a right clock seem to be ahead.

@@ -2,6 +2,7 @@
 //! health that its peers report. The loop that exchanges health reports and acts on them is in
 //! [`maintenance`].
 
+mod calls;
 pub mod catalogue;
 mod changes;
 mod charts;
@@ -38,6 +39,7 @@ use crate::config::Config;
 use crate::identity::{NodeFileMember, NodeIdentity};
 use crate::journal::repair::registry::RepairLogRegistry;
 use crate::journal::{NodeAdmission, RaftGroup};
+use crate::node::calls::CallOutcomes;
 use crate::node::catalogue::RaftGroups;
 use crate::node::charts::ChartSamples;
 use crate::node::clocks::{ClockReading, MajorityWallClock};
@@ -73,6 +75,7 @@ pub struct LocalNode {
     links: Mutex<PeerReachability>,
     checks: Mutex<FailureDetector>,
     pub charts: Mutex<ChartSamples>,
+    pub calls: Mutex<CallOutcomes>,
     removal: RemovalStatus,
     urgent: Urgent,
     handover: Handover,
@@ -166,6 +169,7 @@ impl LocalNode {
             links: Mutex::default(),
             checks: Mutex::new(FailureDetector::new(config.replace_after)),
             charts: Mutex::default(),
+            calls: Mutex::default(),
             removal: RemovalStatus::default(),
             urgent: Urgent::new(),
             handover: Handover::default(),

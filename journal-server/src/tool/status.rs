@@ -4,19 +4,20 @@ use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
+use proto::tool::TOOL;
 
 use crate::tool::checkpoints;
 use crate::tool::connect::ConnectionFlags;
 use crate::tool::format::{TextTable, age, bytes, count, generation, limits, millis, plural};
-use crate::view::{ClusterView, JournalView, NodeView, StatusVerdict};
+use crate::view::{ClusterView, JournalView, NodeView, OutageCause, StatusVerdict};
 
 /// How long a step of automatic exchange is shown. A week leaves time to look at its ticket.
 const STEP_SHOWN: Duration = Duration::from_secs(7 * 86_400);
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-The first sentence says whether writes work, and the lines after it say what to do. It judges only the nodes:
-`etcd-adapter status` covers the adapters, too.
+The first sentence says whether the nodes accept writes, and the lines after it say what to do. It speaks only for the
+nodes: `etcd-adapter status` says what clients get.
 Times are milliseconds of the last minute: median, 99th percentile, longest. LAG is how far the slowest
 follower is behind its leader, in positions. RESTORED is the generation of a journal: the time of its
 restore. TAIL of a checkpoint is the size of the entries after it, which a reader must replay after loading the
@@ -39,11 +40,14 @@ pub struct Args {
 pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()> {
     let view = ClusterView::collect(&connection.admin()?).await;
     let mut out = std::io::stdout().lock();
-    if view.is_err() && !args.json {
+    if let Err(error) = &view
+        && !args.json
+    {
         let verdict = StatusVerdict::unknown(
             "no node answers",
             "Check that the nodes run, and check their addresses.",
-        );
+        )
+        .with_cause(OutageCause::of_certificate(&format!("{error:#}")));
         writeln!(out, "{}\n{}", verdict.sentence, verdict.advice)?;
     }
     let view = view?;
@@ -75,7 +79,9 @@ pub fn head(view: &ClusterView) -> Vec<String> {
 /// The whole view as text.
 pub fn lines(view: &ClusterView) -> Vec<String> {
     let mut lines = head(view);
-    lines.extend([String::new(), summary(view), String::new()]);
+    let scope =
+        format!("This speaks only for the nodes. `{TOOL} status` says what etcd's clients get.");
+    lines.extend([String::new(), scope, summary(view), String::new()]);
     lines.extend(nodes(&view.nodes).lines());
     if !view.journals.is_empty() {
         lines.push(String::new());
@@ -200,7 +206,7 @@ pub fn nodes(nodes: &[NodeView]) -> TextTable {
             Some(disk) => row.extend([
                 bytes(disk.journal_bytes),
                 bytes(disk.free_bytes),
-                disk.space_level.clone(),
+                space(node, &disk.space_level),
                 disk.health.clone(),
                 millis(disk.sync_p50_us),
                 millis(disk.sync_p99_us),
@@ -216,6 +222,16 @@ pub fn nodes(nodes: &[NodeView]) -> TextTable {
         table.row(row);
     }
     table
+}
+
+/// The space level, unless inodes are short although bytes are not.
+fn space(node: &NodeView, space_level: &str) -> String {
+    let text = if node.lacks_inodes() {
+        "no inodes"
+    } else {
+        space_level
+    };
+    text.to_owned()
 }
 
 pub fn journals(journals: &[JournalView]) -> TextTable {

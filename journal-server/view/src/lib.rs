@@ -7,6 +7,7 @@
 //! with the newest term, if several nodes claim to lead), the member list from the leader of the
 //! catalogue, and a node's own state from that node.
 
+mod cause;
 pub mod format;
 pub mod hosts;
 pub mod live;
@@ -20,6 +21,7 @@ use proto::tool::JOURNAL_TOOL;
 use proto::{HistoryReach, JournalId, Lineage, MemberRole, NodeId, NodeKind, Position, Trouble};
 use serde::{Deserialize, Serialize};
 
+pub use cause::{FailedCall, OutageCause};
 pub use verdict::{StatusVerdict, WriteAvailability};
 
 /// The cluster as `status` prints it and the live page draws it.
@@ -69,6 +71,10 @@ pub struct NodeView {
     pub disk: Option<Disk>,
     /// The paths of its retired directories.
     pub retired: Vec<String>,
+    /// The address in the list of members, if the node has another one, and does not answer there.
+    pub wrongly_listed_at: Option<String>,
+    /// The running members that this node cannot call.
+    pub cannot_call: Vec<FailedCall>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -364,7 +370,10 @@ fn nodes(
         .map(|member| (member.node_id, member))
         .collect();
     let mut nodes = Vec::new();
-    for (address, answer) in answers {
+    // A node that answers at one address is not silent, whatever happens at another.
+    let mut answered_first = Vec::from_iter(answers);
+    answered_first.sort_by_key(|(_, answer)| answer.is_err());
+    for (address, answer) in answered_first {
         let member = match answer {
             Ok(status) => members.get(&status.node_id).copied(),
             Err(_) => members
@@ -387,6 +396,17 @@ fn nodes(
                 node.name.clone_from(&status.name);
                 node.is_managed = status.kind() == NodeKind::Managed;
                 node.answers = true;
+                let answers_at = |address| {
+                    let there = answers.get(address).and_then(|it| it.as_ref().ok());
+                    there.is_some_and(|it| it.node_id == status.node_id)
+                };
+                if let Some(member) = member {
+                    node.cannot_call = broken_links(status, answers);
+                    if member.address != status.address && !answers_at(&member.address) {
+                        node.address.clone_from(&status.address);
+                        node.wrongly_listed_at = Some(member.address.clone());
+                    }
+                }
                 node.live = status.live;
                 node.ready = status.ready;
                 node.removed = status.removed;
@@ -426,6 +446,26 @@ fn nodes(
     }
     nodes.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
     nodes
+}
+
+/// The failed calls of a node to members that run. A member runs if its own calls arrive, or if it
+/// answers the observer, and reports that its calls in the other direction fail, too.
+fn broken_links(caller: &NodeStatus, answers: &NodeAnswers) -> Vec<FailedCall> {
+    let fails_back = |callee: u64| {
+        let statuses = answers.values().flatten();
+        let own = statuses.filter(|it| it.node_id == callee);
+        own.flat_map(|it| &it.members)
+            .any(|it| it.node_id == caller.node_id && !it.call_error.is_empty())
+    };
+    let failed = caller.members.iter().filter(|it| !it.call_error.is_empty());
+    failed
+        .filter(|it| it.is_one_way || fails_back(it.node_id))
+        .map(|it| FailedCall {
+            node_id: Some(NodeId(it.node_id).to_string()),
+            address: it.address.clone(),
+            why: it.call_error.clone(),
+        })
+        .collect()
 }
 
 /// Describes a member that did not answer. Another node may answer at the member's address, because
@@ -644,6 +684,15 @@ fn problems(view: &ClusterView, statuses: &[&NodeStatus]) -> Vec<String> {
     problems.extend(leaderless.map(|journal| format!("{}: {}", Trouble::NO_LEADER, journal.name)));
     problems.extend(view.journals.iter().filter_map(unfinished));
     problems.extend(view.nodes.iter().flat_map(problems_of));
+    let moved = view.nodes.iter().filter_map(NodeView::moved);
+    problems.extend(moved.map(|cause| down(&cause.fact)));
+    problems.extend(view.broken_links().map(|(caller, call)| {
+        let FailedCall { address, why, .. } = call;
+        let callee = view.callee(call);
+        down(&format!(
+            "{caller} cannot call {callee} at {address}: {why}"
+        ))
+    }));
     let peers = view
         .journals
         .iter()
@@ -806,6 +855,54 @@ mod tests {
         );
         assert_eq!(view.node("n2").unwrap().leads, 1);
         assert!(view.problems.is_empty(), "{:?}", view.problems);
+    }
+
+    /// Three nodes that n3 leads.
+    fn led_by_n3() -> Vec<NodeStatus> {
+        let role = |id| if id == 3 { "leader" } else { "follower" };
+        Vec::from_iter((1..=3).map(|id| status(id, vec![group(role(id), 5, 3, 9)])))
+    }
+
+    #[test]
+    fn the_verdict_names_a_broken_link_with_its_direction() {
+        let verdict = |why: &str, is_one_way, answering| {
+            let mut statuses = led_by_n3();
+            for follower in &mut statuses[..2] {
+                follower.members[2].call_error = why.into();
+                follower.members[2].is_one_way = is_one_way;
+            }
+            statuses.truncate(answering);
+            ClusterView::of(answers(statuses)).verdict.sentence
+        };
+        let link = "n1 and n2 cannot call n3 at h3:1";
+        assert_eq!(
+            verdict("refused", true, 3),
+            format!("The nodes accept writes, but {link}.")
+        );
+        assert!(verdict("refused", true, 2).ends_with(&format!(", and {link}.")));
+        assert!(
+            verdict("invalid peer certificate: Expired", true, 3)
+                .ends_with("h3:1, because a certificate is refused.")
+        );
+        assert!(!verdict("refused", false, 2).contains("call"), "n3 is down");
+        assert_eq!(
+            verdict("refused", false, 3),
+            "All is well with the nodes.",
+            "n3 has just returned"
+        );
+    }
+
+    #[test]
+    fn the_verdict_names_an_address_that_has_changed() {
+        let mut statuses = led_by_n3();
+        statuses[0].address = "new:1".into();
+        let view = ClusterView::of(answers(statuses));
+        assert_eq!(view.nodes.len(), 3);
+        assert_eq!(
+            view.verdict.sentence,
+            "The nodes accept writes, but n1 has the address new:1 instead of the listed h1:1."
+        );
+        assert!(view.verdict.advice.contains("set-address"));
     }
 
     #[test]

@@ -3,11 +3,14 @@
 //! Silence alone does not prove an outage, because the observer may be the one that is cut off. So
 //! the verdict is "unknown" while a node that answers still reports a leader. Only a ready voter
 //! counts as a reserve, because ready means that the next machine may be restarted.
+//!
+//! The nodes cannot know what the adapters' clients get. So their own verdict never says that writes
+//! work, but only that the nodes accept them.
 
 use serde::{Deserialize, Serialize};
 
 use crate::format::plural;
-use crate::{ClusterView, JournalState, JournalView, NOT_A_MEMBER, NodeView};
+use crate::{ClusterView, JournalState, JournalView, NOT_A_MEMBER, NodeView, OutageCause};
 
 const UNKNOWN: &str = "It is unknown whether writes work";
 
@@ -38,6 +41,12 @@ impl StatusVerdict {
             format!("Writes work, but a failure would stop them: {why}."),
             advice,
         )
+    }
+
+    /// Writes work, but something else does not.
+    pub fn limited(but: &str, advice: &str) -> StatusVerdict {
+        let sentence = format!("Writes work, but {but}.");
+        StatusVerdict::new(WriteAvailability::AtRisk, sentence, advice)
     }
 
     pub fn unknown(why: &str, advice: &str) -> StatusVerdict {
@@ -90,6 +99,34 @@ impl StatusVerdict {
             UNKNOWN,
             "Writes work, but it is unknown whether they survive a failure",
         );
+        StatusVerdict { sentence, ..self }
+    }
+
+    /// Adds a cause to the sentence. Its advice replaces the general one.
+    #[must_use]
+    pub fn with_cause(self, cause: Option<OutageCause>) -> StatusVerdict {
+        let Some(OutageCause { fact, advice }) = cause else {
+            return self;
+        };
+        let sentence = format!("{}, and {fact}.", self.sentence.trim_end_matches('.'));
+        StatusVerdict::new(self.writes, sentence, &advice)
+    }
+
+    /// Turns "stopped" into "unknown", for a caller that has evidence against an outage.
+    #[must_use]
+    pub fn doubted(self) -> StatusVerdict {
+        match self.sentence.split_once(" have stopped: ") {
+            Some((_, why)) => StatusVerdict::unknown(why.trim_end_matches('.'), &self.advice),
+            None => self,
+        }
+    }
+
+    /// Rewords a verdict for which only the nodes were asked.
+    fn of_nodes(self) -> StatusVerdict {
+        let sentence = self
+            .sentence
+            .replacen("All is well", "All is well with the nodes", 1)
+            .replacen("Writes work", "The nodes accept writes", 1);
         StatusVerdict { sentence, ..self }
     }
 
@@ -146,7 +183,7 @@ impl ClusterView {
         let unformed = judged
             .is_empty()
             .then(|| StatusVerdict::stopped("Writes", "the nodes have no cluster", advice));
-        StatusVerdict::worst(findings.chain(unformed), self.problems.len())
+        StatusVerdict::worst(findings.chain(unformed), self.problems.len()).of_nodes()
     }
 
     /// What keeps the writes to this journal from working, or from surviving the loss of a node.
@@ -156,6 +193,7 @@ impl ClusterView {
         let answering = self.weakest_set(journal, |node| node.answers);
         let ready = self.weakest_set(journal, |node| node.ready);
         let lacks_majority = answering.lacks_majority();
+        let voter_names = Vec::from_iter(journal.voters.iter().map(String::as_str));
         let stopped = |why: &str, advice: &str| Some(StatusVerdict::stopped(which, why, advice));
 
         if journal.state == JournalState::AwaitsReplacement {
@@ -167,7 +205,7 @@ impl ClusterView {
         }
         if journal.leader.is_none() || lacks_majority {
             let names = answering.lacking.join(" and ");
-            return match members()
+            let verdict = match members()
                 .find(|node| node.ready)
                 .filter(|_| !answering.lacking.is_empty())
             {
@@ -187,6 +225,12 @@ impl ClusterView {
                      the nodes, and follow troubleshooting/quorum-loss.md.",
                 ),
             };
+            let suspects = if lacks_majority {
+                &answering.lacking
+            } else {
+                &voter_names
+            };
+            return verdict.map(|it| it.with_cause(self.cause(suspects)));
         }
         if self.is_out_of_space() {
             return stopped(
@@ -206,25 +250,32 @@ impl ClusterView {
             voters,
             lacking: unready,
         } = &ready;
+        let votes = |name: &str| voter_names.contains(&name);
+        let between_voters = self.network_cause(|caller, callee| votes(caller) && votes(callee));
         if ready.reserve() > 0 {
-            None
-        } else if unready.is_empty() {
+            return between_voters.map(|it| StatusVerdict::limited(&it.fact, &it.advice));
+        }
+        if unready.is_empty() {
             let why = format!("the journal has only {}", plural(*voters, "voter"));
-            Some(StatusVerdict::at_risk(
-                &why,
-                "To survive a failure, run three nodes or members.",
-            ))
+            let advice = "To survive a failure, run three nodes or members.";
+            return Some(StatusVerdict::at_risk(&why, advice).with_cause(between_voters));
+        }
+        let names = unready.join(" and ");
+        let advice = format!("Start or repair {names}.");
+        let verdict = if ready.lacks_majority() {
+            // A leader keeps its majority even if the disks of that majority hang.
+            let verb = if unready.len() == 1 { "is" } else { "are" };
+            StatusVerdict::unknown(&format!("{names} {verb} not ready"), &advice)
         } else {
             let why = format!(
                 "only {} of {voters} voters are ready",
                 voters - unready.len()
             );
-            let advice = format!(
-                "Start or repair {}. Until then, restart no other machine.",
-                unready.join(" and ")
-            );
-            Some(StatusVerdict::at_risk(&why, &advice))
-        }
+            StatusVerdict::at_risk(&why, &advice)
+        };
+        let mut verdict = verdict.with_cause(self.cause(unready));
+        verdict.advice += " Until then, restart no other machine.";
+        Some(verdict)
     }
 
     /// Whether too few of the journal's voters answer.
@@ -263,15 +314,11 @@ impl ClusterView {
         if catalogue.leader.is_some() || !answering.lacks_majority() {
             return None;
         }
-        let sentence = format!(
-            "Writes work, but the cluster has no quorum for checkpoints or changes of members: {}.",
+        let but = format!(
+            "the cluster has no quorum for checkpoints or changes of members: {}",
             answering.unreached()
         );
-        Some(StatusVerdict::new(
-            WriteAvailability::AtRisk,
-            sentence,
-            &answering.advice(),
-        ))
+        Some(StatusVerdict::limited(&but, &answering.advice()))
     }
 
     /// The journal's set of voters in which the nodes with some property are closest to a minority.
@@ -381,8 +428,8 @@ mod tests {
         let verdict = view.judge();
         assert_eq!(
             verdict.sentence,
-            "Writes work, but the cluster has no quorum for checkpoints or changes of members: 1 of 2 voters \
-             cannot be reached."
+            "The nodes accept writes, but the cluster has no quorum for checkpoints or changes of members: 1 of 2 \
+             voters cannot be reached."
         );
         assert!(verdict.advice.contains("troubleshooting/quorum-loss.md"));
     }
@@ -390,10 +437,11 @@ mod tests {
     #[test]
     fn the_sentence_follows_the_ready_voters() {
         let led = Some("a");
-        let at_risk = "Writes work, but a failure would stop them";
+        let at_risk = "The nodes accept writes, but a failure would stop them";
         let table = [
-            ("rrr", &[led][..], "All is well.".to_owned()),
-            ("rrrrs", &[led], "All is well.".into()),
+            ("rrr", &[led][..], "All is well with the nodes.".to_owned()),
+            ("rrrrs", &[led], "All is well with the nodes.".into()),
+            ("ruu", &[led], format!("{UNKNOWN}: b and c are not ready.")),
             (
                 "rrs",
                 &[led],

@@ -1,6 +1,7 @@
 //! Answers health checks and metrics requests, even while the adapter is still starting.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -31,6 +32,9 @@ use etcd_state::mvcc::{Member, MvccState};
 
 /// How long before a certificate expires the operator is warned.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+/// Longest wait for the nodes during a request for this adapter's report. The command `status` waits
+/// five seconds for that report.
+const NODES_MAX: Duration = Duration::from_secs(3);
 
 /// The answers to health checks and metrics requests.
 #[derive(Default)]
@@ -43,6 +47,8 @@ pub struct HealthResponder {
     pub metrics: Arc<AdapterMetrics>,
     pub progress: Arc<BootProgress>,
     pub data_directory: Option<Arc<dyn DataDirectory>>,
+    /// The directories to which this adapter writes.
+    pub dirs: Vec<PathBuf>,
     /// The store, while it is handed out without a journal.
     pub offline: Mutex<Weak<SharedApiState>>,
     /// The adapter belongs to a member with a node.
@@ -378,7 +384,14 @@ impl HttpPageSource for HealthResponder {
             .check_root_locally(client)
             .await
             .map_err(needs_root)?;
-        serde_json::to_string(&AdapterReport::of(self)).map_err(|error| error.to_string())
+        let mut report = AdapterReport::of(self);
+        if report.is_stalled()
+            && let Some(nodes) = self.nodes.get()
+            && let Ok(answers) = timeout(NODES_MAX, nodes.answers()).await
+        {
+            report.note_failed_calls(&answers);
+        }
+        serde_json::to_string(&report).map_err(|error| error.to_string())
     }
 
     async fn system(&self) -> Result<String, String> {
@@ -387,8 +400,10 @@ impl HttpPageSource for HealthResponder {
             .get()
             .ok_or("this adapter has no journal nodes")?;
         page_data(nodes.answers().await, |answers| {
-            let reports = [AdapterReport::of(self)];
-            let main = SystemStatus::of(&self.journal, answers.clone(), &reports, &BTreeMap::new());
+            let mut report = AdapterReport::of(self);
+            report.note_failed_calls(&answers);
+            let main =
+                SystemStatus::of(&self.journal, answers.clone(), &[report], &BTreeMap::new());
             let of_kind = |&kind| {
                 let name = format!("{}-{kind}", self.journal);
                 KindStatus::new(kind, SystemStatus::of_nodes(&name, answers.clone()))

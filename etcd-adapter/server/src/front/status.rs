@@ -5,18 +5,27 @@
 //! are such names, and are left out. For the page, an adapter asks only the nodes. It knows the
 //! other adapters from the status reports that they write to the journal. The subcommand asks each
 //! adapter for its own [`AdapterReport`], too.
+//!
+//! The verdict follows from what clients get, and the nodes only explain it. It says that writes work
+//! only if an adapter has just had an entry of its own applied. Nodes without a leader are no outage
+//! as long as an adapter has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use etcd_replica::Replica;
+use etcd_replica::failover::supervisor_stats;
+use etcd_replica::process::store_space::describe_disk_fault;
 use etcd_replica::summary::{address_of, moved_names};
 use etcd_state::command::AlarmKind;
 use etcd_state::kind::ObjectKind;
 use etcd_state::mvcc::{Member, MvccState};
 use journal_view::format::age;
 use journal_view::live::PollResult;
-use journal_view::{ClusterView, JournalView, NodeAnswers, NodeView, StatusVerdict};
+use journal_view::{
+    ClusterView, FailedCall, JournalView, NOT_A_MEMBER, NodeAnswers, NodeView, OutageCause,
+    StatusVerdict, WriteAvailability,
+};
 use proto::{NodeId, Trouble};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +35,9 @@ use super::kinds::{KindStatus, account_for_kinds};
 /// Time without an entry after which an adapter counts as down. A running adapter writes one at
 /// least once a second.
 const SILENT_MAX: Duration = Duration::from_secs(3);
+/// Time without an applied entry of its own after which an adapter's writes count as stopped, and no
+/// longer as slow. Kubernetes' controllers give up after as long.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The age of the archive from which it is a problem, in milliseconds. The alert `ArchiveBehind`
 /// has the same limit.
 const ARCHIVE_AGE_MAX_MS: u64 = 600_000;
@@ -43,6 +55,16 @@ pub struct AdapterReport {
     /// it knows the present.
     pub is_current: bool,
     is_corrupt: bool,
+    /// Whether it takes its clients' writes itself, which is so even if it is too slow to be ready.
+    accepts_clients: bool,
+    /// Whether its clients are forwarded to a standby adapter that is ready.
+    is_forwarded: bool,
+    /// Whether none of its entries has come back for [`STALLED_AFTER`].
+    is_overdue: bool,
+    /// The nodes that do not answer it. Empty unless it is stalled.
+    cannot_call: Vec<FailedCall>,
+    /// Why its disk takes no files, as a clause.
+    disk_fault: Option<String>,
     revision: i64,
     /// Whether this is a member whose archiver does not answer. Only the subcommand finds that out.
     #[serde(skip)]
@@ -122,9 +144,12 @@ impl AdapterReport {
             troubles,
             ..AdapterRow::default()
         };
+        let is_forwarding = supervisor_stats::stats().is_some_and(|it| it.is_forwarding);
         let mut report = AdapterReport {
             journal: health.journal.clone(),
             own,
+            is_forwarded: is_forwarding && supervisor_stats::has_standby(),
+            disk_fault: describe_disk_fault(&health.name, &health.dirs),
             ..AdapterReport::default()
         };
         let Some(shared) = health.store() else {
@@ -135,17 +160,19 @@ impl AdapterReport {
         report.cluster_id = summary.cluster_id;
         report.moved = replica.view.with_state(moved_names);
         report.own.id = replica.member_id.get().copied().unwrap_or_default();
-        report.is_current = replica
-            .proposer
-            .last_applied()
-            .is_some_and(|sent| sent.elapsed() < SILENT_MAX);
+        let silence = replica.proposer.last_applied().map(|sent| sent.elapsed());
+        report.is_current = silence.is_some_and(|it| it < SILENT_MAX);
+        report.is_overdue = silence.is_some_and(|it| it >= STALLED_AFTER);
         report.revision = replica.view.revision();
         report.is_corrupt = replica.view.has_alarm(AlarmKind::Corrupt);
         report.adapters = adapters_in_journal(replica, report.is_current);
         if replica.is_offline {
             return report;
         }
-        if replica.is_ready() && !replica.proposer.is_failed_over() {
+        let is_failed_over = replica.proposer.is_failed_over();
+        report.is_forwarded |= is_failed_over && supervisor_stats::has_standby();
+        report.accepts_clients = !is_failed_over && !is_forwarding && !replica.is_learner();
+        if replica.is_ready() && !is_failed_over {
             report.own.state = if replica.is_learner() {
                 AdapterReadiness::Learner
             } else {
@@ -177,6 +204,47 @@ impl AdapterReport {
             }
         };
         report
+    }
+
+    /// Whether it has just had an entry applied, and has space for those of clients.
+    fn proves_writes(&self) -> bool {
+        self.is_current && !self.own.has(Trouble::NO_SPACE)
+    }
+
+    /// Whether its clients have just had writes applied, or could have.
+    fn serves_writes(&self) -> bool {
+        self.proves_writes() && self.accepts_clients
+    }
+
+    /// Whether its clients' writes wait for the journal, and no other adapter takes them.
+    pub(super) fn is_stalled(&self) -> bool {
+        let lacks_journal = self.is_overdue || self.own.has(Trouble::NO_JOURNAL);
+        lacks_journal && !self.is_current && !self.is_forwarded
+    }
+
+    /// Takes the nodes' answers to this adapter itself, which may differ from those to an operator.
+    pub(super) fn note_failed_calls(&mut self, answers: &PollResult) {
+        if !self.is_stalled() {
+            return;
+        }
+        let failed = |node: &NodeView| {
+            Some(FailedCall {
+                node_id: node.id.clone(),
+                address: node.address.clone(),
+                why: node.silence()?.to_owned(),
+            })
+        };
+        self.cannot_call = match answers {
+            Ok(answers) => {
+                let nodes = ClusterView::of(answers.clone()).nodes;
+                let members = nodes.iter().filter(|node| node.role != NOT_A_MEMBER);
+                members.filter_map(failed).collect()
+            }
+            Err(why) => vec![FailedCall {
+                why: why.clone(),
+                ..FailedCall::default()
+            }],
+        };
     }
 }
 
@@ -292,21 +360,80 @@ impl SystemStatus {
         if system.lacks_majority() {
             system.drop_consequences();
         }
-        let findings = [
-            system.judge_nodes(reports),
-            system.judge_adapters(reports),
-            system.judge_space(reports),
-            unaccounted,
-        ];
-        system.view.verdict =
-            StatusVerdict::worst(findings.into_iter().flatten(), system.view.problems.len());
-        let proves_writes = |it: &AdapterReport| {
-            it.is_current && (system.view.nodes.is_empty() || !system.is_foreign(it))
-        };
-        if reports.iter().any(proves_writes) {
-            system.view.verdict = system.view.verdict.despite_writes();
+        // A member may have answered at two addresses.
+        let faults = BTreeSet::from_iter(reports.iter().filter_map(|it| it.disk_fault.as_ref()));
+        system
+            .view
+            .problems
+            .extend(faults.iter().map(|it| disk_problem(it)));
+        system.view.verdict = system.judge(reports, unaccounted);
+        if let Some(fault) = faults.first() {
+            system.blame_disk(fault);
         }
         system
+    }
+
+    fn judge(
+        &self,
+        reports: &[AdapterReport],
+        unaccounted: Option<StatusVerdict>,
+    ) -> StatusVerdict {
+        let is_proven = reports
+            .iter()
+            .any(|it| it.proves_writes() && (self.view.nodes.is_empty() || !self.is_foreign(it)));
+        let unproven = (!is_proven).then(|| {
+            let why = if reports.iter().any(|it| it.is_current) {
+                "the adapters that answer are short of space"
+            } else {
+                "no write has been applied in the last seconds"
+            };
+            StatusVerdict::unknown(why, SEE_ADAPTER_DOWN).with_cause(self.cause_among_nodes())
+        });
+        let findings = [
+            self.judge_nodes(reports),
+            self.judge_stalled(reports),
+            self.judge_adapters(reports),
+            self.judge_space(reports),
+            unaccounted,
+            unproven,
+        ];
+        let verdict =
+            StatusVerdict::worst(findings.into_iter().flatten(), self.view.problems.len());
+        if is_proven {
+            verdict.despite_writes()
+        } else {
+            verdict
+        }
+    }
+
+    /// Adds the fault of a disk on the operator's own machine, unless all is well, or an adapter has
+    /// reported that disk. A process whose disk takes no files may be unable to report anything.
+    pub fn add_disk_fault(&mut self, fault: &str) {
+        let StatusVerdict {
+            writes, sentence, ..
+        } = &self.view.verdict;
+        if *writes != WriteAvailability::Work && !sentence.contains("the disk of") {
+            self.view.problems.push(disk_problem(fault));
+            self.blame_disk(fault);
+        }
+    }
+
+    fn blame_disk(&mut self, fault: &str) {
+        let verdict = &self.view.verdict;
+        if verdict.writes == WriteAvailability::Work || verdict.sentence.contains("the disk of") {
+            return;
+        }
+        let mut cause = OutageCause::of_disk(fault.to_owned());
+        // One disk does not explain the silence of other machines.
+        if self.view.nodes.iter().filter(|node| !node.answers).count() > 1 {
+            cause.advice = format!("{} {}", verdict.advice, cause.advice);
+        }
+        self.view.verdict = verdict.clone().with_cause(Some(cause));
+    }
+
+    fn cause_among_nodes(&self) -> Option<OutageCause> {
+        let voters = self.own_journal()?.voters.iter().map(String::as_str);
+        self.view.cause(&Vec::from_iter(voters))
     }
 
     /// A journal whose adapters were not asked. The nodes still show whether any adapter runs.
@@ -443,21 +570,19 @@ impl SystemStatus {
         const CHECK: &str =
             "Check that the nodes run, and check the network and the certificate for them";
         if self.view.nodes.is_empty() {
-            let cut_off = self.names(|it| it.has(Trouble::NO_JOURNAL));
-            if cut_off.is_empty() || cut_off.len() < reports.len() {
-                return Some(StatusVerdict::unknown(
-                    "no node answers",
-                    &format!("{CHECK} (guides/monitoring.md)."),
-                ));
-            }
-            let which = cut_off.join(" and ");
-            let advice =
-                format!("{CHECK}. If they are lost, follow troubleshooting/quorum-loss.md.");
-            return Some(StatusVerdict::stopped(
-                &format!("Writes through {which}"),
-                "no node answers",
-                &advice,
-            ));
+            let problem = self.view.problems.first();
+            let why = problem.and_then(|it| it.split_once("no node answers: "));
+            let cause = why.and_then(|(_, why)| OutageCause::of_certificate(why));
+            let verdict = if !reports.is_empty() && reports.iter().all(AdapterReport::is_stalled) {
+                let which = format!("Writes through {}", stalled_names(reports).join(" and "));
+                let advice =
+                    format!("{CHECK}. If they are lost, follow troubleshooting/quorum-loss.md.");
+                StatusVerdict::stopped(&which, "no node answers", &advice)
+            } else {
+                let advice = format!("{CHECK} (guides/monitoring.md).");
+                StatusVerdict::unknown("no node answers", &advice)
+            };
+            return Some(verdict.with_cause(cause));
         }
         if reports.iter().any(|it| self.is_foreign(it)) {
             let why = "an adapter belongs to another cluster than the nodes";
@@ -467,7 +592,17 @@ impl SystemStatus {
             ));
         }
         if let Some(journal) = self.own_journal() {
-            return self.view.finding(journal, "Writes");
+            let finding = self.view.finding(journal, "Writes")?;
+            // The observer may be cut off, or may have asked during an election.
+            let is_about_silence = journal.leader.is_none() || self.lacks_majority();
+            let is_served = reports
+                .iter()
+                .any(|it| it.serves_writes() || it.is_forwarded);
+            return Some(if is_about_silence && is_served {
+                finding.doubted()
+            } else {
+                finding
+            });
         }
         let why = format!("the nodes show no journal `{}`", self.journal);
         let advice = "If this cluster has had data, follow troubleshooting/quorum-loss.md. Otherwise check the journal's name and \
@@ -479,6 +614,45 @@ impl SystemStatus {
         } else {
             StatusVerdict::unknown(&why, advice)
         })
+    }
+
+    /// The adapters whose clients get no writes, whatever the nodes say of themselves.
+    fn judge_stalled(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
+        let names = stalled_names(reports);
+        let which = match names.len() {
+            0 => return None,
+            count if count < self.adapters.len() => {
+                format!("Writes through {}", names.join(" and "))
+            }
+            _ => "Writes".to_owned(),
+        };
+        let leader = self.own_journal().and_then(|it| it.leader.as_deref());
+        let is_needed = |call: &FailedCall| {
+            call.node_id.is_none() || leader.is_none_or(|name| self.view.callee(call) == name)
+        };
+        // A member may have answered at two addresses.
+        let by_name = BTreeMap::from_iter(reports.iter().map(|it| (&*it.own.name, it)));
+        let calls = by_name
+            .into_iter()
+            .flat_map(|(name, report)| report.cannot_call.iter().map(move |call| (name, call)));
+        let cause = self
+            .view
+            .cause_of_calls(calls.filter(|(_, call)| is_needed(call)));
+        let mut verdict = match cause.or_else(|| self.cause_among_nodes()) {
+            Some(OutageCause { fact, advice }) => StatusVerdict::stopped(&which, &fact, &advice),
+            None => StatusVerdict::stopped(
+                &which,
+                "the journal does not answer in time",
+                "Read the log there, and look at the problems below.",
+            ),
+        };
+        let serving = reports.iter().filter(|it| it.serves_writes());
+        let serving = BTreeSet::from_iter(serving.map(|it| &*it.own.name));
+        if !serving.is_empty() {
+            let serving = Vec::from_iter(serving).join(" and ");
+            verdict.advice = format!("Clients of {serving} are served. {}", verdict.advice);
+        }
+        Some(verdict)
     }
 
     fn judge_adapters(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
@@ -498,15 +672,26 @@ impl SystemStatus {
                     &advice,
                 ))
             }
-            [] if are_all_known || self.own_journal().is_some_and(is_unused) => Some(no_adapter()),
+            [] if reports.iter().any(AdapterReport::serves_writes) => Some(StatusVerdict::limited(
+                "no adapter is ready",
+                SEE_ADAPTER_DOWN,
+            )),
+            [] if (are_all_known || self.own_journal().is_some_and(is_unused))
+                && !reports.iter().any(|it| it.is_forwarded) =>
+            {
+                Some(no_adapter().with_cause(self.cause_among_nodes()))
+            }
             _ if reports.is_empty() => Some(StatusVerdict::unknown(
                 "no adapter answers",
                 "Name an adapter with --endpoints, and check the certificate and the user for it (guides/monitoring.md).",
             )),
-            _ => Some(StatusVerdict::unknown(
-                "no adapter that answers has the journal's newest entries",
-                SEE_ADAPTER_DOWN,
-            )),
+            _ => Some(
+                StatusVerdict::unknown(
+                    "no adapter that answers has the journal's newest entries",
+                    SEE_ADAPTER_DOWN,
+                )
+                .with_cause(self.cause_among_nodes()),
+            ),
         }
     }
 
@@ -534,11 +719,29 @@ impl SystemStatus {
             .partitions
             .iter()
             .filter(|it| it.quota.is_some_and(|quota| it.bytes >= quota));
-        let full: Vec<&str> = full.map(|it| it.name.as_str()).collect();
-        let which = format!("Writes of new keys to {}", full.join(" and "));
+        let full: Vec<String> = full.map(|it| format!("`{}`", it.name)).collect();
+        let why = match &full[..] {
+            [] => return None,
+            [one] => format!("the partition {one} is full"),
+            several => format!("the partitions {} are full", several.join(" and ")),
+        };
         let advice = "Delete keys or raise the quota, as guides/quotas.md describes.";
-        (!full.is_empty()).then(|| StatusVerdict::stopped(&which, "the partition is full", advice))
+        Some(StatusVerdict::stopped(
+            "Some writes",
+            &format!("{why}, so new keys are refused there"),
+            advice,
+        ))
     }
+}
+
+/// In order, and each name once, although a member may have answered at two addresses.
+fn stalled_names(reports: &[AdapterReport]) -> Vec<&str> {
+    let stalled = reports.iter().filter(|it| it.is_stalled());
+    Vec::from_iter(BTreeSet::from_iter(stalled.map(|it| &*it.own.name)))
+}
+
+fn disk_problem(fault: &str) -> String {
+    format!("{}: {fault}", Trouble::DISK_LOW)
 }
 
 /// A running adapter follows its journal, and appends to it every second.
@@ -743,7 +946,7 @@ pub(super) mod tests {
                     partitions: full,
                     ..well()
                 }),
-                "Writes of new keys to events have stopped",
+                "Some writes have stopped: the partition `events` is full, so new keys are refused there.",
             ),
             (
                 nodes(None),
@@ -788,6 +991,83 @@ pub(super) mod tests {
             );
             assert_eq!(view.is_sound(), expected == "All is well.", "{expected}");
         }
+    }
+
+    fn sentence(nodes: PollResult, reports: &[AdapterReport]) -> String {
+        let system = SystemStatus::of("k", nodes, reports, &BTreeMap::new());
+        system.view.verdict.sentence
+    }
+
+    fn named(name: &str, mut report: AdapterReport) -> AdapterReport {
+        report.own.name = name.into();
+        report
+    }
+
+    #[test]
+    fn healthy_nodes_and_ready_adapters_do_not_prove_that_writes_work() {
+        let ready = |is_overdue| {
+            let report = AdapterReport {
+                is_overdue,
+                ..report(Ready, &[], Unknown)
+            };
+            [named("b", report.clone()), report]
+        };
+        assert_eq!(
+            sentence(nodes(None), &ready(false)),
+            "It is unknown whether writes work: no write has been applied in the last seconds."
+        );
+        assert_eq!(
+            sentence(nodes(None), &ready(true)),
+            "Writes have stopped: the journal does not answer in time."
+        );
+        assert_eq!(
+            sentence(nodes(None), &[report(Unready, &["no-space"], Ready)]),
+            "It is unknown whether writes work: the adapters that answer are short of space."
+        );
+    }
+
+    #[test]
+    fn an_adapter_that_cannot_call_the_leader_is_named_with_that_link() {
+        let mut own_view = nodes(None);
+        let answers = own_view.as_mut().unwrap();
+        answers.insert("n1".into(), Err("refused".into()));
+        let mut stalled = report(Unready, &["no-journal"], Unknown);
+        stalled.note_failed_calls(&own_view);
+        let serving = named("b", report(Ready, &[], Ready));
+        let expected = "Writes through a have stopped: a cannot call n1 at n1.";
+        assert_eq!(sentence(nodes(None), &[stalled.clone(), serving]), expected);
+        assert_eq!(sentence(own_view.clone(), &[stalled.clone()]), expected);
+        stalled.is_forwarded = true;
+        assert!(sentence(own_view, &[stalled]).starts_with("It is unknown"));
+    }
+
+    #[test]
+    fn an_election_is_no_outage_while_an_adapter_has_writes_applied() {
+        let mut electing = nodes(None);
+        for node in electing.iter_mut().flat_map(|it| it.values_mut().flatten()) {
+            node.groups[0].role = "candidate".into();
+        }
+        let serving = AdapterReport {
+            accepts_clients: true,
+            ..report(Ready, &[], Ready)
+        };
+        assert!(sentence(electing.clone(), &[serving]).starts_with("Writes work, but"));
+        assert_eq!(
+            sentence(electing, &[report(Unready, &[], Unknown)]),
+            "Writes have stopped: the nodes have no leader."
+        );
+    }
+
+    #[test]
+    fn the_verdict_names_a_disk_or_a_certificate_if_no_node_answers() {
+        let mut stalled = report(Unready, &["no-journal"], Unknown);
+        let expired = Err("invalid peer certificate: Expired".to_owned());
+        assert!(sentence(expired, &[stalled.clone()]).ends_with("a certificate is refused."));
+        stalled.disk_fault = Some("the disk of a at /d is full".into());
+        assert_eq!(
+            sentence(Err("refused".into()), &[stalled]),
+            "Writes through a have stopped: no node answers, and the disk of a at /d is full."
+        );
     }
 
     #[test]
