@@ -73,7 +73,7 @@ pub use peers::{build_peer, peer, repository};
 pub use ports::{Ports, is_free};
 pub use power::{Disk, FileSystem, Unsynced};
 pub use process::{Process, Signal, sibling_program};
-pub use recorder::{EndedPut, Recorder, Workload, Written};
+pub use recorder::{EndedPut, Recorder, StatusWatch, Workload, Written};
 pub use server::{Adapter, Client, Server};
 pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;

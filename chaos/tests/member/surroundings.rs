@@ -41,7 +41,7 @@ async fn fails_over_during(fault: Fault, logged: &str) {
         let Some(deployment) = start_with_names(setup).await else {
             return;
         };
-        let recorder = deployment.record();
+        let recorder = deployment.record().comparing_status(&deployment);
         let leader = deployment.leader_among(&ALL).await.unwrap();
         let others = ALL.into_iter().filter(|it| *it != leader);
         let others: Vec<usize> = others.collect();
@@ -122,7 +122,7 @@ async fn a_frozen_disk_is_not_mistaken_for_a_long_entry() {
     let Some(members) = start_with_disks(Deployment::members(3)).await else {
         return;
     };
-    let recorder = members.record();
+    let recorder = members.record().comparing_status(&members);
     let fails_over = async {
         let sent_away = "clients are sent to another adapter";
         members[0].wait_log(sent_away).await.unwrap();
@@ -143,7 +143,7 @@ async fn a_node_returns_after_its_disk_was_frozen_for_long() {
     let Some(deployment) = start_with_disks(Deployment::separate(3)).await else {
         return;
     };
-    let recorder = deployment.record();
+    let recorder = deployment.record().comparing_status(&deployment);
     let hangs = let_pass(Duration::from_secs(12), "a node gives its disk up");
     let frozen = deployment.during(Fault::FreezeDisk, &[0], hangs);
     frozen.await.unwrap();
@@ -175,4 +175,24 @@ async fn writes_return_after_every_tmpfs_was_full() {
     full.await.unwrap();
     wait_for_puts(&deployment, &ALL).await;
     deployment.wait_ready().await.unwrap();
+}
+
+/// Its own calls still arrive, so the advice to start it would mislead.
+#[tokio::test]
+async fn the_status_names_a_member_that_cannot_be_called() {
+    let setup = Deployment::members(3).zones(Duration::ZERO);
+    let members = setup.timers(Timers::Production).start().await.unwrap();
+    members.move_leader_to(0).await.unwrap();
+    let link = format!("cannot call {} at ", members[2].name());
+    let names_link = async || {
+        let page = members[0].page("/status.json").await?;
+        let status: serde_json::Value = serde_json::from_str(&page.body)?;
+        let sentence = status["verdict"]["sentence"].as_str().unwrap_or_default();
+        let is_right = sentence.starts_with("Writes work") && sentence.contains(&link);
+        anyhow::ensure!(is_right, "{sentence}");
+        anyhow::Ok(())
+    };
+    let named = eventually("the status names the link", names_link);
+    let outcome = members.during(Fault::Unreachable, &[2], named).await;
+    outcome.unwrap().unwrap();
 }

@@ -174,7 +174,7 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
         servers: &servers,
         machines: &machines,
         report: RefCell::new(Report::begin(plan)?),
-        recorder: Recorder::start(&servers, workload),
+        recorder: Recorder::start(&servers, workload).comparing_status(&servers),
         reader: Recorder::start(&servers, with_reads),
     };
     let outcome = tokio::select! {

@@ -1,8 +1,9 @@
 //! The recording client. It writes through etcd's API while a test injects faults, records every
 //! answer, and checks afterwards that no acknowledged write is lost, and that all answers agree.
-//! `history.rs` has the rules.
+//! `history.rs` has the rules, and `status.rs` compares the servers' status with the answers.
 
 mod history;
+mod status;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use tonic::Code;
 use crate::eventually::{PATIENCE, eventually};
 use crate::server::{Client, Server};
 use history::{History, Outcome, Put, Seen};
+pub use status::StatusWatch;
 
 /// The pause after a failed call, so that a server that is down causes no busy loop.
 const RETRY: Duration = Duration::from_millis(20);
@@ -95,6 +97,7 @@ pub struct Recorder {
     servers: Vec<String>,
     clients: JoinSet<()>,
     stop: CancellationToken,
+    status: Option<StatusWatch>,
 }
 
 impl Recorder {
@@ -122,9 +125,39 @@ impl Recorder {
             servers: Vec::new(),
             clients: JoinSet::new(),
             stop: <_>::default(),
+            status: None,
         };
         servers.iter().for_each(|server| recorder.add(server));
         recorder
+    }
+
+    /// Keeps asking these servers for their status. The checks then fail if its first line has
+    /// contradicted the clients.
+    #[must_use]
+    pub fn comparing_status(self, servers: &[Server]) -> Recorder {
+        Recorder {
+            status: Some(StatusWatch::start(servers)),
+            ..self
+        }
+    }
+
+    fn check_status(&self) -> anyhow::Result<()> {
+        let Some(status) = &self.status else {
+            return Ok(());
+        };
+        let history = self.written.shared.history.lock();
+        status.compare(&Vec::from_iter(
+            history.puts.iter().map(|put| self.describe(put)),
+        ))
+    }
+
+    fn describe(&self, put: &Put) -> EndedPut {
+        EndedPut {
+            server: self.servers[put.client].clone(),
+            sent: put.sent,
+            ended: put.ended,
+            is_acknowledged: put.is_acknowledged(),
+        }
     }
 
     /// Also writes through this server.
@@ -150,12 +183,7 @@ impl Recorder {
         let history = self.written.shared.history.lock();
         let puts = history.puts.iter().skip(first);
         puts.take_while(|put| put.ended > put.sent)
-            .map(|put| EndedPut {
-                server: self.servers[put.client].clone(),
-                sent: put.sent,
-                ended: put.ended,
-                is_acknowledged: put.is_acknowledged(),
-            })
+            .map(|put| self.describe(put))
             .collect()
     }
 
@@ -187,6 +215,7 @@ impl Recorder {
     /// Does [`Written::check`] on each of these servers, while the clients go on. Returns a
     /// revision that all watchers have received.
     pub async fn check_so_far(&self, servers: &[Server]) -> anyhow::Result<i64> {
+        self.check_status()?;
         let revision = self.written.revision();
         for server in servers {
             self.written.check(server).await?;
@@ -207,6 +236,7 @@ impl Recorder {
         for server in servers {
             self.wait_for_write(server).await?;
         }
+        self.check_status()?;
         let written = self.end().await;
         for server in servers {
             written.check(server).await?;

@@ -84,7 +84,7 @@ async fn a_cluster_heals_without_a_command() {
         is_recovered: true,
         ..Workload::default()
     };
-    let recorder = Recorder::start(&deployment, workload);
+    let recorder = Recorder::start(&deployment, workload).comparing_status(&deployment);
     let mut random = StdRng::seed_from_u64(seed);
 
     let began = Instant::now();

@@ -147,7 +147,7 @@ async fn soak(setup: Setup) {
         watchers: deployment.to_vec(),
         ..Workload::default()
     };
-    let recorder = Recorder::start(&deployment, workload);
+    let recorder = Recorder::start(&deployment, workload).comparing_status(&deployment);
 
     let mut random = StdRng::seed_from_u64(seed);
     let began = Instant::now();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use local_cluster::{Fault, let_pass};
+use local_cluster::{Fault, StatusWatch, let_pass};
 use rand::seq::IteratorRandom;
 
 use super::{REVISIONS, Run};
@@ -37,6 +37,8 @@ impl Run {
     /// Injects the fault, ends it, and waits until every server follows the traffic again.
     pub async fn inject(&mut self, fault: Fault, target: Target) {
         println!("    {fault:?}: {target:?}");
+        let watch = || StatusWatch::with_own_clients(&self.deployment);
+        self.status.get_or_insert_with(watch);
         let victims = self.choose(fault, target).await;
         let meanwhile = async {
             if fault.is_of_dns() {

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use local_cluster::members::Program;
 use local_cluster::{
-    Deployment, Fault, Options, Running, Server, Setup, Timers, eventually, peer, skipped,
+    Deployment, Fault, Options, Running, Server, Setup, StatusWatch, Timers, eventually, peer,
+    skipped,
 };
 use proto::etcd::RangeRequest;
 use rand::seq::SliceRandom;
@@ -44,6 +45,8 @@ pub struct Run {
     traffic: Traffic,
     /// The number of faults so far.
     pub faults: usize,
+    /// Begins with the first fault.
+    status: Option<StatusWatch>,
 }
 
 impl Run {
@@ -77,6 +80,7 @@ impl Run {
             deployment,
             traffic,
             faults: 0,
+            status: None,
         };
         run.wait_for_writes().await;
         Some(run)
@@ -108,6 +112,9 @@ impl Run {
 
     /// Ends the traffic, and fails unless all validators accept the history. Prints the counts.
     pub async fn judge(self, scenario: &str) {
+        if let Some(status) = self.status {
+            status.check().unwrap();
+        }
         let printed = self.peer.stop().await.unwrap_or_else(|why| panic!("{why}"));
         let verdict = printed.lines().last().unwrap_or_default();
         assert!(verdict.starts_with("passed: "), "{printed}");
