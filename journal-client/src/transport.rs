@@ -40,6 +40,10 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The TCP user timeout of [`TcpConnector::patient`].
 const PATIENT_USER_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Interval at which nodes and their clients check that each of their connections is open, and
+/// leads to its node. An idle connection also gets a ping after this time.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The largest HTTP/2 frame that nodes and their clients accept. Each frame costs its sender a
 /// system call. With its header of 9 bytes, this one just fills rustls's buffer for sending.
 pub const FRAME_BYTES: u32 = (64 << 10) - 9;
@@ -241,7 +245,7 @@ impl Default for ChannelOptions {
         ChannelOptions {
             stream_window: 2 << 20,
             connection_window: 64 << 20,
-            keep_alive_interval: Duration::from_secs(2),
+            keep_alive_interval: CHECK_INTERVAL,
             keep_alive_timeout: LONG_DEADLINE,
             connect_timeout: LONG_DEADLINE,
             retries_unseen: false,

@@ -445,9 +445,9 @@ impl Parts {
         let peers = PeerServer::new(peers)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let routes = Routes::new(InterceptedService::new(journal, gate.clone()))
-            .add_service(InterceptedService::new(catalogue, gate.clone()))
-            .add_service(InterceptedService::new(cluster, gate.clone()))
+        let routes = Routes::new(InterceptedService::new(journal, self.identity.clone()))
+            .add_service(InterceptedService::new(catalogue, self.identity.clone()))
+            .add_service(InterceptedService::new(cluster, self.identity.clone()))
             .add_service(peers)
             .add_service(retirement);
         add_standard_services(routes, self.health.clone()).prepare()

@@ -32,6 +32,8 @@ pub const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The metadata key for the id of the cluster that a call is meant for.
 pub const CLUSTER_METADATA: &str = "journal-cluster";
+/// The metadata key for the id of the node that a call is meant for.
+pub const NODE_METADATA: &str = "journal-to";
 
 /// A protocol file, as gRPC's reflection service hands it out.
 pub struct ProtocolFile {

@@ -40,7 +40,7 @@ async fn the_leader_uses_the_new_address_of_a_follower() {
     assert_eq!(group().await.term, term, "there was an election");
 }
 
-/// The third node is down, so a wrong address of another node costs the majority.
+/// The third node is down, so the journal needs the node that gets a wrong address.
 #[tokio::test]
 async fn a_wrong_address_is_refused_or_can_be_corrected() {
     // Only the first node reaches itself at this address, as if the operator had typed `localhost`.
@@ -82,10 +82,38 @@ async fn a_wrong_address_is_refused_or_can_be_corrected() {
     set(LOCAL).await.unwrap();
     let_pass(
         Duration::from_secs(3),
-        "the change stays pending, or takes the journal's majority",
+        "the other node tries the wrong address",
     )
     .await;
     wait_for_change(&admin, &set(&address(0)).await.unwrap()).await;
+    eventually("appends work", async || {
+        append(&journal, "after").await.is_ok()
+    })
+    .await
+    .unwrap();
+}
+
+/// The node names itself as the leader at its old address, and no other node knows better.
+#[tokio::test]
+async fn a_single_node_serves_at_an_address_that_is_not_recorded() {
+    let options = Options {
+        nodes: Some(1),
+        extra_nodes: 1,
+        ..Options::default()
+    };
+    let cluster = Cluster::start(options).await.unwrap();
+    let id = cluster.journal("moving").await.unwrap().id();
+    let node = cluster.node(0);
+    let new = cluster.node(1).endpoint().to_string();
+    node.kill9();
+    node.set_flags([
+        format!("--listen={new}"),
+        format!("--advertise={new}"),
+        format!("--initial-cluster={}={new}", node.name()),
+    ]);
+    node.start().unwrap();
+    let client = journal_client::Cluster::builder([new]).build().unwrap();
+    let journal = client.journal_with_id(id);
     eventually("appends work", async || {
         append(&journal, "after").await.is_ok()
     })

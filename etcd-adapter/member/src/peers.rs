@@ -316,21 +316,23 @@ pub struct NodeConnector {
 #[async_trait]
 impl Connector for NodeConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        let is_own = address == self.address || {
-            // The cluster may know the node under an earlier address.
+        if address != self.address {
             let directory = self.directory.clone();
-            let file = tokio::task::spawn_blocking(move || directory.node_file())
-                .await?
-                .ok()
-                .flatten();
-            file.is_some_and(|file| {
-                nodes_in(&file)
-                    .iter()
-                    .any(|it| it.node_id == file.node_id && it.address == address)
-            })
-        };
-        if !is_own {
-            return self.peers.connect(address).await;
+            let file = tokio::task::spawn_blocking(move || directory.node_file()).await?;
+            let file = file.ok().flatten();
+            let nodes = file.as_ref().map_or(&[][..], nodes_in);
+            let own = file.as_ref().map(|file| file.node_id);
+            // The cluster may list the own node under an earlier address. Another member may have
+            // got that address since, so that member comes first.
+            let is_own = nodes
+                .iter()
+                .any(|it| Some(it.node_id) == own && it.address == address);
+            if !is_own || nodes.len() > 1 {
+                let connected = self.peers.connect(address).await;
+                if !is_own || connected.is_ok() {
+                    return connected;
+                }
+            }
         }
         let (ours, theirs) = UnixStream::pair()?;
         passed::send(&self.own, theirs, PLAIN)?;

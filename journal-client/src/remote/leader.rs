@@ -445,14 +445,15 @@ impl LeaderTracker {
                     continue;
                 }
             };
-            let Some(leader) = reply
-                .leader
-                .map(|node| node.address)
-                .filter(|a| !a.is_empty())
-            else {
+            let Some(leader) = reply.leader.filter(|node| !node.address.is_empty()) else {
                 errors.push(format!("{address}: no known leader"));
                 continue;
             };
+            // A leader names itself as the member list does, which is wrong after a move. If that
+            // address has failed, the one at which the leader has just answered serves instead.
+            let has_moved = leader.node_id == reply.node_id
+                && self.state.lock().failed.contains(&leader.address);
+            let leader = if has_moved { address } else { leader.address };
             if reply.term >= self.newest_term() {
                 let mut state = self.state.lock();
                 if !state.failed.contains(&leader) {

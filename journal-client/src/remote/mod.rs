@@ -100,7 +100,8 @@ impl Default for ClientSettings {
     }
 }
 
-/// A cluster of journal nodes. Connections are opened on first use.
+/// A cluster of journal nodes. Connections are opened on first use. Once a journal has been opened,
+/// those to all nodes are kept open.
 #[derive(Clone)]
 pub struct Cluster {
     nodes: Arc<NodeConnections>,
@@ -219,6 +220,7 @@ impl Cluster {
     }
 
     fn open(&self, id: JournalId, metrics_label: String) -> RemoteJournal {
+        self.nodes.keep_open();
         let settings = self.settings.clone();
         let metrics = ClientMetrics::of(metrics_label);
         let attempt = settings.attempt_timeout;

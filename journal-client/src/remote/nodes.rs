@@ -1,25 +1,33 @@
 //! The nodes of a cluster as a client knows them, and its connections. Each node gets one
 //! connection for appends and unary calls, and another for tail streams, so that neither kind of
 //! traffic delays the other.
+//!
+//! While a journal is open, the client checks both connections to every member, each
+//! [`CHECK_INTERVAL`] (ADR 51). That keeps them open, so a failover needs neither DNS nor a valid
+//! certificate. A connection that leads to another node or cluster gets no more calls, because its
+//! address has been reused, and the next connection looks the name up again.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use proto::CLUSTER_METADATA;
 use proto::journal as wire;
 use proto::journal::catalogue_client::CatalogueClient;
 use proto::journal::cluster_client::ClusterClient;
 use proto::journal::journal_client::JournalClient;
 use proto::journal::retirement_client::RetirementClient;
+use proto::{CLUSTER_METADATA, NODE_METADATA, NodeId};
+use tokio::task::JoinHandle;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
+use super::leader::within;
+use crate::LONG_DEADLINE;
 use crate::error::{Error, Refusal, RefusalReason};
 use crate::transport::{
-    Channel, ChannelOptions, Connector, InvalidAddress, channel, check_address,
+    CHECK_INTERVAL, Channel, ChannelOptions, Connector, InvalidAddress, channel, check_address,
 };
 
 /// Size limit of a received message, in bytes. It must fit the largest entry, or a run of many
@@ -44,8 +52,12 @@ struct State {
     /// The cluster id in the first answer that any node gave. Everything the client knows about
     /// journals belongs to this cluster.
     cluster: Option<MetadataValue<Ascii>>,
-    discovered: BTreeSet<String>,
+    /// The members' addresses, each with its node. That is not known if two members have one
+    /// address, as while a node with a new disk replaces its predecessor.
+    discovered: BTreeMap<String, Option<NodeId>>,
     channels: BTreeMap<(String, Use), Channel>,
+    /// Whether the connections are checked.
+    is_kept_open: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,7 +124,7 @@ impl NodeConnections {
         let state = self.state.lock();
         let more = state
             .discovered
-            .iter()
+            .keys()
             .filter(|address| !self.configured.contains(address));
         self.configured.iter().chain(more).cloned().collect()
     }
@@ -144,12 +156,14 @@ impl NodeConnections {
             return;
         }
         let mut state = self.state.lock();
-        let discovered: BTreeSet<String> = nodes
-            .iter()
-            .map(|node| node.address.clone())
-            .filter(|address| check_address(address).is_ok())
-            .take(DISCOVERED_MAX)
-            .collect();
+        let mut discovered = BTreeMap::new();
+        let valid = nodes.iter().filter(|it| check_address(&it.address).is_ok());
+        for node in valid.take(DISCOVERED_MAX) {
+            discovered
+                .entry(node.address.clone())
+                .and_modify(|id| *id = None)
+                .or_insert((node.node_id != 0).then_some(NodeId(node.node_id)));
+        }
         if discovered != state.discovered {
             state.discovered = discovered;
             let State {
@@ -158,9 +172,35 @@ impl NodeConnections {
                 ..
             } = &mut *state;
             channels.retain(|(address, _), _| {
-                discovered.contains(address) || self.configured.contains(address)
+                discovered.contains_key(address) || self.configured.contains(address)
             });
         }
+    }
+
+    /// Checks the connections from now on, for as long as this value lives. The first check waits
+    /// for one interval, so that a short command opens only what it needs.
+    pub fn keep_open(self: &Arc<Self>) {
+        if !std::mem::replace(&mut self.state.lock().is_kept_open, true) {
+            tokio::spawn(check_connections(Arc::downgrade(self)));
+        }
+    }
+
+    /// The connections to check, each with its node. A configured address that is not in the member
+    /// list may lead to any node, and is checked only if it is in use.
+    fn to_check(&self) -> BTreeMap<(String, Use), Option<NodeId>> {
+        let state = self.state.lock();
+        let mut all = BTreeMap::new();
+        for address in &self.configured {
+            let keys = [Use::Writing, Use::Reading].map(|purpose| (address.clone(), purpose));
+            let used = keys
+                .into_iter()
+                .filter(|it| state.channels.contains_key(it));
+            all.extend(used.map(|key| (key, None)));
+        }
+        for (address, node) in &state.discovered {
+            all.extend([Use::Writing, Use::Reading].map(|it| ((address.clone(), it), *node)));
+        }
+        all
     }
 
     /// A client on the connection for appends and unary calls.
@@ -210,6 +250,50 @@ impl NodeConnections {
             .channels
             .insert((address.to_owned(), purpose), channel.clone());
         Ok(InterceptedService::new(channel, interceptor))
+    }
+}
+
+/// Each connection has one check at a time, so that a silent node delays no check of another.
+async fn check_connections(nodes: Weak<NodeConnections>) {
+    let mut checks: BTreeMap<(String, Use), JoinHandle<()>> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(connections) = nodes.upgrade() else {
+            return;
+        };
+        checks.retain(|_, check| !check.is_finished());
+        for (key, node) in connections.to_check() {
+            if !checks.contains_key(&key)
+                && let Ok(channel) = connections.channel(&key.0, key.1)
+            {
+                let check = check_connection(nodes.clone(), key.clone(), channel, node);
+                checks.insert(key, tokio::spawn(check));
+            }
+        }
+    }
+}
+
+/// Gives the connection up if another node or cluster answers. Silence changes nothing, because the
+/// node may only be slow. The connection closes when its calls have ended: a node of the same
+/// cluster answers them correctly, and one of another cluster refuses them.
+async fn check_connection(
+    nodes: Weak<NodeConnections>,
+    key: (String, Use),
+    channel: ClusterChannel,
+    node: Option<NodeId>,
+) {
+    // A request that names no journal has no effect, and needs no permission.
+    let mut request = Request::new(wire::DescribeRequest::default());
+    if let Some(node) = node.and_then(|node| node.to_string().parse().ok()) {
+        request.metadata_mut().insert(NODE_METADATA, node);
+    }
+    let mut client = JournalClient::new(channel);
+    if let Err(Error::Refused(refusal)) = within(LONG_DEADLINE, client.describe(request)).await
+        && refusal.reason == RefusalReason::WrongCluster
+        && let Some(nodes) = nodes.upgrade()
+    {
+        tracing::debug!(address = key.0, %refusal, "another node answers, reconnecting");
+        nodes.state.lock().channels.remove(&key);
     }
 }
 

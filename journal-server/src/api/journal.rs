@@ -233,9 +233,10 @@ fn describe(context: &ServiceContext, group: &Arc<RaftGroup>) -> wire::DescribeR
     let record = context
         .groups
         .with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
+    let shared = context.groups.shared();
     let address = |(node, member): (u64, crate::state::GroupMember)| wire::NodeAddress {
         node_id: node,
-        address: member.address,
+        address: shared.peers.located(node, member).address,
     };
     wire::DescribeReply {
         journal: Some(journal_info(group.id(), record.as_ref())),
@@ -244,7 +245,8 @@ fn describe(context: &ServiceContext, group: &Arc<RaftGroup>) -> wire::DescribeR
         closed: progress.closed_at.is_some(),
         term: status.term,
         leader: status.leader.map(address),
-        cluster_id: format!("{:032x}", context.groups.shared().cluster()),
+        cluster_id: format!("{:032x}", shared.cluster()),
+        node_id: shared.node(),
         nodes: status.nodes.into_iter().map(address).collect(),
         entry_bytes_max: group.limits().entry_bytes as u64,
         disk_bytes: group.replica().log().bytes_above(0),

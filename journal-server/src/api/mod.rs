@@ -43,7 +43,7 @@ use tonic::{Extensions, Request, Status};
 use crate::api::caller::CallerIdentity;
 use crate::api::readers::TailReaders;
 use crate::api::rules::{AccessAction, AccessRules, StreamPermission};
-use crate::identity::handshake;
+use crate::identity::{NodeIdentity, handshake};
 use crate::journal::RaftGroup;
 use crate::node::catalogue::RaftGroups;
 use crate::process::metrics;
@@ -116,14 +116,12 @@ impl ServiceGate {
     }
 }
 
-/// Refuses requests that are meant for another cluster, before a service handles them. Such a
-/// request can arrive if this node has the former address of a node of that cluster. Journal ids
-/// are unique only within one cluster, so the request could otherwise reach an unrelated journal.
-impl Interceptor for ServiceGate {
+/// Refuses requests that are meant for another node or cluster, before a service handles them. Such
+/// a request can arrive if this node has the former address of that node. Journal ids are unique
+/// only within one cluster, so the request could otherwise reach an unrelated journal.
+impl Interceptor for NodeIdentity {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(context) = &*self.context.borrow() {
-            handshake::check_client(request.metadata(), &context.groups.shared().identity)?;
-        }
+        handshake::check_client(request.metadata(), self)?;
         Ok(request)
     }
 }

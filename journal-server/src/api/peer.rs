@@ -11,8 +11,7 @@ use proto::{ENTRY_OVERHEAD_BYTES, NodeId};
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::{ServiceContext, ServiceGate, denied};
-use crate::api::caller::CallerIdentity;
+use super::{ServiceContext, ServiceGate, caller, denied};
 use crate::api::rules::AccessRules;
 use crate::identity::NodeIdentity;
 use crate::identity::handshake::PeerHandshake;
@@ -62,10 +61,7 @@ impl PeerService {
     }
 
     fn admit_node(&self, extensions: &Extensions) -> Result<(), Status> {
-        let caller = extensions
-            .get::<CallerIdentity>()
-            .unwrap_or(&CallerIdentity::Anonymous);
-        Ok(self.rules.decide_node(caller).map_err(denied)?)
+        Ok(self.rules.decide_node(caller(extensions)).map_err(denied)?)
     }
 }
 
@@ -100,11 +96,18 @@ impl peer_server::Peer for PeerService {
         request: Request<Streaming<wire::ControlRequest>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let (from, context) = self.admit(request.metadata(), request.extensions())?;
+        // A node's certificate and the handshake are all that authenticates a node's votes, too.
+        // Without a certificate, any program could have this node send its entries elsewhere.
+        let is_authenticated = self.rules.is_certified_node(caller(request.extensions()));
         let service = self.clone();
         let stream = ControlStream(context);
         let answer = move |request: wire::ControlRequest| {
             let service = service.clone();
             let context = stream.context();
+            if is_authenticated && let Some(control_request::Kind::Health(health)) = &request.kind {
+                let peers = &context.groups.shared().peers;
+                peers.on_announced(from.0, &health.address);
+            }
             async move {
                 let kind = match request.kind {
                     Some(kind) => service.control_one(&context, from, kind).await,

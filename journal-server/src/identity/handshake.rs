@@ -5,7 +5,8 @@
 //! that comes from another cluster, or that was meant for a node whose disk has since been wiped.
 //! The metadata authenticates nothing; the certificate does that.
 //!
-//! Clients send only the cluster id, as soon as they know it.
+//! Clients send the cluster id, as soon as they know it. They name the called node only when they
+//! check a connection.
 
 use journal_client::{Refusal, RefusalReason};
 use proto::NodeId;
@@ -15,7 +16,7 @@ use super::{ClusterId, NodeIdentity};
 
 const CLUSTER: &str = proto::CLUSTER_METADATA;
 const FROM: &str = "journal-from";
-const TO: &str = "journal-to";
+const TO: &str = proto::NODE_METADATA;
 const LEVEL: &str = "journal-level";
 
 /// A calling node must know at least this feature level. An older node is refused, because messages
@@ -73,9 +74,15 @@ impl PeerHandshake {
     }
 }
 
-/// Checks that a client's request is meant for this node's cluster. A request that names no cluster
-/// is accepted, because a new client does not know its cluster yet.
+/// Checks that a client's request is meant for this node and its cluster. A request that names
+/// neither is accepted, because a new client does not know them yet.
 pub fn check_client(metadata: &MetadataMap, identity: &NodeIdentity) -> Result<(), Refusal> {
+    let here = identity.node_id();
+    if metadata.contains_key(TO) && read(metadata, TO).ok() != Some(here) {
+        return Err(refuse(format!(
+            "this is node {here}; the call is meant for another"
+        )));
+    }
     let theirs = metadata.get(CLUSTER).map(|value| {
         value
             .to_str()
@@ -84,8 +91,7 @@ pub fn check_client(metadata: &MetadataMap, identity: &NodeIdentity) -> Result<(
     });
     match (theirs, identity.cluster_id()) {
         (Some(theirs), Some(ours)) if theirs != Some(ours) => Err(refuse(format!(
-            "node {} belongs to cluster {ours}; the call is meant for another",
-            identity.node_id()
+            "node {here} belongs to cluster {ours}; the call is meant for another"
         ))),
         _ => Ok(()),
     }

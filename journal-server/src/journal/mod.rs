@@ -538,7 +538,7 @@ impl RaftGroup {
         let address = status
             .nodes
             .get(&target)
-            .map(|member| member.address.clone());
+            .map(|member| self.shared.peers.located(target, member.clone()).address);
 
         let Some(_transfer) = self.leadership.begin_transfer(refusal::moved(address)) else {
             return Err(Refusal::new(

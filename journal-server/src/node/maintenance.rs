@@ -23,6 +23,7 @@ use crate::node::peer_disks::SILENCE;
 use crate::node::readiness::{self, ReadinessChecks};
 use crate::process::disk::{DiskHealth, NodeDisk};
 use crate::process::health::HealthCheckHandle;
+use crate::state::GroupMember;
 
 /// Interval at which nodes exchange health reports.
 pub(super) const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,6 +43,21 @@ impl Exchange {
     fn may_repeat(&self, is_reachable: bool) -> bool {
         self.began.elapsed() >= EXCHANGE_INTERVAL || (self.task.is_finished() && !is_reachable)
     }
+}
+
+/// The newest addresses of these members of `system`. The catalogue has a new address before any
+/// group has it, and a group may need that address to reach the majority that records it.
+fn listed_addresses(
+    groups: &RaftGroups,
+    members: &BTreeMap<u64, GroupMember>,
+) -> BTreeMap<u64, String> {
+    groups.with_catalogue(|catalogue| {
+        let newest = members.iter().map(|(id, member)| {
+            let member = catalogue.members.get(id).map_or(member, |it| &it.member);
+            (*id, member.address.clone())
+        });
+        newest.collect()
+    })
 }
 
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides
@@ -68,6 +84,8 @@ pub async fn run(
         let mut status = groups.system().status();
         changes.log_changes(&status, &groups, |id| node.reachable(NodeId(id)));
         status.nodes.remove(&own);
+        let listed = listed_addresses(&groups, &status.nodes);
+        groups.shared().peers.set_listed(&listed);
         exchanges.retain(|id, last| {
             status.nodes.contains_key(id)
                 && readiness.is_starting()
@@ -88,7 +106,7 @@ pub async fn run(
                 let answer = peer.control(health, LONG_DEADLINE).await;
                 let call = EndedCall {
                     node: id,
-                    address: peer.address(),
+                    address: &peer.address(),
                     began,
                     error: answer.as_ref().err(),
                     is_heard: node.reachable(NodeId(id)),

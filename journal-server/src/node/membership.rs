@@ -85,7 +85,6 @@ async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
         return Ok(false);
     };
     report_lost_entries(groups).await;
-    redial_moved_members(groups);
     let with_term = |group: Arc<RaftGroup>| match group.leadership() {
         Leadership::Leading { term } => Some((group, term)),
         Leadership::Transferring(_) | Leadership::Not(_) => None,
@@ -136,29 +135,6 @@ async fn reconcile_once(groups: &Arc<RaftGroups>) -> anyhow::Result<bool> {
         }
     }
     failure.map_or(Ok(busy), Err)
-}
-
-/// A leader that has lost its quorum through a wrong address can take no step that corrects the
-/// address. So it connects to the addresses that the catalogue has now.
-fn redial_moved_members(groups: &RaftGroups) {
-    groups.with_catalogue(|catalogue| {
-        for group in groups.all().iter().filter(|_| catalogue.change.is_some()) {
-            let status = group.status();
-            for (node, record) in catalogue
-                .members
-                .iter()
-                .filter(|_| status.role == RaftRole::Leader)
-            {
-                if status
-                    .nodes
-                    .get(node)
-                    .is_some_and(|member| member.address != record.member.address)
-                {
-                    group.replica().dial(*node, &record.member.address);
-                }
-            }
-        }
-    });
 }
 
 /// Records the members that the cluster was formed with. The first leader of `system` does this.

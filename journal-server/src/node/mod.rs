@@ -218,6 +218,7 @@ impl LocalNode {
             checkpoints_held: groups.checkpoints_held(),
             serves: self.health.serves(),
             zone: self.zone.clone(),
+            address: self.address.clone(),
             leads_last: self.last_resort.is_some(),
             ..NodeHealth::default()
         }

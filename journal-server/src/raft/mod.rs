@@ -38,6 +38,7 @@ mod log_store;
 mod network;
 mod notices;
 pub mod outcomes;
+mod peer_channel;
 mod peers;
 pub mod progress;
 pub(crate) mod quarantine;
@@ -81,7 +82,7 @@ use tokio::time::Instant;
 use self::confirm::LeaderToConfirm;
 use self::election_timer::VoteSaves;
 use self::log_store::LogStore;
-use self::network::{MemberConnections, PeerLinkFactory};
+use self::network::PeerLinkFactory;
 use self::notices::SyncNoticeContext;
 use self::responder::{AppendResponder, forwarded};
 use self::state_machine::StateMachine;
@@ -158,7 +159,6 @@ pub struct RaftReplica {
     frozen: watch::Receiver<Option<String>>,
     acknowledged: Arc<AcknowledgedByFollowers>,
     peers: Arc<PeerConnections>,
-    connections: Arc<MemberConnections>,
     contact: Arc<LeaderContact>,
     notices: Arc<SyncNoticeContext>,
     /// Each tail reader holds a clone.
@@ -186,6 +186,7 @@ pub struct ConfirmedTail {
 pub struct ReplicaStatus {
     pub role: RaftRole,
     pub term: u64,
+    /// The leader, with the address at which this node calls it.
     pub leader: Option<(u64, GroupMember)>,
     /// How long ago a majority last answered, in milliseconds; only for a leader.
     pub quorum_age_ms: Option<u64>,
@@ -246,14 +247,12 @@ impl RaftReplica {
             peers.quarantined().follow(state.clone());
         }
         let acknowledged = Arc::new(AcknowledgedByFollowers::new(peers.quarantined().clone()));
-        let connections = Arc::new(MemberConnections::default());
         let notices = Arc::new(SyncNoticeContext::default());
         let network = PeerLinkFactory {
             group,
             log: log.clone(),
             progress: progress.clone(),
             peers: peers.clone(),
-            connections: connections.clone(),
             acknowledged: acknowledged.clone(),
             notices: notices.clone(),
             lost,
@@ -285,7 +284,6 @@ impl RaftReplica {
             frozen,
             acknowledged,
             peers,
-            connections,
             contact,
             notices,
             readers: Arc::default(),
@@ -494,7 +492,7 @@ impl RaftReplica {
         };
         let leader = metrics
             .current_leader
-            .and_then(|id| nodes.get(&id).map(|member| (id, member.clone())));
+            .and_then(|id| Some((id, self.peers.located(id, nodes.get(&id)?.clone()))));
         let matched = metrics.replication.iter().flatten();
         let matched = matched
             .filter_map(|(id, log_id)| Some((*id, log_id.as_ref()?.index())))
@@ -570,11 +568,6 @@ impl RaftReplica {
         answering
     }
 
-    /// Replicates to this address of the node from now on, whatever the membership says.
-    pub fn dial(&self, node: u64, address: &str) {
-        self.connections.set(self.peers.get(node, address));
-    }
-
     /// Takes one step of a change of members, and waits until it is committed. Refuses if the
     /// leadership of `term` is over, because a later leader may know a later change. If a step is
     /// abandoned half-way, the next one continues from the membership that it has left behind.
@@ -589,9 +582,6 @@ impl RaftReplica {
                 ChangeMembers::AddNodes([(node, member)].into())
             }
             MemberStep::SetAddress { node, member } => {
-                // Connect to the new address first, because committing the change may need the
-                // acknowledgement of the node that has moved.
-                self.dial(node, &member.address);
                 ChangeMembers::SetNodes([(node, member)].into())
             }
             MemberStep::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),

@@ -8,7 +8,6 @@
 //! This leader then logs an error, quarantines the follower, and never sends to it again, because
 //! further replication would hide the loss.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -23,16 +22,16 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use parking_lot::Mutex;
 use proto::Trouble;
 use proto::peer::{self, append_entries_reply, control_reply, control_request};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::acknowledged::AcknowledgedByFollowers;
 use super::feed::{PIPELINE, ReplicationFeed, SendWindow, never_abandoned, request_out};
 use super::forks::ForkDetector;
 use super::notices::{NoticeAnnouncer, SyncNoticeContext};
+use super::peer_channel::{self, PeerChannel};
 use super::peers::{PeerConnection, PeerConnections};
 use super::progress::CommitProgressTracker;
 use super::state_machine::SnapshotData;
@@ -40,34 +39,12 @@ use super::types::{self, RaftVote, TypeConfig};
 use crate::state::GroupMember;
 use journal_log::{self, Log};
 
-/// The connections to the other members of one group. openraft uses a member's new address only
-/// once a change of members has begun. A new leader cannot begin one before it has reached a
-/// majority, perhaps at new addresses. So a [`Link`] looks up its connection here at every call.
-#[derive(Default)]
-pub struct MemberConnections(Mutex<BTreeMap<u64, Arc<PeerConnection>>>);
-
-impl MemberConnections {
-    /// Uses this connection for its node from now on.
-    pub fn set(&self, peer: Arc<PeerConnection>) {
-        self.0.lock().insert(peer.node(), peer);
-    }
-
-    fn to(&self, node: u64) -> Arc<PeerConnection> {
-        self.0
-            .lock()
-            .get(&node)
-            .expect("the address is set before a link is made")
-            .clone()
-    }
-}
-
 /// Creates the links from this node to the other members of one group.
 pub struct PeerLinkFactory {
     pub group: u64,
     pub log: Log,
     pub progress: Arc<CommitProgressTracker>,
     pub peers: Arc<PeerConnections>,
-    pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<AcknowledgedByFollowers>,
     pub(super) notices: Arc<SyncNoticeContext>,
     /// The links send into this channel the id of every follower that has lost entries, so that the
@@ -98,7 +75,7 @@ pub struct Link {
     target: u64,
     log: Log,
     progress: Arc<CommitProgressTracker>,
-    connections: Arc<MemberConnections>,
+    peer: Arc<PeerConnection>,
     lane: Lane,
     acknowledged: Arc<AcknowledgedByFollowers>,
     notices: Arc<SyncNoticeContext>,
@@ -113,6 +90,7 @@ pub struct Link {
 struct ReplyStreamState<'s> {
     link: &'s mut Link,
     replies: tonic::Streaming<peer::AppendEntriesReply>,
+    channel: watch::Receiver<PeerChannel>,
     window: Arc<SendWindow>,
     announcer: Arc<NoticeAnnouncer>,
     given_up: Option<DropGuard>,
@@ -120,14 +98,12 @@ struct ReplyStreamState<'s> {
 
 impl PeerLinkFactory {
     fn link(&self, target: u64, member: &GroupMember, lane: Lane) -> Link {
-        self.connections
-            .set(self.peers.get(target, &member.address));
         Link {
             group: self.group,
             target,
             log: self.log.clone(),
             progress: self.progress.clone(),
-            connections: self.connections.clone(),
+            peer: self.peers.get(target, &member.address),
             lane,
             acknowledged: self.acknowledged.clone(),
             notices: self.notices.clone(),
@@ -159,6 +135,18 @@ fn unreachable(why: impl ToString) -> RPCError<TypeConfig> {
 
 fn broken(status: &tonic::Status) -> RPCError<TypeConfig> {
     unreachable(format!("{}: {}", status.code(), status.message()))
+}
+
+/// Awaits a step of a stream, which fails when the stream's connection is replaced.
+async fn unless_replaced<T>(
+    channel: &mut watch::Receiver<PeerChannel>,
+    step: impl Future<Output = tonic::Result<T>>,
+) -> tonic::Result<T> {
+    tokio::select! {
+        biased;
+        () = peer_channel::replaced(channel) => Err(tonic::Status::unavailable("the connection was replaced")),
+        outcome = step => outcome,
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for Link {
@@ -207,7 +195,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             .map_err(unreachable)?;
         let request = control_request::Kind::Vote(self.vote_out(&rpc));
         match self
-            .peer()
+            .peer
             .control(request, LONG_DEADLINE)
             .await
             .map_err(unreachable)?
@@ -227,7 +215,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             .map_err(unreachable)?;
         let request = control_request::Kind::PreVote(self.vote_out(&rpc));
         match self
-            .peer()
+            .peer
             .control(request, LONG_DEADLINE)
             .await
             .map_err(unreachable)?
@@ -258,7 +246,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let failed = |why: String| StreamingError::Unreachable(Unreachable::from_string(why));
         self.refuse_quarantined()
             .map_err(|error| failed(error.to_string()))?;
-        let peer = self.peer();
+        let peer = &self.peer;
         let mut client = peer.bulk();
         let call = tokio::time::timeout(LONG_DEADLINE, client.snapshot(peer.stamped(request)));
         let reply = tokio::select! {
@@ -286,7 +274,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             last: req.last_log_id().map(types::id_out),
         });
         match self
-            .peer()
+            .peer
             .control(request, LONG_DEADLINE)
             .await
             .map_err(unreachable)?
@@ -299,10 +287,6 @@ impl RaftNetworkV2<TypeConfig> for Link {
 }
 
 impl Link {
-    fn peer(&self) -> Arc<PeerConnection> {
-        self.connections.to(self.target)
-    }
-
     fn vote_out(&self, rpc: &VoteRequest<TypeConfig>) -> peer::VoteRequest {
         peer::VoteRequest {
             group_id: self.group,
@@ -352,7 +336,7 @@ impl Link {
             branches,
             ..request_out(self.group, rpc)
         });
-        let reply = self.peer().control(request, LONG_DEADLINE).await;
+        let reply = self.peer.control(request, LONG_DEADLINE).await;
         match reply.map_err(unreachable)? {
             control_reply::Kind::Heartbeat(reply) => {
                 self.is_compared = true;
@@ -401,17 +385,18 @@ impl Link {
         let given_up = CancellationToken::new();
         let requests = requests.take_until(given_up.clone().cancelled_owned());
         let given_up = given_up.drop_guard();
-        let peer = self.peer();
+        let peer = &self.peer;
         let mut request = peer.stamped(requests);
         request
             .metadata_mut()
             .insert("journal-group", self.group.into());
-        let mut client = peer.bulk();
+        let (mut client, mut channel) = peer.bulk_for_stream();
         let opening = async {
             let mut replies = client.replicate(request).await?.into_inner();
             let first_reply = replies.message().await?;
             Ok((replies, first_reply))
         };
+        let opening = unless_replaced(&mut channel, opening);
         let (replies, first_reply) = match tokio::time::timeout(LONG_DEADLINE, opening).await {
             Ok(opened) => opened.map_err(|status: tonic::Status| broken(&status))?,
             Err(_) => {
@@ -425,6 +410,7 @@ impl Link {
         let state = ReplyStreamState {
             link: self,
             replies,
+            channel,
             window,
             announcer,
             given_up: Some(given_up),
@@ -433,6 +419,7 @@ impl Link {
             let ReplyStreamState {
                 link,
                 mut replies,
+                mut channel,
                 window,
                 announcer,
                 given_up,
@@ -442,7 +429,8 @@ impl Link {
             let given_up = given_up?;
             let result = loop {
                 let waits = window.in_flight.load(Ordering::Relaxed) > 0;
-                match tokio::time::timeout(LONG_DEADLINE, replies.message()).await {
+                let reply = unless_replaced(&mut channel, replies.message());
+                match tokio::time::timeout(LONG_DEADLINE, reply).await {
                     Ok(Ok(Some(reply))) => {
                         if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_))) {
                             announcer.on_full();
@@ -474,6 +462,7 @@ impl Link {
             let state = ReplyStreamState {
                 link,
                 replies,
+                channel,
                 window,
                 announcer,
                 given_up,
@@ -662,7 +651,6 @@ mod tests {
             log,
             progress: Arc::new(CommitProgressTracker::new(1)),
             peers: Arc::new(fake_peer::peers()),
-            connections: Arc::default(),
             acknowledged: Arc::default(),
             notices: Arc::default(),
             lost: mpsc::channel(1).0,

@@ -1,7 +1,7 @@
 //! The connections to the other nodes. All groups share two connections per peer: one for bulk
 //! traffic and one for control messages. The control connection carries two long-lived streams: one
 //! for votes, and one for all other control messages. Without these streams, openraft would open a
-//! stream for every heartbeat.
+//! stream for every heartbeat. `peer_channel.rs` keeps each connection open, and chooses its address.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::LONG_DEADLINE;
-use journal_client::transport::Channel;
+use journal_client::transport::{Channel, check_address};
 use parking_lot::Mutex;
 use proto::NodeId;
 use proto::peer::peer_client::PeerClient;
@@ -20,9 +20,11 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::errors::CallError;
 use super::forks::ForkDetector;
+use super::peer_channel::{self, PeerAddresses, PeerChannel};
 use super::quarantine::QuarantinedNodes;
 use crate::identity::ClusterId;
 use crate::identity::handshake::PeerHandshake;
+use crate::state::GroupMember;
 
 /// Opens lazy connections; the transport decides about TLS and sockets.
 pub trait PeerDialer: Send + Sync + 'static {
@@ -84,7 +86,7 @@ impl SlowestAnswer {
     }
 }
 
-/// All peers of this node, by id. If a peer's address changes, the peer gets new connections.
+/// All peers of this node, by id.
 pub struct PeerConnections {
     dial: Arc<dyn PeerDialer>,
     sender_identity: SenderIdentity,
@@ -96,8 +98,10 @@ pub struct PeerConnections {
 
 pub struct PeerConnection {
     node: u64,
-    address: String,
-    bulk: Channel,
+    addresses: watch::Sender<PeerAddresses>,
+    bulk: watch::Receiver<PeerChannel>,
+    /// The connection of `control` and `votes`.
+    control_channel: watch::Receiver<PeerChannel>,
     control: mpsc::Sender<ControlCall>,
     /// Votes have a stream of their own, so that they cannot delay heartbeats. The peer answers a
     /// vote only after writing it to disk, and handles only a limited number of calls per stream at
@@ -156,18 +160,22 @@ impl PeerConnections {
         self.sender_identity
     }
 
+    /// The connections to a node. `address` counts only for a node that has none yet, because the
+    /// groups take up a new address one after the other. [`PeerConnections::set_listed`] changes it.
     pub fn get(&self, node: u64, address: &str) -> Arc<PeerConnection> {
         let mut peers = self.peers.lock();
-        if let Some(peer) = peers.get(&node).filter(|peer| peer.address == address) {
+        if let Some(peer) = peers.get(&node) {
             return peer.clone();
         }
-        let channel = self.dial.channel(address);
         let handshake = self.sender_identity.to(node);
+        let addresses = watch::Sender::default();
+        let keep = || peer_channel::keep(&self.dial, handshake, address, addresses.subscribe());
+        let (control_channel, bulk) = (keep(), keep());
         let slowest = Arc::new(SlowestAnswer::default());
         let control_stream = || {
             let (control, calls) = mpsc::channel(CONTROL_QUEUE);
             let task = ControlTask {
-                channel: channel.clone(),
+                channel: control_channel.clone(),
                 handshake,
                 calls,
                 slowest: slowest.clone(),
@@ -177,15 +185,48 @@ impl PeerConnections {
         };
         let peer = Arc::new(PeerConnection {
             node,
-            address: address.to_owned(),
-            bulk: self.dial.channel(address),
+            addresses,
+            bulk,
             control: control_stream(),
             votes: control_stream(),
+            control_channel,
             slowest,
             sender_identity: self.sender_identity,
         });
         peers.insert(node, peer.clone());
         peer
+    }
+
+    /// Sets the other members, with their addresses in the member list. The connections to them
+    /// are kept open from now on.
+    pub fn set_listed(&self, members: &BTreeMap<u64, String>) {
+        for (node, address) in members {
+            self.get(*node, address);
+        }
+        for (node, peer) in self.peers.lock().iter() {
+            peer.update(|it| it.listed = members.get(node).cloned());
+        }
+    }
+
+    /// Notes the address that a peer gives as its own. The caller must have authenticated the peer,
+    /// because this node may send its entries there.
+    pub fn on_announced(&self, node: u64, address: &str) {
+        if let Some(peer) = self.peers.lock().get(&node)
+            && check_address(address).is_ok()
+        {
+            peer.update(|it| it.announced = Some(address.to_owned()));
+        }
+    }
+
+    /// Gives a member the address at which this node calls it. Clients are sent there, because the
+    /// member list may be wrong, and they may be needed to correct it.
+    pub fn located(&self, node: u64, mut member: GroupMember) -> GroupMember {
+        if node != self.sender_identity.node.0
+            && let Some(peer) = self.peers.lock().get(&node)
+        {
+            member.address = peer.address();
+        }
+        member
     }
 }
 
@@ -194,8 +235,17 @@ impl PeerConnection {
         self.node
     }
 
-    pub fn address(&self) -> &str {
-        &self.address
+    /// The address of the control connection.
+    pub fn address(&self) -> String {
+        self.control_channel.borrow().address.clone()
+    }
+
+    fn update(&self, change: impl FnOnce(&mut PeerAddresses)) {
+        self.addresses.send_if_modified(|addresses| {
+            let before = addresses.clone();
+            change(addresses);
+            *addresses != before
+        });
     }
 
     /// How long the slowest answer of this peer took in the last minute. Answers beyond `limit` are
@@ -206,12 +256,19 @@ impl PeerConnection {
 
     /// The bulk connection itself, for services that are not Raft's.
     pub fn channel(&self) -> Channel {
-        self.bulk.clone()
+        self.bulk.borrow().channel.clone()
     }
 
     /// A client on the bulk connection.
     pub fn bulk(&self) -> PeerClient<Channel> {
-        client(self.bulk.clone())
+        client(self.channel())
+    }
+
+    /// A client on the bulk connection, and a receiver that tells when that connection is replaced.
+    pub(super) fn bulk_for_stream(&self) -> (PeerClient<Channel>, watch::Receiver<PeerChannel>) {
+        let mut bulk = self.bulk.clone();
+        let channel = bulk.borrow_and_update().channel.clone();
+        (client(channel), bulk)
     }
 
     /// A request with the handshake, which names its sender and its receiver.
@@ -261,7 +318,7 @@ fn stamped<T>(handshake: PeerHandshake, message: T) -> tonic::Request<T> {
 /// Owns one control stream of a peer. The first call opens the stream, and after a failure the next
 /// call reopens it. The task ends when its `PeerConnection` is dropped.
 struct ControlTask {
-    channel: Channel,
+    channel: watch::Receiver<PeerChannel>,
     handshake: PeerHandshake,
     calls: mpsc::Receiver<ControlCall>,
     slowest: Arc<SlowestAnswer>,
@@ -302,9 +359,15 @@ impl ControlTask {
             number,
             kind: Some(first.kind),
         });
-        let mut client = client(self.channel.clone());
+        let mut client = client(self.channel.borrow_and_update().channel.clone());
         let open = client.control(stamped(self.handshake, ReceiverStream::new(requests)));
-        let mut replies = match tokio::time::timeout(LONG_DEADLINE, open).await {
+        let mut replaced = std::pin::pin!(peer_channel::replaced(&mut self.channel));
+        let opened = tokio::select! {
+            biased;
+            opened = tokio::time::timeout(LONG_DEADLINE, open) => opened,
+            () = &mut replaced => return Err(CallError::Ended),
+        };
+        let mut replies = match opened {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Err(CallError::Broken(status)),
             Err(_) => return Err(CallError::TimedOut(LONG_DEADLINE)),
@@ -328,6 +391,7 @@ impl ControlTask {
                     Some(Err(status)) => return Err(CallError::Broken(status)),
                     None => return Err(CallError::Ended),
                 },
+                () = &mut replaced => return Err(CallError::Ended),
                 call = self.calls.recv() => {
                     let Some(call) = call else { return Ok(()) };
                     number += 1;

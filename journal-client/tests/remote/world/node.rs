@@ -441,7 +441,10 @@ impl wire::journal_server::Journal for Service {
         request: Request<wire::DescribeRequest>,
     ) -> Result<Response<wire::DescribeReply>, Status> {
         use wire::describe_request::Which;
-        add(&self.node().counts.describes, 1);
+        // A request without a journal only checks the connection.
+        if request.get_ref().which.is_some() {
+            add(&self.node().counts.describes, 1);
+        }
         self.take_time().await;
         match request.into_inner().which {
             Some(Which::Id(id)) => self.exists(id)?,
