@@ -10,6 +10,7 @@
 //! state for the whole process. `docs/internals/testing.md` lists what is checked.
 
 mod adapter_profile;
+mod addresses;
 pub mod clock;
 mod cluster;
 mod counter;

@@ -22,6 +22,7 @@ use rand::rngs::StdRng;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::addresses;
 use super::cluster::{RECOVERY, TestCluster, eventually};
 use super::counter;
 use super::etcd;
@@ -74,6 +75,12 @@ pub enum Scenario {
     Starts,
     /// The nodes restart one after the other, while they hold four journals of adapters.
     Spread,
+    /// While one node is down, another gets a wrong address, which the operator then corrects.
+    MistypedAddress,
+    /// While a node is down, its address leads to another node. It returns, and leads.
+    ReusedAddress,
+    /// Two nodes return from a power cut at new addresses.
+    NewAddresses,
     /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works
     /// again.
     ReadsFail,
@@ -122,7 +129,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 81] = [
+    pub const ALL: [(&'static str, Scenario); 84] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -137,6 +144,9 @@ impl Scenario {
         ("resumed-leader", Scenario::ResumedLeader),
         ("starts", Scenario::Starts),
         ("spread", Scenario::Spread),
+        ("mistyped-address", Scenario::MistypedAddress),
+        ("reused-address", Scenario::ReusedAddress),
+        ("new-addresses", Scenario::NewAddresses),
         ("reads-fail", Scenario::ReadsFail),
         ("old-backup", Scenario::OldBackup),
         ("lost-voter", Scenario::LostVoter),
@@ -370,6 +380,9 @@ impl Scenario {
             Scenario::ResumedLeader => failover::resumed_leader(cluster, rng).await,
             Scenario::Starts => failover::starts(cluster, rng).await,
             Scenario::Spread => spread::after_restarts(cluster, rng).await,
+            Scenario::MistypedAddress => addresses::mistyped(cluster, rng).await,
+            Scenario::ReusedAddress => addresses::reused(cluster, rng).await,
+            Scenario::NewAddresses => addresses::new(cluster, rng).await,
             Scenario::ReadsFail => reads_fail(cluster, rng).await,
             Scenario::OldBackup => old_backup(cluster, rng).await,
             Scenario::LostVoter => lost_voter(cluster, rng).await,

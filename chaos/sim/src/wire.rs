@@ -29,6 +29,7 @@ use journal_server::process::env::{AcceptedConnection, BoxedIo, Listener, Net};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rustls_pki_types::CertificateDer;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -119,10 +120,12 @@ pub(super) struct Switch {
     /// Addresses that a new machine has taken over: that machine, and the hosts that still reach
     /// the old one.
     moved: BTreeMap<Host, (Host, Vec<Host>)>,
+    /// The certificates that hosts show when they call. There is no TLS that checks them.
+    certificates: BTreeMap<Host, CertificateDer<'static>>,
     /// For each machine: the number of its newest process, whether that process runs, and whether
     /// the machine has power.
     hosts: BTreeMap<Host, HostState>,
-    listeners: BTreeMap<Host, mpsc::Sender<(BoxedIo, SocketAddr)>>,
+    listeners: BTreeMap<Host, mpsc::Sender<AcceptedConnection>>,
     pub pipes: BTreeMap<u64, Pipe>,
     next_pipe: u64,
 }
@@ -205,6 +208,7 @@ impl Wire {
             slow: BTreeMap::new(),
             processors: BTreeMap::new(),
             moved: BTreeMap::new(),
+            certificates: BTreeMap::new(),
             hosts: BTreeMap::new(),
             listeners: BTreeMap::new(),
             pipes: BTreeMap::new(),
@@ -277,6 +281,16 @@ impl Wire {
     /// `unaware` still reach `old`.
     pub fn move_address(&self, old: Host, new: Host, unaware: &[Host]) {
         self.state.lock().moved.insert(old, (new, unaware.to_vec()));
+    }
+
+    /// These hosts show a certificate on their new connections.
+    pub fn certify(&self, hosts: &[Host]) -> anyhow::Result<()> {
+        for host in hosts {
+            let made = rcgen::generate_simple_self_signed([host.to_string()])?;
+            let certificate = made.cert.der().clone();
+            self.state.lock().certificates.insert(*host, certificate);
+        }
+        Ok(())
     }
 
     /// From now on, each chunk occupies the host's processor for this time.
@@ -641,13 +655,19 @@ impl HostNet {
         let far = (to, state.number);
         let there = switch.pipe(near, far, call);
         let back = switch.pipe(far, near, call);
+        let certificate = switch.certificates.get(&self.host).cloned();
         drop(switch);
         self.wire.trace.number("connection", there);
         let far_end = End::accepted(self.wire.clone(), there, back);
-        let peer = SocketAddr::from(([10, 0, 0, self.host.0], 1024));
+        let accepted = AcceptedConnection {
+            io: Box::new(far_end),
+            address: SocketAddr::from(([10, 0, 0, self.host.0], 1024)),
+            has_tls: false,
+            certificate,
+        };
         let near_end = End::opened(self.wire.clone(), back, there);
         listener
-            .try_send((Box::new(far_end), peer))
+            .try_send(accepted)
             .map_err(|_| refused("the listener's queue is full"))?;
         Ok(near_end)
     }
@@ -716,19 +736,14 @@ impl Connector for HostNet {
 
 struct Accepting {
     host: Host,
-    connections: mpsc::Receiver<(BoxedIo, SocketAddr)>,
+    connections: mpsc::Receiver<AcceptedConnection>,
 }
 
 #[async_trait]
 impl Listener for Accepting {
     async fn accept(&mut self) -> io::Result<AcceptedConnection> {
         match self.connections.recv().await {
-            Some((io, address)) => Ok(AcceptedConnection {
-                io,
-                address,
-                has_tls: false,
-                certificate: None,
-            }),
+            Some(accepted) => Ok(accepted),
             // The channel closes when the process ends. A dead process accepts nothing, so wait for
             // ever.
             None => std::future::pending().await,

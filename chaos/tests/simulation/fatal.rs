@@ -60,6 +60,21 @@ fn leaders_spread_after_a_rolling_restart_and_then_stay() {
 }
 
 #[test]
+fn a_mistyped_address_costs_no_quorum_and_can_be_corrected() {
+    run_scenario("mistyped-address", 6);
+}
+
+#[test]
+fn a_connection_that_reaches_another_node_is_closed() {
+    run_scenario("reused-address", 4);
+}
+
+#[test]
+fn certified_nodes_are_followed_to_their_new_addresses() {
+    run_scenario("new-addresses", 4);
+}
+
+#[test]
 fn no_minority_deposes_a_leader() {
     run_scenario("deaf-follower", 2);
 }
