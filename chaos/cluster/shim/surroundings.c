@@ -1,11 +1,13 @@
-/* A machine's DNS, wall clock and limit on threads. Preloaded into a process, this library reads them from the file
- * $SURROUNDINGS, which `surroundings.rs` writes. It also resolves the names of servers, such as n1 or m0, to this machine. */
+/* A machine's DNS, routes, wall clock and limit on threads. Preloaded into a process, this library reads them from the
+ * file $SURROUNDINGS, which `surroundings.rs` writes. It also resolves the names of servers, such as n1 or m0, to this
+ * machine. */
 #define _GNU_SOURCE
 #include <ctype.h>
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <netdb.h>
+#include <netinet/in.h>
 #include <pthread.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -21,11 +23,15 @@ enum { DNS_WORKS, DNS_SILENT, DNS_SLOW, DNS_WRONG };
 #define SLOW_SECONDS 6
 /* No monotonic clock shows this many seconds. */
 #define WALL_CLOCK_FROM 1000000000
+/* Two for each machine. */
+#define ROUTES 20
 
 struct surroundings {
     int64_t dns;
     int64_t clock_step;
     int64_t refuses_threads;
+    /* A connection to the port `from` reaches the port `to`. All machines share one host, so a port stands for an address. */
+    struct { uint16_t from, to; } routes[ROUTES];
 };
 static const struct surroundings undisturbed;
 static const volatile struct surroundings *now = &undisturbed;
@@ -52,6 +58,16 @@ int getaddrinfo(const char *name, const char *service, const struct addrinfo *hi
     return real(now->dns == DNS_WRONG ? "127.0.0.2" : "127.0.0.1", service, hints, found);
 }
 
+int connect(int socket, const struct sockaddr *address, socklen_t length) {
+    for (int route = 0; route < ROUTES && address->sa_family == AF_INET; route++) {
+        struct sockaddr_in routed = *(const struct sockaddr_in *)address;
+        if (ntohs(routed.sin_port) != now->routes[route].from) continue;
+        routed.sin_port = htons(now->routes[route].to);
+        return syscall(SYS_connect, socket, &routed, sizeof routed);
+    }
+    return syscall(SYS_connect, socket, address, length);
+}
+
 int pthread_create(pthread_t *thread, const pthread_attr_t *attributes, void *(*run)(void *), void *argument) {
     typeof(pthread_create) *real = dlsym(RTLD_NEXT, "pthread_create");
     return now->refuses_threads ? EAGAIN : real(thread, attributes, run, argument);
@@ -68,6 +84,14 @@ int gettimeofday(struct timeval *restrict time, void *restrict zone) {
     int result = clock_gettime(CLOCK_REALTIME, &exact);
     *time = (struct timeval){exact.tv_sec, exact.tv_nsec / 1000};
     return result;
+}
+
+/* OpenSSL checks certificates with this. */
+time_t time(time_t *seconds) {
+    struct timespec exact;
+    clock_gettime(CLOCK_REALTIME, &exact);
+    if (seconds) *seconds = exact.tv_sec;
+    return exact.tv_sec;
 }
 
 /* The kernel knows nothing of the step, so a deadline on the wall clock must be taken back by it. A step between the

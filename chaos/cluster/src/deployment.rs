@@ -448,6 +448,10 @@ impl Deployment {
         self.setup.stores_in_memory
     }
 
+    pub(crate) fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
     pub(crate) fn has_host_names(&self) -> bool {
         self.setup.host_names
     }

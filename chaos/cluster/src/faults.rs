@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,6 +31,7 @@ use crate::power::{Disk, FileSystem, FrozenDisk, Tmpfs};
 use crate::process::Signal;
 use crate::server::Server;
 use crate::surroundings::Dns;
+use crate::tls::VALID_FOR;
 
 /// What the manual asks for in the tier `small`, and room for a history. The image is sparse.
 const DISK_BYTES: u64 = 16 << 30;
@@ -42,6 +44,8 @@ const SLOW_SYNC: Duration = Duration::from_millis(450);
 /// The delay of each sync on a hanging disk. It is longer than any fault.
 const HANGING_SYNC: Duration = Duration::from_secs(3600);
 const CLOCK_STEP_SECONDS: i64 = 365 * 24 * 3600;
+/// Nothing listens at this port. The ports after it serve as the machines' new addresses.
+const CLOSED_PORT: u16 = 1;
 /// A full file system is filled again at this interval, because a server frees space when it runs
 /// short. The servers measure their free space as often.
 const FILL_EVERY: Duration = Duration::from_secs(1);
@@ -101,10 +105,19 @@ pub enum Fault {
     WrongDns,
     /// The wall clock goes a year forward, and then back.
     StepClock,
+    /// The node or member restarts at an address that the member list lacks, and later at its old
+    /// one. Without TLS, the others do not follow it.
+    NewAddress,
+    /// The node or member is down, and its address leads to the next machine. The connections that
+    /// are opened meanwhile stay when it returns.
+    ReusedAddress,
+    /// The machine takes the certificates of all servers for expired, because its clock has passed
+    /// their end. So it can open and accept no connection with another machine, until the renewal.
+    ExpiredCertificate,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 24] = [
+    pub const ALL: [Fault; 27] = [
         Fault::Kill,
         Fault::Stop,
         Fault::Freeze,
@@ -129,6 +142,9 @@ impl Fault {
         Fault::SlowDns,
         Fault::WrongDns,
         Fault::StepClock,
+        Fault::NewAddress,
+        Fault::ReusedAddress,
+        Fault::ExpiredCertificate,
     ];
 
     /// Whether a node comes back without its data. Each such return is admitted later than the last.
@@ -149,7 +165,8 @@ impl Fault {
     /// Whether the fault touches no process and no file, so that the same machine may have another.
     pub fn is_around(self) -> bool {
         use Fault::*;
-        self.is_of_dns() || self.is_partition() || matches!(self, TransferLeadership | StepClock)
+        let is_other = matches!(self, TransferLeadership | StepClock);
+        self.hinders_new_connections() || self.is_partition() || is_other
     }
 
     /// Whether the fault misses a machine that has only a node.
@@ -163,8 +180,10 @@ impl Fault {
         matches!(self, Fault::CutOff | Fault::Unreachable)
     }
 
-    pub fn is_of_dns(self) -> bool {
-        matches!(self, Fault::SilentDns | Fault::SlowDns | Fault::WrongDns)
+    /// Whether the fault spares the connections that are open, so that it shows only in a failover.
+    pub fn hinders_new_connections(self) -> bool {
+        use Fault::*;
+        matches!(self, SilentDns | SlowDns | WrongDns | ExpiredCertificate)
     }
 }
 
@@ -184,6 +203,8 @@ impl Deployment {
             CutOff | Unreachable => self.has_zones(),
             SlowSyncs | HangDisk | FailSyncs | StepClock => has_surroundings,
             SilentDns | SlowDns | WrongDns => has_surroundings && self.has_host_names(),
+            NewAddress | ReusedAddress => has_surroundings,
+            ExpiredCertificate => has_surroundings && self.has_tls(),
             FillDisk | FreezeDisk => !self.disks.is_empty(),
             FillTmpfs => !self.tmpfs.is_empty(),
             WipeNode => self.has_nodes(),
@@ -298,10 +319,26 @@ impl Deployment {
         bail!("no member hands its leadership over")
     }
 
+    pub(crate) fn node_endpoint(&self, machine: usize) -> SocketAddr {
+        let node = self.nodes().get(machine);
+        node.map_or_else(|| self[machine].peer_endpoint(), Node::endpoint)
+    }
+
     fn node_address(&self, machine: usize) -> String {
-        match self.nodes().get(machine) {
-            Some(node) => node.endpoint().to_string(),
-            None => self[machine].peer_endpoint().to_string(),
+        self.node_endpoint(machine).to_string()
+    }
+
+    /// Lets a node or member give this port as its own, from its next start on.
+    fn advertise_port(&self, machine: usize, port: u16) {
+        let with_port = |address: String| {
+            let host = address.trim_end_matches(|it: char| it.is_ascii_digit());
+            format!("{host}{port}")
+        };
+        if let Some(node) = self.nodes().get(machine) {
+            node.advertise(&with_port(node.advertised()));
+        } else {
+            let url = with_port(self[machine].advertised_peer_url());
+            self[machine].set_flag("initial-advertise-peer-urls", &url);
         }
     }
 
@@ -368,6 +405,27 @@ impl Deployment {
             Fault::StepClock => {
                 around().try_for_each(|it| it.set_clock_step(CLOCK_STEP_SECONDS))?
             }
+            Fault::NewAddress => {
+                self.kill_voters(machines);
+                for &machine in machines {
+                    let old = self.node_endpoint(machine).port();
+                    let new = CLOSED_PORT + 1 + machine as u16;
+                    self.set_routes(machine, [[old, CLOSED_PORT], [new, old]])?;
+                    self.advertise_port(machine, new);
+                }
+                self.start_machines(machines)?;
+            }
+            Fault::ReusedAddress => {
+                for &machine in machines {
+                    let next = (machine + 1) % self.machines().len();
+                    let route = [machine, next].map(|it| self.node_endpoint(it).port());
+                    self.set_routes(machine, [route, [0, 0]])?;
+                }
+                self.kill_voters(machines);
+            }
+            Fault::ExpiredCertificate => {
+                around().try_for_each(|it| it.set_clock_step(VALID_FOR.as_secs() as i64 + 1))?
+            }
         }
         Ok(())
     }
@@ -430,7 +488,17 @@ impl Deployment {
             Fault::SilentDns | Fault::SlowDns | Fault::WrongDns => {
                 around().try_for_each(|it| it.set_dns(Dns::Works))?;
             }
-            Fault::StepClock => around().try_for_each(|it| it.set_clock_step(0))?,
+            Fault::StepClock | Fault::ExpiredCertificate => {
+                around().try_for_each(|it| it.set_clock_step(0))?;
+            }
+            Fault::NewAddress | Fault::ReusedAddress => {
+                self.kill_voters(machines);
+                for &machine in machines {
+                    self.set_routes(machine, [[0, 0]; 2])?;
+                    self.advertise_port(machine, self.node_endpoint(machine).port());
+                }
+                self.start_machines(machines)?;
+            }
         }
         Ok(())
     }

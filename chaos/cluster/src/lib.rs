@@ -30,6 +30,7 @@ mod cgroup;
 pub mod check;
 mod client;
 mod cluster;
+mod connections;
 mod cpu_quota;
 mod deployment;
 mod disk_limit;

@@ -115,6 +115,16 @@ impl Node {
         self.overrides.lock().flags = flags.into_iter().map(Into::into).collect();
     }
 
+    /// Gives this address as the node's own, from the next start on.
+    pub(crate) fn advertise(&self, address: &str) {
+        let has_address =
+            |flag: &str| flag.starts_with("--advertise=") || flag.starts_with("--initial-cluster=");
+        let moved = self.flags.iter().filter(|flag| has_address(flag));
+        let flags = &mut self.overrides.lock().flags;
+        flags.retain(|flag| !has_address(flag));
+        flags.extend(moved.map(|flag| flag.replace(&self.advertised(), address)));
+    }
+
     /// Sets an environment variable, from the next start on.
     pub fn set_variable(&self, name: &str, value: impl Into<String>) {
         self.overrides

@@ -1,4 +1,4 @@
-//! The DNS, the wall clock and the syncs of one machine, which its faults change.
+//! The DNS, the routes, the wall clock and the syncs of one machine, which its faults change.
 //!
 //! The machine's processes preload `shim/surroundings.c`. Stock etcd loads no library, so its DNS
 //! and its clock stay as they are.
@@ -16,6 +16,7 @@ use journal_client::transport::Io;
 use journal_client::{Connector, TcpConnector};
 
 use crate::deployment::Deployment;
+use crate::ports::NODES_MAX;
 use crate::slow_syncs::SlowSyncs;
 use crate::tool::run;
 
@@ -23,6 +24,9 @@ use crate::tool::run;
 const DNS_AT: u64 = 0;
 const CLOCK_STEP_AT: u64 = 8;
 const REFUSES_THREADS_AT: u64 = 16;
+const ROUTES_AT: u64 = 24;
+/// The size of one machine's two routes, each of which is two ports.
+const ROUTES_BYTES: u64 = 8;
 
 /// The library has the same numbers.
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +68,7 @@ impl Deployment {
         for machine in self.machines() {
             let path = self.path(&format!("surroundings-{machine}"));
             let control = File::create(&path)?;
-            control.set_len(REFUSES_THREADS_AT + 8)?;
+            control.set_len(ROUTES_AT + ROUTES_BYTES * u64::from(NODES_MAX))?;
             let syncs = SlowSyncs::build()?;
             let server = self.get(machine);
             let node = self.nodes().get(machine);
@@ -79,6 +83,16 @@ impl Deployment {
             self.surroundings.push(Surroundings { control, syncs });
         }
         Ok(())
+    }
+
+    /// Sets the two routes that concern a machine. For all servers, a new connection to the first
+    /// port of a pair then reaches the second. A pair of zeros has no effect.
+    pub(crate) fn set_routes(&self, machine: usize, routes: [[u16; 2]; 2]) -> io::Result<()> {
+        let ports = routes.into_iter().flatten();
+        let bytes: Vec<u8> = ports.flat_map(u16::to_ne_bytes).collect();
+        let at = ROUTES_AT + ROUTES_BYTES * machine as u64;
+        let mut controls = self.surroundings.iter().map(|it| &it.control);
+        controls.try_for_each(|it| it.write_all_at(&bytes, at))
     }
 
     /// From now on, no process can start a thread. This is no [`Fault`](crate::Fault), because the

@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use rcgen::{
@@ -28,6 +29,8 @@ impl CertificateFiles {
 
 /// The name in a client's certificate.
 pub const CLIENT: &str = "operator";
+/// How long the certificates of servers are valid. That of [`CLIENT`] does not expire.
+pub(crate) const VALID_FOR: Duration = Duration::from_secs(5 * 365 * 24 * 3600);
 
 /// Creates an authority in `dir`, and certificates for these names and for `CLIENT`. Does nothing
 /// if an earlier call has already filled `dir`.
@@ -166,6 +169,9 @@ impl Authority {
         params
             .subject_alt_names
             .push(SanType::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+        if name != CLIENT {
+            params.not_after = (SystemTime::now() + VALID_FOR).into();
+        }
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,

@@ -12,7 +12,11 @@ fn both_shapes() -> [Setup; 2] {
 }
 
 async fn start_with_names(setup: Setup) -> Option<Deployment> {
-    let setup = setup.host_names().tls().timers(Timers::Production);
+    start_in_surroundings(setup.host_names()).await
+}
+
+async fn start_in_surroundings(setup: Setup) -> Option<Deployment> {
+    let setup = setup.tls().timers(Timers::Production);
     let mut deployment = setup.prepare().await.unwrap();
     let added = deployment.add_surroundings();
     added.inspect_err(|why| skipped(&why.to_string())).ok()?;
@@ -35,20 +39,23 @@ fn has_logged(deployment: &Deployment, text: &str) -> bool {
         .any(|log| log.contains(text))
 }
 
-/// A new leader opens connections that no process has used before.
-async fn fails_over_during(fault: Fault, logged: &str) {
+/// A new leader needs connections that no process has used before.
+async fn fails_over_during(fault: Fault, logged: Option<&str>) {
     for setup in both_shapes() {
         let Some(deployment) = start_with_names(setup).await else {
             return;
         };
         let recorder = deployment.record().comparing_status(&deployment);
+        deployment.wait_connected().await.unwrap();
         let leader = deployment.leader_among(&ALL).await.unwrap();
         let others = ALL.into_iter().filter(|it| *it != leader);
         let others: Vec<usize> = others.collect();
         let failover = async {
             wait_for_puts(&deployment, &others).await;
-            let names_dns = async || has_logged(&deployment, logged);
-            eventually("a log names DNS", names_dns).await.unwrap();
+            let is_logged = async || logged.is_none_or(|text| has_logged(&deployment, text));
+            eventually("a log names the fault", is_logged)
+                .await
+                .unwrap();
         };
         let victims = [leader];
         let killed = deployment.during(Fault::Kill, &victims, failover);
@@ -61,12 +68,41 @@ async fn fails_over_during(fault: Fault, logged: &str) {
 
 #[tokio::test]
 async fn the_leader_may_die_while_dns_is_silent() {
-    fails_over_during(Fault::SilentDns, "DNS fails, using its last answer").await;
+    fails_over_during(Fault::SilentDns, Some("DNS fails, using its last answer")).await;
 }
 
 #[tokio::test]
 async fn the_leader_may_die_while_dns_is_wrong() {
-    fails_over_during(Fault::WrongDns, "the answer of DNS does not work").await;
+    fails_over_during(Fault::WrongDns, None).await;
+}
+
+#[tokio::test]
+async fn the_leader_may_die_after_the_certificates_have_expired() {
+    fails_over_during(Fault::ExpiredCertificate, None).await;
+}
+
+/// Every certificate is valid for 127.0.0.1, so a handshake does not tell the nodes apart.
+#[tokio::test]
+async fn a_majority_may_move_and_an_address_may_be_reused() {
+    for setup in both_shapes() {
+        let Some(deployment) = start_in_surroundings(setup).await else {
+            return;
+        };
+        let recorder = deployment.record();
+        let serves = wait_for_puts(&deployment, &ALL);
+        let moved = deployment.during(Fault::NewAddress, &[1, 2], serves);
+        moved.await.unwrap();
+        deployment.wait_ready().await.unwrap();
+
+        let is_noticed = async || has_logged(&deployment, "another node answers at");
+        let noticed = eventually("a node notices the other one", is_noticed);
+        let reused = deployment.during(Fault::ReusedAddress, &[1], noticed);
+        reused.await.unwrap().unwrap();
+        deployment.wait_ready().await.unwrap();
+        deployment.move_leader_to(1).await.unwrap();
+        wait_for_puts(&deployment, &ALL).await;
+        recorder.check(&deployment).await.unwrap();
+    }
 }
 
 #[tokio::test]

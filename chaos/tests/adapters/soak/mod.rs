@@ -116,7 +116,7 @@ async fn random_faults_lose_nothing_in_the_separate_shape() {
 
 #[tokio::test]
 async fn random_faults_lose_nothing_among_members() {
-    soak(Deployment::members(ADAPTERS)).await;
+    soak(Deployment::members(ADAPTERS).tls()).await;
 }
 
 async fn soak(setup: Setup) {

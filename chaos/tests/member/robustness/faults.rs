@@ -26,7 +26,7 @@ pub fn each_with_targets(faults: Vec<Fault>) -> Vec<(Fault, Target)> {
         Fault::Kill => &[Target::Leader, Target::Followers, Target::All][..],
         Fault::Freeze | Fault::CutOff => &[Target::Leader, Target::Followers],
         Fault::SlowSyncs | Fault::HangDisk | Fault::StepClock => &[Target::Leader, Target::All],
-        _ if fault.is_of_dns() => &[Target::All],
+        _ if fault.hinders_new_connections() => &[Target::All],
         _ => &[Target::Leader],
     };
     let with_targets = |fault| targets(fault).iter().map(move |target| (fault, *target));
@@ -40,9 +40,11 @@ impl Run {
         let watch = || StatusWatch::with_own_clients(&self.deployment);
         self.status.get_or_insert_with(watch);
         let victims = self.choose(fault, target).await;
+        if fault.hinders_new_connections() {
+            self.deployment.wait_connected().await.unwrap();
+        }
         let meanwhile = async {
-            if fault.is_of_dns() {
-                // Only new connections need DNS.
+            if fault.hinders_new_connections() {
                 self.kill_leader().await;
             } else if fault.ends_leadership() && target != Target::All {
                 self.go_on_without(&victims).await;
