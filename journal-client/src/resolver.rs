@@ -1,18 +1,16 @@
 //! DNS: one resolver for each process, which remembers its answers.
 //!
-//! etcd keeps its connections to all members open, and so rarely needs DNS. We open a connection at
-//! its first use, which may be in the middle of a failover. So a process that has reached a name
-//! once must reach it again, whether DNS is down, slow or wrong:
+//! A failover needs no DNS, because its connections are open already. But a connection may be lost,
+//! or its server may restart. A process that has resolved a name once can then reach it again while
+//! DNS is down or slow:
 //!
 //! - A look-up runs on a thread of its own, and outlives its caller. So the next caller finds the
 //!   answer, however slow DNS is. Each name has at most one look-up at a time.
 //! - A caller waits only `FRESH_WITHIN` for that look-up if there is an earlier answer. A look-up
 //!   that fails leaves that answer in place.
-//! - The address that has worked last comes after those of the newest answer. So a changed address
-//!   is followed at once, and a wrong one is passed over.
 //!
-//! A remembered address may belong to another machine by now. Certificates and the ids of nodes
-//! and clusters refuse such a machine, as they do after an outdated answer of DNS itself.
+//! A remembered address may belong to another node by now, as after an outdated answer of DNS
+//! itself. Nodes and their clients close such a connection (`remote/nodes.rs`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,10 +45,6 @@ pub struct CachingResolver<T> {
 struct Remembered<T> {
     /// The last answer that had records.
     answer: Vec<T>,
-    /// The record that has worked last.
-    confirmed: Option<T>,
-    /// Whether the last answer lacked that record when it worked.
-    is_contradicted: bool,
     /// Why the last look-up has failed.
     failure: Option<String>,
     was_slow: bool,
@@ -65,7 +59,7 @@ struct LookUp {
     ended: watch::Receiver<()>,
 }
 
-impl<T: Clone + PartialEq + Send + 'static> CachingResolver<T> {
+impl<T: Clone + Send + 'static> CachingResolver<T> {
     pub const fn new(look_up: fn(&str) -> io::Result<Vec<T>>) -> CachingResolver<T> {
         CachingResolver {
             look_up,
@@ -89,37 +83,10 @@ impl<T: Clone + PartialEq + Send + 'static> CachingResolver<T> {
         self.records(name)
     }
 
-    /// Notes that this record of [`CachingResolver::resolve`] has worked.
-    pub fn confirm(&self, name: &str, record: T) {
-        let mut names = self.names.lock();
-        let Some(remembered) = names.get_mut(name) else {
-            return;
-        };
-        let is_contradicted = !remembered.answer.contains(&record);
-        if is_contradicted && !remembered.is_contradicted {
-            tracing::warn!(
-                name,
-                "the answer of DNS does not work, using an earlier one"
-            );
-        }
-        remembered.is_contradicted = is_contradicted;
-        remembered.confirmed = Some(record);
-    }
-
-    /// Whether a record of the name is the `wanted` one, which then counts as having worked.
-    pub async fn confirm_any(&'static self, name: &str, wanted: impl Fn(&T) -> bool) -> bool {
-        let records = self.resolve(name).await.unwrap_or_default();
-        let Some(record) = records.into_iter().find(wanted) else {
-            return false;
-        };
-        self.confirm(name, record);
-        true
-    }
-
     fn records(&self, name: &str) -> io::Result<Vec<T>> {
         let names = self.names.lock();
         let remembered = names.get(name);
-        let records = remembered.map(Remembered::records).unwrap_or_default();
+        let records = remembered.map(|it| it.answer.clone()).unwrap_or_default();
         if records.is_empty() {
             let failure = remembered.and_then(|it| it.failure.as_deref());
             return Err(not_resolved(name, failure.unwrap_or("no answer")));
@@ -156,10 +123,10 @@ impl<T: Clone + PartialEq + Send + 'static> CachingResolver<T> {
     }
 }
 
-/// The name to evict. Names that have worked stay longest.
+/// The name to evict. Names with an answer stay longest.
 fn least_needed<T>(names: &BTreeMap<String, Remembered<T>>) -> Option<String> {
     let idle = names.iter().filter(|(_, it)| it.running.is_none());
-    let (name, _) = idle.min_by_key(|(_, it)| (it.confirmed.is_some(), it.asked))?;
+    let (name, _) = idle.min_by_key(|(_, it)| (!it.answer.is_empty(), it.asked))?;
     Some(name.clone())
 }
 
@@ -167,22 +134,15 @@ fn not_resolved(name: &str, why: &str) -> io::Error {
     io::Error::other(format!("DNS does not resolve {name}: {why}"))
 }
 
-impl<T: Clone + PartialEq> Remembered<T> {
+impl<T> Remembered<T> {
     fn new() -> Remembered<T> {
         Remembered {
             answer: Vec::new(),
-            confirmed: None,
-            is_contradicted: false,
             failure: None,
             was_slow: false,
             running: None,
             asked: Instant::now(),
         }
-    }
-
-    fn records(&self) -> Vec<T> {
-        let earlier = self.confirmed.iter().filter(|it| !self.answer.contains(it));
-        self.answer.iter().chain(earlier).cloned().collect()
     }
 
     /// Logs only changes, because a caller may try again several times a second.
@@ -264,23 +224,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_answer_comes_before_the_record_that_has_worked() {
+    async fn a_new_answer_replaces_the_last() {
         let (resolver, server) = served("moved");
-        server.send(Ok(vec![1, 2])).unwrap();
-        after_look_up(resolver, "moved").await.unwrap();
-        resolver.confirm("moved", 2);
-        server.send(Ok(vec![3])).unwrap();
-        assert_eq!(after_look_up(resolver, "moved").await.unwrap(), [3, 2]);
-        resolver.confirm("moved", 3);
-        assert_eq!(resolver.records("moved").unwrap(), [3]);
+        for answer in [vec![1, 2], vec![3]] {
+            server.send(Ok(answer.clone())).unwrap();
+            assert_eq!(after_look_up(resolver, "moved").await.unwrap(), answer);
+        }
     }
 
     #[tokio::test]
-    async fn a_flood_of_names_evicts_none_that_has_worked() {
+    async fn a_flood_of_names_evicts_none_with_an_answer() {
         let (resolver, server) = served("peer");
         server.send(Ok(vec![1])).unwrap();
         after_look_up(resolver, "peer").await.unwrap();
-        resolver.confirm("peer", 1);
         for number in 0..2 * NAMES_MAX {
             let error = resolver.resolve(&number.to_string()).await.unwrap_err();
             assert!(error.to_string().starts_with("DNS"), "{error}");

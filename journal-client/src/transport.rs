@@ -125,36 +125,17 @@ impl TcpConnector {
         }
     }
 
-    /// Connects without this connector's TLS, and passes the socket to `handshake`. If that fails,
-    /// the next address of the host is tried, because DNS may have named a wrong machine.
-    pub async fn connect_with<T, F: Future<Output = io::Result<T>>>(
-        &self,
-        address: &str,
-        handshake: impl Fn(TcpStream) -> F,
-    ) -> io::Result<T> {
-        let mut untried = resolve(address).await?;
+    /// Connects without this connector's TLS.
+    pub async fn connect_tcp(&self, address: &str) -> io::Result<TcpStream> {
+        let resolved = resolve(address).await?;
         if let Security::PlaintextOnLoopback = self.security {
-            refuse_beyond_loopback(address, &untried)?;
+            refuse_beyond_loopback(address, &resolved)?;
         }
-        let mut first_refusal = None;
-        loop {
-            // A connect needs one round trip, so it may take as long as an acknowledgement.
-            let connected =
-                connect_to_any(address, &untried, self.local_address, self.user_timeout);
-            let (stream, to) = match connected.await {
-                Ok(connected) => connected,
-                Err(error) => return Err(first_refusal.unwrap_or(error)),
-            };
-            prepare(&stream, self.user_timeout)?;
-            match handshake(stream).await {
-                Ok(connection) => {
-                    HOSTS.confirm(host_of(address), to.ip());
-                    return Ok(connection);
-                }
-                Err(error) => first_refusal = first_refusal.or(Some(error)),
-            }
-            untried.retain(|other| *other != to);
-        }
+        // A connect needs one round trip, so it may take as long as an acknowledgement.
+        let stream =
+            connect_to_any(address, &resolved, self.local_address, self.user_timeout).await?;
+        prepare(&stream, self.user_timeout)?;
+        Ok(stream)
     }
 }
 
@@ -185,22 +166,15 @@ impl PresentsCertificate for TcpConnector {
 impl Connector for TcpConnector {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let Security::Tls(config) = &self.security else {
-            let plain = |stream| std::future::ready(Ok(stream));
-            return Ok(Box::new(self.connect_with(address, plain).await?));
+            return Ok(Box::new(self.connect_tcp(address).await?));
         };
         let name = config
             .tls()
             .server_name_of(host_of(address))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let handshake = |stream| {
-            let name = name.clone();
-            async move {
-                tokio_rustls::TlsConnector::from(config.for_connection().await)
-                    .connect(name, ReadAheadConnection::new(stream))
-                    .await
-            }
-        };
-        Ok(Box::new(self.connect_with(address, handshake).await?))
+        let stream = ReadAheadConnection::new(self.connect_tcp(address).await?);
+        let tls = tokio_rustls::TlsConnector::from(config.for_connection().await);
+        Ok(Box::new(tls.connect(name, stream).await?))
     }
 }
 
@@ -344,11 +318,10 @@ async fn connect_to_any(
     resolved: &[SocketAddr],
     from: Option<IpAddr>,
     timeout: Duration,
-) -> io::Result<(TcpStream, SocketAddr)> {
+) -> io::Result<TcpStream> {
     let connect = |to| async move {
         let connected = tokio::time::timeout(timeout, connect_from(from, to)).await;
-        let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-        Ok::<_, io::Error>((stream, to))
+        connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     };
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,
@@ -477,31 +450,12 @@ mod tests {
         let addresses = [silent, there.local_addr().unwrap()];
         let connected = connect_to_any("both:1", &addresses, None, 2 * LONG_DEADLINE);
         let connected = tokio::time::timeout(LONG_DEADLINE, connected).await;
-        let (_, to) = connected
+        let stream = connected
             .expect("the second address was not tried")
             .unwrap();
-        assert_eq!(to, addresses[1]);
+        assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
         let alone = connect_to_any("gone:1", &[silent], None, Duration::from_millis(50)).await;
         assert_eq!(alone.unwrap_err().kind(), io::ErrorKind::TimedOut);
-    }
-
-    #[tokio::test]
-    async fn a_wrong_machine_that_listens_is_passed_over() {
-        // No other test uses this spelling, so it has an entry of its own in the resolver.
-        const HOST: &str = "LocalHost";
-        let listener = listen("0.0.0.0:0").await.unwrap();
-        let address = format!("{HOST}:{}", listener.local_addr().unwrap().port());
-        let earlier = IpAddr::from([127, 0, 0, 2]);
-        HOSTS.resolve(HOST).await.unwrap();
-        HOSTS.confirm(HOST, earlier);
-        let handshake = |stream: TcpStream| async move {
-            let is_right = stream.peer_addr()?.ip() == earlier;
-            is_right
-                .then_some(())
-                .ok_or(io::ErrorKind::InvalidData.into())
-        };
-        let connector = TcpConnector::new(None, false).unwrap();
-        connector.connect_with(&address, handshake).await.unwrap();
     }
 
     /// The listener's process accepts nothing and reads nothing, so only its kernel answers. A

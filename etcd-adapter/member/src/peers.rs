@@ -237,13 +237,11 @@ impl PeerConnector {
             Some(_) => &self.to_nodes,
             None => &self.to_etcd,
         };
-        let secure = |stream: Box<dyn Io>| self.secure(stream, url, protocol);
-        match &url.place {
-            SocketAddress::Tcp(address) => {
-                tcp.connect_with(address, |it| secure(Box::new(it))).await
-            }
-            SocketAddress::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
-        }
+        let stream: Box<dyn Io> = match &url.place {
+            SocketAddress::Tcp(address) => Box::new(tcp.connect_tcp(address).await?),
+            SocketAddress::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        };
+        self.secure(stream, url, protocol).await
     }
 
     /// Does the TLS handshake, if the URL asks for it.
@@ -391,16 +389,18 @@ async fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
     asking.any(std::future::ready).await
 }
 
-/// Whether DNS gives this address to a name in a certificate, or did when the name last worked.
+/// Whether DNS gives this address to a name in a certificate, or did in its last answer.
 async fn is_at(host: &str, address: IpAddr) -> bool {
     match host.strip_prefix('*') {
         Some(domain) => {
             let is_within = |name: &String| name.trim_end_matches('.').ends_with(domain);
-            NAMES.confirm_any(&address.to_string(), is_within).await
+            let names = NAMES.resolve(&address.to_string()).await;
+            names.is_ok_and(|names| names.iter().any(is_within))
         }
         None => {
             let is_same = |found: &IpAddr| found.to_canonical() == address;
-            HOSTS.confirm_any(host, is_same).await
+            let found = HOSTS.resolve(host).await;
+            found.is_ok_and(|found| found.iter().any(is_same))
         }
     }
 }

@@ -256,14 +256,11 @@ impl StandbyAdapters {
     }
 
     async fn connect(&self, url: &Url) -> io::Result<Box<dyn Io>> {
-        let secure = |stream: Box<dyn Io>| self.secure(stream, url);
-        match &url.place {
-            SocketAddress::Tcp(address) => {
-                let handshake = |stream| secure(Box::new(stream));
-                self.tcp.connect_with(address, handshake).await
-            }
-            SocketAddress::Unix(path) => secure(Box::new(UnixStream::connect(path).await?)).await,
-        }
+        let stream: Box<dyn Io> = match &url.place {
+            SocketAddress::Tcp(address) => Box::new(self.tcp.connect_tcp(address).await?),
+            SocketAddress::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        };
+        self.secure(stream, url).await
     }
 
     /// Does the TLS handshake, if the URL asks for it.
