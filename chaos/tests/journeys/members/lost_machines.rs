@@ -76,6 +76,7 @@ impl Journey {
             .await
             .unwrap();
 
+        self.change_the_only_address().await;
         for index in [1, 2] {
             self.add(site, index).await;
         }

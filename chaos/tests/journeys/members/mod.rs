@@ -1,6 +1,7 @@
 //! The journey of members: the program `etcd` takes over a kubeadm cluster's etcd, and gives it
 //! back.
 
+mod addresses;
 mod control_plane;
 mod disks;
 mod lost_machines;
@@ -28,6 +29,7 @@ async fn members_work_as_their_pages_say() {
     // survivor lacks.
     journey.lose_the_majority(&site).await;
     journey.assert_kept(&early).await;
+    journey.change_addresses().await;
 
     let cluster = &journey.cluster;
     let writer = cluster.record().await;
