@@ -20,7 +20,7 @@ use http::Method;
 use journal_client::transport::check_address;
 use journal_server::tool::status::{head, journals, nodes, reaches};
 use journal_server::view::format::{TextTable, age, bytes, count, millis};
-use journal_server::view::{ClusterView, NodeAnswers, NodeView};
+use journal_server::view::{ClusterView, NodeAnswers, NodeView, StatusVerdict};
 use proto::tool::TOOL;
 use tokio::time::timeout;
 
@@ -92,7 +92,16 @@ pub async fn run(
         let nodes = page.as_ref().and_then(nodes_on);
         installed.insert(NODES.into(), nodes.unwrap_or("127.0.0.1:7400".into()));
     }
+    let names_nodes = journal.names_nodes();
     let (journal, mut hints) = locate(&journal, &installed)?;
+    // A member gives its commands its own nodes as variables.
+    let mut own_nodes = installed
+        .get(NODES)
+        .into_iter()
+        .flat_map(|it| it.split(','));
+    let names_own =
+        names_nodes && own_nodes.any(|own| journal.endpoints.iter().any(|it| it == own));
+    let is_own_cluster = !names_cluster || names_own;
     if hints.is_empty() && endpoints.is_empty() {
         hints.push("127.0.0.1:2379".into());
     }
@@ -128,7 +137,7 @@ pub async fn run(
         && let Some(page) = local_page(&installed, journal.kind).await
         && page.journal == name
         // This machine's adapter must not stand in for another cluster that is down.
-        && if system.view.nodes.is_empty() { !names_cluster } else { page.view.cluster_id == system.view.cluster_id }
+        && if system.view.nodes.is_empty() { is_own_cluster } else { page.view.cluster_id == system.view.cluster_id }
     {
         system = page;
         is_page = true;
@@ -142,6 +151,10 @@ pub async fn run(
         return Ok(());
     }
     if let Some(fault) = describe_disk_fault("this machine", &data_dirs(&installed)) {
+        let is_only_member = place::nodes(&[]).is_some_and(|nodes| !nodes.contains(','));
+        if is_silent && is_own_cluster && is_only_member {
+            system.view.verdict = StatusVerdict::stopped("Writes", "the only member is down", "");
+        }
         system.add_disk_fault(&fault);
     }
     print(lines(&system));

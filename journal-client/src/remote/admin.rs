@@ -385,7 +385,7 @@ impl AdminClient {
             all.extend(to_ask.drain(..).zip(replies));
             let members = all.values().flatten().flat_map(|status| &status.members);
             to_ask = members
-                .map(|member| &member.address)
+                .flat_map(|member| [&member.address, &member.answers_at])
                 .filter(|address| !address.is_empty() && !all.contains_key(*address))
                 .cloned()
                 .collect();

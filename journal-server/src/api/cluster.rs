@@ -121,6 +121,8 @@ impl cluster_server::Cluster for ClusterService {
             let zone = catalogue.members.get(&node).map(|record| &record.zone);
             let reachable = self.answers(&context, node);
             let calls = self.node.calls.lock();
+            let called = context.groups.shared().peers.located(node, member.clone());
+            let has_moved = called.address != member.address && calls.error(node).is_none();
             wire::MemberStatus {
                 node_id: node,
                 name: member.name.clone(),
@@ -129,6 +131,11 @@ impl cluster_server::Cluster for ClusterService {
                 reachable,
                 call_error: calls.error(node).unwrap_or_default().to_owned(),
                 is_one_way: calls.is_one_way(node, Instant::now()),
+                answers_at: if has_moved {
+                    called.address
+                } else {
+                    String::new()
+                },
                 quarantined: catalogue.quarantined.contains(&node),
                 zone: zone.cloned().unwrap_or_default(),
                 kind: member.kind.into(),
@@ -529,6 +536,7 @@ fn group_status(group: &Arc<RaftGroup>) -> wire::GroupStatus {
         tail: progress.end(),
         closed: progress.closed_at.is_some(),
         appended_recently: group.appended_recently(),
+        appended_ago_ms: group.appended_ago().map(|ago| ago.as_millis() as u64),
         durable: log.durable().map_or(0, |id| id.position + 1),
         applied: progress.applied,
         disk_bytes: log.disk_bytes(),

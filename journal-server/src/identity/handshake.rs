@@ -63,8 +63,8 @@ impl PeerHandshake {
                 "node {here} belongs to cluster {ours}; {from} of cluster {cluster} called it"
             ))),
             Some(_) if to != here => Err(refuse(format!(
-                "this is node {here}, not {to}: the node at this address has a different data directory now; \
-                 {to} has to be replaced"
+                "this is node {here}, not {to}: either the address has passed to another machine, or {to} \
+                 has lost its data directory"
             ))),
             Some(_) if from == here => Err(refuse(format!(
                 "node {here} called itself: two nodes share one address"

@@ -382,9 +382,13 @@ impl RaftGroup {
     /// Whether this node has admitted an entry in the last minute. `journal delete` takes that as a
     /// sign of use.
     pub fn appended_recently(&self) -> bool {
-        self.appended
-            .lock()
-            .is_some_and(|at| at.elapsed() < Duration::from_secs(60))
+        self.appended_ago()
+            .is_some_and(|ago| ago < Duration::from_secs(60))
+    }
+
+    /// The time since this node last admitted an entry.
+    pub fn appended_ago(&self) -> Option<Duration> {
+        self.appended.lock().map(|at| at.elapsed())
     }
 
     /// The linearizable tail (ReadIndex). Concurrent callers share one quorum round.

@@ -99,12 +99,14 @@ impl NodeView {
 }
 
 impl ClusterView {
-    /// The most specific cause that concerns one of the nodes with these names.
+    /// The most specific cause that concerns one of the nodes with these names. The last resort is
+    /// another node's move, because these nodes may have moved with it.
     pub fn cause(&self, names: &[&str]) -> Option<OutageCause> {
         let nodes = || self.nodes.iter().filter(|it| names.contains(&&*it.name));
         self.network_cause(|caller, callee| names.contains(&caller) || names.contains(&callee))
             .or_else(|| nodes().find_map(|it| OutageCause::of_certificate(it.silence()?)))
             .or_else(|| nodes().find_map(NodeView::disk_fault))
+            .or_else(|| self.nodes.iter().find_map(NodeView::moved))
     }
 
     /// A changed address, or else the broken links, among the pairs of names that `counts` accepts.

@@ -110,6 +110,8 @@ pub struct JournalView {
     pub state: JournalState,
     /// Whether an entry was appended in the last minute.
     pub appended_recently: bool,
+    /// The time since the last append, as far as the nodes that answer have seen one.
+    pub appended_ago_ms: Option<u64>,
     /// The leader's name. `None` unless the leader itself has answered, and reaches a majority.
     pub leader: Option<String>,
     pub term: u64,
@@ -602,6 +604,10 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                     .iter()
                     .filter_map(|it| it.group(JournalId(id)))
                     .any(|it| it.appended_recently),
+                appended_ago_ms: statuses
+                    .iter()
+                    .filter_map(|it| it.group(JournalId(id))?.appended_ago_ms)
+                    .min(),
                 leader: is_led.then(|| name_of(names, status.node_id)),
                 term: group.term,
                 start: group.start,
@@ -903,6 +909,19 @@ mod tests {
             "The nodes accept writes, but n1 has the address new:1 instead of the listed h1:1."
         );
         assert!(view.verdict.advice.contains("set-address"));
+    }
+
+    /// The silent nodes may run at new addresses, too, so the advice to start them would mislead.
+    #[test]
+    fn a_node_that_has_moved_explains_the_silence_of_the_others() {
+        let mut moved = status(1, vec![group("follower", 5, 3, 9)]);
+        moved.address = "new:1".into();
+        moved.ready = false;
+        let verdict = ClusterView::of(answers(vec![moved])).verdict;
+        let expected = "Writes have stopped: 2 of 3 voters cannot be reached, and n1 has the address new:1 instead of \
+                        the listed h1:1.";
+        assert_eq!(verdict.sentence, expected);
+        assert!(verdict.advice.starts_with("Give n1 the listed address"));
     }
 
     #[test]

@@ -385,7 +385,7 @@ impl HttpPageSource for HealthResponder {
             .await
             .map_err(needs_root)?;
         let mut report = AdapterReport::of(self);
-        if report.is_stalled()
+        if report.lacks_journal()
             && let Some(nodes) = self.nodes.get()
             && let Ok(answers) = timeout(NODES_MAX, nodes.answers()).await
         {

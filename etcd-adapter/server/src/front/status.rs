@@ -61,7 +61,7 @@ pub struct AdapterReport {
     is_forwarded: bool,
     /// Whether none of its entries has come back for [`STALLED_AFTER`].
     is_overdue: bool,
-    /// The nodes that do not answer it. Empty unless it is stalled.
+    /// The nodes that do not answer it. Empty while it has the journal.
     cannot_call: Vec<FailedCall>,
     /// Why its disk takes no files, as a clause.
     disk_fault: Option<String>,
@@ -216,15 +216,18 @@ impl AdapterReport {
         self.proves_writes() && self.accepts_clients
     }
 
+    pub(super) fn lacks_journal(&self) -> bool {
+        (self.is_overdue || self.own.has(Trouble::NO_JOURNAL)) && !self.is_current
+    }
+
     /// Whether its clients' writes wait for the journal, and no other adapter takes them.
-    pub(super) fn is_stalled(&self) -> bool {
-        let lacks_journal = self.is_overdue || self.own.has(Trouble::NO_JOURNAL);
-        lacks_journal && !self.is_current && !self.is_forwarded
+    fn is_stalled(&self) -> bool {
+        self.lacks_journal() && !self.is_forwarded
     }
 
     /// Takes the nodes' answers to this adapter itself, which may differ from those to an operator.
     pub(super) fn note_failed_calls(&mut self, answers: &PollResult) {
-        if !self.is_stalled() {
+        if !self.lacks_journal() {
             return;
         }
         let failed = |node: &NodeView| {
@@ -399,10 +402,14 @@ impl SystemStatus {
         ];
         let verdict =
             StatusVerdict::worst(findings.into_iter().flatten(), self.view.problems.len());
-        if is_proven {
-            verdict.despite_writes()
-        } else {
-            verdict
+        let warns = matches!(
+            verdict.writes,
+            WriteAvailability::AtRisk | WriteAvailability::Stopped
+        );
+        match self.judge_forwarded(reports) {
+            Some(forwarded) if !warns => forwarded,
+            _ if is_proven => verdict.despite_writes(),
+            _ => verdict,
         }
     }
 
@@ -626,18 +633,7 @@ impl SystemStatus {
             }
             _ => "Writes".to_owned(),
         };
-        let leader = self.own_journal().and_then(|it| it.leader.as_deref());
-        let is_needed = |call: &FailedCall| {
-            call.node_id.is_none() || leader.is_none_or(|name| self.view.callee(call) == name)
-        };
-        // A member may have answered at two addresses.
-        let by_name = BTreeMap::from_iter(reports.iter().map(|it| (&*it.own.name, it)));
-        let calls = by_name
-            .into_iter()
-            .flat_map(|(name, report)| report.cannot_call.iter().map(move |call| (name, call)));
-        let cause = self
-            .view
-            .cause_of_calls(calls.filter(|(_, call)| is_needed(call)));
+        let cause = self.cause_among_adapters(reports.iter().filter(|it| it.is_stalled()));
         let mut verdict = match cause.or_else(|| self.cause_among_nodes()) {
             Some(OutageCause { fact, advice }) => StatusVerdict::stopped(&which, &fact, &advice),
             None => StatusVerdict::stopped(
@@ -653,6 +649,31 @@ impl SystemStatus {
             verdict.advice = format!("Clients of {serving} are served. {}", verdict.advice);
         }
         Some(verdict)
+    }
+
+    /// The links to the leader that these adapters lack.
+    fn cause_among_adapters<'a>(
+        &self,
+        reports: impl Iterator<Item = &'a AdapterReport>,
+    ) -> Option<OutageCause> {
+        let leader = self.own_journal().and_then(|it| it.leader.as_deref());
+        let is_needed = |call: &FailedCall| {
+            call.node_id.is_none() || leader.is_none_or(|name| self.view.callee(call) == name)
+        };
+        // A member may have answered at two addresses.
+        let by_name = BTreeMap::from_iter(reports.map(|it| (&*it.own.name, it)));
+        let calls = by_name
+            .into_iter()
+            .flat_map(|(name, report)| report.cannot_call.iter().map(move |call| (name, call)));
+        self.view
+            .cause_of_calls(calls.filter(|(_, call)| is_needed(call)))
+    }
+
+    /// An adapter that cannot call the leader forwards its clients only to one that is ready.
+    fn judge_forwarded(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
+        let cause = self.cause_among_adapters(reports.iter().filter(|it| it.is_forwarded))?;
+        let but = format!("{}, so another adapter serves those clients", cause.fact);
+        Some(StatusVerdict::limited(&but, &cause.advice))
     }
 
     fn judge_adapters(&self, reports: &[AdapterReport]) -> Option<StatusVerdict> {
@@ -683,7 +704,8 @@ impl SystemStatus {
             }
             _ if reports.is_empty() => Some(StatusVerdict::unknown(
                 "no adapter answers",
-                "Name an adapter with --endpoints, and check the certificate and the user for it (guides/monitoring.md).",
+                "Run this on an adapter's machine, or check --endpoints, the certificate and the user \
+                 (guides/monitoring.md).",
             )),
             _ => Some(
                 StatusVerdict::unknown(
@@ -746,7 +768,9 @@ fn disk_problem(fault: &str) -> String {
 
 /// A running adapter follows its journal, and appends to it every second.
 fn is_unused(journal: &JournalView) -> bool {
-    journal.leader.is_some() && (journal.readers.is_empty() || !journal.appended_recently)
+    let silence = journal.appended_ago_ms.map(Duration::from_millis);
+    let is_silent = silence.is_none_or(|it| it >= STALLED_AFTER);
+    journal.leader.is_some() && (journal.readers.is_empty() || is_silent)
 }
 
 fn no_adapter() -> StatusVerdict {
@@ -858,7 +882,7 @@ pub(super) mod tests {
                 role: if node_id == 1 { "leader" } else { "follower" }.into(),
                 voters: vec![1, 2, 3],
                 voter_sets: vec![(&BTreeSet::from([1, 2, 3])).into()],
-                appended_recently: true,
+                appended_ago_ms: Some(500),
                 archived_ms,
                 ..GroupStatus::default()
             }],
@@ -1038,7 +1062,21 @@ pub(super) mod tests {
         assert_eq!(sentence(nodes(None), &[stalled.clone(), serving]), expected);
         assert_eq!(sentence(own_view.clone(), &[stalled.clone()]), expected);
         stalled.is_forwarded = true;
-        assert!(sentence(own_view, &[stalled]).starts_with("It is unknown"));
+        assert_eq!(
+            sentence(own_view, &[stalled]),
+            "Writes work, but a cannot call n1 at n1, so another adapter serves those clients."
+        );
+    }
+
+    #[test]
+    fn the_nodes_show_an_outage_of_adapters_that_do_not_answer() {
+        let mut idle = nodes(None);
+        assert!(sentence(idle.clone(), &[]).starts_with("It is unknown"));
+        for node in idle.iter_mut().flat_map(|it| it.values_mut().flatten()) {
+            node.groups[0].appended_ago_ms = Some(10_000);
+        }
+        let expected = "Writes have stopped: no adapter is ready.";
+        assert_eq!(sentence(idle, &[]), expected);
     }
 
     #[test]
