@@ -13,7 +13,7 @@ fn record(deployment: &Deployment) -> Recorder {
         timeout: Duration::from_secs(60),
         ..Workload::default()
     };
-    Recorder::start(deployment, workload)
+    Recorder::start(deployment, workload).comparing_status(deployment)
 }
 
 /// Waits until the clients have 200 more acknowledgements.

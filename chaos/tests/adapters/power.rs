@@ -80,7 +80,7 @@ async fn power_cuts_lose_the_writes_of_etcd_without_syncs() {
         value_bytes: 4096,
         ..Workload::default()
     };
-    let recorder = Recorder::start(&members, workload);
+    let recorder = Recorder::start(&members, workload).comparing_status(&members);
     for _ in 0..20 {
         recorder.wait_for_write(member).await.unwrap();
     }
@@ -107,7 +107,7 @@ async fn cut_at_each_moment(setup: Setup, first_start: &[&str]) {
         pause: Duration::from_millis(10),
         ..Workload::default()
     };
-    let recorder = Recorder::start(&deployment, workload);
+    let recorder = Recorder::start(&deployment, workload).comparing_status(&deployment);
 
     for line in first_start {
         cut_at(&deployment, line).await;

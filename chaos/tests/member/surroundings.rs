@@ -88,7 +88,7 @@ async fn a_majority_may_move_and_an_address_may_be_reused() {
         let Some(deployment) = start_in_surroundings(setup).await else {
             return;
         };
-        let recorder = deployment.record();
+        let recorder = deployment.record().comparing_status(&deployment);
         let serves = wait_for_puts(&deployment, &ALL);
         let moved = deployment.during(Fault::NewAddress, &[1, 2], serves);
         moved.await.unwrap();

@@ -141,6 +141,11 @@ impl Recorder {
         }
     }
 
+    /// Whether a check has compared a status with the clients.
+    pub fn has_compared_status(&self) -> bool {
+        self.status.as_ref().is_some_and(StatusWatch::has_judged)
+    }
+
     fn check_status(&self) -> anyhow::Result<()> {
         let Some(status) = &self.status else {
             return Ok(());

@@ -113,6 +113,11 @@ impl StatusWatch {
         self.compare(&self.grants.lock())
     }
 
+    /// Whether a claim has been judged. A status that cannot be read would otherwise always pass.
+    pub(super) fn has_judged(&self) -> bool {
+        !self.has_lied.lock().is_empty()
+    }
+
     /// Judges the claims around which all `writes` have ended.
     pub(super) fn compare(&self, writes: &[EndedPut]) -> anyhow::Result<()> {
         let in_flight = writes.iter().find(|it| it.ended == it.sent);

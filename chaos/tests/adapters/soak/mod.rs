@@ -168,6 +168,7 @@ async fn soak(setup: Setup) {
         compare_and_compact(&deployment, revision).await;
     }
 
+    assert!(recorder.has_compared_status());
     let written = recorder.check(&deployment).await.unwrap().to_string();
     println!("    {:.0?}: {rounds} rounds, {written}", began.elapsed());
     assert_no_panic(&deployment);
