@@ -387,7 +387,7 @@ fn as_undelete(mut args: impl Iterator<Item = String>) -> Vec<String> {
             .split_once('=')
             .map_or((&word[..], false), |(flag, _)| (flag, true));
         match flag {
-            "--deleted" | "--json" | "--yes" => {}
+            "--deleted" | "--json" | "--yes" | "--restarted" => {}
             "--at" | "--until" | "--since" | "--timeline" | "--values" | "--user" => {
                 if !has_value {
                     args.next();

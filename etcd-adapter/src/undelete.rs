@@ -1,6 +1,8 @@
 //! `etcd-adapter undelete`: brings deleted keys back while the cluster runs, or returns one prefix
 //! to a moment.
 
+mod collector;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -31,10 +33,8 @@ use crate::places::connect;
 const CHECK_TRIES: u32 = 15;
 const CHECK_RETRY: Duration = Duration::from_secs(2);
 
-const RESTART_COLLECTOR: &str = "\
-Before you add --yes, restart the leading kube-controller-manager. Its garbage collector remembers deleted owners, and \
-may delete their dependents again, now or weeks later, although the owners are back. With Kubernetes 1.38, also restart \
-the controllers of these objects afterwards, because their watches can miss some of them.";
+const RESTART_WATCHERS: &str = "\
+If you run Kubernetes 1.38, restart the controllers a second time. That version has a bug that can hide restored objects from them.";
 
 const ONLY_THE_PAST: &str =
     "that adapter only shows the past: name one of the cluster with --endpoints";
@@ -54,8 +54,9 @@ was deleted on purpose, and the values are as old as the snapshot.";
 #[command(after_help = "\
 It undoes one group of deletions. If the selection has several, it lists them, each with its --at and --until. Without \
 --yes, it only prints its plan, and the whole command that carries it out. It never overwrites a key, unless --exact \
-is given. An interrupted run can be run again. The exit code is 0 if everything is back and has stayed, 3 if a group \
-must be chosen or a plan needs --yes, and 1 for a refusal or a partial result.
+is given. Objects with owners are written only after a restart of kube-controller-manager, for which it waits. An \
+interrupted run can be run again. The exit code is 0 if everything is back and has stayed, 3 if a group must be chosen \
+or a plan needs --yes or that restart, and 1 for a refusal or a partial result.
 
 Examples:
   etcd-adapter undelete --namespace shop
@@ -78,6 +79,10 @@ pub struct Args {
     /// Carry out the plan. Needs --at or a snapshot file, so that a second run takes the same moment
     #[arg(long)]
     yes: bool,
+    /// Confirm that kube-controller-manager has restarted since the deletions, or is stopped. Only
+    /// needed if the command says that it cannot check that
+    #[arg(long, requires = "yes")]
+    restarted: bool,
     /// Make one prefix equal to the moment: also overwrite and delete. Needs --at or a snapshot
     /// file. Stop the prefix's API servers first
     #[arg(long, conflicts_with = "unverified")]
@@ -132,8 +137,8 @@ impl Args {
             save,
         } = chosen;
         // Log in again after each long step, because tokens expire.
-        let target = self.target().await?;
-        let plan = undelete.plan(&target).await?;
+        let mut target = self.target().await?;
+        let mut plan = undelete.plan(&target).await?;
         print_plan(&plan, self.exact);
         if !plan.refusals.is_empty() {
             let refusals: String = plan
@@ -149,16 +154,33 @@ impl Args {
             }
             bail!("refused, and nothing was changed:{refusals}\nThen plan again: {command}");
         }
-        let planned = plan.writes().count();
-        if !self.yes && planned > 0 {
+        let needs_restart = self.needs_restart(&undelete, &plan).await;
+        if !self.yes && plan.writes().count() > 0 {
             if plan.skipped.values().any(|skip| skip.is_loss()) {
                 println!("If you follow the advice for a skipped key, plan again with: {command}");
+            }
+            if needs_restart {
+                collector::print_advice();
             }
             println!("To carry this out: {command} --yes");
             return Ok(CommandConclusion::Undecided(
                 "this was a dry run, and nothing was changed",
             ));
         }
+        if needs_restart && !self.restarted {
+            if let Some(conclusion) = self.await_restart(&undelete, &plan, &command).await? {
+                return Ok(conclusion);
+            }
+            // The cluster may have changed during the wait.
+            target = self.target().await?;
+            let shown = std::mem::replace(&mut plan, undelete.plan(&target).await?);
+            let keys = plan.writes().map(|write| &write.key);
+            if !keys.eq(shown.writes().map(|write| &write.key)) {
+                println!("The cluster has changed meanwhile, so this is the plan now:");
+                print_plan(&plan, self.exact);
+            }
+        }
+        let planned = plan.writes().count();
         let unsure = plan.unsure.clone();
         let mut done = UndeleteOutcome::default();
         // A dry run gets here only with a plan that has no writes.
@@ -199,6 +221,9 @@ impl Args {
             done.lost.len()
         );
         if self.yes && restored > 0 {
+            if needs_restart {
+                println!("{RESTART_WATCHERS}");
+            }
             println!("Done: restored {}.", plural(restored, "key"));
         } else {
             println!(
@@ -598,8 +623,5 @@ fn print_plan(plan: &UndeletePlan, is_exact: bool) {
              a new Service can get one of these ports too: {}.",
             ports.join(", ")
         );
-    }
-    if plan.has_dependents {
-        println!("{RESTART_COLLECTOR}");
     }
 }

@@ -4,10 +4,10 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use local_cluster::{Deployment, eventually, let_pass, run};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::{Etcdctl, compressible};
 
@@ -420,4 +420,77 @@ async fn an_undelete_says_what_has_stopped_it() {
     ctl.stdout(&["del", "app/a", "--user=alice:secret"]);
     expect("history app/a --deleted", 0, " alice ");
     assert!(!expect("undelete app/a --user=root:secret", 3, "1 to create").contains("secret"));
+}
+
+/// The clock of these controller managers is right. `kubernetes/undelete.rs` has a real one.
+#[tokio::test]
+async fn dependents_are_written_only_after_a_restart_of_the_collector() {
+    const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
+    const DEPENDENT: &str = "/registry/things/dependent";
+    for kinds in [&[][..], &["leases"]] {
+        let deployment = Deployment::separate(1).kinds(kinds).start().await.unwrap();
+        let Some(ctl) = Etcdctl::of(&deployment) else {
+            return;
+        };
+        let put_thing = async |name: &str, owners: Value| {
+            let metadata = json!({ "name": name, "uid": name, "ownerReferences": owners });
+            let thing = json!({ "apiVersion": "v1", "kind": "Thing", "metadata": metadata });
+            let key = format!("/registry/things/{name}");
+            let mut client = deployment.client(0);
+            client.put(&key, thing.to_string()).await.unwrap();
+        };
+        put_thing("owner", Value::Null).await;
+        deployment.split_all().await.unwrap();
+        let owner = json!([{ "kind": "Thing", "name": "owner", "uid": "owner" }]);
+        put_thing("dependent", owner).await;
+        let leases = kinds.first().map_or(&deployment, |it| deployment.kind(it));
+        let put_lease = async |holder: &str, acquired: SystemTime| {
+            let acquired = humantime::format_rfc3339_micros(acquired).to_string();
+            let spec = json!({ "holderIdentity": holder, "acquireTime": acquired });
+            let lease =
+                json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "spec": spec });
+            let mut client = leases.client(0);
+            client.put(LEASE, lease.to_string()).await.unwrap();
+        };
+        let delete = || ctl.stdout(&["del", DEPENDENT]);
+        let is_back = async || deployment.client(0).get(DEPENDENT).await.unwrap().is_some();
+
+        delete();
+        let selection = format!("undelete {DEPENDENT} --check-after=0s");
+        let plan = expect(&deployment, &selection, 3, "patch lease");
+        let line = format!("{selection} --at {} --yes", proposed(&plan));
+        expect(&deployment, &line, 3, "cannot read the Lease");
+        assert!(!is_back().await);
+        expect(&deployment, &format!("{line} --restarted"), 0, "Done");
+
+        // This collector is younger than the first deletion, but has seen the second.
+        let_pass(Duration::from_secs(6), "the allowance for a wrong clock").await;
+        let acquired = SystemTime::now();
+        put_lease("first", acquired).await;
+        delete();
+        let waiting = deployment.spawn(command(&deployment, &line)).unwrap();
+        waiting.wait_printed("names `first`").await.unwrap();
+        put_lease("undelete", acquired).await;
+        waiting.wait_printed("names `undelete`").await.unwrap();
+        assert!(!is_back().await);
+        put_lease("second", SystemTime::now()).await;
+        waiting.finish().await.unwrap();
+        assert!(is_back().await);
+
+        delete();
+        let_pass(Duration::from_secs(6), "the allowance for a wrong clock").await;
+        put_lease("third", SystemTime::now()).await;
+        expect(&deployment, &line, 0, "has restarted since the deletions");
+
+        // A leader takes a deleted Lease again, and goes on running.
+        delete();
+        let_pass(Duration::from_secs(6), "the allowance for a wrong clock").await;
+        let acquired = SystemTime::now();
+        let of_leases = Etcdctl::of(leases).unwrap();
+        of_leases.stdout(&["del", LEASE]);
+        put_lease("third", acquired).await;
+        let waiting = deployment.spawn(command(&deployment, &line)).unwrap();
+        waiting.wait_printed("names `third`").await.unwrap();
+        assert!(!is_back().await);
+    }
 }

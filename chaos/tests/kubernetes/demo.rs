@@ -23,6 +23,8 @@ use crate::support::Stack;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const NAMESPACES: &str = "/api/v1/namespaces";
+const CONTROLLERS: &str = "--controllers=namespace-controller,garbage-collector-controller,\
+    deployment-controller,replicaset-controller";
 /// The kubelets that the load imitates. Each renews its lease once a second, ten times as often as
 /// a real one.
 const KUBELETS: u32 = 30;
@@ -156,10 +158,6 @@ fn say(text: impl std::fmt::Display) {
 /// Shows what a command has printed.
 fn show(printed: &str) {
     printed.lines().for_each(|line| say(format!("  {line}")));
-}
-
-fn show_line(printed: &str, text: &str) {
-    show(printed.lines().find(|line| line.contains(text)).unwrap());
 }
 
 struct Demo {
@@ -302,14 +300,12 @@ impl Demo {
 
     async fn undelete(&self) {
         heading("4. A deleted namespace comes back");
-        let controllers =
-            "--controllers=namespace-controller,deployment-controller,replicaset-controller";
-        let flags = [controllers, "--leader-elect=false", "--kube-api-qps=200"];
-        let _controllers = self
-            .stack
-            .plane
-            .controller_manager_with(&self.server, &flags)
-            .unwrap();
+        let start_controllers = || {
+            let flags = [CONTROLLERS, "--kube-api-qps=200"];
+            let plane = &self.stack.plane;
+            plane.controller_manager_with(&self.server, &flags).unwrap()
+        };
+        let controllers = start_controllers();
         // The objects of another namespace show `undelete` that the API server can still decode
         // these kinds.
         self.furnish("blog").await;
@@ -323,19 +319,24 @@ impl Demo {
         let advice = plan
             .lines()
             .find_map(|line| line.strip_prefix("To carry this out: etcd "));
+        let restart = plan.lines().find_map(|line| line.strip_prefix("kubectl "));
         let began = Instant::now();
+        self.kubectl(restart.unwrap()).await;
         let undelete = self.command(advice.unwrap());
-        undelete.wait_printed("keys are written").await.unwrap();
+        eventually("the leader exits", async || controllers.end().is_some())
+            .await
+            .unwrap();
+        // A kubelet would do this.
+        let _controllers = start_controllers();
+        undelete.wait_printed("The final check").await.unwrap();
         let took = began.elapsed().as_secs_f64();
-        say("  ...");
-        show_line(&undelete.printed(), "keys are written");
         self.wait_for_pods("shop").await;
-        show_line(&undelete.finish().await.unwrap(), "Done: ");
+        show(&undelete.finish().await.unwrap());
         self.kubectl("get deployments,services,secrets --namespace shop --output name")
             .await;
         assert_eq!(self.objects("shop").await, before);
         say(format!(
-            "After {took:.1} s the objects were back, with the same UIDs. The Deployment has made new Pods."
+            "After {took:.0} s the objects were back, with the same UIDs. The Deployment has made new Pods."
         ));
         say(self.take_calls().await);
     }
@@ -481,10 +482,8 @@ impl Demo {
     /// Shows and runs a command of kubectl.
     async fn kubectl(&self, line: &str) {
         say(format!("  $ kubectl {line}"));
-        let args: Vec<_> = line.split(' ').collect();
-        let command = self.stack.plane.kubectl_command(&self.server, &args);
-        let running = self.stack.deployment.spawn(command.unwrap()).unwrap();
-        show(&running.finish().await.unwrap());
+        let line = format!("kubectl {line}");
+        show(&self.stack.kubectl(&self.server, &line).await);
     }
 
     async fn furnish(&self, namespace: &str) {

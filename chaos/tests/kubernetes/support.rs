@@ -22,6 +22,14 @@ pub fn adapters(count: usize) -> Setup {
 }
 
 impl Stack {
+    /// Runs a command line of kubectl whose words have no spaces, and returns its output.
+    pub async fn kubectl(&self, server: &Component, line: &str) -> String {
+        let words = line.split(' ').skip(1).map(|word| word.trim_matches('\''));
+        let command = self.plane.kubectl_command(server, &Vec::from_iter(words));
+        let running = self.deployment.spawn(command.unwrap()).unwrap();
+        running.finish().await.unwrap()
+    }
+
     pub async fn start(count: usize) -> Stack {
         Stack::start_under(plane(), adapters(count)).await
     }

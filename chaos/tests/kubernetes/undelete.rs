@@ -63,7 +63,7 @@ async fn delete_namespaces(rounds: usize) {
         let (plan, command) = cluster.plan(&format!("-n {shop}")).await;
         assert!(plan.contains("reserve a node port"), "{plan}");
         assert!(
-            plan.contains("restart the leading kube-controller-manager") && plan.contains("2 pods"),
+            plan.contains("kube-controller-manager must restart") && plan.contains("2 pods"),
             "{plan}"
         );
         let flags = history.rsplit_once("--at ").unwrap().1.trim();
@@ -73,7 +73,8 @@ async fn delete_namespaces(rounds: usize) {
         );
         cluster.restart_controllers().await;
         let undelete = cluster.tool(&command);
-        undelete.wait_printed("keys are written").await.unwrap();
+        undelete.wait_printed("The final check").await.unwrap();
+        assert!(undelete.printed().contains("has restarted since"));
         cluster.wait_for_pods(&shop).await;
         checks.push((shop, before, undelete));
     }
@@ -208,12 +209,11 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
 /// the one that the collector watches. It then asks its cache of absent owners, and not the API
 /// server.
 #[tokio::test]
-#[ignore = "make test-kubernetes"]
-async fn only_a_restart_makes_the_collector_forget_an_owner() {
+async fn an_undelete_waits_until_the_collector_has_forgotten_the_owner() {
     let Some(mut cluster) = Cluster::start().await else {
         return;
     };
-    cluster.restart_controllers().await;
+    cluster.wait_for_collector().await;
     let api = cluster.api.clone();
     let all = path("widgets", "default");
     let mut owner = api.create(&all, widget("owner", None)).await.unwrap();
@@ -234,17 +234,28 @@ async fn only_a_restart_makes_the_collector_forget_an_owner() {
 
     let (_, command) = cluster.plan("/registry/example.com/widgets/default/").await;
     let command = format!("{command} --check-after=15s");
-    // In the second run, the owner has existed for many seconds before its dependent is written.
-    for _ in 0..2 {
-        let failed = cluster.tool(&command).finish().await.unwrap_err();
-        assert!(
-            failed.contains("examined: it was deleted again")
-                && failed.contains("1 keys are not back"),
-            "{failed}"
-        );
-    }
-    cluster.restart_controllers().await;
-    cluster.tool(&command).finish().await.unwrap();
+    // A false confirmation shows what happens without the wait.
+    let unguarded = cluster.tool(&format!("{command} --restarted"));
+    let failed = unguarded.finish().await.unwrap_err();
+    assert!(
+        failed.contains("examined: it was deleted again") && failed.contains("1 key is not back"),
+        "{failed}"
+    );
+
+    let undelete = cluster.tool(&command);
+    undelete.wait_printed("Waiting for").await.unwrap();
+    let printed = undelete.printed();
+    let step = printed.lines().find(|line| line.starts_with("kubectl "));
+    let stack = &cluster.stack;
+    stack.kubectl(&cluster.server, step.unwrap()).await;
+    let old = cluster.controllers.as_ref().unwrap();
+    eventually("the leader exits", async || old.end().is_some())
+        .await
+        .unwrap();
+    assert!(!undelete.printed().contains("The final check"));
+    cluster.start_controllers();
+    undelete.finish().await.unwrap();
+    cluster.wait_for_collector().await;
     assert_eq!(cluster.objects("default").await, before);
     cluster.stop().await;
 }
@@ -395,7 +406,7 @@ impl Cluster {
 
     fn start_controllers(&mut self) {
         self.controllers = None;
-        let flags = [CONTROLLERS, "--leader-elect=false", "--kube-api-qps=200"];
+        let flags = [CONTROLLERS, "--kube-api-qps=200"];
         self.controllers = Some(
             self.stack
                 .plane
@@ -404,9 +415,13 @@ impl Cluster {
         );
     }
 
-    /// Returns once the new garbage collector watches widgets.
     async fn restart_controllers(&mut self) {
         self.start_controllers();
+        self.wait_for_collector().await;
+    }
+
+    /// Returns once the garbage collector watches widgets.
+    async fn wait_for_collector(&self) {
         let absent = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "none", "uid": "none" } });
         let all = path("widgets", "kube-system");
         self.api

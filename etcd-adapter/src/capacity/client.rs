@@ -65,8 +65,16 @@ impl StoredPartitionTable {
 impl AdapterConnectionFlags {
     /// Connects to the first endpoint that answers, and reads the table.
     pub async fn open(&self) -> anyhow::Result<(AdapterClient<'_>, StoredPartitionTable)> {
+        self.open_at(&self.endpoints).await
+    }
+
+    /// The same, with other endpoints than those of the flags.
+    pub async fn open_at(
+        &self,
+        endpoints: &[String],
+    ) -> anyhow::Result<(AdapterClient<'_>, StoredPartitionTable)> {
         let mut failures = Vec::new();
-        for endpoint in &self.endpoints {
+        for endpoint in endpoints {
             let opened = async {
                 let channel = self.access.channel(endpoint)?;
                 let token = self.access.log_in(channel.clone()).await?;

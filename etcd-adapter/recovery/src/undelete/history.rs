@@ -275,7 +275,7 @@ fn with_inferred(
     all
 }
 
-fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
+pub(super) fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
     AdapterEnv {
         observer: Some(observer),
         ..env.clone()

@@ -18,6 +18,7 @@
 //! 6. Unless the undelete is exact or reads a snapshot file, it writes only the keys that the
 //!    chosen deletions have removed. Any other deletion may have been meant.
 
+mod collector;
 mod deleted;
 mod hidden;
 pub mod history;
@@ -38,6 +39,7 @@ use etcd_state::mvcc::Revision;
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
+pub use self::collector::EncryptedLease;
 use self::deleted::DeletedKeys;
 use self::history::FoundDeletions;
 pub use self::keys::{KeySelection, printable};
@@ -75,6 +77,8 @@ pub struct UndeleteJob {
     mode: UndeleteOverwriteMode,
     old: VersionByKey,
     deleted: DeletedKeys,
+    /// When the deletions began, in milliseconds since 1970. A snapshot file does not show that.
+    deleted_ms: Option<u64>,
     /// The keys that have the names of owners. A reference names a kind, from which the key does
     /// not follow.
     owners: BTreeSet<Bytes>,
@@ -124,6 +128,8 @@ impl UndeleteJob {
             .into_iter()
             .map(|row| (row.key.to_vec().into(), KeyVersion::of_row(&row)))
             .collect();
+        let first_group = deletions.as_ref().and_then(|it| it.groups.first());
+        let deleted_ms = first_group.and_then(|group| group.began.time_ms);
         let keys = deletions.map(|deletions| deletions.rewind(&mut old));
         old.retain(|key, item| selection.has(key, item));
         // Otherwise a mistyped name would look like a success, and an exact undelete would delete
@@ -164,6 +170,7 @@ impl UndeleteJob {
             mode,
             old,
             deleted,
+            deleted_ms,
             owners,
         })
     }

@@ -17,8 +17,8 @@ pub fn read(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// A Service, a claim, a definition, a finished Job and a suspended one, each in protobuf and in
-/// JSON, an encrypted value, and a compressed one.
+/// A Service, a claim, a definition, a finished Job, a suspended one and a Lease, each in protobuf
+/// and in JSON, an encrypted value, and a compressed one.
 pub fn corpus() -> Vec<Vec<u8>> {
     let text = |number, text: &str| field(number, &[text.into()]);
     let object = |api_version, kind, meta: &[Vec<u8>], spec: &[Vec<u8>]| {
@@ -62,6 +62,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
         let status = field(3, &[condition]);
         [b"k8s\0".to_vec(), type_meta, field(2, &[status])].concat()
     };
+    let acquired = field(3, &[vec![1 << 3, 7, 2 << 3], varint(5_000_000)]);
     vec![
         object("v1", "Service", &meta, &[field(1, &[vec![5 << 3, 80]]), addresses, vec![12 << 3, 81]]),
         br#"{"apiVersion":"v1","kind":"Service","metadata":{"name":"web","namespace":"shop","uid":"u1",
@@ -83,6 +84,10 @@ pub fn corpus() -> Vec<Vec<u8>> {
         job("Suspended"),
         br#"{"apiVersion":"batch/v1","kind":"Job","status":{"conditions":[{"type":"Suspended","status":"True"},
             {"type":"Failed","status":"False"}]}}"#
+            .to_vec(),
+        object("coordination.k8s.io/v1", "Lease", &[], &[text(1, "cp1"), acquired]),
+        br#"{"apiVersion":"coordination.k8s.io/v1","kind":"Lease",
+            "spec":{"holderIdentity":"cp1","acquireTime":"1970-01-01T00:00:07.005000Z"}}"#
             .to_vec(),
         b"k8s:enc:aescbc:v1:key1:\x93\x07".to_vec(),
         compress(&job("Complete")),

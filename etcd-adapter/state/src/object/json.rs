@@ -3,7 +3,8 @@
 use serde_json::Value as Json;
 
 use super::{
-    CLAIM, DEFINITION, JOB, KubernetesObject, OwnerReference, SERVICE, by_time, finishes_job,
+    CLAIM, DEFINITION, JOB, KubernetesObject, LEASE, LeaseHolder, OwnerReference, SERVICE, by_time,
+    finishes_job,
 };
 
 pub(super) fn read(bytes: &[u8]) -> Option<KubernetesObject> {
@@ -52,6 +53,12 @@ pub(super) fn read(bytes: &[u8]) -> Option<KubernetesObject> {
                 .map(|it| (text(&it["type"]), text(&it["status"])))
                 .any(finishes_job)
         }
+        LEASE => {
+            object.holder = time_ms(&spec["acquireTime"]).map(|acquired_ms| LeaseHolder {
+                identity: text(&spec["holderIdentity"]),
+                acquired_ms,
+            })
+        }
         DEFINITION => {
             object.versions = list(&spec["versions"])
                 .map(|version| text(&version["name"]))
@@ -64,6 +71,12 @@ pub(super) fn read(bytes: &[u8]) -> Option<KubernetesObject> {
 
 fn text(json: &Json) -> String {
     json.as_str().unwrap_or_default().to_owned()
+}
+
+fn time_ms(json: &Json) -> Option<u64> {
+    let time = humantime::parse_rfc3339(json.as_str()?).ok()?;
+    let since_1970 = time.duration_since(std::time::UNIX_EPOCH).ok()?;
+    since_1970.as_millis().try_into().ok()
 }
 
 fn list(json: &Json) -> impl Iterator<Item = &Json> {

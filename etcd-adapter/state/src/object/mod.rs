@@ -20,6 +20,7 @@ const KEY_NAME_BYTES_MAX: usize = 256;
 const SERVICE: (&str, &str) = ("", "Service");
 const CLAIM: (&str, &str) = ("", "PersistentVolumeClaim");
 const JOB: (&str, &str) = ("batch", "Job");
+const LEASE: (&str, &str) = ("coordination.k8s.io", "Lease");
 const DEFINITION: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
 
 /// What a stored value holds.
@@ -55,6 +56,26 @@ pub struct KubernetesObject {
     pub volume: String,
     /// Whether a Job has completed or failed, so that its controller starts no more Pods.
     pub is_finished: bool,
+    /// The holder of a Lease that has an `acquireTime`.
+    pub holder: Option<LeaseHolder>,
+}
+
+/// The process that has won a leader election.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseHolder {
+    pub identity: String,
+    /// When it began to lead, by its own clock, in milliseconds since 1970.
+    pub acquired_ms: u64,
+}
+
+impl LeaseHolder {
+    /// Whether another process has won the Lease since `earlier`. An operator's patch changes only
+    /// the identity, and a leader that gives the Lease up leaves it empty.
+    pub fn has_replaced(&self, earlier: &LeaseHolder) -> bool {
+        !self.identity.is_empty()
+            && self.identity != earlier.identity
+            && self.acquired_ms != earlier.acquired_ms
+    }
 }
 
 /// An owner reference.
@@ -195,6 +216,12 @@ mod tests {
         );
         let finished: Vec<_> = objects[6..10].iter().map(|job| job.is_finished).collect();
         assert_eq!(finished, [true, true, false, false]);
+        let holder = LeaseHolder {
+            identity: "cp1".into(),
+            acquired_ms: 7_005,
+        };
+        assert_eq!(objects[10].holder, Some(holder));
+        assert_eq!(objects[10], objects[11]);
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //! never change.
 
 use super::{
-    CLAIM, DEFINITION, JOB, KubernetesObject, OwnerReference, SERVICE, by_time, finishes_job,
+    CLAIM, DEFINITION, JOB, KubernetesObject, LEASE, LeaseHolder, OwnerReference, SERVICE, by_time,
+    finishes_job,
 };
 
 #[derive(Clone, Copy)]
@@ -58,6 +59,18 @@ pub(super) fn read(envelope: &[u8]) -> Option<KubernetesObject> {
             let status = body.message(3)?;
             let conditions = status.each(1, |it| Some((it.text(1)?, it.text(2)?)))?;
             object.is_finished = conditions.into_iter().any(finishes_job);
+        }
+        LEASE => {
+            let spec = body.message(2)?;
+            let time = spec.message(3)?;
+            let (seconds, nanoseconds) = (time.number(1), time.number(2));
+            let acquired_ms = seconds
+                .checked_mul(1_000)?
+                .checked_add(nanoseconds / 1_000_000)?;
+            object.holder = (seconds > 0).then_some(LeaseHolder {
+                identity: spec.text(1)?,
+                acquired_ms,
+            });
         }
         DEFINITION => object.versions = body.message(2)?.each(7, |version| version.text(1))?,
         _ => {}
