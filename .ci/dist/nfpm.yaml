@@ -25,6 +25,7 @@ contents:
   - {src: bin/*, dst: /usr/bin/}
   # Not in PATH, and not where a package of stock etcd has a file.
   - {src: ../../bin/etcd-adapter, dst: /usr/lib/kube-journal/etcd, type: symlink}
+  - {src: drop-in/journal-kubeadm, dst: /usr/lib/kube-journal/}
   - {src: deploy/*.service, dst: /usr/lib/systemd/system/}
   - {src: deploy/store.mount, dst: '/usr/lib/systemd/system/run-etcd\x2dadapter.mount'}
   # Mounted at each boot, because a static pod needs it too.

@@ -26,6 +26,7 @@ COPY --from=stock /usr/local/bin/etcdctl /usr/local/bin/etcdutl /usr/local/bin/
 COPY --from=stock /usr/local/bin/etcd /usr/local/bin/etcd.stock
 COPY --from=build /source/target/release/journal-server /source/target/release/journal \
     /source/target/release/etcd-adapter /usr/local/bin/
+COPY etcd-adapter/deploy/journal-kubeadm /usr/local/bin/
 RUN ln -s etcd-adapter /usr/local/bin/etcd
 COPY LICENSE /usr/share/doc/kube-journal/
 CMD ["etcd"]

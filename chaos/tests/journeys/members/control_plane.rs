@@ -25,16 +25,15 @@ impl Programs {
         let etcdctl = peer("etcdctl")?;
         let apiserver = installed(".ci/peers/conda", &["kube-apiserver"])?;
         let prometheus = installed(".ci/peers/prometheus", &[])?;
+        let shims = repository().join("chaos/cluster/shim/machine");
         Some(Programs(vec![
             ("etcd", stock.etcd),
             ("etcdutl", stock.etcdutl),
             ("etcdctl", etcdctl),
             ("kubeadm", apiserver.with_file_name("kubeadm")),
             ("kubectl", apiserver.with_file_name("kubectl")),
-            (
-                "kubelet",
-                repository().join("chaos/cluster/shim/machine/kubelet"),
-            ),
+            ("kubelet", shims.join("kubelet")),
+            ("crictl", shims.join("crictl")),
             ("prometheus", prometheus.join("prometheus")),
         ]))
     }
@@ -59,7 +58,7 @@ pub fn page(name: &str) -> DocPage {
 }
 
 pub struct ControlPlane {
-    /// A shell on each machine, with the function `change_etcd` of guides/migrate.md.
+    /// A shell on each machine, which has the script of guides/migrate.md.
     pub hosts: Vec<Shell>,
     /// The members, for clients with the API server's certificate.
     pub servers: Vec<Server>,
@@ -134,13 +133,12 @@ impl ControlPlane {
             "apiserver-etcd-client.key",
         ]
         .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
-        let host = machine
-            .shell()
-            .after(&page("guides/migrate").block("Set up your shell", "change_etcd() {"));
-        (
-            host.replacing("sleep 1;", "sleep 0.1;"),
-            machine.server("etcd", CertificateFiles { ca, cert, key }),
-        )
+        let host = machine.shell();
+        let install = page("guides/migrate").block("1. Install the script", "install ");
+        let install = install.replace("/path/to/kube-journal-0.1.0-linux-amd64", RELEASE);
+        host.run(&install).await.unwrap();
+        let server = machine.server("etcd", CertificateFiles { ca, cert, key });
+        (host, server)
     }
 
     /// Ends a machine and its disk for good.
@@ -154,6 +152,8 @@ impl ControlPlane {
     pub async fn renew(&mut self, site: &Site, index: usize) {
         let machine = boot(site, index).await;
         let (host, server) = self.install(&machine).await;
+        let tool = format!("ln -s {RELEASE}/drop-in/etcd /usr/local/bin");
+        host.run(&tool).await.unwrap();
         let ours = "sed -i 's|image: .*|image: REGISTRY/etcd:3.6.18-0.1.0|' /etc/kubernetes/manifests/etcd.yaml";
         host.run(ours).await.unwrap();
         host.run(&page("guides/members").block("Replace a member", "while pgrep"))
@@ -215,7 +215,7 @@ fn kubeadm(machine: &Machine) -> String {
         .join(",");
     format!(
         r#"mount --mkdir --bind /mnt/programs /opt/programs
-ln -s /opt/programs/{{etcdctl,etcdutl,kubeadm,kubectl,kubelet,prometheus}} /usr/local/bin
+ln -s /opt/programs/{{crictl,etcdctl,etcdutl,kubeadm,kubectl,kubelet,prometheus}} /usr/local/bin
 cat >/tmp/kubeadm.yaml <<END
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration

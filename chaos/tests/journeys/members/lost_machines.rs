@@ -3,7 +3,7 @@
 use local_cluster::installed::{Shell, Site};
 
 use super::control_plane::{ControlPlane, page};
-use super::{Journey, set_up};
+use super::{Journey, with_certificates};
 
 const HEADING: &str = "Recover";
 
@@ -14,7 +14,7 @@ impl Journey {
         for index in [1, 2, 0] {
             self.cluster.destroy(index);
             if index == 0 {
-                self.operator = set_up(&self.cluster.hosts[1]).await;
+                self.operator = with_certificates(&self.cluster.hosts[1]);
             }
             self.operator_for(index)
                 .until(&page("guides/members").block("Replace a member", "member remove"))
@@ -22,7 +22,7 @@ impl Journey {
                 .unwrap();
             self.add(site, index).await;
         }
-        self.operator = set_up(&self.cluster.hosts[0]).await;
+        self.operator = with_certificates(&self.cluster.hosts[0]);
     }
 
     /// `cp1` is stopped while the others acknowledge writes, and then their machines are lost.

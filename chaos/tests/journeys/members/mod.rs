@@ -5,6 +5,7 @@ mod addresses;
 mod control_plane;
 mod disks;
 mod lost_machines;
+mod mistakes;
 mod ports;
 
 use control_plane::{ControlPlane, Programs, page};
@@ -22,7 +23,9 @@ async fn members_work_as_their_pages_say() {
     let mut journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
 
     let writer = journey.cluster.record().await;
+    journey.err_before_the_switch().await;
     journey.install().await;
+    journey.err_after_the_switch().await;
     journey.replace_the_machines(&site).await;
     let early = writer.check(&journey.cluster.servers).await.unwrap();
     // This comes before the archive, which would hold an uncertain part of the writes that the
@@ -63,7 +66,7 @@ struct Journey {
 
 impl Journey {
     async fn begin(cluster: ControlPlane) -> Journey {
-        let operator = set_up(&cluster.hosts[0]).await;
+        let operator = with_certificates(&cluster.hosts[0]);
         Journey {
             members: operator.run("etcdctl member list").await.unwrap(),
             cluster,
@@ -73,20 +76,17 @@ impl Journey {
 
     async fn install(&self) {
         let guide = page("guides/migrate");
-        let name = guide.block("First, let the API servers fail over", "openssl");
-        for host in &self.cluster.hosts {
-            with_certificates(host).run(&name).await.unwrap();
+        for (heading, command) in [
+            ("2. Check the prerequisites", "check"),
+            ("3. Let the API servers fail over", "failover"),
+            ("4. Start the switch", "switch"),
+        ] {
+            self.cluster.on_all(&guide.block(heading, command)).await;
         }
-        self.cluster
-            .on_all(&guide.block("2. Change the image", "image: "))
-            .await;
-        self.cluster
-            .on_all(&guide.block("3. Start the switch", "ETCD_ENGINE"))
-            .await;
         self.wait_for_engine("journal").await;
         self.assert_same_members().await;
         self.operator
-            .until(&guide.block("4. Check the result", "etcd status"))
+            .until(&guide.block("Check the result", "etcd status"))
             .await
             .unwrap();
         self.the_name_outlasts_a_renewal_and_its_member().await;
@@ -180,7 +180,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 
     async fn upgrade(&self) {
         self.cluster
-            .on_all(&page("guides/upgrade").block("Upgrade kube-journal", "image: "))
+            .on_all(&page("guides/upgrade").block("Upgrade kube-journal", "image "))
             .await;
     }
 
@@ -255,13 +255,16 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
     async fn leave_for_etcd(&self) {
         let guide = page("guides/rollback");
         self.cluster
-            .on_all(&guide.block("1. Switch back", "ETCD_ENGINE"))
+            .on_all(&guide.block("1. Switch back", "switch-back"))
             .await;
         self.wait_for_engine("etcd").await;
         for host in &self.cluster.hosts {
             host.until("! pgrep -x etcd-archiver").await.unwrap();
+            let keeps =
+                "curl -sS 'http://localhost:2381/readyz?verbose' | grep 'keeps the journal'";
+            host.until(&format!("! {keeps}")).await.unwrap();
             let host = host.replacing("STOCK_IMAGE", &self.cluster.stock_image);
-            host.run(&guide.block("2. Put stock etcd back", "image: "))
+            host.run(&guide.block("2. Put stock etcd back", "image "))
                 .await
                 .unwrap();
             host.run("[ /proc/$(pgrep -x etcd)/exe -ef /opt/programs/etcd ]")
@@ -271,8 +274,8 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
     }
 
     async fn wait_for_engine(&self, engine: &str) {
-        let watch = page("guides/migrate")
-            .block("3. Start the switch", "curl")
+        let watch = page("guides/rollback")
+            .block("1. Switch back", "curl")
             .replace("curl", "curl -sS");
         let serves =
             format!("page=$({watch}); echo \"$page\"; [[ $page = *'engine {engine}'*$'\\nok' ]]");
@@ -304,16 +307,6 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
             acknowledged
         );
     }
-}
-
-/// Installs the program on a member's machine, and returns a shell for its commands.
-async fn set_up(host: &Shell) -> Shell {
-    let guide = page("guides/migrate");
-    let host = host.replacing("/path/to/kube-journal-0.1.0-linux-amd64", RELEASE);
-    host.run(&guide.block("Set up your shell", "install "))
-        .await
-        .unwrap();
-    with_certificates(&host)
 }
 
 /// A shell in which `etcdctl` has its certificates.
