@@ -14,6 +14,7 @@ use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::undelete::history::{self, FoundDeletions, KeyEvent};
 use etcd_recovery::undelete::{HistorySource, KeySelection, ReplayWindow, printable};
 use etcd_server::config::ConfigLoadError;
+use journal_server::view::format::plural;
 use proto::Position;
 use proto::tool::TOOL;
 use tokio::sync::mpsc;
@@ -318,9 +319,9 @@ pub fn describe(deletions: &FoundDeletions) -> String {
     let mut lines = vec!["Groups of deletions:".to_owned()];
     for group in groups {
         lines.push(format!(
-            "  {}: {} keys, beginning with {}: {}",
+            "  {}: {}, beginning with {}: {}",
             group.began,
-            group.keys,
+            plural(group.keys, "key"),
             printable(&group.first_key),
             span(group.began.until, group.until)
         ));
@@ -353,7 +354,7 @@ pub fn describe(deletions: &FoundDeletions) -> String {
     }
     if unlisted > 0 {
         lines.push(format!(
-            "These are the newest and the largest groups, and {unlisted} others are not listed. To find one of those, \
+            "These are the newest and the largest groups, without {unlisted} more. To find one of those, \
              select fewer keys. Or look up its first deletion with `{TOOL} history --deleted`, and pass that \
              position alone as --at."
         ));

@@ -18,6 +18,7 @@ use etcd_recovery::transfer::{
 use etcd_replica::partitions::{PartitionTableOrigin, TABLE_KEY};
 use etcd_replica::store::{RocksOptions, Store};
 use journal_client::{FillingPublishOutcome, JournalFillingKind};
+use journal_server::view::format::plural;
 use proto::tool::TOOL;
 
 use crate::flags::{JournalFlags, WorkDirFlags};
@@ -94,8 +95,8 @@ pub fn print_partitions(content: &ClusterContent) -> anyhow::Result<()> {
             println!("It holds a Kubernetes cluster, which gets the built-in partitions.")
         }
         PartitionTableOrigin::Key(_) => println!(
-            "It has a partition table with {} partitions.",
-            in_force.all().len()
+            "It has a partition table with {}.",
+            plural(in_force.all().len(), "partition")
         ),
         PartitionTableOrigin::Invalid(why) => {
             println!("Its key {TABLE_KEY} is ignored, for the built-in partitions: {why}.")

@@ -188,13 +188,14 @@ impl Args {
         let count = done.written.len();
         written.with_context(|| {
             format!(
-                "stopped after {count} of {planned} keys. Remove the cause, and run this again: {command} --yes\nThe cause"
+                "stopped after {count} of {}. Remove the cause, and run this again: {command} --yes\nThe cause", plural(planned, "key")
             )
         })?;
         let restored = count + done.restored.len();
         if self.yes && restored > 0 {
             println!(
-                "{count} keys are written. The final check follows in {:?}.",
+                "Wrote {}. The final check follows in {:?}.",
+                plural(count, "key"),
                 self.check_after
             );
             sleep(self.check_after).await;
@@ -209,16 +210,16 @@ impl Args {
         if let Some(key) = unsure.iter().find(|key| done.lost.contains_key(*key)) {
             let key = printable(key);
             bail!(
-                "{} keys are not back. {key} was probably being deleted at that moment already. Wait until it is \
+                "{} did not come back. {key} was probably being deleted at that moment already. Wait until it is \
                  gone, find its previous change with `{TOOL} history {key}`, and plan again with that position as --at",
-                done.lost.len()
+                plural(done.lost.len(), "key")
             );
         }
         ensure!(
             done.lost.is_empty(),
-            "{} keys are not back. If keys were deleted again or meanwhile, stop what deletes them, and restart the \
+            "{} did not come back. If keys were deleted again or meanwhile, stop what deletes them, and restart the \
              leading kube-controller-manager. Once you have removed the causes, plan again with: {command}",
-            done.lost.len()
+            plural(done.lost.len(), "key")
         );
         if self.yes && restored > 0 {
             if needs_restart {
@@ -535,9 +536,10 @@ fn print_deletions(deletions: &history::FoundDeletions) {
     let younger = deletions.younger();
     if younger > 0 {
         println!(
-            "{younger} of the deleted keys were created or changed after the moment. To get their last values, first \
+            "{} had changes between the moment and the deletion. To get their last values, first \
              undelete with the later position that `{TOOL} history` shows for their deletion, because no run \
-             overwrites a key."
+             overwrites a key.",
+            plural(younger, "key")
         );
     }
 }
@@ -583,10 +585,10 @@ fn print_plan(plan: &UndeletePlan, is_exact: bool) {
     }
     if plan.opaque > 0 {
         println!(
-            "{} values are encrypted or unreadable, so their owners and deletion times are not checked. Kubernetes \
+            "Owners and deletion times are not checked in {}, because of encryption or an unknown format. Kubernetes \
              deletes an object again that comes back with a deletion time. If that happens, wait until it is gone, \
              and pass the position of its previous change as --at, which `{TOOL} history` shows.",
-            plan.opaque
+            plural(plan.opaque, "value")
         );
     }
     let writes: Vec<_> = counts[..if is_exact { 3 } else { 1 }]
@@ -595,7 +597,7 @@ fn print_plan(plan: &UndeletePlan, is_exact: bool) {
         .collect();
     let skipped = plan.skipped.len() + plan.transient.values().sum::<usize>();
     println!(
-        "{}, {} exist, {skipped} skipped.",
+        "{}, {} existing, {skipped} skipped.",
         writes.join(", "),
         plan.existing
     );
@@ -603,7 +605,7 @@ fn print_plan(plan: &UndeletePlan, is_exact: bool) {
         let kinds: Vec<_> = plan
             .transient
             .iter()
-            .map(|(kind, count)| format!("{count} {kind}"))
+            .map(|(kind, count)| format!("{kind} ({count})"))
             .collect();
         println!(
             "Skipped because their controllers or clients make them anew: {}.",
@@ -612,8 +614,8 @@ fn print_plan(plan: &UndeletePlan, is_exact: bool) {
     }
     if plan.deleted_later > 0 {
         println!(
-            "{} other keys of that moment stay deleted, because these deletions did not remove them.",
-            plan.deleted_later
+            "{} of that moment will stay deleted, because other deletions were the cause.",
+            plural(plan.deleted_later, "other key")
         );
     }
     if !plan.node_ports.is_empty() {

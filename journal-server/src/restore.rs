@@ -27,6 +27,7 @@ use proto::{JournalName, Position};
 
 use crate::api::stopped_journal;
 use crate::state::stem;
+use crate::view::format::plural;
 
 /// The new journal begins this many positions before the first entry to copy. Each leader that is
 /// elected before the copy starts uses up one position, and must not take the position of that
@@ -247,8 +248,10 @@ pub async fn restore(
     let published =
         published.with_context(|| format!("{name} may not be restored: run the command again"))?;
     report(format!(
-        "{name} is restored with {entries} entries, from {} to {}",
-        source.start, source.tail
+        "{name} is restored with {}, from {} to {}",
+        plural(entries, "entry"),
+        source.start,
+        source.tail
     ));
     if let Some(advice) = limits_advice(name, source.retention) {
         report(advice);

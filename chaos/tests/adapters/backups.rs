@@ -113,7 +113,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         (&["restore", "--from"], "restored"),
     ] {
         let filled = fill(command, "operator", name).unwrap();
-        assert!(filled.contains("2 keys, 1 leases and 2 users"), "{filled}");
+        assert!(filled.contains("2 keys, 1 lease and 2 users"), "{filled}");
     }
     let exists = fill(&["import"], "operator", "imported").unwrap_err();
     assert!(

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use journal_server::view::format::plural;
 use local_cluster::{
     Adapter, Deployment, Node, Options, Running, Signal, Timers, eventually, let_pass, run,
 };
@@ -70,7 +71,7 @@ fn tool(deployment: &Deployment, args: &[&str]) -> Result<String, String> {
 async fn wait_archived(deployment: &Deployment, keys: usize) {
     let has_keys = async || {
         read_source(deployment, &deployment.archive(), &[])
-            .is_ok_and(|printed| printed.contains(&format!(" {keys} keys")))
+            .is_ok_and(|printed| printed.contains(&format!(" {}", plural(keys, "key"))))
     };
     eventually(&format!("the archive has {keys} keys"), has_keys)
         .await

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::{Entry, Journal, MembershipChange, ReadJournal};
+use journal_server::view::format::plural;
 use local_cluster::{
     Client, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload, eventually,
     let_pass, run,
@@ -903,7 +904,7 @@ pub fn small() -> Options {
 
 /// Waits until the newest moment of the archive has this number of keys.
 async fn wait_archived(deployment: &Deployment, keys: usize) {
-    let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
+    let has_keys = |printed: String| printed.contains(&format!(" {}", plural(keys, "key")));
     eventually("the keys are archived", async || {
         read_source(deployment, &deployment.archive(), &[]).is_ok_and(has_keys)
     })

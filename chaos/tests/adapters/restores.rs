@@ -12,6 +12,7 @@ use etcd_recovery::restore::{env, restore};
 use etcd_recovery::transfer::DestinationJournal;
 use futures::{StreamExt, stream};
 use journal_client::{JournalFillingKind, ReadJournal};
+use journal_server::view::format::plural;
 use local_cluster::{Deployment, Options, Process, Running, eventually, run, sibling_program};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
@@ -19,7 +20,7 @@ use proto::etcd::{WatchCreateRequest, WatchRequest};
 
 use crate::support::{lose_disks, put, read_source, serves, wait_archiver_metric};
 
-const LOSS: &str = "Not restored: 1 writes beyond the source";
+const LOSS: &str = "Not restored: 1 write beyond the source";
 
 /// The API server uses another adapter than the one that the command is given.
 #[tokio::test]
@@ -359,7 +360,7 @@ fn start_archiver(deployment: &Deployment) -> Running {
 
 /// Waits until a restore from the archive has this number of keys.
 async fn archived(deployment: &Deployment, keys: usize, flags: &[&str]) {
-    let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
+    let has_keys = |printed: String| printed.contains(&format!(" {}", plural(keys, "key")));
     let what = format!("the archive has {keys} keys");
     eventually(&what, async || {
         read_source(deployment, &deployment.archive(), flags).is_ok_and(has_keys)

@@ -54,7 +54,7 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
 
     let unknown = run(&mut deployment.tool("etcd-adapter", &["split", "secrets"]));
     assert_has(&unknown.unwrap_err(), "only events, leases and pods");
-    assert_has(&split(&[]).unwrap_err(), "pods: 1 keys move");
+    assert_has(&split(&[]).unwrap_err(), "pods: 1 key will move");
     assert_has(&split(&["--only-new", "--yes"]).unwrap(), "not split off");
     assert_has(
         &split(&["--yes", "--work-dir=/dev/null/x"]).unwrap_err(),
@@ -192,7 +192,7 @@ async fn no_command_passes_over_an_open_journal_of_a_kind() {
     assert_has(&ask("split pods --yes").unwrap_err(), "interrupted command");
 
     let printed = restore(&format!("{ADVICE} --yes")).unwrap();
-    assert_has(&printed, "Not restored: the 1 keys of pods");
+    assert_has(&printed, "Not restored: the 1 key of pods");
     serves(main, &[OLD, NEW], &[]).await;
 }
 
@@ -246,7 +246,7 @@ async fn a_merge_counts_lost_pods_and_explains_the_closed_port() {
     let merge = "--from journal:kubernetes --merge --merge-from pods.db --replace";
     assert_has(
         &restore(&deployment, merge).unwrap_err(),
-        "writes beyond the source",
+        "1 write beyond the source",
     );
     restore(&deployment, &format!("{merge} --yes")).unwrap();
 

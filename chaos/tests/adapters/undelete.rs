@@ -125,7 +125,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         proposed(&expect(
             "undelete /app/",
             3,
-            "99 to create, 0 exist, 2 skipped"
+            "99 to create, 0 existing, 2 skipped"
         )),
         at
     );
@@ -172,12 +172,12 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let first = deployment
         .spawn(command(&deployment, &format!("{undelete}=1h")))
         .unwrap();
-    first.wait_printed("99 keys are written").await.unwrap();
+    first.wait_printed("Wrote 99 keys").await.unwrap();
     drop(first);
     let second = deployment
         .spawn(command(&deployment, &format!("{undelete}=5s")))
         .unwrap();
-    second.wait_printed("0 keys are written").await.unwrap();
+    second.wait_printed("Wrote 0 keys").await.unwrap();
     ctl.stdout(&["del", "/app/1"]);
     assert!(
         second
@@ -193,7 +193,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
             1,
             "not back   /app/7: the key was created anew"
         )
-        .contains("1 keys are not")
+        .contains("1 key did not come back")
     );
     assert_eq!(client.get("/app/1").await.unwrap().unwrap().0, old);
     assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "new");
@@ -239,10 +239,10 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         client.put(key, "x").await.unwrap();
     }
     ctl.stdout(&["del", keys[0]]);
-    let at = proposed(&expect("undelete /kept/", 3, "1 to create, 1 exist")).to_owned();
+    let at = proposed(&expect("undelete /kept/", 3, "1 to create, 1 existing")).to_owned();
     let line = format!("undelete /kept/ --at={at} --yes --check-after=5s");
     let third = deployment.spawn(command(&deployment, &line)).unwrap();
-    third.wait_printed("1 keys are written").await.unwrap();
+    third.wait_printed("Wrote 1 key").await.unwrap();
     ctl.stdout(&["del", keys[1]]);
     assert!(
         third
@@ -263,7 +263,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         "{listed}"
     );
     let line = format!("undelete /shop/ {flags} --yes --check-after=0s");
-    expect(&line, 0, "1 keys are written");
+    expect(&line, 0, "Wrote 1 key");
     let password = client.get("/shop/password").await.unwrap();
     assert_eq!(password.unwrap().0, "original");
 
@@ -276,7 +276,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let flags = plan.rsplit_once("--at ").unwrap().1.lines().next().unwrap();
     ctl.stdout(&["del", "/prune/revoked"]);
     let line = format!("undelete /prune/ --at {flags} --check-after=0s");
-    expect(&line, 0, "1 other keys of that moment stay deleted");
+    expect(&line, 0, "1 other key of that moment will stay deleted");
     assert!(client.get("/prune/mistake").await.unwrap().is_some());
     assert_eq!(client.get("/prune/revoked").await.unwrap(), None);
     recorder.check(&deployment).await.unwrap();

@@ -99,7 +99,7 @@ impl Undeletes {
         let runs = [&page.block("Bring back a namespace", "--yes")[..], exact]
             .map(|it| shell.spawn(it).unwrap());
         for run in &runs {
-            run.wait_printed("keys are written").await.unwrap();
+            run.wait_printed("The final check").await.unwrap();
         }
         assert_eq!(page.unused(), []);
         Undeletes { shell, runs }

@@ -63,7 +63,7 @@ async fn delete_namespaces(rounds: usize) {
         let (plan, command) = cluster.plan(&format!("-n {shop}")).await;
         assert!(plan.contains("reserve a node port"), "{plan}");
         assert!(
-            plan.contains("kube-controller-manager must restart") && plan.contains("2 pods"),
+            plan.contains("kube-controller-manager must restart") && plan.contains("pods (2)"),
             "{plan}"
         );
         let flags = history.rsplit_once("--at ").unwrap().1.trim();
@@ -238,7 +238,8 @@ async fn an_undelete_waits_until_the_collector_has_forgotten_the_owner() {
     let unguarded = cluster.tool(&format!("{command} --restarted"));
     let failed = unguarded.finish().await.unwrap_err();
     assert!(
-        failed.contains("examined: it was deleted again") && failed.contains("1 key is not back"),
+        failed.contains("examined: it was deleted again")
+            && failed.contains("1 key did not come back"),
         "{failed}"
     );
 

@@ -217,7 +217,7 @@ pub fn judge(
     // silent.
     ensure!(
         agreed > differed,
-        "{differed} status reports differ from the replayed state, and only {agreed} agree"
+        "the replayed state differs from {differed} of the status reports, and agrees with only {agreed}"
     );
     Ok(())
 }

@@ -8,6 +8,7 @@
 use std::fmt;
 
 use super::sample::{CallCounts, ProcessSample};
+use journal_server::view::format::plural;
 
 /// The number of windows in a comparison. A window is the time between two rounds.
 pub const WINDOWS: usize = 30;
@@ -159,7 +160,7 @@ pub fn judge(rounds: &[SampleRound], old: Option<ProcessSample>) -> (CanaryVerdi
     let verdict = if let Some(why) = fault(rounds, old) {
         CanaryVerdict::Worse(why)
     } else if high >= WORSE_WINDOWS {
-        CanaryVerdict::Worse(format!("{name} was too high in {high} windows"))
+        CanaryVerdict::Worse(format!("{name} was too high in {}", plural(high, "window")))
     } else if missing > WINDOWS / 2 || high + missing >= WORSE_WINDOWS {
         // The second case: the missing windows could have made the canary worse.
         CanaryVerdict::TooLittleData(format!(
@@ -239,8 +240,12 @@ fn fault(rounds: &[SampleRound], old: Option<ProcessSample>) -> Option<String> {
     if disagrees {
         return Some("adapters disagreed about the state".to_owned());
     }
-    (failed >= FAILED_WINDOWS)
-        .then(|| format!("the canary was not ready, or failed calls, in {failed} windows"))
+    (failed >= FAILED_WINDOWS).then(|| {
+        format!(
+            "the canary was not ready, or failed calls, in {}",
+            plural(failed, "window")
+        )
+    })
 }
 
 /// Whether too few of the canary's reads or writes succeeded in a window. The usual share is the

@@ -66,7 +66,7 @@ pub(super) enum AppendStreamEnd {
 pub(super) enum ProtocolViolation {
     #[error("position {first} was acknowledged after position {previous}")]
     OutOfOrder { first: u64, previous: Position },
-    #[error("an answer for {count} entries while {sent} are unanswered")]
+    #[error("an answer has the count {count}, but the count of unanswered entries is {sent}")]
     WrongCount { count: u64, sent: usize },
     #[error("an answer for the positions from {first} to {last}")]
     InvalidRange { first: u64, last: u64 },

@@ -26,6 +26,7 @@ use crate::node::peer_disks::SILENCE;
 use crate::raft::{RaftCommandError, RaftRole};
 use crate::refusal::{Refusal, RefusalReason};
 use crate::state::{Catalogue, CommandOutcome, ControlCommand, GroupMember, MemberChange};
+use crate::view::format::plural;
 
 #[derive(Clone)]
 pub struct ClusterService {
@@ -496,9 +497,9 @@ fn describe(change: &crate::state::PendingChange) -> String {
         }
     };
     format!(
-        "{what} (asked for at position {}; {} groups to go)",
+        "{what} (asked for at position {}; {} to go)",
         change.id,
-        change.groups.len()
+        plural(change.groups.len(), "group")
     )
 }
 

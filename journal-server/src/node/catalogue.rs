@@ -32,6 +32,7 @@ use crate::state::{
     Catalogue, CommandOutcome, ControlCommand, GroupMember, GroupState, JournalGroupState,
     JournalRecord, NameStage, TrimPolicy,
 };
+use crate::view::format::plural;
 use journal_log::LogOptions;
 
 /// A replica that stops by itself is opened again after a pause, which doubles with each stop. Once
@@ -122,7 +123,8 @@ impl Stops {
             let trouble = Trouble::JOURNAL_STOPPED;
             let stops = self.count;
             tracing::warn!(%trouble, journal, stops, ?pause, "replica stopped, opening it again: {why}");
-            let report = format!("{journal}: stopped {stops} times in a row: {why}");
+            let times = plural(stops, "time");
+            let report = format!("{journal}: stopped {times} in a row: {why}");
             if stops < STOPS_UNTIL_NOT_LIVE {
                 self.check.degraded(trouble, report)
             } else {

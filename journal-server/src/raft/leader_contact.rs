@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use journal_view::format::plural;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use proto::Trouble;
@@ -139,8 +140,8 @@ impl LeaderContact {
         }
         let lacks = || {
             format!(
-                "this node lacks {} positions of what is committed",
-                last.tail - tail
+                "this node lacks {} of what is committed",
+                plural(last.tail - tail, "position")
             )
         };
         (tail < last.due).then(|| (Trouble::FOLLOWER_BEHIND, lacks()))

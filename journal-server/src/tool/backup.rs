@@ -37,6 +37,7 @@ use crate::state::stem;
 use crate::tool::connect::ConnectionFlags;
 use crate::tool::journals::find;
 use crate::tool::tail::bounds;
+use crate::view::format::plural;
 
 const MAGIC: &[u8; 17] = b"journal backup 1\n";
 /// Limit on the bytes of a record, so that a damaged length cannot use up the memory. An entry has
@@ -134,8 +135,9 @@ pub async fn backup(
                     .and_then(|directory| directory.sync_all())
                     .with_context(cannot_write)?;
                 println!(
-                    "{} has {entries} entries of {name}, from {} to {}",
+                    "{} has {} of {name}, from {} to {}",
                     to.display(),
+                    plural(entries, "entry"),
                     range.start,
                     range.tail
                 );

@@ -223,11 +223,12 @@ pub fn count(number: u64) -> String {
     text
 }
 
-/// Formats as `1 node` or `3 nodes`.
-pub fn plural(number: usize, one: &str) -> String {
-    match number {
-        1 => format!("1 {one}"),
-        number => format!("{number} {one}s"),
+/// Formats as `1 node`, `3 nodes` or `2 entries`.
+pub fn plural(number: impl std::fmt::Display, one: &str) -> String {
+    match (number.to_string().as_str(), one.strip_suffix("ry")) {
+        ("1", _) => format!("1 {one}"),
+        (number, Some(stem)) => format!("{number} {stem}ries"),
+        (number, None) => format!("{number} {one}s"),
     }
 }
 

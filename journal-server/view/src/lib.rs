@@ -763,9 +763,10 @@ fn problems_of(node: &NodeView) -> Vec<String> {
     let damaged = node.disk.as_ref().map_or(0, |disk| disk.segments_damaged);
     let damaged = (damaged > 0).then(|| {
         format!(
-            "{}: {}: {damaged} damaged segments",
+            "{}: {}: {}",
             Trouble::DAMAGED,
-            node.name
+            node.name,
+            format::plural(damaged, "damaged segment")
         )
     });
     let troubles = node

@@ -267,10 +267,9 @@ impl ClusterView {
             let verb = if unready.len() == 1 { "is" } else { "are" };
             StatusVerdict::unknown(&format!("{names} {verb} not ready"), &advice)
         } else {
-            let why = format!(
-                "only {} of {voters} voters are ready",
-                voters - unready.len()
-            );
+            let ready = voters - unready.len();
+            let verb = if ready == 1 { "is" } else { "are" };
+            let why = format!("only {ready} of {voters} voters {verb} ready");
             StatusVerdict::at_risk(&why, &advice)
         };
         let mut verdict = verdict.with_cause(self.cause(unready));

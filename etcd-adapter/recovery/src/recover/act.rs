@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use journal_client::{JournalFillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
+use journal_view::format::plural;
 use proto::Position;
 use proto::tool::TOOL;
 use tokio::time::{Instant, timeout};
@@ -184,8 +185,8 @@ impl Recoverer {
             .unwrap_or(0);
         content.replaces = journals.iter().map(|it| it.identity.lineage).collect();
         self.host.on_event(RecoveryEvent::Step(&format!(
-            "writing {} keys to the new journal",
-            content.state().index().live()
+            "writing {} to the new journal",
+            plural(content.state().index().live(), "key")
         )));
         let cluster = self
             .cluster

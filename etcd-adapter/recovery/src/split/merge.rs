@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, bail, ensure};
 use etcd_state::kind::ObjectKind;
 use journal_client::Cluster;
+use journal_view::format::plural;
 use proto::JournalName;
 
 use super::{ShardedJournals, TemporaryState, WorkSpaceFactory, is_split_of};
@@ -100,9 +101,9 @@ impl ObjectKindMergeJob<'_> {
             );
             if main.split_at(kind).is_none() {
                 (self.print)(format!(
-                    "Not restored: the {} keys of {kind} that the main state holds itself. Those of --merge-from \
+                    "Not restored: the {} of {kind} that the main state holds itself. Those of --merge-from \
                      take their place.",
-                    main.keys_of(kind)
+                    plural(main.keys_of(kind), "key")
                 ));
             }
             if main.split_at(kind) != content.split_at(kind) {
@@ -118,8 +119,8 @@ impl ObjectKindMergeJob<'_> {
         {
             if self.without.contains(&kind) {
                 (self.print)(format!(
-                    "Not restored: all {kind} that were split off. The merged state has {} {kind}.",
-                    main.keys_of(kind)
+                    "Not restored: all {kind} that were split off. The merged state has {} of {kind}.",
+                    plural(main.keys_of(kind), "key")
                 ));
                 continue;
             }
@@ -132,8 +133,8 @@ impl ObjectKindMergeJob<'_> {
         }
         kinds.extend(found.iter().map(|(kind, held)| (*kind, &held.content)));
         for (kind, content) in &kinds {
-            let keys = content.keys_of(*kind);
-            (self.print)(format!("Merging {keys} keys of {kind}."));
+            let keys = plural(content.keys_of(*kind), "key");
+            (self.print)(format!("Merging {keys} of {kind}."));
         }
         let work = (self.work)()?;
         let directory = work.env.data_directory.as_ref();

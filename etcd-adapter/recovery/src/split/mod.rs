@@ -33,6 +33,7 @@ use journal_client::{
     FilledFrom, FillingJournal, JournalDescription, JournalFillingKind, JournalIdentity,
     NewFillingJournal, ReadJournal, TrimPolicy,
 };
+use journal_view::format::plural;
 use proto::Position;
 use proto::tool::TOOL;
 
@@ -87,7 +88,8 @@ impl SplitJob<'_> {
             self.check_may_copy(kind).await?;
             let keys = content.keys_of(kind);
             let name = self.journals.name_of(kind);
-            (self.print)(format!("{kind}: {keys} keys move to the journal `{name}`."));
+            let keys = plural(keys, "key");
+            (self.print)(format!("{kind}: {keys} will move to the journal `{name}`."));
         }
         let moved = wanted | &published;
         let leaving = &moved - content.state().moved();
@@ -201,7 +203,8 @@ impl SplitJob<'_> {
         let (mut rest, mut parts) = self.replay().await?.split(&plan.leaving)?;
         for (kind, filling) in fillings {
             let mut part = parts.remove(&kind).context("a kind is not in the plan")?;
-            (self.print)(format!("{kind}: copying {} keys.", part.keys_of(kind)));
+            let keys = plural(part.keys_of(kind), "key");
+            (self.print)(format!("{kind}: copying {keys}."));
             let mut line = ProgressLinePrinter::new("written", part.state().logical_bytes());
             let mut show = |rows, bytes| line.show(rows, bytes);
             part.write(filling.journal(), &mut show).await?;

@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Stderr, Write, stderr};
 use std::time::{Duration, Instant};
 
 use etcd_replica::process::progress_bar::{ProgressLine, TerminalProgressBar, UPDATE_EVERY};
+use journal_view::format::plural;
 
 /// Time between two lines of progress, unless stderr is a terminal.
 const PRINT_EVERY: Duration = Duration::from_secs(2);
@@ -72,7 +73,7 @@ impl<W: Write> ProgressLinePrinter<W> {
             }),
             Output::Lines(out) => {
                 let versions = if rows > 0 {
-                    format!("{rows} versions, ")
+                    plural(rows, "version") + ", "
                 } else {
                     String::new()
                 };

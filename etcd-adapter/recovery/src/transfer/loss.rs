@@ -5,6 +5,7 @@ use std::time::Duration;
 use etcd_state::command::{AuthCommand, Command, decode};
 use futures::StreamExt;
 use journal_client::{Cluster, JournalDescription, ReadJournal};
+use journal_view::format::plural;
 use proto::{JournalName, Position};
 use tokio::time::timeout;
 
@@ -52,7 +53,8 @@ pub async fn report(
             report(match count_writes(cluster, replaced, position).await {
                 Some(0) => format!("Not lost: `{kept}` holds no write beyond the source."),
                 Some(writes) => {
-                    format!("Not restored: {writes} writes beyond the source, at the {beyond}.")
+                    let writes = plural(writes, "write");
+                    format!("Not restored: {writes} beyond the source, at the {beyond}.")
                 }
                 None => format!("Not restored: all writes beyond the source, at the {beyond}."),
             });

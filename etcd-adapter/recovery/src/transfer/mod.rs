@@ -46,6 +46,7 @@ use journal_client::{
     CheckpointWriter, Error, Journal, JournalDescription, JournalIdentity, ReadJournal,
     RegisteredCheckpoint,
 };
+use journal_view::format::plural;
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
@@ -102,11 +103,11 @@ impl ClusterContent {
     /// The revision, and the numbers of keys, leases and users, for messages.
     pub fn summary(&self) -> String {
         let state = self.state();
-        let keys = state.index().live();
-        let leases = state.leases().len();
-        let users = state.auth().users().len();
+        let keys = plural(state.index().live(), "key");
+        let leases = plural(state.leases().len(), "lease");
+        let users = plural(state.auth().users().len(), "user");
         format!(
-            "revision {}, {keys} keys, {leases} leases and {users} users",
+            "revision {}, {keys}, {leases} and {users}",
             state.revision()
         )
     }

@@ -194,7 +194,7 @@ impl fmt::Display for CheckpointLoadProgress {
         let mb = |bytes: u64| bytes as f64 / 1e6;
         write!(
             f,
-            "loading the checkpoint at {position}: {:.0} of {:.0} MB, {rows} rows",
+            "loading the checkpoint at {position}: {:.0} of {:.0} MB, row {rows}",
             mb(loaded),
             mb(*bytes)
         )?;
@@ -302,7 +302,7 @@ mod tests {
             .follow(BootStep::Loading(loading.clone()), work)
             .await;
         let expected =
-            "loading the checkpoint at 4711: 300 of 900 MB, 1000 rows, 150 MB/s, about 4 s left";
+            "loading the checkpoint at 4711: 300 of 900 MB, row 1000, 150 MB/s, about 4 s left";
         assert_eq!(shown, expected);
     }
 }

@@ -85,7 +85,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let flags: Vec<_> = command.split(' ').skip_while(|it| *it != "--at").collect();
     let began = Instant::now();
     let running = undelete(&flags)?;
-    running.wait_printed("keys are written").await?;
+    running.wait_printed("The final check").await?;
     let written_s = began.elapsed().as_secs_f64();
     running.finish().await.map_err(|printed| anyhow!(printed))?;
 

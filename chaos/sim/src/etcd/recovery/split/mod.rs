@@ -52,7 +52,7 @@ const RIVAL: Host = Host(103);
 
 /// A part of each line that a split or a merge prints between two of its steps.
 const SPLIT_LINES: [&str; 5] = [
-    "keys move",
+    "will move",
     "is closed",
     "copying",
     PUBLISHED,
