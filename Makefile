@@ -101,9 +101,9 @@ figures: release ### measure every figure, against etcd on the same disk
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
-test-kubernetes: test-control-planes ### the two commands below, in both shapes, and etcd's end-to-end tests
+test-kubernetes: test-control-planes ### the two commands below, in both deployments, and etcd's end-to-end tests
 	@chaos/peers/storage-tests/run "$(TARGET)/optimised"
-	@SHAPE=separate chaos/peers/storage-tests/run "$(TARGET)/optimised"
+	@DEPLOYMENT=standalone chaos/peers/storage-tests/run "$(TARGET)/optimised"
 	@chaos/peers/etcd-tests/run "$(TARGET)/optimised"
 
 test-control-planes: prepare ### Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)

@@ -29,7 +29,7 @@ enum Command {
     Figures(commands::figures::Args),
     /// Run a load against an etcd endpoint, or two in turn, and report the results.
     Load(commands::load::Args),
-    /// Keep a control plane on one shape under faults for hours (needs root).
+    /// Keep a control plane on one deployment under faults for hours (needs root).
     LongRun(commands::long_run::Args),
     /// Simulate whole clusters under faults, by seed.
     Sim(commands::sim::Args),

@@ -32,13 +32,13 @@ const TAIL_BYTES: &str = "ETCD_CHECKPOINT_TAIL_BYTES";
 
 #[tokio::test]
 #[ignore = "it needs the programs of an earlier commit: .ci/test/upgrade runs it"]
-async fn both_shapes_roll_to_the_present_programs_and_back() {
+async fn both_deployments_roll_to_the_present_programs_and_back() {
     let earlier = std::env::var_os("EARLIER_PROGRAMS").expect("EARLIER_PROGRAMS is set");
     let earlier = std::fs::canonicalize(earlier).unwrap();
     let adapter = sibling_program("etcd-adapter").unwrap();
     for setup in [
-        Deployment::separate(MACHINES),
-        Deployment::members(MACHINES),
+        Deployment::standalone(MACHINES),
+        Deployment::drop_in(MACHINES),
     ] {
         roll_there_and_back(setup, &earlier, adapter.parent().unwrap()).await;
     }

@@ -131,7 +131,7 @@ groups:
           summary: "{{ $labels.instance }}: 80 % of the quota {{ with $labels.partition }}of {{ . }} {{ end }}is used"
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#etcdadapterquota
       - alert: EtcdAdapterDiskFilling
-        # One separate adapter whose free space falls below its reserve stops the writes of all.
+        # One standalone adapter whose free space falls below its reserve stops the writes of all.
         expr: adapter_store_free_bytes < 2 * adapter_store_reserve_bytes
         for: 1m
         labels: {severity: warning}
@@ -285,7 +285,7 @@ groups:
           runbook_url: file:///usr/share/doc/kube-journal/docs/reference/alerts.md#archiverrecoveryblocked
           #> The journal is lost and the archiver cannot recover it, or two stores take one kind.
           #> The archiver's log says what is missing. See
-          #> [Recovery](../dedicated/recovery.md#quorum-loss).
+          #> [Recovery](../standalone/recovery.md#quorum-loss).
       - alert: ArchiverRecoveryLostWrites
         expr: time() - (archive_recovery_loss_timestamp_seconds > 0) < 3600
         labels: {severity: critical}

@@ -1,5 +1,5 @@
 # An adapter as a static pod: /etc/kubernetes/manifests/etcd-adapter.yaml. Set this machine's name and addresses, the
-# journal's nodes, and the image's registry. See docs/dedicated/install.md.
+# journal's nodes, and the image's registry. See docs/standalone/install.md.
 apiVersion: v1
 kind: Pod
 metadata:

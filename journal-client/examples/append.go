@@ -1,5 +1,5 @@
 // Appends an entry at the leader over gRPC, and reads the journal up to that entry.
-// docs/dedicated/log-api.md says how to generate the package journalpb.
+// docs/standalone/log-api.md says how to generate the package journalpb.
 //
 //	go run . 127.0.0.1:7400 hello
 package main

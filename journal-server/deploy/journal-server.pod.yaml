@@ -1,5 +1,5 @@
 # A journal node as a static pod: /etc/kubernetes/manifests/journal-server.yaml. It uses the same configuration,
-# certificates and data as the systemd service (docs/dedicated/install.md). Set the image's registry, and
+# certificates and data as the systemd service (docs/standalone/install.md). Set the image's registry, and
 # what /etc/default/journal says about this node.
 apiVersion: v1
 kind: Pod

@@ -311,7 +311,7 @@ fn states() -> Vec<Vec<u8>> {
         BeginCheckpoint, ControlCommand, FilledFrom, GroupMember, JournalRecord, NameStage,
         RegisteredCheckpoint, Retention, TrimPolicy,
     };
-    let voters = [(1, GroupMember::separate("n1", "a:1"))];
+    let voters = [(1, GroupMember::standalone("n1", "a:1"))];
     let commands = [
         ControlCommand::Trim { before: 7 },
         ControlCommand::Found {

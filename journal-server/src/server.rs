@@ -95,19 +95,19 @@ fn check_owner(file: &NodeFile, config: &Config) -> Result<(), FatalCause> {
     let own = &config.name;
     let why = match (listed.kind, config.kind) {
         (NodeKind::Managed, NodeKind::Managed) => return Ok(()),
-        (NodeKind::Separate, NodeKind::Separate) if name == own => return Ok(()),
-        (NodeKind::Separate, NodeKind::Separate) => format!(
+        (NodeKind::Standalone, NodeKind::Standalone) if name == own => return Ok(()),
+        (NodeKind::Standalone, NodeKind::Standalone) => format!(
             "{dir} is the data directory of the node `{name}`, but this node is `{own}`: correct --name or --data-dir. \
              If the directory is a copy, move it away: `{own}` then starts empty, and the cluster takes it in"
         ),
-        (NodeKind::Managed, NodeKind::Separate) => {
+        (NodeKind::Managed, NodeKind::Standalone) => {
             format!(
                 "{dir} is the data directory of the node `{name}`, which another program manages: start that program"
             )
         }
-        (NodeKind::Separate, NodeKind::Managed) => {
+        (NodeKind::Standalone, NodeKind::Managed) => {
             format!(
-                "{dir} is the data directory of the separate node `{name}`: only journal-server can run it"
+                "{dir} is the data directory of the standalone node `{name}`: only journal-server can run it"
             )
         }
     };
@@ -771,10 +771,10 @@ mod tests {
             )
             .is_ok()
         };
-        assert!(may_run("a", NodeKind::Separate, NodeKind::Separate));
-        assert!(!may_run("b", NodeKind::Separate, NodeKind::Separate));
+        assert!(may_run("a", NodeKind::Standalone, NodeKind::Standalone));
+        assert!(!may_run("b", NodeKind::Standalone, NodeKind::Standalone));
         assert!(may_run("b", NodeKind::Managed, NodeKind::Managed));
-        assert!(!may_run("a", NodeKind::Managed, NodeKind::Separate));
-        assert!(!may_run("a", NodeKind::Separate, NodeKind::Managed));
+        assert!(!may_run("a", NodeKind::Managed, NodeKind::Standalone));
+        assert!(!may_run("a", NodeKind::Standalone, NodeKind::Managed));
     }
 }

@@ -34,7 +34,7 @@ troubles! {
     /// restart no other. If it runs, the status names the link or the address that is wrong.
     /// Otherwise read its log, look at its disk, and start it again. If its disk is lost,
     /// replace the [member](../guides/members.md#replace-a-member) or
-    /// [node](../dedicated/operate.md#replace-a-node).
+    /// [node](../standalone/operate.md#replace-a-node).
     NODE_DOWN = "node-down",
     /// Too few members or nodes answer, so all writes and linearizable reads wait. Start the
     /// missing ones. If their disks are lost, wipe nothing, and follow
@@ -90,7 +90,7 @@ troubles! {
     DISK_SLOW = "disk-slow",
     /// The disk has lost data that was synced. The node fetches it from the others. If it happens
     /// again, replace the [member](../guides/members.md#replace-a-member) or
-    /// [node](../dedicated/operate.md#replace-a-node) with one on another disk.
+    /// [node](../standalone/operate.md#replace-a-node) with one on another disk.
     DISK_LOSES_DATA = "disk-loses-data",
     /// Synced entries cannot be read, and no other node has supplied a copy yet. Wipe nothing, and
     /// start all members or nodes that are down. See
@@ -103,7 +103,7 @@ troubles! {
     /// gives the reason. If this lasts, look at the disk, and report it with the log.
     JOURNAL_STOPPED = "journal-stopped",
     /// The node has lost entries that it had acknowledged, so it may not vote. Do not wipe it. A
-    /// separate node heals by itself once the others have a quorum. Replace a
+    /// standalone node heals by itself once the others have a quorum. Replace a
     /// [member](../guides/members.md#replace-a-member) only if the others are healthy and none
     /// reports `forked`. If they have no quorum, follow
     /// [Quorum loss](../troubleshooting/quorum-loss.md).
@@ -112,7 +112,7 @@ troubles! {
     /// [member](../guides/members.md#replace-a-member), remove that member and add it again.
     NODE_REMOVED = "node-removed",
     /// Within the last hour, the cluster has taken a step to replace a failed
-    /// [node](../dedicated/operate.md#replace-a-node). `journal status` lists the steps. Repair the
+    /// [node](../standalone/operate.md#replace-a-node). `journal status` lists the steps. Repair the
     /// failed node, because it is the spare now.
     NODE_REPLACED = "node-replaced",
     /// The node is in no cluster yet. Start the other nodes of `initial-cluster`, or add this one
@@ -133,13 +133,13 @@ troubles! {
     DISK_FILLING = "disk-filling",
     /// A certificate expires within two weeks, or has expired. Renew it, on
     /// [members](../guides/tls-auth.md#renew-certificates) or on
-    /// [nodes and adapters](../dedicated/operate.md#certificates). No restart is needed.
+    /// [nodes and adapters](../standalone/operate.md#certificates). No restart is needed.
     CERTIFICATE_EXPIRES = "certificate-expires",
     /// A changed certificate, rule file or configuration is invalid, so the previous one stays in
     /// force. The log names the mistake. Correct it before the next restart.
     RELOAD_FAILED = "reload-failed",
     /// The journal has an entry that only a newer release understands. Upgrade this
-    /// [member](../guides/upgrade.md), or this [node or adapter](../dedicated/operate.md#upgrade).
+    /// [member](../guides/upgrade.md), or this [node or adapter](../standalone/operate.md#upgrade).
     UPGRADE_NEEDED = "upgrade-needed",
     /// The journal has two branches, because machines were started from old images of their disks.
     /// This process may hold the only copy of acknowledged writes. **Wipe nothing, and reboot no

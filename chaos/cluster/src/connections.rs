@@ -33,7 +33,7 @@ impl Deployment {
         Ok(())
     }
 
-    /// The separate node, and the supervisor's children.
+    /// The standalone node, and the supervisor's children.
     fn processes_of(&self, machine: usize) -> Vec<u32> {
         let supervisor = self.get(machine).and_then(|server| server.pid());
         let mut pids = supervisor.map(procfs::children).unwrap_or_default();

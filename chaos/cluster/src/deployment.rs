@@ -1,12 +1,12 @@
-//! The product as an operator installs it, with real processes on this machine. It has two shapes:
+//! The product as an operator installs it, with real processes on this machine. It has two deployments:
 //!
-//! - *separate*: journal nodes, and adapters that use them;
-//! - *members*: a cluster of the program `etcd`, in which any member may be stock etcd.
+//! - *standalone*: journal nodes, and adapters that use them;
+//! - *drop-in*: a cluster of the program `etcd`, in which any member may be stock etcd.
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
 //! # use local_cluster::Deployment;
-//! for setup in [Deployment::separate(2), Deployment::members(3)] {
+//! for setup in [Deployment::standalone(2), Deployment::drop_in(3)] {
 //!     let deployment = setup.start().await?;
 //!     let recorder = deployment.record();
 //!     deployment[0].kill9();
@@ -95,13 +95,13 @@ pub(crate) fn tempdir(prefix: &str) -> std::io::Result<TempDir> {
     tempfile::Builder::new().prefix(prefix).tempdir_in(parent)
 }
 
-/// Describes a deployment. It begins with [`Deployment::separate`], [`Deployment::ephemeral`] or
-/// [`Deployment::members`], and ends with [`Setup::start`] or [`Setup::prepare`].
+/// Describes a deployment. It begins with [`Deployment::standalone`], [`Deployment::ephemeral`] or
+/// [`Deployment::drop_in`], and ends with [`Setup::start`] or [`Setup::prepare`].
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Setup {
     has_members: bool,
-    /// The journal nodes of the separate shape.
+    /// The journal nodes of a standalone cluster.
     nodes: Option<Options>,
     servers: usize,
     flags: Vec<String>,
@@ -118,14 +118,14 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Prepares an adapter for each of these kinds beside each adapter of the separate shape. They
+    /// Prepares an adapter for each of these kinds beside each adapter of a standalone cluster. They
     /// are not started with the deployment: see [`Deployment::kind`] and [`Deployment::split_all`].
     pub fn kinds(self, kinds: &[&str]) -> Setup {
         let kinds = kinds.iter().map(|kind| kind.to_string()).collect();
         Setup { kinds, ..self }
     }
 
-    /// Configures the journal nodes of the separate shape. Timers other than the default replace
+    /// Configures the journal nodes of a standalone cluster. Timers other than the default replace
     /// the deployment's.
     pub fn nodes(self, options: Options) -> Setup {
         let timers = if options.timers == Timers::default() {
@@ -140,7 +140,7 @@ impl Setup {
         }
     }
 
-    /// Chooses the timers of the nodes, in either shape.
+    /// Chooses the timers of the nodes, in either deployment.
     pub fn timers(self, timers: Timers) -> Setup {
         Setup { timers, ..self }
     }
@@ -343,7 +343,7 @@ pub struct Deployment {
 impl Deployment {
     /// Three journal nodes, and the adapters `a1`, `a2` and so on. Without adapters the nodes get
     /// no journal, so that the caller can import or restore into them.
-    pub fn separate(adapters: usize) -> Setup {
+    pub fn standalone(adapters: usize) -> Setup {
         Setup {
             servers: adapters,
             nodes: Some(Options::default()),
@@ -360,7 +360,7 @@ impl Deployment {
     }
 
     /// The members `m0`, `m1` and so on.
-    pub fn members(count: usize) -> Setup {
+    pub fn drop_in(count: usize) -> Setup {
         Setup {
             servers: count,
             has_members: true,
@@ -410,7 +410,7 @@ impl Deployment {
     }
 
     /// Cuts these zones off from the others, until [`Deployment::join_zones`]. Their running
-    /// processes still reach each other, and clients still reach every server. Separate adapters
+    /// processes still reach each other, and clients still reach every server. Standalone adapters
     /// also reach each other. Panics without [`Setup::zones`].
     pub fn cut_off_zones(&self, zones: &[usize]) {
         let inside = self.processes_in(zones);
@@ -585,7 +585,7 @@ impl Deployment {
             .collect()
     }
 
-    /// A client of the nodes, in either shape.
+    /// A client of the nodes, in either deployment.
     pub(crate) fn admin(&self) -> anyhow::Result<AdminClient> {
         if let Some(cluster) = &self.cluster {
             return Ok(cluster.client()?.admin());
@@ -691,7 +691,7 @@ impl Deployment {
     }
 }
 
-/// The calls that only the separate shape has.
+/// The calls that only a standalone cluster has.
 impl Deployment {
     pub fn has_nodes(&self) -> bool {
         self.cluster.is_some()
@@ -705,11 +705,11 @@ impl Deployment {
             .unwrap_or_default()
     }
 
-    /// The journal nodes. Panics in another shape.
+    /// The journal nodes. Panics for the drop-in.
     pub fn cluster(&self) -> &Cluster {
         self.cluster
             .as_ref()
-            .expect("only the separate shape has nodes of its own")
+            .expect("only a standalone cluster has nodes of its own")
     }
 }
 

@@ -60,7 +60,7 @@ const STOP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// All processes die. A separate adapter loses its store, because that is in memory. So does a
+    /// All processes die. A standalone adapter loses its store, because that is in memory. So does a
     /// member with a tmpfs.
     Kill,
     /// All processes stop as planned.
@@ -80,7 +80,7 @@ pub enum Fault {
     /// The machines can call the others, but cannot be called.
     Unreachable,
     SlowSyncs,
-    /// A separate node may exit after ten seconds of this fault or the next, and is then started
+    /// A standalone node may exit after ten seconds of this fault or the next, and is then started
     /// again.
     HangDisk,
     /// Every write waits, and not only a sync. That includes a write to a mapped file.
@@ -94,7 +94,7 @@ pub enum Fault {
     FillTmpfs,
     /// The machine dies, and returns with an empty disk. An operator replaces a member.
     Wipe,
-    /// The same for a separate node alone.
+    /// The same for a standalone node alone.
     WipeNode,
     /// The node or member restarts without its volume, and later with it.
     MissVolume,
@@ -193,7 +193,7 @@ impl Deployment {
         0..self.len().max(self.nodes().len())
     }
 
-    /// The faults that this deployment has the shape and the equipment for: [zones](crate::Setup::zones),
+    /// The faults that this deployment has the servers and the equipment for: [zones](crate::Setup::zones),
     /// [host names](crate::Setup::host_names), [surroundings](Deployment::add_surroundings) and
     /// [disks](Deployment::add_disks).
     pub fn possible_faults(&self) -> Vec<Fault> {
@@ -213,7 +213,7 @@ impl Deployment {
         Fault::ALL.into_iter().filter(is_possible).collect()
     }
 
-    /// Gives each machine a disk of its own, and each separate adapter a tmpfs, so that they can
+    /// Gives each machine a disk of its own, and each standalone adapter a tmpfs, so that they can
     /// fill. A member gets a tmpfs only with [`Setup::stores_in_memory`](crate::Setup::stores_in_memory).
     /// Call it before the start, and use the deployment only on this thread afterwards.
     pub fn add_disks(&mut self) -> anyhow::Result<()> {
@@ -575,7 +575,7 @@ impl Deployment {
         adapters.try_for_each(|adapter| remove_dir(&adapter.data_dir()))
     }
 
-    /// Kills the nodes, or the members. Separate adapters go on.
+    /// Kills the nodes, or the members. Standalone adapters go on.
     fn kill_voters(&self, machines: &[usize]) {
         self.nodes_of(machines).for_each(Node::kill9);
         let members = self.servers_of(machines).filter(|_| self.has_members());
@@ -611,7 +611,7 @@ impl Deployment {
 
     fn wipe_disk(&self, machine: usize) -> anyhow::Result<()> {
         remove_dir(&self.volume(machine))?;
-        // A separate adapter keeps its record there.
+        // A standalone adapter keeps its record there.
         if let Some(disk) = self.disks.get(machine) {
             let on_disk = disk.dir().join("server");
             remove_dir(&on_disk)?;

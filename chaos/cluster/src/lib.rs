@@ -1,6 +1,6 @@
 //! The test bed: real processes on this machine, and the clients that check them.
 //!
-//! A [`Deployment`] starts the product in either of its shapes, and a [`Recorder`] writes to it and
+//! A [`Deployment`] starts the product in either of its deployments, and a [`Recorder`] writes to it and
 //! checks the answers. The parts of a deployment are its [`Server`]s, which are adapters or
 //! [`members`], and the [`Cluster`] of its journal nodes. Tests of the journal alone use a
 //! `Cluster` directly, and [`check`] for their appends.

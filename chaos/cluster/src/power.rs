@@ -217,7 +217,7 @@ impl Deployment {
         succeed(Command::new("cc").args(flags).arg(&library).arg(source))?;
         self.set_variable_everywhere("LD_PRELOAD", &library);
         // A line for stdout is written by the thread that logs it, so that thread takes no further
-        // step. A line for stderr is queued, so a separate node halts a little later.
+        // step. A line for stderr is queued, so a standalone node halts a little later.
         for server in self.iter() {
             server.set_flag("log-outputs", "stdout");
         }

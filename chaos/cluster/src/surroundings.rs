@@ -40,7 +40,7 @@ pub(crate) enum Dns {
 #[derive(Debug)]
 pub(crate) struct Surroundings {
     control: File,
-    /// The syncs of the node, or of the member. A separate adapter has its store in memory.
+    /// The syncs of the node, or of the member. A standalone adapter has its store in memory.
     pub syncs: SlowSyncs,
 }
 

@@ -1,17 +1,17 @@
-//! `chaos long-run`: keeps a control plane on one shape under faults.
+//! `chaos long-run`: keeps a control plane on one deployment under faults.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use chaos_bench::figures::Shape;
+use chaos_bench::figures::Side;
 use chaos_bench::long_run::{self, Faults, Plan, Row, Site};
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// members, separate or etcd
-    #[arg(value_parser = parse_shape)]
-    shape: Shape,
+    /// drop-in, standalone or etcd
+    #[arg(value_parser = parse_side)]
+    side: Side,
     /// Put the members' stores on tmpfs
     #[arg(long)]
     tmpfs: bool,
@@ -33,7 +33,7 @@ pub struct Args {
     /// Seconds from one fault to the next; fewer are for a rehearsal
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     fault_every: u64,
-    /// The run creates a directory with its shape's name here, for its data, logs and results
+    /// The run creates a directory with its side's name here, for its data, logs and results
     #[arg(long, default_value = "data/long-run")]
     dir: PathBuf,
     /// The root of the repository
@@ -41,9 +41,9 @@ pub struct Args {
     repository: PathBuf,
 }
 
-fn parse_shape(name: &str) -> anyhow::Result<Shape> {
-    let shape = Shape::ROUND.into_iter().find(|shape| shape.name() == name);
-    shape.context("the shapes are members, separate and etcd")
+fn parse_side(name: &str) -> anyhow::Result<Side> {
+    let side = Side::ROUND.into_iter().find(|side| side.name() == name);
+    side.context("the sides are drop-in, standalone and etcd")
 }
 
 fn parse_row(name: &str) -> anyhow::Result<Row> {
@@ -72,11 +72,11 @@ fn faults(args: &Args, site: Site) -> anyhow::Result<Faults> {
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let is_members = args.shape == Shape::Members;
+    let is_members = args.side == Side::DropIn;
     ensure!(is_members || !args.tmpfs, "--tmpfs is only for members");
     let site = Site {
-        shape: args.shape,
-        has_tmpfs: args.tmpfs || args.shape == Shape::Separate,
+        side: args.side,
+        has_tmpfs: args.tmpfs || args.side == Side::Standalone,
         uses_name: !args.without_name,
     };
     let plan = Plan {

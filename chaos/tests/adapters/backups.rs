@@ -39,7 +39,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         flags: vec![format!("--rules={rules}")],
         ..Options::default()
     };
-    let mut deployment = Deployment::separate(1)
+    let mut deployment = Deployment::standalone(1)
         .nodes(options)
         .start()
         .await
@@ -237,8 +237,8 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
 #[tokio::test]
 async fn a_running_journal_is_restored_into_another_cluster() {
     let (old, mut new) = tokio::try_join!(
-        Deployment::separate(1).start(),
-        Deployment::separate(0).start()
+        Deployment::standalone(1).start(),
+        Deployment::standalone(0).start()
     )
     .unwrap();
     let revision = old.client(0).put("key", compressible()).await.unwrap();

@@ -151,7 +151,7 @@ async fn a_negative_default_quota_is_shown_as_no_limit() {
 
 #[tokio::test]
 async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     let [first, second] = [0, 1].map(|number| &deployment[number]);
     let mut client = deployment.client(0);
     if !run(first, "partitions tier")

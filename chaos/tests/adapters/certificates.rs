@@ -3,7 +3,7 @@
 use local_cluster::{Deployment, Options, eventually};
 
 async fn start() -> Deployment {
-    Deployment::separate(1)
+    Deployment::standalone(1)
         .nodes(Options {
             tls: true,
             ..Options::default()

@@ -14,7 +14,7 @@ async fn etcds_client_packages_work_on_an_ephemeral_adapter() {
 
 #[tokio::test]
 async fn etcds_client_packages_work_on_a_real_journal() {
-    try_all(Deployment::separate(1).start().await.unwrap()).await;
+    try_all(Deployment::standalone(1).start().await.unwrap()).await;
 }
 
 async fn try_all(deployment: Deployment) {
@@ -59,7 +59,7 @@ async fn node_clients_work_on_a_real_journal() {
 /// line.
 async fn try_peer(name: &str, command: impl Fn(PathBuf) -> Command) {
     let Some(printed) = peer(name) else { return };
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let mut command = command(printed);
     command.arg(deployment[0].endpoint().to_string());
     let status = tokio::task::spawn_blocking(move || command.status())

@@ -19,7 +19,7 @@ async fn etcdctl_works_on_an_ephemeral_adapter() {
 
 #[tokio::test]
 async fn etcdctl_works_on_a_real_journal() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else {
         return;
     };
@@ -68,7 +68,7 @@ async fn etcdctl_works_with_certificates_as_users() {
 #[tokio::test]
 #[ignore = "a minute of load: part of `make soak`"]
 async fn etcdctl_check_perf_passes_its_throughput() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else {
         return;
     };

@@ -60,7 +60,7 @@ impl SteadyLoad {
 /// A crash may fail the writes in flight, but an upgrade must not fail any request.
 #[tokio::test]
 async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     let first = &deployment[0];
     eventually("the other adapter is available as a standby", async || {
         metric_value(first, "adapter_standby_adapters").await == 1
@@ -114,7 +114,7 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
 
 #[tokio::test]
 async fn without_a_standby_clients_wait_for_the_restart() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(6), &[]) else {
         return;
     };
@@ -134,7 +134,7 @@ async fn without_a_standby_clients_wait_for_the_restart() {
 
 #[tokio::test]
 async fn each_frozen_adapter_is_killed_and_its_clients_fail_over() {
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     let first = &deployment[0];
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(12), &[]) else {
         return;
@@ -186,7 +186,7 @@ async fn each_frozen_adapter_is_killed_and_its_clients_fail_over() {
 /// freeze to the operator.
 #[tokio::test]
 async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let first = &deployment[0];
     let supervisor = first.pid().expect("the supervisor is running");
     Signal::Stop.send_to(supervisor);
@@ -227,7 +227,7 @@ fn with_rules(rules: &Path, users: &[&str]) -> Setup {
         format!("--rules={}", rules.display()),
         "--reload-interval=1s".into(),
     ];
-    Deployment::separate(2).tls().nodes(Options {
+    Deployment::standalone(2).tls().nodes(Options {
         extra_clients,
         flags,
         ..Options::default()
@@ -354,7 +354,7 @@ async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
 
 #[tokio::test]
 async fn srv_7_an_adapter_whose_name_is_in_use_exits_for_good() {
-    let mut deployment = Deployment::separate(1).start().await.unwrap();
+    let mut deployment = Deployment::standalone(1).start().await.unwrap();
     let other = deployment.add().unwrap();
     let first = &deployment[0];
     let child = first.child("child");
@@ -373,7 +373,7 @@ async fn srv_7_an_adapter_whose_name_is_in_use_exits_for_good() {
 
 #[tokio::test]
 async fn sighup_reloads_valid_configuration_only() {
-    let deployment = Deployment::separate(1).prepare().await.unwrap();
+    let deployment = Deployment::standalone(1).prepare().await.unwrap();
     let first = &deployment[0];
     let path = deployment.path("adapter.yaml");
     let data = deployment.path("data");

@@ -26,7 +26,7 @@ async fn start(adapters: usize) -> Deployment {
         timers: Timers::Short,
         ..Options::default()
     };
-    Deployment::separate(adapters)
+    Deployment::standalone(adapters)
         .nodes(options)
         .start()
         .await

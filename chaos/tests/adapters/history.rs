@@ -67,13 +67,13 @@ async fn read_a_trimmed_moment(setup: Setup) -> (Deployment, [String; 4]) {
 }
 
 #[tokio::test]
-async fn separate_nodes_keep_a_trimmed_deletion() {
-    read_a_trimmed_moment(Deployment::separate(1)).await;
+async fn standalone_nodes_keep_a_trimmed_deletion() {
+    read_a_trimmed_moment(Deployment::standalone(1)).await;
 }
 
 #[tokio::test]
 async fn members_keep_a_trimmed_deletion_unless_told_not_to() {
-    let (deployment, restore) = read_a_trimmed_moment(Deployment::members(1)).await;
+    let (deployment, restore) = read_a_trimmed_moment(Deployment::drop_in(1)).await;
     deployment.set_variable("JOURNAL_HISTORY", "0");
     deployment[0].restart().await.unwrap();
     run(deployment.tool("etcd-adapter", &[]).args(&restore)).unwrap_err();

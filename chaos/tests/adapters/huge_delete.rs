@@ -41,7 +41,11 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
         format!("--max-txn-ops={PUTS}"),
         "--quota-backend-bytes=8589934592".to_owned(),
     ];
-    let mut deployment = Deployment::separate(3).flags(flags).start().await.unwrap();
+    let mut deployment = Deployment::standalone(3)
+        .flags(flags)
+        .start()
+        .await
+        .unwrap();
     let processes = || deployment.iter().map(Adapter::pids).collect::<Vec<_>>();
     let before = processes();
     let began = Instant::now();

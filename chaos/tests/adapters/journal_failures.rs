@@ -28,7 +28,7 @@ async fn wait_for_writes(recorder: &Recorder) {
 
 #[tokio::test]
 async fn killing_the_journals_leader_fails_and_repeats_no_write() {
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     let cluster = deployment.cluster();
     let journal = cluster
         .client()
@@ -54,7 +54,7 @@ async fn killing_the_journals_leader_fails_and_repeats_no_write() {
 
 #[tokio::test]
 async fn an_outage_of_the_journal_loses_and_repeats_no_write() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let cluster = deployment.cluster();
     let recorder = record(&deployment);
     wait_for_writes(&recorder).await;

@@ -6,7 +6,7 @@ use local_cluster::{Deployment, eventually, run};
 
 #[tokio::test]
 async fn commands_find_the_nodes_of_the_local_adapter() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let adapter = &deployment[0];
     adapter.client().put("greeting", "hello").await.unwrap();
     let shell_endpoint = Cell::new(adapter.endpoint());
@@ -44,7 +44,7 @@ async fn commands_find_the_nodes_of_the_local_adapter() {
 
     // As through a forwarded port, another cluster answers at this adapter's address. Its settings
     // name a node address that this cluster has, too.
-    let other = Deployment::separate(1).prepare().await.unwrap();
+    let other = Deployment::standalone(1).prepare().await.unwrap();
     let mut nodes = other.cluster().endpoints();
     nodes.push(deployment.cluster().node(0).endpoint().to_string());
     other[0].set_flag("journal-endpoints", &nodes.join(","));

@@ -16,7 +16,7 @@ use crate::support::noise;
 /// new writes get far higher revisions. The cluster id that clients see stays the same.
 #[tokio::test]
 async fn a_recovered_journal_keeps_all_revisions() {
-    let lost = Deployment::separate(1)
+    let lost = Deployment::standalone(1)
         .flags(["--checkpoint-tail-bytes=20000"])
         .start()
         .await
@@ -60,7 +60,7 @@ async fn a_recovered_journal_keeps_all_revisions() {
     cluster.wait_caught_up(2, "kubernetes").await.unwrap();
     cluster.nodes().iter().for_each(|node| node.kill9());
 
-    let mut new = Deployment::separate(0).start().await.unwrap();
+    let mut new = Deployment::standalone(0).start().await.unwrap();
     let refused = run(new
         .tool("journal", &["restore", "kubernetes", "--from"])
         .arg(cluster.node(2).dir()))

@@ -59,7 +59,7 @@ async fn an_adapter_that_has_slept_through_a_restore_serves_nothing_of_the_old_s
 #[tokio::test]
 async fn an_old_machine_that_still_runs_after_a_recovery_serves_no_read() {
     let old = start(2).await;
-    let new = Deployment::separate(0).nodes(small());
+    let new = Deployment::standalone(0).nodes(small());
     let new = new.prepare().await.unwrap();
     let [survivor, forgotten] = &old[..] else {
         unreachable!()
@@ -99,7 +99,7 @@ async fn an_old_machine_that_still_runs_after_a_recovery_serves_no_read() {
 
 #[tokio::test]
 async fn an_address_that_now_belongs_to_another_cluster_serves_no_read() {
-    let start = || Deployment::separate(1).tls().start();
+    let start = || Deployment::standalone(1).tls().start();
     let (ours, theirs) = tokio::try_join!(start(), start()).unwrap();
     let mut client = ours.client(0);
     client.put("key", "ours").await.unwrap();

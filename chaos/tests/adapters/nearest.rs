@@ -35,7 +35,7 @@ async fn in_zones(nodes: usize) -> Deployment {
         nodes: Some(nodes),
         ..Options::default()
     };
-    Deployment::separate(3)
+    Deployment::standalone(3)
         .nodes(options)
         .zones(Duration::from_millis(10))
         .start()

@@ -40,7 +40,7 @@ async fn a_node_answers_no_call_that_a_browser_could_send() {
 
 #[tokio::test]
 async fn a_foreign_host_name_gets_probes_but_no_status() {
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(one_node())
         .start()
         .await
@@ -78,7 +78,7 @@ fn is_closed_by_server(stream: &TcpStream) -> bool {
 /// would admit.
 #[tokio::test]
 async fn idle_connections_keep_no_probe_out() {
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(one_node())
         .start()
         .await
@@ -114,7 +114,7 @@ async fn idle_connections_keep_no_probe_out() {
 
 #[tokio::test]
 async fn with_a_ca_an_advertised_url_gets_no_plain_text() {
-    let deployment = Deployment::separate(2)
+    let deployment = Deployment::standalone(2)
         .nodes(one_node())
         .tls()
         .prepare()

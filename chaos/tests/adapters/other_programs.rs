@@ -32,7 +32,7 @@ async fn the_adapters_commands_refuse_another_programs_journal() {
         nodes: Some(1),
         ..Options::default()
     };
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(options)
         .start()
         .await
@@ -154,7 +154,7 @@ async fn the_adapters_commands_refuse_another_programs_journal() {
 /// node, too.
 #[tokio::test]
 async fn a_journal_is_limited_and_copied_while_a_node_is_down() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let cluster = deployment.cluster();
     let audit = cluster.journal("audit").await.unwrap();
     audit.append(Entry::new("before")).await.unwrap();
@@ -234,7 +234,7 @@ async fn a_journal_is_limited_and_copied_while_a_node_is_down() {
 
 #[tokio::test]
 async fn members_limit_and_copy_a_journal() {
-    let deployment = Deployment::members(1).start().await.unwrap();
+    let deployment = Deployment::drop_in(1).start().await.unwrap();
     journal(&deployment, &["create", "audit"]).unwrap();
     journal(&deployment, &["append", "audit", "before", "after"]).unwrap();
     is_copied_and_limited(&deployment).await;

@@ -135,7 +135,7 @@ async fn patroni_fails_over_postgresql_through_adapters() {
     if programs.is_empty() {
         return skipped("Patroni on adapters: there is no PostgreSQL");
     }
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     if is_root() {
         assert!(

@@ -1,4 +1,4 @@
-//! Power cuts on a real file system, in both shapes, under writes whose acknowledgements are
+//! Power cuts on a real file system, in both deployments, under writes whose acknowledgements are
 //! recorded. Those at the steps of a switch are in `../member/switch/faults.rs`.
 
 use std::convert::Infallible;
@@ -38,24 +38,24 @@ const FIRST_STORE: &str = "beginning with the first entry of the journal";
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn power_cuts_lose_no_write_of_three_members() {
-    cut_at_each_moment(Deployment::members(3), &[FORMING, OPENED, FIRST_STORE]).await;
+    cut_at_each_moment(Deployment::drop_in(3), &[FORMING, OPENED, FIRST_STORE]).await;
 }
 
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn power_cuts_lose_no_write_of_one_member() {
-    cut_at_each_moment(Deployment::members(1), &[OPENED, FIRST_STORE]).await;
+    cut_at_each_moment(Deployment::drop_in(1), &[OPENED, FIRST_STORE]).await;
 }
 
 /// Each cut also takes the adapters' stores, which are in memory.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn power_cuts_lose_no_write_of_separate_nodes() {
+async fn power_cuts_lose_no_write_of_standalone_nodes() {
     let small_segments = Options {
         flags: vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()],
         ..Options::default()
     };
-    let setup = Deployment::separate(2)
+    let setup = Deployment::standalone(2)
         .nodes(small_segments)
         .stores_in_memory();
     cut_at_each_moment(setup, &[FORMING, OPENED, FIRST_STORE]).await;
@@ -66,7 +66,7 @@ async fn power_cuts_lose_no_write_of_separate_nodes() {
 #[ignore = "run by `make soak`"]
 async fn power_cuts_lose_the_writes_of_etcd_without_syncs() {
     let Some(stock) = stock("3.6") else { return };
-    let setup = Deployment::members(1).stock(stock);
+    let setup = Deployment::drop_in(1).stock(stock);
     let Some(members) = setup.prepare_on_disks().await.unwrap() else {
         return;
     };

@@ -128,7 +128,7 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
     const POD: &str = "/registry/pods/shop/web";
     const EVENT: &str = "/registry/events/shop/started";
 
-    let setup = Deployment::separate(1).nodes(small());
+    let setup = Deployment::standalone(1).nodes(small());
     let deployment = setup.kinds(&["events", "pods"]).start().await.unwrap();
     let main = &deployment[0];
     let pods = &deployment.kind("pods")[0];
@@ -215,7 +215,7 @@ async fn a_recovery_brings_back_each_kind_with_its_own_keys() {
 #[tokio::test]
 async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
     let deployment = start(1).await;
-    let new = Deployment::separate(0)
+    let new = Deployment::standalone(0)
         .nodes(small())
         .prepare()
         .await
@@ -365,7 +365,7 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
         ..small()
     };
     options.flags.push("--replace-after=0s".into());
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(options)
         .start()
         .await
@@ -885,7 +885,7 @@ async fn two_recoveries_may_be_killed_at_each_step() {
 }
 
 pub async fn start(adapters: usize) -> Deployment {
-    Deployment::separate(adapters)
+    Deployment::standalone(adapters)
         .nodes(small())
         .start()
         .await

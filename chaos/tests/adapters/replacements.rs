@@ -16,7 +16,7 @@ const VALUE: &str = "a value that only one store still holds";
 /// data directory.
 #[tokio::test]
 async fn an_adapter_without_its_store_refuses_an_older_journal() {
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(one_node())
         .prepare()
         .await
@@ -107,12 +107,12 @@ async fn wait_raised(adapter: &Adapter, above: i64) -> i64 {
 
 #[tokio::test]
 async fn adapters_follow_a_replacement_and_never_go_back() {
-    let replacement = Deployment::separate(0)
+    let replacement = Deployment::standalone(0)
         .nodes(one_node())
         .prepare()
         .await
         .unwrap();
-    let deployment = Deployment::separate(2)
+    let deployment = Deployment::standalone(2)
         .nodes(one_node())
         .prepare()
         .await

@@ -324,7 +324,7 @@ async fn start() -> Deployment {
         nodes: Some(1),
         ..Options::default()
     };
-    Deployment::separate(1)
+    Deployment::standalone(1)
         .nodes(options)
         .start()
         .await

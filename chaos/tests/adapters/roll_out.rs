@@ -60,7 +60,7 @@ impl Machine {
             return None;
         };
         // The script compares sync times, so the nodes need a real disk.
-        let deployment = Deployment::separate(3)
+        let deployment = Deployment::standalone(3)
             .nodes(options)
             .below(&std::env::temp_dir())
             .prepare()
@@ -390,7 +390,7 @@ async fn a_node_is_upgraded_only_if_it_can_be_spared_and_is_no_worse() {
 
 #[tokio::test]
 async fn the_commands_refuse_a_level_that_the_release_lacks() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let nodes = deployment.cluster().endpoints().join(",");
     let adapter = deployment[0].endpoint();
     let places = [

@@ -10,7 +10,7 @@ use crate::support::{Etcdctl, RunningCommand};
 #[tokio::test]
 async fn etcdctl_prints_the_same_for_an_adapter_and_etcd() {
     let Some(stock) = stock("3.7") else { return };
-    let etcd = Deployment::members(1)
+    let etcd = Deployment::drop_in(1)
         .stock(stock)
         .start_as(Program::Stock)
         .await

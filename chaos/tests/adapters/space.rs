@@ -36,7 +36,7 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
         format!("--checkpoint-tail-bytes={tail_bytes}"),
         "--max-request-bytes=150000".to_owned(),
     ];
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(options)
         .flags(flags)
         .start()
@@ -130,7 +130,7 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
         "--checkpoint-tail-bytes=1073741824".to_owned(),
         "--max-request-bytes=150000".to_owned(),
     ];
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(options)
         .flags(flags)
         .start()

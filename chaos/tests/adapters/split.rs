@@ -38,7 +38,7 @@ async fn continues(adapter: &Adapter, last: &mut i64) {
 
 #[tokio::test]
 async fn split_restore_and_merge_keep_pods_and_revisions() {
-    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let setup = Deployment::standalone(1).kinds(&["pods"]);
     let deployment = setup.start().await.unwrap();
     let main = &deployment[0];
     let pods = &deployment.kind("pods")[0];
@@ -126,7 +126,7 @@ async fn split_restore_and_merge_keep_pods_and_revisions() {
 
 /// Starts a cluster with the pod `OLD`, splits it, and saves `main.db`.
 async fn split_cluster() -> Deployment {
-    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let setup = Deployment::standalone(1).kinds(&["pods"]);
     let deployment = setup.start().await.unwrap();
     put(&deployment[0], NAMESPACE).await;
     put(&deployment[0], OLD).await;
@@ -263,7 +263,7 @@ async fn a_merge_counts_lost_pods_and_explains_the_closed_port() {
 
 #[tokio::test]
 async fn authentication_and_kinds_refuse_each_other() {
-    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let setup = Deployment::standalone(1).kinds(&["pods"]);
     let deployment = setup.start().await.unwrap();
     let mut auth = AuthClient::new(deployment[0].channel());
     let root = || "root".to_owned();

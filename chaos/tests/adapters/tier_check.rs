@@ -55,7 +55,7 @@ async fn journals(cluster: &Cluster) -> Vec<String> {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_check_passes_after_a_killed_one_and_leaves_nothing() {
-    let deployment = Deployment::separate(0).start().await.unwrap();
+    let deployment = Deployment::standalone(0).start().await.unwrap();
     let cluster = deployment.cluster();
     let dir = tempfile::tempdir().unwrap();
     cluster.create_adapters_journal().await.unwrap();
@@ -85,7 +85,7 @@ async fn a_check_passes_after_a_killed_one_and_leaves_nothing() {
 
 #[tokio::test]
 async fn a_check_refuses_a_cluster_in_use_and_cleans_up_if_stopped() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let cluster = deployment.cluster();
     let dir = tempfile::tempdir().unwrap();
     let before = journals(cluster).await;

@@ -11,7 +11,7 @@ const ROUNDS: u64 = 50;
 
 #[tokio::test]
 async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     let mut readers = tokio::task::JoinSet::new();
     for number in 0..8 {
         let mut one = deployment.client(number % 2);
@@ -37,7 +37,7 @@ async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
 
 #[tokio::test]
 async fn concurrent_compare_and_swap_loses_no_increment() {
-    let deployment = Deployment::separate(2).start().await.unwrap();
+    let deployment = Deployment::standalone(2).start().await.unwrap();
     deployment.client(0).put("counter", "0").await.unwrap();
     let mut counters = tokio::task::JoinSet::new();
     for number in 0..8 {

@@ -46,7 +46,7 @@ fn proposed(printed: &str) -> &str {
 
 #[tokio::test]
 async fn deleted_keys_come_back_and_live_keys_stay() {
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .flags(["--max-txn-ops=64"])
         .start()
         .await
@@ -284,7 +284,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
 
 #[tokio::test]
 async fn keys_come_back_from_a_snapshot_of_this_cluster() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else {
         return;
     };
@@ -339,7 +339,7 @@ async fn keys_come_back_from_a_snapshot_of_this_cluster() {
 
 #[tokio::test]
 async fn an_undelete_says_what_has_stopped_it() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else {
         return;
     };
@@ -428,7 +428,11 @@ async fn dependents_are_written_only_after_a_restart_of_the_collector() {
     const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
     const DEPENDENT: &str = "/registry/things/dependent";
     for kinds in [&[][..], &["leases"]] {
-        let deployment = Deployment::separate(1).kinds(kinds).start().await.unwrap();
+        let deployment = Deployment::standalone(1)
+            .kinds(kinds)
+            .start()
+            .await
+            .unwrap();
         let Some(ctl) = Etcdctl::of(&deployment) else {
             return;
         };

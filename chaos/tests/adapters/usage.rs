@@ -118,7 +118,7 @@ async fn only_root_learns_keys(deployment: Deployment) {
 
 #[tokio::test]
 async fn an_adapter_names_keys_only_to_root() {
-    let setup = Deployment::separate(1).nodes(Options {
+    let setup = Deployment::standalone(1).nodes(Options {
         nodes: Some(1),
         ..Options::default()
     });
@@ -128,7 +128,7 @@ async fn an_adapter_names_keys_only_to_root() {
 #[tokio::test]
 async fn a_member_names_keys_only_to_root() {
     only_root_learns_keys(
-        Deployment::members(1)
+        Deployment::drop_in(1)
             .flags(["--bcrypt-cost=4"])
             .start()
             .await

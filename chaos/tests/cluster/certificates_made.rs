@@ -101,7 +101,7 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     );
 
     // The commands of the page, on the running cluster.
-    let page = DocPage::read("dedicated/log-api.md");
+    let page = DocPage::read("standalone/log-api.md");
     let before = files(&pki);
     let block = |text| page.block("A certificate for your program", text);
     let add_program =

@@ -213,7 +213,7 @@ pub async fn on_small_disks(mut options: Options, entry_max: &str) -> Option<OnS
     options.dir = Some(dir.path().to_owned());
     options.flags.extend(FLAGS.map(str::to_owned));
     options.flags.push(format!("--entry-max={entry_max}"));
-    let deployment = Deployment::separate(0)
+    let deployment = Deployment::standalone(0)
         .nodes(options)
         .start()
         .await

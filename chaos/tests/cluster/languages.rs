@@ -1,4 +1,4 @@
-//! The examples of dedicated/log-api.md, and what grpc-go sees of a journal.
+//! The examples of standalone/log-api.md, and what grpc-go sees of a journal.
 
 use std::process::Command;
 
@@ -8,13 +8,13 @@ use local_cluster::{Cluster, Deployment, Options, eventually, peer, run, sibling
 use serde_json::Value;
 
 fn page() -> DocPage {
-    DocPage::read("dedicated/log-api.md")
+    DocPage::read("standalone/log-api.md")
 }
 
 /// One node has no elections, so the positions are those of the page.
 #[tokio::test]
 async fn the_curl_commands_print_what_the_page_shows() {
-    let deployment = Deployment::separate(0).nodes(Options {
+    let deployment = Deployment::standalone(0).nodes(Options {
         nodes: Some(1),
         ..Options::default()
     });
@@ -76,7 +76,7 @@ async fn the_python_example_gives_out_each_ticket_once() {
     let Some(clients) = peer("python") else {
         return;
     };
-    let deployment = Deployment::separate(0).start().await.unwrap();
+    let deployment = Deployment::standalone(0).start().await.unwrap();
     let cluster = deployment.cluster();
     let example = include_str!("../../../journal-client/examples/ticket.py");
     let journal = cluster.journal("tickets").await.unwrap();

@@ -121,18 +121,18 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
 }
 
 #[tokio::test]
-async fn separate_adapters_show_the_whole_system_in_three_states() {
-    show_three_states(Deployment::separate(2), "separate").await;
+async fn standalone_adapters_show_the_whole_system_in_three_states() {
+    show_three_states(Deployment::standalone(2), "standalone").await;
 }
 
 #[tokio::test]
 async fn members_show_the_whole_system_in_three_states() {
-    show_three_states(Deployment::members(3), "members").await;
+    show_three_states(Deployment::drop_in(3), "members").await;
 }
 
 /// Checks the first server's page and the command while all is well, after one failure, and without
 /// a majority.
-async fn show_three_states(setup: Setup, shape: &str) {
+async fn show_three_states(setup: Setup, name: &str) {
     let Some(program) = find_browser() else {
         return skipped("the page of an adapter: there is no browser");
     };
@@ -179,7 +179,7 @@ async fn show_three_states(setup: Setup, shape: &str) {
         browser.wait_for_texts(&[&[sentence], texts].concat()).await;
         assert_eq!(browser.too_wide(width).await, json!([]));
         browser
-            .take_screenshot(&format!("{shape}-{state}.png"))
+            .take_screenshot(&format!("{name}-{state}.png"))
             .await;
         let (checked, printed) =
             printed_once(status(&["--check"]), |it| it.starts_with(sentence)).await;

@@ -1,4 +1,4 @@
-//! A cluster with the maximum number of journals that docs/dedicated/log-api.md states.
+//! A cluster with the maximum number of journals that docs/standalone/log-api.md states.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Journals over HTTP, with curl: the answers in the table of dedicated/log-api.md, and who gets
+//! Journals over HTTP, with curl: the answers in the table of standalone/log-api.md, and who gets
 //! none of them.
 
 use std::net::SocketAddr;
@@ -499,8 +499,8 @@ async fn certificates_and_rules_apply_to_http() {
 #[tokio::test]
 async fn members_serve_http_at_their_peer_ports() {
     for (setup, host) in [
-        (Deployment::members(3).tls(), 200),
-        (Deployment::members(1), 403),
+        (Deployment::drop_in(3).tls(), 200),
+        (Deployment::drop_in(1), 403),
     ] {
         let members = setup.start().await.unwrap();
         let mut create = members.tool("journal", &["--timeout=60s", "create", "audit"]);

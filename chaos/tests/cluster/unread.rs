@@ -182,8 +182,8 @@ async fn stalled_readers_stop_neither_writers_nor_adapters() {
     };
     let mut cases = Vec::new();
     for setup in [
-        Deployment::separate(1).nodes(one_node),
-        Deployment::members(1),
+        Deployment::standalone(1).nodes(one_node),
+        Deployment::drop_in(1),
     ] {
         for protocol in [Protocol::Http, Protocol::Grpc] {
             cases.push(write_beside_stalled_readers(setup.clone(), protocol));

@@ -1,4 +1,4 @@
-//! Journeys: each installs one shape of the product on machines of its own, and follows the pages
+//! Journeys: each installs one deployment of the product on machines of its own, and follows the pages
 //! of `docs/` from the first to the last, while clients write. See `docs/internals/testing.md`.
 
 // `unwrap` is the clearest way for a test to fail.
@@ -6,8 +6,8 @@
 // These tests run in real time, so they wait for conditions and assert no times. See clippy.toml.
 #![warn(clippy::disallowed_methods)]
 
-mod members;
+mod drop_in;
 mod ports;
 mod purge;
-mod separate;
+mod standalone;
 mod undelete;

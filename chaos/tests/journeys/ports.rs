@@ -1,4 +1,4 @@
-//! Walks the table of ports in SECURITY.md on an installed shape. Each kind of caller tries
+//! Walks the table of ports in SECURITY.md on an installed installation. Each kind of caller tries
 //! everything at each port, and then poses as the server of that port to each program that calls
 //! it.
 
@@ -33,7 +33,7 @@ const KINDS: [&str; 7] = [
     "node",
     "administrator",
 ];
-/// The first machine. Its node has the other address in the separate shape.
+/// The first machine. Its node has the other address in a standalone cluster.
 const FIRST: &str = "10.0.0.11";
 const FIRST_NODE: &str = "10.0.0.1";
 /// Pages that must not show the name of the key `/hidden/secret`, or exist, except for a caller
@@ -48,8 +48,8 @@ const PAGES: [&str; 7] = [
     "/adapter/status",
 ];
 
-/// An installed shape whose journal serves.
-pub struct Shape {
+/// An installed installation whose journal serves.
+pub struct Installation {
     /// As in the table's first column.
     pub name: &'static str,
     /// The operator's shell on the first machine.
@@ -75,7 +75,7 @@ struct Port {
     servers: Option<BTreeSet<&'static str>>,
 }
 
-fn table(shape: &str) -> BTreeMap<u16, Port> {
+fn table(installation: &str) -> BTreeMap<u16, Port> {
     let page = std::fs::read_to_string(repository().join("SECURITY.md")).unwrap();
     let kinds = |cell: &str| -> BTreeSet<&'static str> {
         let kind = |word| {
@@ -99,8 +99,8 @@ fn table(shape: &str) -> BTreeMap<u16, Port> {
         };
         // A row without a port continues the one above.
         if !port.is_empty() {
-            assert!(["separate", "members"].contains(&name), "{row}");
-            current = (name == shape).then(|| port[..4].parse::<u16>().unwrap());
+            assert!(["standalone", "drop-in"].contains(&name), "{row}");
+            current = (name == installation).then(|| port[..4].parse::<u16>().unwrap());
             let servers = (servers != "any program").then(|| kinds(servers));
             let port = Port {
                 is_on_loopback: reach.starts_with("loopback"),
@@ -119,7 +119,7 @@ fn table(shape: &str) -> BTreeMap<u16, Port> {
     ports
 }
 
-impl Shape {
+impl Installation {
     /// Enables users, with a tenant whose certificate is like Kamaji's. `roots` are the names that
     /// get the role `root`.
     pub async fn enable_users(&mut self, roots: &str) {
@@ -127,7 +127,7 @@ impl Shape {
         let all = self.authorities.join(".crt ");
         // Where there are roles, even a tenant that names the server's host cannot answer in its
         // place.
-        let host = if self.name == "separate" {
+        let host = if self.name == "standalone" {
             format!("-addext subjectAltName=IP:{FIRST}")
         } else {
             String::new()

@@ -24,7 +24,7 @@ impl OldSecret {
     }
 
     /// Follows the page up to the deletion of the closed journal. `restore` is the page that has
-    /// this shape's steps for a restore.
+    /// this installation's steps for a restore.
     pub async fn encrypt_and_restore(&self, restore: &DocPage) {
         let operator = &self.operator;
         let encrypt = format!("etcdctl put {KEY} k8s:enc:");

@@ -1,4 +1,4 @@
-//! guides/undelete.md, which is the same in both shapes.
+//! guides/undelete.md, which is the same in both deployments.
 
 use local_cluster::Running;
 use local_cluster::installed::{DocPage, Shell};

@@ -1,5 +1,5 @@
 //! The audit webhook of a released kube-apiserver writes to a journal, with the setup of
-//! dedicated/log-api.md.
+//! standalone/log-api.md.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -33,7 +33,7 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
     let cluster = Cluster::prepare(Options::default()).await.unwrap();
     let port = stack.deployment.free_address().port();
     let pki = cluster.dir().join("pki");
-    let page = DocPage::read("dedicated/log-api.md");
+    let page = DocPage::read("standalone/log-api.md");
     let folder = pki.join("program-apiserver");
     let block = |text| {
         let block = page

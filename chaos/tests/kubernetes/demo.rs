@@ -51,7 +51,7 @@ async fn run(stock: Stock, programs: Programs) {
     heading(
         "Starting three members of stock etcd 3.6, with TLS as kubeadm sets it up, and kube-apiserver",
     );
-    let setup = Deployment::members(3)
+    let setup = Deployment::drop_in(3)
         .stock(stock)
         .tls()
         .flags(["--watch-progress-notify-interval=5s"]);

@@ -30,14 +30,14 @@ const FAULT_LASTS: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
-async fn separate_nodes_and_adapters_fail_under_load() {
+async fn standalone_nodes_and_adapters_fail_under_load() {
     faults_under_load(adapters(MACHINES)).await;
 }
 
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn the_nodes_and_adapters_of_members_fail_under_load() {
-    faults_under_load(Deployment::members(MACHINES).flags(["--watch-progress-notify-interval=5s"]))
+    faults_under_load(Deployment::drop_in(MACHINES).flags(["--watch-progress-notify-interval=5s"]))
         .await;
 }
 
@@ -193,10 +193,10 @@ async fn inject_faults(deployment: &Deployment) -> Vec<Range<Instant>> {
 /// Kills or freezes a node. Returns once it is ready again.
 async fn fail_node(deployment: &Deployment, number: usize, kills: bool) {
     // The supervisor of a member restarts its node by itself.
-    let separate = deployment
+    let standalone = deployment
         .has_nodes()
         .then(|| deployment.cluster().node(number));
-    let process = separate
+    let process = standalone
         .map_or_else(|| deployment[number].child("node"), |node| node.pid())
         .unwrap();
     let signal = if kills { Signal::Kill } else { Signal::Stop };
@@ -204,11 +204,11 @@ async fn fail_node(deployment: &Deployment, number: usize, kills: bool) {
     let_pass(FAULT_LASTS, "the length of the fault").await;
     if !kills {
         Signal::Continue.send_to(process);
-    } else if let Some(node) = separate {
+    } else if let Some(node) = standalone {
         node.kill9();
         node.start().unwrap();
     }
-    match separate {
+    match standalone {
         Some(_) => deployment.cluster().wait_ready().await.unwrap(),
         None => deployment[number].wait_ready().await.unwrap(),
     }

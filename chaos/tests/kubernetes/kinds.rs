@@ -1,4 +1,4 @@
-//! Events, leases and pods move to journals of their own, as `docs/dedicated/sharding.md`
+//! Events, leases and pods move to journals of their own, as `docs/standalone/sharding.md`
 //! describes it. This test uses released programs, and needs no build of Kubernetes.
 
 use std::cell::RefCell;

@@ -34,7 +34,7 @@ fn run(program: &Path, args: &[&str]) -> Vec<u8> {
 async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     let stock = stock("3.7").expect(BUILT);
     let etcdctl = peer("etcdctl").expect(BUILT);
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .stock(stock.clone())
         .start_as(Program::Stock)
         .await

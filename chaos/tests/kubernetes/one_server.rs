@@ -1,4 +1,4 @@
-//! One API server in each shape.
+//! One API server in each deployment.
 
 use local_cluster::Deployment;
 use local_cluster::kubernetes::Intervals;
@@ -14,7 +14,7 @@ async fn an_api_server_works_on_an_adapter() {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_works_on_members() {
-    let members = Deployment::members(3).flags(["--watch-progress-notify-interval=5s"]);
+    let members = Deployment::drop_in(3).flags(["--watch-progress-notify-interval=5s"]);
     check_api_server(Stack::start_under(plane(), members).await).await;
 }
 

@@ -18,7 +18,7 @@ pub fn plane() -> ControlPlane {
 /// Adapters with the interval that kubeadm sets for etcd. With it, the API server's watch caches
 /// get regular progress notifications, even for resources that do not change.
 pub fn adapters(count: usize) -> Setup {
-    Deployment::separate(count).flags(["--watch-progress-notify-interval=5s"])
+    Deployment::standalone(count).flags(["--watch-progress-notify-interval=5s"])
 }
 
 impl Stack {

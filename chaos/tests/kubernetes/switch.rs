@@ -122,7 +122,7 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
     let flags = ["--watch-progress-notify-interval=5s"];
     let members = runtime
         .block_on(
-            Deployment::members(3)
+            Deployment::drop_in(3)
                 .stock(stock)
                 .tls()
                 .flags(flags)
@@ -231,7 +231,7 @@ async fn a_large_switch_keeps_the_leaders_and_the_watch_caches() {
         return local_cluster::skipped("there is no kube-apiserver or no etcd");
     };
     let megabytes = std::env::var("SWITCH_MB").map_or(LARGE_MB, |text| text.parse().unwrap());
-    let members = Deployment::members(3)
+    let members = Deployment::drop_in(3)
         .stock(stock)
         .tls()
         .timers(Timers::Production)

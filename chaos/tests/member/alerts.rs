@@ -31,7 +31,7 @@ impl Metrics {
 /// Its scrapes succeed, so only `etcdNoLeader` can notice.
 #[tokio::test]
 async fn a_member_that_starts_without_a_majority_shows_no_leader() {
-    let members = Deployment::members(2).start().await.unwrap();
+    let members = Deployment::drop_in(2).start().await.unwrap();
     let member = &members[0];
     let shows = async |value: f64| {
         let has_value = async || {
@@ -52,7 +52,7 @@ async fn a_member_that_starts_without_a_majority_shows_no_leader() {
 
 #[tokio::test]
 async fn a_leader_that_loses_its_majority_is_no_leader() {
-    let members = Deployment::members(2).start().await.unwrap();
+    let members = Deployment::drop_in(2).start().await.unwrap();
     let shown = async |index: usize| {
         let metrics = Metrics::of(&members[index]).await?;
         metrics.value("etcd_server_is_leader")
@@ -81,7 +81,7 @@ async fn one_slow_disk_shows_in_etcds_metrics_of_its_member() {
         Ok(syncs) => syncs,
         Err(error) => return skipped(&format!("{error:#}")),
     };
-    let members = Deployment::members(3).prepare().await.unwrap();
+    let members = Deployment::drop_in(3).prepare().await.unwrap();
     let slow = &members[2];
     syncs.attach(slow);
     members.start().await.unwrap();
@@ -103,7 +103,7 @@ async fn one_slow_disk_shows_in_etcds_metrics_of_its_member() {
 
 #[tokio::test]
 async fn the_memory_metric_of_a_member_includes_its_node() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     let includes = async || {
         let adapter = procfs::resident_bytes(member.child("child")?)?;

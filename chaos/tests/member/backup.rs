@@ -9,7 +9,7 @@ use local_cluster::{Deployment, Timers};
 use crate::recover::{fails_with, force, has, put};
 
 async fn archiving(count: usize, archive: &Path) -> Deployment {
-    let members = Deployment::members(count)
+    let members = Deployment::drop_in(count)
         .timers(Timers::Short)
         .variable("ETCD_ARCHIVE", archive.to_str().unwrap())
         .variable("ETCD_ARCHIVE_EVERY", "100ms")

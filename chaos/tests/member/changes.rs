@@ -20,7 +20,7 @@ const REMOVED: &str = "this member was removed from the cluster";
 const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 
 async fn start(count: usize) -> Deployment {
-    Deployment::members(count).start().await.unwrap()
+    Deployment::drop_in(count).start().await.unwrap()
 }
 
 /// `kubeadm reset` wipes the machine as soon as the member is not listed, whatever became of its
@@ -46,7 +46,7 @@ async fn reset(leaving: &Member, id: u64, staying: &Member) {
 /// With kubeadm's TLS. The oldest members leave, so each removal also moves the leaders.
 #[tokio::test]
 async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
-    let mut members = Deployment::members(1).tls().start().await.unwrap();
+    let mut members = Deployment::drop_in(1).tls().start().await.unwrap();
     let first = members[0].clone();
     let mut writer = members.record();
     let first_id = listed_id(&first).await;
@@ -77,7 +77,7 @@ async fn a_third_member_counts_as_soon_as_its_slow_promotion_is_reported() {
         Ok(syncs) => syncs,
         Err(error) => return skipped(&format!("{error:#}")),
     };
-    let mut members = Deployment::members(2).prepare().await.unwrap();
+    let mut members = Deployment::drop_in(2).prepare().await.unwrap();
     members.iter().for_each(|member| syncs.attach(member));
     members.start().await.unwrap();
     let first = members[0].clone();
@@ -456,7 +456,7 @@ async fn cl_2_3_no_member_is_removed_or_added_just_after_a_stop() {
 /// differ.
 #[tokio::test]
 async fn peer_tls_is_turned_on_one_member_after_the_other() {
-    let members = Deployment::members(3).tls().prepare().await.unwrap();
+    let members = Deployment::drop_in(3).tls().prepare().await.unwrap();
     let set_peer_url = |member: &Member, url: &str| {
         member.set_flag("listen-peer-urls", url);
         member.set_flag("initial-advertise-peer-urls", url);
@@ -620,7 +620,7 @@ async fn members_keep_their_ids_when_names_and_addresses_change() {
 #[tokio::test]
 async fn a_stock_etcd_that_joins_fails_and_can_be_removed() {
     let Some(stock) = stock("3.6") else { return };
-    let mut members = Deployment::members(1).stock(stock).start().await.unwrap();
+    let mut members = Deployment::drop_in(1).stock(stock).start().await.unwrap();
     let first = members[0].clone();
     let writer = members.record();
     let new = members.add().unwrap();

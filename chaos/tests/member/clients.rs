@@ -16,7 +16,7 @@ use tokio_rustls::rustls::ClientConnection;
 use tonic::{Status, Streaming};
 
 async fn with_budget(bytes: &str) -> Deployment {
-    let setup = Deployment::members(1).variable("ETCD_MAX_CLIENT_MEMORY_BYTES", bytes);
+    let setup = Deployment::drop_in(1).variable("ETCD_MAX_CLIENT_MEMORY_BYTES", bytes);
     setup.start().await.unwrap()
 }
 
@@ -75,7 +75,7 @@ async fn a_refused_stream_is_logged_once_and_stops_no_other_call() {
 #[tokio::test]
 async fn an_ip_address_as_the_servers_name_is_not_logged() {
     const HANDSHAKE_RECORD: u8 = 22;
-    let members = Deployment::members(1).tls().start().await.unwrap();
+    let members = Deployment::drop_in(1).tls().start().await.unwrap();
     let member = &members[0];
     let tls = TlsFiles {
         ca: member.client_certificate().unwrap().ca,

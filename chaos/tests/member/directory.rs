@@ -42,7 +42,7 @@ async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
         let Some(stock) = stock(version) else {
             continue;
         };
-        let members = Deployment::members(2).stock(stock).prepare().await.unwrap();
+        let members = Deployment::drop_in(2).stock(stock).prepare().await.unwrap();
         let member = &members[0];
         member.start_as(Program::Ours).unwrap();
         member.wait_log("forming the cluster").await.unwrap();
@@ -63,7 +63,7 @@ async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
 #[tokio::test]
 async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
     let Some(stock) = stock("3.7") else { return };
-    let members = Deployment::members(1).stock(stock).start().await.unwrap();
+    let members = Deployment::drop_in(1).stock(stock).start().await.unwrap();
     let member = &members[0];
     let writer = members.record();
     let guard_file = member.data_dir().join("member/snap");
@@ -100,7 +100,7 @@ async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
 
 #[tokio::test]
 async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
-    let members = Deployment::members(1).prepare().await.unwrap();
+    let members = Deployment::drop_in(1).prepare().await.unwrap();
     let member = &members[0];
     let wal = members.dir().join("wal");
     let away = members.dir().join("away");
@@ -148,7 +148,7 @@ async fn keys(member: &Member) -> Vec<bytes::Bytes> {
 
 #[tokio::test]
 async fn force_new_cluster_acts_once_and_only_without_a_majority() {
-    let mut members = Deployment::members(3).start().await.unwrap();
+    let mut members = Deployment::drop_in(3).start().await.unwrap();
     let member = members[0].clone();
     members.record().check(&members).await.unwrap();
     member.stop().await.unwrap();
@@ -204,7 +204,7 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
 /// journal.
 #[tokio::test]
 async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let forced = &members[0];
     let others = &members[1..];
     members.record().check(&members).await.unwrap();
@@ -234,7 +234,7 @@ async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
 /// As with etcd, the member that continues has every write that it has acknowledged.
 #[tokio::test]
 async fn force_new_cluster_keeps_what_only_the_store_holds() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let member = &members[0];
     members.record().check(&members).await.unwrap();
     // The member's node hangs until it is killed. The adapter uses the other nodes.

@@ -11,7 +11,7 @@ use crate::operator::*;
 
 #[tokio::test]
 async fn a_member_with_the_first_branch_reports_the_fork_and_keeps_its_data() {
-    let members = Deployment::members(3)
+    let members = Deployment::drop_in(3)
         .timers(Timers::Short)
         .start()
         .await
@@ -115,7 +115,7 @@ async fn a_member_with_the_first_branch_reports_the_fork_and_keeps_its_data() {
 /// An adapter without a store answers no call, so it cannot tell the command of its fork.
 #[tokio::test]
 async fn recover_fails_beside_a_forked_member_without_a_store() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let forked = &members[2];
     forked.stop().await.unwrap();
     let directory = StoreDirectory::below(&forked.data_dir().join("member/adapter"));

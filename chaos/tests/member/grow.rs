@@ -1,4 +1,4 @@
-//! Runs the commands of `dedicated/grow.md`, in the page's order and in the wrong ones.
+//! Runs the commands of `standalone/grow.md`, in the page's order and in the wrong ones.
 //! Only addresses and paths are replaced.
 
 use std::process::Command;
@@ -10,7 +10,7 @@ use local_cluster::{
 
 use crate::operator::{add, list, listed_id, promote, remove};
 
-const PAGE: &str = include_str!("../../../docs/dedicated/grow.md");
+const PAGE: &str = include_str!("../../../docs/standalone/grow.md");
 
 /// Three members under writes, and three nodes that wait to be added.
 struct Growth {
@@ -22,7 +22,7 @@ struct Growth {
 
 impl Growth {
     async fn begin() -> Growth {
-        let members = Deployment::members(3).tls().start().await.unwrap();
+        let members = Deployment::drop_in(3).tls().start().await.unwrap();
         let tls = members.dir().join("tls");
         let CertificateFiles { ca, cert, key } = certificate_files(&tls, "m0");
         let files = [("ca.crt", ca), ("peer.crt", cert), ("peer.key", key)];
@@ -133,15 +133,15 @@ impl Growth {
         }
     }
 
-    /// Step 4: a separate adapter takes the place of the members, and the pods are split off.
+    /// Step 4: a standalone adapter takes the place of the members, and the pods are split off.
     async fn end_with_a_split(self) {
         const POD: &str = "/registry/pods/default/a";
         let nodes = self.text("2.", "ETCD_JOURNAL_ENDPOINTS=", "\n");
         let files = certificate_files(&self.members.dir().join("tls"), "m0");
-        let setup = Deployment::separate(1).kinds(&["pods"]);
-        let separate = setup.prepare().await.unwrap();
-        let main = &separate[0];
-        let pods = &separate.kind("pods")[0];
+        let setup = Deployment::standalone(1).kinds(&["pods"]);
+        let standalone = setup.prepare().await.unwrap();
+        let main = &standalone[0];
+        let pods = &standalone.kind("pods")[0];
         for adapter in [main, pods] {
             adapter.set_flag("journal-endpoints", &nodes);
             adapter.set_flags(files.journal_flags());
@@ -150,10 +150,10 @@ impl Growth {
         let written = self.writer.check(&self.members).await.unwrap();
         let takes_pod = async || main.client().put(POD, "x").await;
         main.wait_until("taking a pod", takes_pod).await.unwrap();
-        let mut split = separate.split("pods", &["--yes", "--journal-endpoints", &nodes]);
+        let mut split = standalone.split("pods", &["--yes", "--journal-endpoints", &nodes]);
         split.args(files.journal_flags());
         let refused = run(&mut split).unwrap_err();
-        assert!(refused.contains("dedicated/grow.md"), "{refused}");
+        assert!(refused.contains("standalone/grow.md"), "{refused}");
 
         for member in self.members.iter() {
             remove(main, listed_id(member).await).await;
@@ -233,11 +233,11 @@ async fn members_that_are_told_too_late_use_the_nodes_that_they_know() {
 
 /// Step 3 comes first, and then step 2.
 #[tokio::test]
-async fn no_node_of_a_member_is_removed_before_separate_nodes_vote() {
+async fn no_node_of_a_member_is_removed_before_standalone_nodes_vote() {
     let growth = Growth::begin().await;
     let refused = growth.run("3.").await.unwrap_err();
     assert!(
-        refused.contains("first add and promote separate nodes"),
+        refused.contains("first add and promote standalone nodes"),
         "{refused}"
     );
     growth.all_serve().await;

@@ -61,7 +61,7 @@ async fn wait_without_vote(member: &Member, trouble: &str) -> String {
 
 #[tokio::test]
 async fn a_member_without_a_vote_serves_but_is_not_ready() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let member = &members[0];
     let other = &members[1];
     let writer = members.record();
@@ -163,7 +163,7 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
 /// node.
 #[tokio::test]
 async fn the_node_of_a_frozen_supervisor_stops_leading() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let frozen = &members[0];
     let other = &members[1];
     let writer = members.record();
@@ -197,7 +197,7 @@ async fn the_node_of_a_frozen_supervisor_stops_leading() {
 
 #[tokio::test]
 async fn the_clients_of_a_frozen_adapter_fail_over() {
-    let members = Deployment::members(2).start().await.unwrap();
+    let members = Deployment::drop_in(2).start().await.unwrap();
     let member = &members[0];
     let writer = Recorder::start(&members[..1], Workload::default());
     let has_standby = async || {
@@ -228,7 +228,7 @@ async fn the_clients_of_a_frozen_adapter_fail_over() {
 
 #[tokio::test]
 async fn an_archive_that_cannot_be_opened_shows_in_the_status() {
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .variable("ETCD_ARCHIVE", "/no/such/directory")
         .start()
         .await
@@ -258,7 +258,7 @@ async fn an_archive_that_cannot_be_opened_shows_in_the_status() {
 #[tokio::test]
 async fn a_stopping_member_keeps_no_client_waiting() {
     let archive = tempfile::tempdir().unwrap();
-    let members = Deployment::members(1).variable("ETCD_ARCHIVE", archive.path().to_str().unwrap());
+    let members = Deployment::drop_in(1).variable("ETCD_ARCHIVE", archive.path().to_str().unwrap());
     let members = members.start().await.unwrap();
     let member = &members[0];
     let [archiver, node] = ["archiver", "node"].map(|child| member.child(child).unwrap());

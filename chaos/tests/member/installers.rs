@@ -55,7 +55,7 @@ fn use_file_like_rke2(member: &Member) {
 #[tokio::test]
 async fn members_with_data_need_no_initial_flags() {
     let Some(stock) = stock("3.6") else { return };
-    let setup = Deployment::members(2)
+    let setup = Deployment::drop_in(2)
         .stock(stock)
         .tls()
         .variable("ETCD_ENGINE", "journal")
@@ -82,7 +82,7 @@ async fn members_with_data_need_no_initial_flags() {
 #[tokio::test]
 async fn a_file_like_that_of_rke2_runs_both_engines() {
     let Some(stock) = stock("3.6") else { return };
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .stock(stock)
         .tls()
         .start_as(Program::Stock)
@@ -145,7 +145,7 @@ async fn stock_etcd_refuses_a_token_of_the_journal_at_once() {
         let Some(stock) = stock(version) else {
             continue;
         };
-        let setup = Deployment::members(1)
+        let setup = Deployment::drop_in(1)
             .stock(stock)
             .flags(["--bcrypt-cost=4"]);
         let members = setup.start_as(Program::Stock).await.unwrap();
@@ -170,7 +170,7 @@ async fn stock_etcd_refuses_a_token_of_the_journal_at_once() {
 #[tokio::test]
 async fn a_member_ends_as_its_stock_etcd_did() {
     let Some(stock) = stock("3.7") else { return };
-    let setup = Deployment::members(2)
+    let setup = Deployment::drop_in(2)
         .stock(stock)
         .flags(["--strict-reconfig-check=false"]);
     let members = setup.variable("ETCD_ENGINE", "etcd").start().await.unwrap();
@@ -195,7 +195,7 @@ async fn a_member_ends_as_its_stock_etcd_did() {
 #[tokio::test]
 async fn the_proxies_of_stock_etcd_run_under_the_name_etcd() {
     let Some(stock) = stock("3.7") else { return };
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .stock(stock)
         .start_as(Program::Stock)
         .await
@@ -246,7 +246,7 @@ async fn the_proxies_of_stock_etcd_run_under_the_name_etcd() {
 #[tokio::test]
 async fn stock_etcd_as_a_child_reaches_peers_at_unix_sockets() {
     let Some(stock) = stock("3.6") else { return };
-    let members = Deployment::members(2)
+    let members = Deployment::drop_in(2)
         .stock(stock)
         .variable("ETCD_ENGINE", "etcd")
         .prepare()
@@ -266,7 +266,7 @@ async fn stock_etcd_as_a_child_reaches_peers_at_unix_sockets() {
 
 #[tokio::test]
 async fn a_cluster_is_built_anew_under_another_token() {
-    let members = Deployment::members(2)
+    let members = Deployment::drop_in(2)
         .flags(["--initial-cluster-token=first"])
         .start()
         .await
@@ -301,7 +301,7 @@ async fn a_cluster_is_built_anew_under_another_token() {
 
 #[tokio::test]
 async fn a_members_quota_holds_for_writes_through_others() {
-    let members = Deployment::members(2).prepare().await.unwrap();
+    let members = Deployment::drop_in(2).prepare().await.unwrap();
     members[0].set_flag("quota-backend-bytes", "65536");
     members.start().await.unwrap();
     members

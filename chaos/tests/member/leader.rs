@@ -34,7 +34,7 @@ async fn term_of(leader: &Member, at: &Member) -> u64 {
 
 #[tokio::test]
 async fn a_new_leader_is_never_shown_with_the_old_term() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     make_leader(&members[0]).await;
     let old = term_of(&members[0], &members[2]).await;
     make_leader(&members[1]).await;
@@ -46,7 +46,7 @@ async fn a_new_leader_is_never_shown_with_the_old_term() {
 #[tokio::test]
 async fn a_moved_leader_names_itself_at_once() {
     // Otherwise a slow move would count as a lost leader, which `Status` shows as 0.
-    let setup = Deployment::members(2).flags(["--election-timeout=5000"]);
+    let setup = Deployment::drop_in(2).flags(["--election-timeout=5000"]);
     let members = setup.start().await.unwrap();
     make_leader(&members[0]).await;
     for round in 0..4 {
@@ -66,7 +66,7 @@ async fn a_moved_leader_names_itself_at_once() {
 
 #[tokio::test]
 async fn the_last_member_hands_nothing_to_those_that_have_stopped() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let last = &members[2];
     make_leader(last).await;
     let before = last.log_text().len();

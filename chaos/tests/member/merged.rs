@@ -15,7 +15,7 @@ const KEYS: [&str; 3] = [
 #[tokio::test]
 async fn etcd_takes_a_merged_snapshot_and_refuses_a_part() {
     let Some(stock) = stock("3.6") else { return };
-    let setup = Deployment::separate(1).kinds(&["pods"]);
+    let setup = Deployment::standalone(1).kinds(&["pods"]);
     let deployment = setup.start().await.unwrap();
     let pods = deployment.kind("pods");
     for key in &KEYS[..2] {
@@ -55,7 +55,7 @@ async fn etcd_takes_a_merged_snapshot_and_refuses_a_part() {
     let save = ["restore", "--from", &endpoint, "--file", &part];
     run(&mut deployment.tool("etcd-adapter", &save)).unwrap();
 
-    let members = Deployment::members(1).stock(stock.clone());
+    let members = Deployment::drop_in(1).stock(stock.clone());
     let members = members.prepare().await.unwrap();
     let etcd = &members[0];
     let restore = |file: &str, dir: &std::path::Path| {

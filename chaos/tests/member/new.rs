@@ -15,7 +15,7 @@ use crate::operator::{cluster, id_of, list, node_status, wait_for_voters};
 
 #[tokio::test]
 async fn three_members_form_and_outlive_the_loss_of_one() {
-    for setup in [Deployment::members(3), Deployment::members(3).tls()] {
+    for setup in [Deployment::drop_in(3), Deployment::drop_in(3).tls()] {
         let members = setup.start().await.unwrap();
         let writer = members.record();
         wait_for_voters(&members.iter().collect::<Vec<_>>()).await;
@@ -51,7 +51,7 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
 
 #[tokio::test]
 async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
-    for setup in [Deployment::members(2), Deployment::members(2).tls()] {
+    for setup in [Deployment::drop_in(2), Deployment::drop_in(2).tls()] {
         let members = setup.start().await.unwrap();
         let member = &members[0];
         let writer = members.record();
@@ -103,7 +103,7 @@ async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
 /// full.
 #[tokio::test]
 async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
-    let members = Deployment::members(2).start().await.unwrap();
+    let members = Deployment::drop_in(2).start().await.unwrap();
     let member = &members[0];
     let huge = |member: &Member| member.data_dir().join("member/adapter/store/huge");
     let fill = |member: &Member| {
@@ -150,7 +150,7 @@ async fn is_forwarded(member: &Member) -> bool {
 /// The first member is killed while it waits for the others, and was given a wrong list.
 #[tokio::test]
 async fn an_interrupted_first_start_can_be_repeated_and_corrected() {
-    let members = Deployment::members(2).prepare().await.unwrap();
+    let members = Deployment::drop_in(2).prepare().await.unwrap();
     members[0].set_flag("initial-cluster-token", "a mistake");
     members
         .iter()
@@ -171,7 +171,7 @@ async fn an_interrupted_first_start_can_be_repeated_and_corrected() {
 
 #[tokio::test]
 async fn a_single_member_survives_a_changed_address() {
-    let mut members = Deployment::members(1).tls().start().await.unwrap();
+    let mut members = Deployment::drop_in(1).tls().start().await.unwrap();
     let member = members[0].clone();
     let writer = members.record();
     writer.wait_for_write(&member).await.unwrap();
@@ -186,7 +186,7 @@ async fn a_single_member_survives_a_changed_address() {
 
 #[tokio::test]
 async fn only_peers_reach_the_node() {
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .tls()
         .flags(["--peer-cert-allowed-cn=m0"])
         .start()
@@ -238,7 +238,7 @@ async fn only_peers_reach_the_node() {
 
 #[tokio::test]
 async fn self_signed_peers_form_a_cluster_with_a_warning() {
-    let members = Deployment::members(2).prepare().await.unwrap();
+    let members = Deployment::drop_in(2).prepare().await.unwrap();
     let https = |urls: String| urls.replace("http://", "https://");
     for member in members.iter() {
         member.set_flag("peer-auto-tls", "true");
@@ -260,7 +260,7 @@ async fn self_signed_peers_form_a_cluster_with_a_warning() {
 /// systemd sends SIGTERM to all processes of a unit.
 #[tokio::test]
 async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
-    let members = Deployment::members(1).prepare().await.unwrap();
+    let members = Deployment::drop_in(1).prepare().await.unwrap();
     let member = &members[0];
     let path = members.dir().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
@@ -299,7 +299,7 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
 
 #[tokio::test]
 async fn the_version_and_the_help_have_etcds_form() {
-    let members = Deployment::members(1).prepare().await.unwrap();
+    let members = Deployment::drop_in(1).prepare().await.unwrap();
     let print = |flag: &str| {
         let output = Command::new(members[0].bin().join("etcd"))
             .arg(flag)

@@ -59,7 +59,7 @@ pub async fn force(member: &Member) {
 /// Of four members, `m0` is behind, and `m2` and `m3` are lost.
 #[tokio::test]
 async fn recover_names_the_furthest_copy_and_changes_nothing() {
-    let members = Deployment::members(4)
+    let members = Deployment::drop_in(4)
         .timers(Timers::Short)
         .prepare()
         .await
@@ -142,7 +142,7 @@ async fn recover_names_the_furthest_copy_and_changes_nothing() {
 
 #[tokio::test]
 async fn a_deposed_leaders_write_reuses_no_revision() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::drop_in(3).start().await.unwrap();
     let deposed = &members[0];
     let others = &members[1..];
     let log = deposed
@@ -193,7 +193,7 @@ async fn a_deposed_leaders_write_reuses_no_revision() {
 /// As with `cp -r`, the journal is copied first, and the adapter's directory after a further write.
 #[tokio::test]
 async fn a_single_member_serves_from_a_copy_of_its_running_directory() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     let journal = member.data_dir().join("member/journal");
     let copy = members.path("copy");
@@ -230,7 +230,7 @@ async fn a_single_member_serves_from_a_copy_of_its_running_directory() {
 /// The only copy is the directory of a node, such as the small third one.
 #[tokio::test]
 async fn members_that_began_anew_continue_from_a_nodes_directory() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     let copy = members.path("copy");
     put(member, "kept").await;
@@ -249,7 +249,7 @@ async fn members_that_began_anew_continue_from_a_nodes_directory() {
 /// with `m2`.
 #[tokio::test]
 async fn a_fork_is_shown_and_the_chosen_branch_continues() {
-    let members = Deployment::members(3)
+    let members = Deployment::drop_in(3)
         .timers(Timers::Short)
         .start()
         .await

@@ -20,7 +20,7 @@ fn etcd(member: &Member, line: &str) -> Result<String, String> {
 
 #[tokio::test]
 async fn a_member_speaks_of_itself_as_etcd_and_by_its_name() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     let help = etcd(member, "help").unwrap();
     assert!(help.lines().count() <= 50, "{help}");
@@ -53,7 +53,7 @@ async fn a_member_speaks_of_itself_as_etcd_and_by_its_name() {
 /// No adapter of the test listens at the default address.
 #[tokio::test]
 async fn commands_ask_the_adapters_in_etcdctls_variable() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     for (line, expected) in [
         ("status", "STATE HASH"),
@@ -74,7 +74,7 @@ async fn commands_ask_the_adapters_in_etcdctls_variable() {
 /// With kubeadm's TLS, and with the node outside the data directory.
 #[tokio::test]
 async fn commands_find_a_members_settings_in_its_directory() {
-    let members = Deployment::members(1).tls().prepare().await.unwrap();
+    let members = Deployment::drop_in(1).tls().prepare().await.unwrap();
     let member = &members[0];
     member.set_flag("wal-dir", &members.path("wal"));
     members.start().await.unwrap();
@@ -123,7 +123,7 @@ async fn ids(member: &Member) -> Vec<u64> {
 /// The restore may be the remedy for adapters that do not answer, so it must not depend on them.
 #[tokio::test]
 async fn a_restore_refuses_a_learner_and_needs_no_member_list() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     let writer = members.record();
     let written = writer.check(&members).await.unwrap();
@@ -163,7 +163,7 @@ async fn a_restore_refuses_a_learner_and_needs_no_member_list() {
 /// In a container, a directory that the archiver made would vanish with the container.
 #[tokio::test]
 async fn a_missing_archive_directory_stops_only_the_archiver() {
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .variable("ETCD_ARCHIVE", "backup")
         .variable("ETCD_ARCHIVE_EVERY", "1s")
         .start()

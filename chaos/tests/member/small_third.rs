@@ -10,7 +10,7 @@ const PAGE: &str = include_str!("../../../docs/guides/members.md");
 
 #[tokio::test]
 async fn two_members_and_a_small_node_survive_the_loss_of_any_one() {
-    let members = Deployment::members(2).tls().start().await.unwrap();
+    let members = Deployment::drop_in(2).tls().start().await.unwrap();
     let writer = members.record();
     let CertificateFiles { ca, cert, key } = certificate_files(&members.dir().join("tls"), "m7");
     let substitutions = [

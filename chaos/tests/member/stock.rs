@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 #[tokio::test]
 async fn a_rolling_change_keeps_the_cluster_on_etcd() {
     let Some(stock) = stock("3.6") else { return };
-    let members = Deployment::members(3)
+    let members = Deployment::drop_in(3)
         .stock(stock)
         .tls()
         .start_as(Program::Stock)
@@ -52,7 +52,7 @@ async fn a_rolling_change_keeps_the_cluster_on_etcd() {
 #[tokio::test]
 async fn a_cleaner_of_temporary_files_locks_no_client_out() {
     let Some(stock) = stock("3.7") else { return };
-    let setup = Deployment::members(1).stock(stock);
+    let setup = Deployment::drop_in(1).stock(stock);
     let members = setup.start_as(Program::Stock).await.unwrap();
     let member = &members[0];
     let temporary = members.path("tmp");
@@ -68,7 +68,7 @@ async fn a_cleaner_of_temporary_files_locks_no_client_out() {
 #[tokio::test]
 async fn stock_etcd_and_its_supervisor_end_together() {
     let Some(stock) = stock("3.5") else { return };
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .stock(stock)
         .start_as(Program::Stock)
         .await
@@ -94,7 +94,7 @@ async fn stock_etcd_and_its_supervisor_end_together() {
 #[tokio::test]
 async fn only_peers_reach_the_peer_pages_of_stock_etcd() {
     let Some(stock) = stock("3.7") else { return };
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .stock(stock)
         .tls()
         .start_as(Program::Stock)
@@ -149,7 +149,7 @@ async fn only_peers_reach_the_peer_pages_of_stock_etcd() {
 #[tokio::test]
 async fn an_empty_member_joins_an_etcd_cluster_as_etcd() {
     let Some(stock) = stock("3.6") else { return };
-    let mut members = Deployment::members(1)
+    let mut members = Deployment::drop_in(1)
         .stock(stock)
         .tls()
         .start_as(Program::Stock)

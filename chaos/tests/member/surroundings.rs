@@ -7,8 +7,8 @@ use local_cluster::{Deployment, Fault, Setup, Timers, eventually, let_pass, skip
 
 const ALL: [usize; 3] = [0, 1, 2];
 
-fn both_shapes() -> [Setup; 2] {
-    [Deployment::separate(3), Deployment::members(3)]
+fn both_deployments() -> [Setup; 2] {
+    [Deployment::standalone(3), Deployment::drop_in(3)]
 }
 
 async fn start_with_names(setup: Setup) -> Option<Deployment> {
@@ -41,7 +41,7 @@ fn has_logged(deployment: &Deployment, text: &str) -> bool {
 
 /// A new leader needs connections that no process has used before.
 async fn fails_over_during(fault: Fault, logged: Option<&str>) {
-    for setup in both_shapes() {
+    for setup in both_deployments() {
         let Some(deployment) = start_with_names(setup).await else {
             return;
         };
@@ -84,7 +84,7 @@ async fn the_leader_may_die_after_the_certificates_have_expired() {
 /// Every certificate is valid for 127.0.0.1, so a handshake does not tell the nodes apart.
 #[tokio::test]
 async fn a_majority_may_move_and_an_address_may_be_reused() {
-    for setup in both_shapes() {
+    for setup in both_deployments() {
         let Some(deployment) = start_in_surroundings(setup).await else {
             return;
         };
@@ -107,7 +107,7 @@ async fn a_majority_may_move_and_an_address_may_be_reused() {
 
 #[tokio::test]
 async fn all_machines_restart_while_dns_is_slow() {
-    for setup in both_shapes() {
+    for setup in both_deployments() {
         let Some(deployment) = start_with_names(setup).await else {
             return;
         };
@@ -125,7 +125,7 @@ async fn all_machines_restart_while_dns_is_slow() {
 
 #[tokio::test]
 async fn the_leader_may_die_while_no_thread_can_be_started() {
-    for setup in both_shapes() {
+    for setup in both_deployments() {
         let Some(deployment) = start_with_names(setup).await else {
             return;
         };
@@ -155,7 +155,7 @@ async fn start_with_disks(setup: Setup) -> Option<Deployment> {
 /// for which the supervisor waits, because the other adapters are not held up.
 #[tokio::test]
 async fn a_frozen_disk_is_not_mistaken_for_a_long_entry() {
-    let Some(members) = start_with_disks(Deployment::members(3)).await else {
+    let Some(members) = start_with_disks(Deployment::drop_in(3)).await else {
         return;
     };
     let recorder = members.record().comparing_status(&members);
@@ -176,7 +176,7 @@ async fn a_frozen_disk_is_not_mistaken_for_a_long_entry() {
 /// A node exits for such a disk, but can finish that exit only after the thaw.
 #[tokio::test]
 async fn a_node_returns_after_its_disk_was_frozen_for_long() {
-    let Some(deployment) = start_with_disks(Deployment::separate(3)).await else {
+    let Some(deployment) = start_with_disks(Deployment::standalone(3)).await else {
         return;
     };
     let recorder = deployment.record().comparing_status(&deployment);
@@ -191,7 +191,7 @@ async fn a_node_returns_after_its_disk_was_frozen_for_long() {
 /// All adapters hold the same data, so their file systems tend to fill together.
 #[tokio::test]
 async fn writes_return_after_every_tmpfs_was_full() {
-    let Some(deployment) = start_with_disks(Deployment::separate(3)).await else {
+    let Some(deployment) = start_with_disks(Deployment::standalone(3)).await else {
         return;
     };
     wait_for_puts(&deployment, &ALL).await;
@@ -216,7 +216,7 @@ async fn writes_return_after_every_tmpfs_was_full() {
 /// Its own calls still arrive, so the advice to start it would mislead.
 #[tokio::test]
 async fn the_status_names_a_member_that_cannot_be_called() {
-    let setup = Deployment::members(3).zones(Duration::ZERO);
+    let setup = Deployment::drop_in(3).zones(Duration::ZERO);
     let members = setup.timers(Timers::Production).start().await.unwrap();
     members.move_leader_to(0).await.unwrap();
     let link = format!("cannot call {} at ", members[2].name());

@@ -18,7 +18,7 @@ async fn without_a_child(stock: Stock, count: usize) -> Deployment {
     } else {
         vec!["--strict-reconfig-check=false"]
     };
-    let members = Deployment::members(count)
+    let members = Deployment::drop_in(count)
         .stock(stock)
         .flags(flags)
         .variable("ETCD_ENGINE", "journal")
@@ -231,7 +231,7 @@ async fn a_removed_member_is_not_taken_over() {
 #[tokio::test]
 async fn a_member_starts_after_etcdutl_snapshot_restore() {
     let Some(stock) = stock("3.6") else { return };
-    let members = Deployment::members(1)
+    let members = Deployment::drop_in(1)
         .stock(stock.clone())
         .variable("ETCD_ENGINE", "journal")
         .variable("ETCD_SWITCH_AFTER", "1s")

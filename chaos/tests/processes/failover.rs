@@ -9,7 +9,7 @@ use crate::support::metric_value;
 
 #[tokio::test]
 async fn the_clients_of_a_dead_adapter_are_served_by_the_other() {
-    let deployment = Deployment::separate(2).prepare().await.unwrap();
+    let deployment = Deployment::standalone(2).prepare().await.unwrap();
     let first = &deployment[0];
     let program = deployment.dir().join("etcd-adapter");
     let install =
@@ -75,7 +75,7 @@ async fn an_adapter_is_ready_only_once_it_accepts_its_clients() {
         nodes: Some(1),
         ..Options::default()
     };
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(options)
         .start()
         .await

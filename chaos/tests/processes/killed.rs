@@ -24,7 +24,7 @@ async fn a_killed_leader_loses_no_acknowledged_entry() {
 
 #[tokio::test]
 async fn a_killed_adapter_loses_no_acknowledged_write() {
-    let deployment = Deployment::separate(1).start().await.unwrap();
+    let deployment = Deployment::standalone(1).start().await.unwrap();
     let adapter = &deployment[0];
     for _ in 0..3 {
         let recorder = Recorder::start(

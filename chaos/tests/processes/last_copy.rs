@@ -83,7 +83,7 @@ async fn assert_snapshot_for_root_only(adapter: &Adapter) {
 
 #[tokio::test]
 async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(one_node())
         .flags(["--bcrypt-cost=4"])
         .start()
@@ -147,7 +147,7 @@ async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
 
 #[tokio::test]
 async fn no_empty_cluster_begins_where_one_has_existed() {
-    let mut deployment = Deployment::separate(0)
+    let mut deployment = Deployment::standalone(0)
         .nodes(one_node())
         .start()
         .await
@@ -183,7 +183,7 @@ async fn no_empty_cluster_begins_where_one_has_existed() {
 /// `kubeadm reset` removes the member, and the next `kubeadm join` needs an empty directory.
 #[tokio::test]
 async fn a_removed_member_leaves_its_data_directory_empty() {
-    let deployment = Deployment::separate(2)
+    let deployment = Deployment::standalone(2)
         .nodes(one_node())
         .start()
         .await

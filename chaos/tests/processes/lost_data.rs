@@ -8,7 +8,7 @@ use crate::support::{lose_disks, noise, one_node, put, read_source, serves};
 
 #[tokio::test]
 async fn an_adapter_that_has_lost_its_store_starts_from_a_checkpoint() {
-    let setup = Deployment::separate(1).nodes(one_node());
+    let setup = Deployment::standalone(1).nodes(one_node());
     let setup = setup.flags(["--checkpoint-tail-bytes=20000"]);
     let deployment = setup.start().await.unwrap();
     let adapter = &deployment[0];
@@ -32,7 +32,7 @@ async fn an_adapter_that_has_lost_its_store_starts_from_a_checkpoint() {
 
 #[tokio::test]
 async fn an_undelete_brings_back_a_deleted_key_and_undoes_no_later_write() {
-    let setup = Deployment::separate(1).nodes(one_node());
+    let setup = Deployment::standalone(1).nodes(one_node());
     let deployment = setup.start().await.unwrap();
     let mut client = deployment.client(0);
     client.put("/shop/deleted", "precious").await.unwrap();
@@ -60,7 +60,7 @@ async fn an_undelete_brings_back_a_deleted_key_and_undoes_no_later_write() {
 
 #[tokio::test]
 async fn the_archive_restores_a_cluster_that_has_lost_every_disk() {
-    let setup = Deployment::separate(1).nodes(one_node());
+    let setup = Deployment::standalone(1).nodes(one_node());
     let deployment = setup.start().await.unwrap();
     let adapter = &deployment[0];
     let archive = deployment.archive();

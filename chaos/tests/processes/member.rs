@@ -8,7 +8,7 @@ use local_cluster::{Deployment, Recorder, Workload};
 /// The recorder fails on a lost write, a stale read or a skipped event.
 #[tokio::test]
 async fn three_members_with_tls_serve_while_one_is_killed() {
-    let members = Deployment::members(3).tls().start().await.unwrap();
+    let members = Deployment::drop_in(3).tls().start().await.unwrap();
     let workload = Workload {
         pause: Duration::from_millis(200),
         readers: members.to_vec(),
@@ -29,7 +29,7 @@ async fn three_members_with_tls_serve_while_one_is_killed() {
 /// and the directory.
 #[tokio::test]
 async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     let writer = members.record();
     writer.wait_for_write(member).await.unwrap();
@@ -46,7 +46,7 @@ async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
 /// As `kubeadm reset` leaves it. An adapter dies of its missing files sooner or later.
 #[tokio::test]
 async fn a_data_directory_that_is_emptied_under_a_member_stays_empty() {
-    let members = Deployment::members(1).start().await.unwrap();
+    let members = Deployment::drop_in(1).start().await.unwrap();
     let member = &members[0];
     std::fs::rename(
         member.data_dir().join("member"),

@@ -23,7 +23,7 @@ fn tree(path: PathBuf) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn files_are_private_and_sockets_keep_the_usual_mode() {
-    let setup = Deployment::separate(1).nodes(one_node());
+    let setup = Deployment::standalone(1).nodes(one_node());
     let deployment = setup.prepare().await.unwrap();
     let adapter = &deployment[0];
     let socket = deployment.dir().join("metrics");
@@ -63,7 +63,7 @@ async fn files_are_private_and_sockets_keep_the_usual_mode() {
 
 #[tokio::test]
 async fn metrics_ports_name_no_key() {
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .nodes(one_node())
         .start()
         .await

@@ -1,4 +1,4 @@
-# See docs/dedicated/helm.md. RELEASE stands for the name of the release.
+# See docs/standalone/helm.md. RELEASE stands for the name of the release.
 
 image:
   repository: localhost/journal
@@ -90,7 +90,7 @@ adapter:
 
 # The kinds that get a journal, adapters and an archiver of their own, such as [pods, leases, events]. Their Services are
 # RELEASE-events:2479, RELEASE-leases:2579 and RELEASE-pods:2679. Helm prints the API server's flags, and for an existing
-# cluster the command that moves the objects. See docs/dedicated/sharding.md.
+# cluster the command that moves the objects. See docs/standalone/sharding.md.
 split: []
 # The adapters of a kind have the values of `adapter`, except for its affinity to pods. Set here what differs, such as
 # {pods: {storeSize: 12Gi, extraArgs: [--quota-backend-bytes=8589934592]}}.
@@ -128,7 +128,7 @@ tls:
   # More host names and IP addresses by which clients call the adapters.
   extraHosts: []
 
-# Copies the journal to object storage continuously. See docs/dedicated/recovery.md.
+# Copies the journal to object storage continuously. See docs/standalone/recovery.md.
 archiver:
   # Such as s3://backup/prod, or /archive with `claimName`. Empty: no archiver.
   to: ""
@@ -137,7 +137,7 @@ archiver:
   # A Secret with variables such as AWS_ACCESS_KEY_ID, or a service account with access to the bucket.
   secretName: ""
   serviceAccountName: ""
-  # A Secret whose item archive.key encrypts the archive: see docs/dedicated/recovery.md. Keep a copy outside the cluster.
+  # A Secret whose item archive.key encrypts the archive: see docs/standalone/recovery.md. Keep a copy outside the cluster.
   keySecretName: ""
   # More flags of `etcd-adapter archive run`, such as --keep=14d.
   extraArgs: []

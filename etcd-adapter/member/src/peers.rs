@@ -66,7 +66,7 @@ pub struct PeerConnector {
     /// Whether the operator has listed the peers' names.
     are_listed: bool,
     /// `ETCD_JOURNAL_ENDPOINTS`.
-    separate_nodes: Vec<String>,
+    standalone_nodes: Vec<String>,
     directory: MemberDirectory,
     to_nodes: TcpConnector,
     to_etcd: TcpConnector,
@@ -110,7 +110,7 @@ impl PeerConnector {
         Ok(Arc::new(PeerConnector {
             are_listed: rules
                 .is_some_and(|rules| !rules.names.is_empty() || !rules.common_names.is_empty()),
-            separate_nodes: settings.journal_endpoints.clone(),
+            standalone_nodes: settings.journal_endpoints.clone(),
             own_url: settings.peer_url.clone(),
             server: certificates(server.as_ref())?,
             client: client
@@ -216,7 +216,7 @@ impl PeerConnector {
             .map(|node| node.address.clone());
         let addresses = nodes
             .chain(self.directory.peer_tls().into_keys())
-            .chain(self.separate_nodes.iter().cloned());
+            .chain(self.standalone_nodes.iter().cloned());
         let first = self
             .directory
             .record()

@@ -366,8 +366,7 @@ impl MemberSettings {
             urls.map_err(|why| invalid(name, why))
         };
         if given.text("kind").is_some() {
-            let why =
-                "members have no kinds: first grow into the separate shape (dedicated/grow.md)";
+            let why = "members have no kinds: first grow into standalone (standalone/grow.md)";
             return Err(invalid("kind", why.into()));
         }
         let advertise = "initial-advertise-peer-urls";
@@ -413,7 +412,7 @@ impl MemberSettings {
         {
             return Err(invalid("journal-endpoints", "write host:port,...".into()));
         }
-        // The node's directory names the cluster (`own_cluster`). With separate nodes, only the
+        // The node's directory names the cluster (`own_cluster`). With standalone nodes, only the
         // record does.
         let is_record_volatile = has_store_dir && !journal_endpoints.is_empty();
         config.record_dir = is_record_volatile.then(|| data_dir.join("member/adapter"));
@@ -544,7 +543,7 @@ pub mod tests {
             Err(ConfigLoadError::Usage(_))
         ));
         let refused = load("", &[("ETCD_KIND", "pods")]).unwrap_err().to_string();
-        assert!(refused.contains("dedicated/grow.md"), "{refused}");
+        assert!(refused.contains("standalone/grow.md"), "{refused}");
     }
 
     #[test]

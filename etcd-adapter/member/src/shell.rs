@@ -41,7 +41,8 @@ struct Access {
     /// move.
     node_address: Option<String>,
     /// `ETCD_JOURNAL_ENDPOINTS`.
-    separate_nodes: Vec<String>,
+    #[serde(rename = "separate_nodes")]
+    standalone_nodes: Vec<String>,
     /// `None` if commands cannot verify the peers, as with `--peer-auto-tls`.
     peer_port: Option<Security>,
     /// The advertised URL. `None` if there is no such URL, or commands cannot verify its server.
@@ -95,7 +96,7 @@ impl Access {
         Access {
             node_dir: absolute(MemberDirectory::of(settings).node),
             node_address: Some(settings.address.clone()),
-            separate_nodes: settings.journal_endpoints.clone(),
+            standalone_nodes: settings.journal_endpoints.clone(),
             peer_port: Security::of(given, "peer-", settings.peer_url.tls),
             client_port,
             archive_key: given.text("archive-key-file").map(absolute),
@@ -104,7 +105,7 @@ impl Access {
 
     /// The addresses of the nodes, separated by commas.
     fn nodes(&self) -> Option<String> {
-        if self.separate_nodes.is_empty() {
+        if self.standalone_nodes.is_empty() {
             let listed = place::nodes(std::slice::from_ref(&self.node_dir))?;
             let is_unlisted = |own: &&String| listed.split(',').all(|it| it != *own);
             Some(match self.node_address.as_ref().filter(is_unlisted) {
@@ -112,7 +113,7 @@ impl Access {
                 None => listed,
             })
         } else {
-            Some(self.separate_nodes.join(","))
+            Some(self.standalone_nodes.join(","))
         }
     }
 

@@ -128,7 +128,7 @@ impl ReplicaConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnNodeConfig {
     pub id: NodeId,
-    /// The operator has named separate journal nodes. So this node is about to be removed, or was
+    /// The operator has named standalone journal nodes. So this node is about to be removed, or was
     /// removed, and the adapter never adds it to the journal.
     pub is_retiring: bool,
 }

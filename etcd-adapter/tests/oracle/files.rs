@@ -27,7 +27,7 @@ use proto::mvccpb::KeyValue;
 
 /// One member of stock etcd, which is not started yet.
 pub async fn prepare_etcd(stock: &Stock) -> Deployment {
-    Deployment::members(1)
+    Deployment::drop_in(1)
         .stock(stock.clone())
         .prepare()
         .await

@@ -14,7 +14,7 @@ use crate::files::{
 /// One journal node without a journal.
 async fn one_node() -> Deployment {
     let flags = vec!["--segment-size=8MiB".into(), "--entry-max=4MiB".into()];
-    Deployment::separate(0)
+    Deployment::standalone(0)
         .nodes(Options {
             nodes: Some(1),
             flags,
@@ -136,7 +136,7 @@ async fn the_furthest_member_has_every_write(version: &str) {
     let Some(stock) = programs(version) else {
         return;
     };
-    let members = Deployment::members(3)
+    let members = Deployment::drop_in(3)
         .stock(stock)
         .start_as(Program::Stock)
         .await

@@ -441,7 +441,7 @@ impl ClusterService {
                     // A wrong address can cost the majority that its correction needs. But the
                     // program of a managed node may announce a new address before the node moves
                     // there.
-                    if old.kind == NodeKind::Separate {
+                    if old.kind == NodeKind::Standalone {
                         self.node.check_address(set.node_id, &set.address).await?;
                     }
                     // A name that is the address moves with it, so that another node can join at
@@ -563,7 +563,7 @@ mod tests {
 
     #[test]
     fn a_new_voter_is_removed_only_without_a_healthy_original() {
-        let member = |name: &str| GroupMember::separate(name, format!("{name}:1"));
+        let member = |name: &str| GroupMember::standalone(name, format!("{name}:1"));
         let mut state = GroupState::Catalogue(Catalogue::default());
         state.apply(
             1,

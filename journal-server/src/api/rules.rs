@@ -432,7 +432,7 @@ mod tests {
 
     #[test]
     fn the_documented_rules_permit_what_their_comments_say() {
-        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/dedicated/operate.md");
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/standalone/operate.md");
         let page = std::fs::read_to_string(page).unwrap();
         let example = page
             .split("```toml\n")

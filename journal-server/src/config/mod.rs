@@ -280,7 +280,7 @@ fn build(
             .unwrap_or_default(),
         notify_socket: environment.get("NOTIFY_SOCKET").cloned(),
         name,
-        kind: NodeKind::Separate,
+        kind: NodeKind::Standalone,
         data_dir,
         listen,
         start,

@@ -403,14 +403,14 @@ mod tests {
                 name.into(),
                 Node {
                     file,
-                    forming: FormingState::new(name, NodeKind::Separate, &self.list),
+                    forming: FormingState::new(name, NodeKind::Standalone, &self.list),
                 },
             );
         }
 
         fn restart(&mut self, name: &str) {
             self.nodes.get_mut(name).unwrap().forming =
-                FormingState::new(name, NodeKind::Separate, &self.list);
+                FormingState::new(name, NodeKind::Standalone, &self.list);
         }
 
         fn probe(&mut self, from: &str, to: &str, lost: bool) {
@@ -418,7 +418,7 @@ mod tests {
             let probed = IdentityProbeAnswer {
                 node_id: there.node_id,
                 name: to.into(),
-                kind: NodeKind::Separate,
+                kind: NodeKind::Standalone,
                 cluster: there.cluster.as_ref().map(|cluster| cluster.id),
                 list_hash: list_hash(&self.list),
             };
@@ -641,7 +641,7 @@ mod tests {
         let valid_answer = |id: u64, name: &str| IdentityProbeAnswer {
             node_id: NodeId(id),
             name: name.into(),
-            kind: NodeKind::Separate,
+            kind: NodeKind::Standalone,
             cluster: None,
             list_hash: hash,
         };
@@ -675,7 +675,7 @@ mod tests {
             ),
         ];
         for (answer, expected) in table {
-            let mut forming = FormingState::new("a", NodeKind::Separate, &list);
+            let mut forming = FormingState::new("a", NodeKind::Standalone, &list);
             let FormingStep::Wait(why) = forming.next(&file) else {
                 panic!("the node forms a cluster without the others")
             };
@@ -701,7 +701,7 @@ mod tests {
             name: name.into(),
             address: format!("{name}:1"),
             voter: true,
-            kind: NodeKind::Separate,
+            kind: NodeKind::Standalone,
         };
         let good = MembershipOffer {
             from: NodeId(1),

@@ -310,7 +310,7 @@ fn encode_members(members: &[NodeFileMember], out: &mut Vec<u8>) {
         out.extend_from_slice(&member.node_id.0.to_le_bytes());
         let voter = if member.voter { VOTER } else { 0 };
         let kind = match member.kind {
-            NodeKind::Separate => 0,
+            NodeKind::Standalone => 0,
             NodeKind::Managed => MANAGED,
         };
         out.push(voter | kind);
@@ -380,7 +380,7 @@ impl<'a> Reader<'a> {
                 node_id,
                 voter: flags & VOTER != 0,
                 kind: if flags & MANAGED == 0 {
-                    NodeKind::Separate
+                    NodeKind::Standalone
                 } else {
                     NodeKind::Managed
                 },
@@ -399,7 +399,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn any_member() -> impl Strategy<Value = NodeFileMember> {
-        let kind = prop_oneof![Just(NodeKind::Separate), Just(NodeKind::Managed)];
+        let kind = prop_oneof![Just(NodeKind::Standalone), Just(NodeKind::Managed)];
         (
             any::<u64>(),
             "\\PC{0,20}",
@@ -499,7 +499,7 @@ mod tests {
                 origin: NodeOrigin::Formed,
                 list_hash: 10,
                 members: vec![
-                    member(11, true, NodeKind::Separate),
+                    member(11, true, NodeKind::Standalone),
                     member(12, false, NodeKind::Managed),
                 ],
             }),

@@ -71,7 +71,7 @@ pub fn shared(
         ..NodeEnv::production(FaultDisk::new(1).mount())
     };
     let identity = NodeIdentity::open(env.clone(), Path::new("/node")).unwrap();
-    let member = GroupMember::separate("n1", "n1:1");
+    let member = GroupMember::standalone("n1", "n1:1");
     let voters = BTreeMap::from([(identity.node_id().0, member)]);
     let history = RetainedHistoryFiles::new(&env, Path::new("/node"), 1, Duration::ZERO);
     let shared = Arc::new(SharedGroupResources {

@@ -200,7 +200,7 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(500);
 
     fn member(id: u64) -> GroupMember {
-        GroupMember::separate(format!("n{id}"), format!("h{id}:1"))
+        GroupMember::standalone(format!("n{id}"), format!("h{id}:1"))
     }
 
     fn status(term: u64, leader: Option<u64>) -> ReplicaStatus {

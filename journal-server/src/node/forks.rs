@@ -42,9 +42,9 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
             "this node lost what it had acknowledged: once the other members work without it and none reports \
              `forked`, remove this member, move its data directory away, and add it again (guides/members.md)"
         }
-        NodeKind::Separate => {
+        NodeKind::Standalone => {
             "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data \
-             aside and joins under a new id, once a quorum works without it (dedicated/operate.md)"
+             aside and joins under a new id, once a quorum works without it (standalone/operate.md)"
         }
     }
 }
@@ -57,7 +57,7 @@ pub async fn watch(
 ) {
     let peers = &groups.shared().peers;
     let config = &retirement.config;
-    let may_heal = !config.replace_after.is_zero() && config.kind == NodeKind::Separate;
+    let may_heal = !config.replace_after.is_zero() && config.kind == NodeKind::Standalone;
     let hold = ELECTIONS * config.raft.election_max;
     let mut quarantined = Since::default();
     let mut outvoted = Since::default();
@@ -115,7 +115,7 @@ pub async fn watch(
 pub async fn keep(retirement: &NodeRetirement, fork: &Fork, check: HealthCheckHandle) {
     let kind = retirement.config.kind;
     let afterwards = match kind {
-        NodeKind::Separate => "",
+        NodeKind::Standalone => "",
         NodeKind::Managed => ", and only then replace this member",
     };
     let why = format!(
@@ -125,7 +125,7 @@ pub async fn keep(retirement: &NodeRetirement, fork: &Fork, check: HealthCheckHa
     );
     tracing::error!(trouble = %Trouble::FORKED, "this node runs no journal: {why}");
     check.not_ready(Trouble::FORKED, why);
-    if kind == NodeKind::Separate {
+    if kind == NodeKind::Standalone {
         let ends_fork = |it: &JournalInfo| {
             let is_related =
                 [0, it.lineage].contains(&fork.lineage) || it.replaces.contains(&fork.lineage);

@@ -398,7 +398,7 @@ mod tests {
             name: name.into(),
             address: NOWHERE.into(),
             voter: true,
-            kind: NodeKind::Separate,
+            kind: NodeKind::Standalone,
         };
         let members = nodes.map(member).to_vec();
         let cluster = JoinedCluster {
@@ -421,7 +421,7 @@ mod tests {
         let forming = ClusterFormer::new(
             identity,
             "a",
-            NodeKind::Separate,
+            NodeKind::Standalone,
             NOWHERE,
             &start,
             Arc::new(PlaintextDialer),

@@ -191,7 +191,7 @@ fn missing_vote_in(
         .iter()
         .any(|(id, it)| it.voter && is_predecessor(id, &it.member.name));
     (in_catalogue || groups.iter().flatten().any(in_group)).then(|| {
-        "this node does not have its predecessor's vote yet: wait, and if this lasts, see dedicated/operate.md".to_owned()
+        "this node does not have its predecessor's vote yet: wait, and if this lasts, see standalone/operate.md".to_owned()
     })
 }
 
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn only_a_spare_is_ready_without_a_vote_in_every_group() {
         // Node 11 is the successor of node 1, and node 4 is a spare.
-        let member = |id: u64| GroupMember::separate(format!("n{}", id % 10), String::new());
+        let member = |id: u64| GroupMember::standalone(format!("n{}", id % 10), String::new());
         let all = [1, 2, 3, 4, 11];
         let is_ready = |own, listed: &[u64], system: &[&[u64]], journal: &[&[u64]]| {
             let members = all

@@ -454,7 +454,7 @@ mod tests {
             name: "n2".into(),
             address: "n2:7400".into(),
             voter: true,
-            kind: NodeKind::Separate,
+            kind: NodeKind::Standalone,
         };
         let mut file = NodeFile::new(NodeId(4));
         file.cluster = Some(JoinedCluster {

@@ -226,7 +226,7 @@ mod tests {
                 ..ReplicaStatus::default()
             };
             for (id, other) in (2..).zip(&others) {
-                let member = GroupMember::separate(format!("n{id}"), other.serve().await);
+                let member = GroupMember::standalone(format!("n{id}"), other.serve().await);
                 status.nodes.insert(id, member);
             }
             Scene {
@@ -292,11 +292,11 @@ mod tests {
         let mut scene = Scene::new(2, &[&[1, 2, 3]]).await;
         let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let frozen =
-            GroupMember::separate("n3".to_owned(), frozen.local_addr().unwrap().to_string());
+            GroupMember::standalone("n3".to_owned(), frozen.local_addr().unwrap().to_string());
         scene.status.nodes.insert(3, frozen);
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxied =
-            GroupMember::separate("n2".to_owned(), proxy.local_addr().unwrap().to_string());
+            GroupMember::standalone("n2".to_owned(), proxy.local_addr().unwrap().to_string());
         let behind_proxy = scene.status.nodes.insert(2, proxied).unwrap().address;
         scene.promised(2, TERM);
         let _proxy = tokio::spawn(async move {

@@ -531,7 +531,7 @@ mod tests {
         let member = |node: u64| {
             (
                 node,
-                GroupMember::separate(format!("n{node}"), format!("127.0.0.1:{node}")),
+                GroupMember::standalone(format!("n{node}"), format!("127.0.0.1:{node}")),
             )
         };
         types::Membership::new(
@@ -961,8 +961,8 @@ mod tests {
         let learner = FakePeer::default();
         learner.opening_permits.add_permits(1);
         let nodes = BTreeMap::from([
-            (1, GroupMember::separate("n1", "127.0.0.1:1")),
-            (2, GroupMember::separate("n2", learner.serve().await)),
+            (1, GroupMember::standalone("n1", "127.0.0.1:1")),
+            (2, GroupMember::standalone("n2", learner.serve().await)),
         ]);
         let members = types::Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
         let members = prost::Message::encode_to_vec(&types::membership_out(&members));

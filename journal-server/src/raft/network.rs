@@ -645,7 +645,7 @@ mod tests {
         let Ok(OpenedLog::Ready { log, .. }) = opened else {
             panic!("an empty disk is not damaged")
         };
-        let member = GroupMember::separate("n2", follower.serve().await);
+        let member = GroupMember::standalone("n2", follower.serve().await);
         let network = PeerLinkFactory {
             group: 1,
             log,

@@ -374,7 +374,7 @@ mod tests {
     /// A follower encodes a membership anew, so it would store the entry without the field.
     #[test]
     fn a_membership_with_an_unknown_field_is_refused() {
-        let nodes = std::collections::BTreeMap::from([(1, GroupMember::separate("a", "a:1"))]);
+        let nodes = std::collections::BTreeMap::from([(1, GroupMember::standalone("a", "a:1"))]);
         let membership = Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
         let known = membership_out(&membership).encode_to_vec();
         let read = |body: Vec<u8>| {

@@ -528,7 +528,7 @@ mod tests {
     use super::*;
 
     fn member(name: &str) -> GroupMember {
-        GroupMember::separate(name, format!("{name}:1"))
+        GroupMember::standalone(name, format!("{name}:1"))
     }
 
     fn three() -> Catalogue {

@@ -231,7 +231,7 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let members = BTreeMap::from([(1, GroupMember::separate("a", "a:1"))]);
+            let members = BTreeMap::from([(1, GroupMember::standalone("a", "a:1"))]);
             let mut world = World(Catalogue::default());
             world.0.system.configs = vec![[1].into()];
             world.0.system.nodes = members.clone();
@@ -441,7 +441,7 @@ mod tests {
     fn a_member_change_covers_new_checkpoints_only() {
         let mut world = World::new();
         world.begin(10, 0);
-        let member = GroupMember::separate("b", "b:1");
+        let member = GroupMember::standalone("b", "b:1");
         world.0.apply(
             11,
             &ControlCommand::ChangeMembers(MemberChange::AddLearner { node: 2, member }),

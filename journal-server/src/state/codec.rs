@@ -644,7 +644,7 @@ mod tests {
     use super::*;
 
     fn member() -> impl Strategy<Value = GroupMember> {
-        let kind = prop_oneof![Just(NodeKind::Separate), Just(NodeKind::Managed)];
+        let kind = prop_oneof![Just(NodeKind::Standalone), Just(NodeKind::Managed)];
         ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| {
             GroupMember {
                 name,
@@ -902,7 +902,7 @@ mod tests {
         assert!(decode_version(&[&version[..], &UNKNOWN_FIELD].concat()).is_err());
     }
 
-    /// Reading an unknown kind as `Separate` would let the cluster exchange or retire the node.
+    /// Reading an unknown kind as `Standalone` would let the cluster exchange or retire the node.
     #[test]
     fn a_member_of_an_unknown_kind_is_refused() {
         let members = vec![peer::Member {

@@ -225,7 +225,7 @@ fn level_of_member(member: &GroupMember) -> u32 {
     let GroupMember {
         name: _,
         address: _,
-        kind: NodeKind::Separate | NodeKind::Managed,
+        kind: NodeKind::Standalone | NodeKind::Managed,
     } = member;
     1
 }

@@ -96,7 +96,7 @@ mod tests {
     };
 
     fn member(node: u64) -> GroupMember {
-        GroupMember::separate(format!("n{node}"), format!("n{node}:1"))
+        GroupMember::standalone(format!("n{node}"), format!("n{node}:1"))
     }
 
     /// Voters 1 to 3, and spares 4 and 5.

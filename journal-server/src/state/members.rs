@@ -256,7 +256,7 @@ mod tests {
     use crate::state::{CommandOutcome, ControlCommand, JournalRecord};
 
     fn member(node: u64) -> GroupMember {
-        GroupMember::separate(format!("n{node}"), format!("n{node}:1"))
+        GroupMember::standalone(format!("n{node}"), format!("n{node}:1"))
     }
 
     /// A catalogue and its groups, in which every step commits at once.

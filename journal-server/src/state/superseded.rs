@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn only_a_publication_that_takes_effect_supersedes() {
-        let member = |name: &str| GroupMember::separate(name, format!("{name}:1"));
+        let member = |name: &str| GroupMember::standalone(name, format!("{name}:1"));
         let awaited = ["a", "b"]
             .map(|name| (format!("{name}:1"), name.to_owned()))
             .into();

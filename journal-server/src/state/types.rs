@@ -14,11 +14,11 @@ pub struct GroupMember {
 }
 
 impl GroupMember {
-    pub fn separate(name: impl Into<String>, address: impl Into<String>) -> GroupMember {
+    pub fn standalone(name: impl Into<String>, address: impl Into<String>) -> GroupMember {
         GroupMember {
             name: name.into(),
             address: address.into(),
-            kind: NodeKind::Separate,
+            kind: NodeKind::Standalone,
         }
     }
 }

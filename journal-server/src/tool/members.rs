@@ -204,7 +204,7 @@ async fn check_keeps_member(admin: &AdminClient, id: NodeId) -> anyhow::Result<(
             .any(|node| node.role == "voter" && !node.is_managed)
     {
         bail!(
-            "this node belongs to a member: use `etcdctl member remove`, or first add and promote separate nodes"
+            "this node belongs to a member: use `etcdctl member remove`, or first add and promote standalone nodes"
         );
     }
     Ok(())

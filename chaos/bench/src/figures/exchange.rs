@@ -31,7 +31,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         extra_nodes: 1,
         ..Options::default()
     };
-    let deployment = Deployment::separate(1)
+    let deployment = Deployment::standalone(1)
         .timers(Timers::Production)
         .below(&plan.dir)
         .nodes(nodes)

@@ -1,5 +1,5 @@
 //! The figures. A figure is one measurement that a user would ask for, usually with a target, and
-//! often with a value for each shape. There are at most 37, so a new one replaces an old one. This
+//! often with a value for each deployment. There are at most 37, so a new one replaces an old one. This
 //! module measures the figures and writes them as a table.
 //!
 //! Each figure has one line in the table, which also says how the figure was measured. A figure
@@ -12,7 +12,7 @@ mod open_loop;
 mod plan;
 mod pods;
 mod samples;
-mod shape;
+mod side;
 mod slow_machines;
 mod switch;
 mod table;
@@ -24,7 +24,7 @@ use samples::{list, lowest, median, range, ratios, worst};
 pub use document::write_into;
 pub use plan::Plan;
 pub(crate) use pods::kwok::kubernetes::{Kubernetes, Size};
-pub use shape::Shape;
+pub use side::Side;
 pub use table::{Comparison, Figure, Table};
 
 /// Measures everything that the plan includes.

@@ -123,7 +123,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 async fn compare(plan: &Plan, fault: Fault, table: &mut Table) -> anyhow::Result<()> {
     fault.check_machine()?;
     let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-    let setup = Deployment::members(3)
+    let setup = Deployment::drop_in(3)
         .tls()
         .timers(Timers::Production)
         .below(&plan.dir)

@@ -11,7 +11,7 @@ use proto::etcd::{CompactionRequest, StatusRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::shape::stock;
+use super::side::stock;
 use super::{Comparison, Figure, Plan, Table, print_step};
 use crate::seed;
 
@@ -69,7 +69,7 @@ impl Run<'_> {
             "three members of etcd get {} MB each",
             bytes / 1_000_000
         ));
-        let members = Deployment::members(3)
+        let members = Deployment::drop_in(3)
             .timers(Timers::Production)
             .below(&self.plan.dir)
             .stock(stock(self.plan)?)

@@ -37,7 +37,7 @@ impl Comparison {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
     pub name: Cow<'static, str>,
-    /// Which of the row's values this is, such as a shape. It is empty if the row has only one.
+    /// Which of the row's values this is, such as a side. It is empty if the row has only one.
     pub case: Cow<'static, str>,
     /// A human-readable description of the whole row.
     pub what: Cow<'static, str>,
@@ -220,9 +220,9 @@ mod tests {
     fn the_cases_of_a_figure_share_a_row_and_are_judged_apart() {
         let mut table = Table::default();
         for (name, case, value) in [
-            ("gap", "members", 1.0),
+            ("gap", "drop-in", 1.0),
             ("other", "", 1.0),
-            ("gap", "separate", 4.0),
+            ("gap", "standalone", 4.0),
         ] {
             table.push(Figure {
                 name: name.into(),
@@ -231,7 +231,7 @@ mod tests {
             });
         }
         let text = table.markdown("", "", "");
-        let cells = "| members: 1 s<br>separate: 4 s **fails** | < 3 s |  |";
+        let cells = "| drop-in: 1 s<br>standalone: 4 s **fails** | < 3 s |  |";
         assert!(text.contains(cells), "{text}");
     }
 

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use local_cluster::build_peer;
 use tokio::process::Command;
 
-use super::shape::{Rounds, Shape, stock};
+use super::side::{Rounds, Side, stock};
 use super::{Comparison, Figure, Plan, Table, median, print_step, range, ratios};
 
 pub const NAME: &str = "put_256_rate";
@@ -25,24 +25,21 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         .context("etcd's benchmark could not be built here")?;
     let mut rates = Rounds::new();
     for number in 1..=plan.pairs {
-        for shape in Shape::ROUND {
-            print_step(format!(
-                "round {number}, {}: etcd's benchmark",
-                shape.name()
-            ));
-            let servers = shape.start(shape.setup(plan, &stock)).await?;
+        for side in Side::ROUND {
+            print_step(format!("round {number}, {}: etcd's benchmark", side.name()));
+            let servers = side.start(side.setup(plan, &stock)).await?;
             let rate = tool_puts(plan, &tool, &servers.endpoints().join(",")).await?;
             eprintln!("    {rate:.0} puts a second");
-            rates.push(shape, rate);
+            rates.push(side, rate);
         }
     }
-    let etcd = rates.of(Shape::Etcd);
-    for shape in Shape::OURS {
-        let ours = rates.of(shape);
+    let etcd = rates.of(Side::Etcd);
+    for side in Side::OURS {
+        let ours = rates.of(side);
         let ratios = ratios(ours, etcd);
         table.push(Figure {
             name: NAME.into(),
-            case: shape.name().into(),
+            case: side.name().into(),
             what: "256 clients of etcd's benchmark: puts/s of 256 bytes, relative to etcd".into(),
             unit: "x",
             comparison: Comparison::AtLeast,

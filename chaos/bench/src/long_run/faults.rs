@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::figures::Shape;
+use crate::figures::Side;
 
 pub const MACHINES: usize = 3;
 /// The spared machine. It also serves the API server, so it has the most work.
@@ -33,7 +33,7 @@ const RESTART_BACKOFF: Duration = Duration::from_secs(10);
 /// How the storage is installed.
 #[derive(Debug, Clone, Copy)]
 pub struct Site {
-    pub shape: Shape,
+    pub side: Side,
     /// Whether the stores are on tmpfs.
     pub has_tmpfs: bool,
     /// Whether the API server has the shared name, and not only the address of its own machine.
@@ -42,8 +42,8 @@ pub struct Site {
 
 impl Site {
     pub fn name(self) -> String {
-        let mut name = self.shape.name().to_owned();
-        if self.has_tmpfs && self.shape == Shape::Members {
+        let mut name = self.side.name().to_owned();
+        if self.has_tmpfs && self.side == Side::DropIn {
             name.push_str("-tmpfs");
         }
         if !self.uses_name {
@@ -57,8 +57,8 @@ impl Site {
         let is_possible = |row: &Row| match row {
             Row::TmpfsFull | Row::StoreLost | Row::DiskHangsBesideTmpfs => self.has_tmpfs,
             Row::DiskHangsUnderStore => !self.has_tmpfs,
-            Row::AdapterCutOff => self.shape == Shape::Separate,
-            Row::MemberCutOff => self.shape != Shape::Separate,
+            Row::AdapterCutOff => self.side == Side::Standalone,
+            Row::MemberCutOff => self.side != Side::Standalone,
             _ => true,
         };
         Row::ALL.into_iter().filter(is_possible).collect()
@@ -182,7 +182,7 @@ impl Row {
             Row::ContainerKilled => Fault::KillServer,
             Row::StoreLost => Fault::Kill,
             // Stock etcd is only one process.
-            Row::AdapterFrozen if site.shape == Shape::Etcd => Fault::Freeze,
+            Row::AdapterFrozen if site.side == Side::Etcd => Fault::Freeze,
             Row::AdapterFrozen => Fault::FreezeAdapter,
             Row::DiskHangsBesideTmpfs | Row::DiskHangsUnderStore => Fault::FreezeDisk,
             Row::AdapterCutOff | Row::MemberCutOff => Fault::CutOff,
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     const SITE: Site = Site {
-        shape: Shape::Separate,
+        side: Side::Standalone,
         has_tmpfs: true,
         uses_name: true,
     };

@@ -9,7 +9,7 @@ use local_cluster::{Deployment, Fault, Node, Server};
 
 /// The only setting that is no default. A history would otherwise grow throughout the run.
 const HISTORY: &str = "20m";
-/// The exit codes after which the units of the separate shape restart no process.
+/// The exit codes after which the units of a standalone cluster restart no process.
 const FINAL_CODES: [Option<i32>; 2] = [Some(2), Some(3)];
 
 pub struct Machine<'a> {

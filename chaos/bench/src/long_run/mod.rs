@@ -34,7 +34,7 @@ use proto::mvccpb::KeyValue;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::figures::{Kubernetes, Shape, Size};
+use crate::figures::{Kubernetes, Side, Size};
 use api::Api;
 use faults::{MACHINES, PlannedFault, SPARED};
 pub use faults::{Row, Site};
@@ -188,13 +188,13 @@ async fn start_and_run(plan: &Plan) -> anyhow::Result<()> {
 }
 
 async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
-    let shape = plan.site.shape;
-    let mut setup = match shape {
-        Shape::Members => Deployment::members(MACHINES),
-        Shape::Separate => Deployment::separate(MACHINES),
-        Shape::Etcd => {
+    let side = plan.site.side;
+    let mut setup = match side {
+        Side::DropIn => Deployment::drop_in(MACHINES),
+        Side::Standalone => Deployment::standalone(MACHINES),
+        Side::Etcd => {
             let stock = Stock::build(&plan.repository, "3.7")?;
-            Deployment::members(MACHINES).stock(stock.context("etcd could not be built here")?)
+            Deployment::drop_in(MACHINES).stock(stock.context("etcd could not be built here")?)
         }
     };
     if plan.site.has_tmpfs {
@@ -206,7 +206,7 @@ async fn prepare_servers(plan: &Plan) -> anyhow::Result<Deployment> {
         .timers(Timers::Production)
         .zones(Duration::ZERO)
         .below(&plan.dir);
-    let mut servers = shape.prepare(setup).await?;
+    let mut servers = side.prepare(setup).await?;
     servers.add_disks()?;
     servers.add_shared_name()?;
     Ok(servers)
@@ -294,7 +294,7 @@ impl Run<'_> {
                 let trials = (1..=count).flat_map(|round| rows.iter().map(move |row| (round, row)));
                 for (number, (round, row)) in (1..).zip(trials) {
                     // Stock etcd sends no client home. Ours takes a minute, which is measured once.
-                    let awaits_return = round == count && site.shape != Shape::Etcd;
+                    let awaits_return = round == count && site.side != Side::Etcd;
                     let fault = row.trial(site);
                     self.run_trial(number, &fault, awaits_return).await?;
                 }

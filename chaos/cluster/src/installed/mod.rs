@@ -6,7 +6,7 @@
 //! # use local_cluster::installed::{DocPage, Site};
 //! let Some(site) = Site::new() else { return Ok(()) };
 //! let cp1 = site.machine("cp1", &["10.0.0.11", "10.0.0.1"]).await?;
-//! let install = DocPage::read("dedicated/install.md");
+//! let install = DocPage::read("standalone/install.md");
 //! cp1.shell().run(&install.block("1. The machines", "apt-get install")).await?;
 //! # Ok(())
 //! # }

@@ -498,8 +498,8 @@ fn config(name: &str, host: Host, endpoints: &[String]) -> Config {
         forget_after: Duration::from_secs(1),
         checkpoint_every: Duration::from_secs(1),
         checkpoint_idle: Duration::from_secs(10),
-        // The third adapter is a member of the program `etcd` after the growth into a separate
-        // journal. Its `Hello` names a node, which has left.
+        // The third adapter is a member of the program `etcd` after the growth into a standalone
+        // cluster. Its `Hello` names a node, which has left.
         node: (name == "a3").then_some(OwnNodeConfig {
             id: proto::NodeId(host.0.into()),
             is_retiring: true,

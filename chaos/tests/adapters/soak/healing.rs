@@ -67,7 +67,7 @@ async fn a_cluster_heals_without_a_command() {
         timers: Timers::Production,
         ..Options::default()
     };
-    let deployment = Deployment::separate(ADAPTERS)
+    let deployment = Deployment::standalone(ADAPTERS)
         .nodes(options)
         .zones(Duration::ZERO)
         .flags([ADAPTER_FLAG])

@@ -105,18 +105,18 @@ async fn run_round(deployment: &Deployment, random: &mut StdRng) {
 }
 
 #[tokio::test]
-async fn random_faults_lose_nothing_in_the_separate_shape() {
+async fn random_faults_lose_nothing_standalone() {
     let options = Options {
         flags: NODE_FLAGS.map(String::from).into(),
         ..Options::default()
     };
-    let setup = Deployment::separate(ADAPTERS).nodes(options);
+    let setup = Deployment::standalone(ADAPTERS).nodes(options);
     soak(setup.flags([ADAPTER_FLAG])).await;
 }
 
 #[tokio::test]
 async fn random_faults_lose_nothing_among_members() {
-    soak(Deployment::members(ADAPTERS).tls()).await;
+    soak(Deployment::drop_in(ADAPTERS).tls()).await;
 }
 
 async fn soak(setup: Setup) {

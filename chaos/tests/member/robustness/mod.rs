@@ -188,8 +188,8 @@ async fn wait_for_near_reads(deployment: &Deployment) {
 }
 
 /// This many nodes, and three adapters.
-fn separate(nodes: usize) -> Setup {
-    Deployment::separate(3).nodes(Options {
+fn standalone(nodes: usize) -> Setup {
+    Deployment::standalone(3).nodes(Options {
         nodes: Some(nodes),
         ..Options::default()
     })
@@ -197,7 +197,7 @@ fn separate(nodes: usize) -> Setup {
 
 #[tokio::test]
 async fn etcds_validators_accept_a_short_run_with_faults() {
-    let setup = Deployment::members(3).zones(ACROSS_ZONES);
+    let setup = Deployment::drop_in(3).zones(ACROSS_ZONES);
     let Some(mut run) = Run::start(setup, Program::Ours, Traffic::Kubernetes, &[]).await else {
         return;
     };
@@ -212,7 +212,7 @@ async fn etcds_validators_accept_a_short_run_with_faults() {
 /// answer as a linearizable read, and judges the history first without it and then with it.
 #[tokio::test]
 async fn etcds_validators_reject_a_planted_stale_read() {
-    let setup = Deployment::members(3).zones(IN_ONE_PLACE);
+    let setup = Deployment::drop_in(3).zones(IN_ONE_PLACE);
     let flags = ["-plant-stale-read"];
     let Some(run) = Run::start(setup, Program::Ours, Traffic::Etcd, &flags).await else {
         return;
@@ -232,14 +232,14 @@ async fn etcds_validators_reject_a_planted_stale_read() {
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn three_members_in_one_place_are_linearizable() {
-    let setup = Deployment::members(3).host_names();
+    let setup = Deployment::drop_in(3).host_names();
     under_all_faults("three members", setup, IN_ONE_PLACE, Traffic::Kubernetes).await;
 }
 
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn three_members_across_zones_are_linearizable() {
-    let setup = Deployment::members(3);
+    let setup = Deployment::drop_in(3);
     under_all_faults(
         "three members across zones",
         setup,
@@ -252,7 +252,7 @@ async fn three_members_across_zones_are_linearizable() {
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn five_members_across_zones_are_linearizable() {
-    let setup = Deployment::members(5);
+    let setup = Deployment::drop_in(5);
     under_all_faults(
         "five members across zones",
         setup,
@@ -265,7 +265,7 @@ async fn five_members_across_zones_are_linearizable() {
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn three_nodes_across_zones_are_linearizable() {
-    let setup = separate(3);
+    let setup = standalone(3);
     under_all_faults(
         "three nodes across zones",
         setup,
@@ -278,6 +278,6 @@ async fn three_nodes_across_zones_are_linearizable() {
 #[tokio::test]
 #[ignore = "run by `make test-robustness`"]
 async fn five_nodes_in_one_place_are_linearizable() {
-    let setup = separate(5).host_names();
+    let setup = standalone(5).host_names();
     under_all_faults("five nodes", setup, IN_ONE_PLACE, Traffic::Etcd).await;
 }

@@ -36,7 +36,7 @@ const JOB: &str = "switch-job";
 
 fn setup(version: &str, count: usize) -> Option<Setup> {
     let [after, max] = [AFTER, SWITCH_MAX].map(|time| format!("{}s", time.as_secs()));
-    let setup = Deployment::members(count).stock(stock(version)?);
+    let setup = Deployment::drop_in(count).stock(stock(version)?);
     Some(
         setup
             .variable("ETCD_ENGINE", "journal")

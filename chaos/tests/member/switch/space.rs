@@ -169,7 +169,7 @@ async fn a_rehearsal_stays_out_of_the_reserves() {
 /// With three members, writes would stop at the restart of another one.
 #[tokio::test]
 async fn a_member_whose_node_lacks_space_is_not_ready() {
-    let members = local_cluster::Deployment::members(1)
+    let members = local_cluster::Deployment::drop_in(1)
         .prepare()
         .await
         .unwrap();

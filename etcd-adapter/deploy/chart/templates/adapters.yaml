@@ -1,7 +1,7 @@
 {{- range $kind := list "events" "leases" "pods" }}
 {{- $set := lookup "apps/v1" "StatefulSet" $.Release.Namespace (printf "%s-%s-adapter" $.Release.Name $kind) }}
 {{- if and (not (has $kind $.Values.split)) (dig "spec" "replicas" 0 $set) }}
-{{- fail (printf "%s have a journal of their own: keep them in `split`, or merge them back first, as dedicated/sharding.md describes, and scale the StatefulSet %s to 0" $kind $set.metadata.name) }}
+{{- fail (printf "%s have a journal of their own: keep them in `split`, or merge them back first, as standalone/sharding.md describes, and scale the StatefulSet %s to 0" $kind $set.metadata.name) }}
 {{- end }}
 {{- end }}
 {{- range $values := include "journal.stores" . | fromYaml }}

@@ -74,13 +74,13 @@ pub fn check_evidence(
 
 /// Names the furthest copy and the steps that continue it, and says what they lose.
 pub fn steps(survey: &RecoverySurvey, report: &RecoveryReport) -> String {
-    let is_separate = |address: &str| {
+    let is_standalone = |address: &str| {
         let mut nodes = survey.answers();
-        nodes.any(|(at, node)| at == address && node.kind() == NodeKind::Separate)
+        nodes.any(|(at, node)| at == address && node.kind() == NodeKind::Standalone)
     };
     let member = |name: &str| format!("The furthest member is {name}. On its machine:");
     let steps = match &report.source {
-        CopyLocation::Log { address, .. } if is_separate(address) => format!(
+        CopyLocation::Log { address, .. } if is_standalone(address) => format!(
             "The furthest copy is {}, which belongs to no member. Stop that node, and copy its data directory to DIR \
              on a member's machine. Then:{}",
             report.source,

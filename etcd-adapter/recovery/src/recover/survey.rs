@@ -279,7 +279,7 @@ impl RecoverySurvey {
         if self.answers().next().is_none() {
             return self.summaries().any(|(_, it)| !it.members.is_empty());
         }
-        // A separate node may have voted beside members, and be the only one that is left.
+        // A standalone node may have voted beside members, and be the only one that is left.
         self.answers().any(|(_, node)| {
             let mut listed = node.membership.iter().flat_map(|it| &it.nodes);
             node.kind() == NodeKind::Managed || listed.any(|it| it.kind() == NodeKind::Managed)

@@ -770,7 +770,7 @@ fn marks_tell_a_deposed_leaders_entries_from_committed_ones() {
     assert_eq!(confirmed(&[(1, 49, 5), (50, 89, 8)]), Position(50));
 }
 
-/// `n3` is a separate node, which has voted beside the members `n1` and `n2`.
+/// `n3` is a standalone node, which has voted beside the members `n1` and `n2`.
 #[test]
 fn a_small_third_node_that_is_left_alone_gets_steps_that_work() {
     let mut small = survivor();

@@ -16,7 +16,7 @@ use super::LinePrinter;
 use crate::transfer::remote::AdapterDialer;
 
 /// Asks the adapter at `address` for the members of the journal that is to be `replaced`, and
-/// prints what becomes of them. Returns none for separate nodes, whose adapters list themselves
+/// prints what becomes of them. Returns none for standalone nodes, whose adapters list themselves
 /// again by their names.
 pub async fn members_to_keep(
     cluster: &Cluster,

@@ -257,7 +257,7 @@ impl ShardedJournals {
         anyhow!(
             "the main store holds {kind}, but the open journal `{name}` may have newer ones. If the API servers have \
              last used that journal, stop them, and run `{TOOL} restore --from journal:{main} --merge \
-             --merge-from journal:{name} --replace`. Otherwise merge with `--without {kind}`. See dedicated/sharding.md"
+             --merge-from journal:{name} --replace`. Otherwise merge with `--without {kind}`. See standalone/sharding.md"
         )
     }
 }

@@ -138,7 +138,7 @@ impl SplitJob<'_> {
         let state = content.state();
         ensure!(
             member_names(state).is_empty(),
-            "members have no kinds: first grow into the separate shape, as dedicated/grow.md describes"
+            "members have no kinds: first grow into standalone, as standalone/grow.md describes"
         );
         ensure!(
             !state.auth().is_enabled(),

@@ -188,7 +188,7 @@ fn the_examples_of_the_docs_are_valid() {
     );
 
     // The unit's variables, and then those that the page adds to /etc/default/journal.
-    let text = read("../deploy/etcd-adapter.service") + &read("../../docs/dedicated/install.md");
+    let text = read("../deploy/etcd-adapter.service") + &read("../../docs/standalone/install.md");
     let lines = text
         .lines()
         .map(|line| line.trim().trim_start_matches("Environment="));

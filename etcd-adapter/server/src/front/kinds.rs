@@ -38,13 +38,13 @@ impl KindStatus {
                 return Some(StatusVerdict::stopped(
                     &which,
                     &lost,
-                    "Follow dedicated/sharding.md.",
+                    "Follow standalone/sharding.md.",
                 ));
             }
             // The nodes do not show a journal to a caller that may not use it.
             WriteAvailability::Unknown if is_missing => {
                 verdict.advice =
-                    format!("Unless the access rules hide it, {lost} (dedicated/sharding.md).");
+                    format!("Unless the access rules hide it, {lost} (standalone/sharding.md).");
             }
             WriteAvailability::AtRisk | WriteAvailability::Unknown | WriteAvailability::Stopped => {
             }
@@ -119,7 +119,7 @@ pub(super) fn account_for_kinds(
             let why = format!("`{name}` is open, but the main store holds {kind} too");
             finding = Some(StatusVerdict::unknown(
                 &why,
-                "Merge them (dedicated/sharding.md).",
+                "Merge them (standalone/sharding.md).",
             ));
         } else if is_in_main {
             // A merge has closed this journal, so it awaits no replacement.

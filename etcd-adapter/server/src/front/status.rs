@@ -613,7 +613,7 @@ impl SystemStatus {
         }
         let why = format!("the nodes show no journal `{}`", self.journal);
         let advice = "If this cluster has had data, follow troubleshooting/quorum-loss.md. Otherwise check the journal's name and \
-                      the access rules, or create the journal as dedicated/install.md describes.";
+                      the access rules, or create the journal as standalone/install.md describes.";
         // The nodes do not show a journal to a caller that may not use it.
         let is_missing = !reports.is_empty() && reports.iter().all(|it| !it.is_current);
         Some(if is_missing {

@@ -88,7 +88,7 @@ pub struct JournalNodeManager {
     seen: watch::Sender<OwnNodeStatus>,
     /// Notified when a client's call waits for a newer `seen`.
     refresh_wanted: Notify,
-    /// The own node has left the journal to separate nodes, so the member needs no vote.
+    /// The own node has left the journal to standalone nodes, so the member needs no vote.
     has_grown: AtomicBool,
 }
 
@@ -245,8 +245,10 @@ impl JournalNodeManager {
                     }
                 };
                 let is_listed = roster.node(own.id).is_some();
-                self.has_grown
-                    .store(!is_listed && roster.has_separate_voter(), Ordering::Relaxed);
+                self.has_grown.store(
+                    !is_listed && roster.has_standalone_voter(),
+                    Ordering::Relaxed,
+                );
                 let step = roster.to_match(member);
                 if step != RosterStep::Done {
                     failures
@@ -256,7 +258,7 @@ impl JournalNodeManager {
                 }
                 failures = Failures::default();
                 let has_left = std::mem::replace(&mut was_listed, is_listed) && !is_listed;
-                if has_left && roster.has_separate_voter() && !own.is_retiring {
+                if has_left && roster.has_standalone_voter() && !own.is_retiring {
                     tracing::warn!(
                         "this member's node has left the journal: remove the member, or set ETCD_JOURNAL_ENDPOINTS"
                     );

@@ -133,7 +133,7 @@ impl NodeRoster {
 
     /// Whether a node of `journal-server` votes. The operator may then remove the members' nodes
     /// and keep the members.
-    pub fn has_separate_voter(&self) -> bool {
+    pub fn has_standalone_voter(&self) -> bool {
         self.nodes
             .iter()
             .any(|node| node.votes && !node.is_of_member)
@@ -149,7 +149,7 @@ impl NodeRoster {
     /// this roster.
     pub fn is_half_removed(&self, member: &Member) -> bool {
         !self.is_changing
-            && !self.has_separate_voter()
+            && !self.has_standalone_voter()
             && member.node.is_some_and(|node| self.node(node).is_none())
     }
 
@@ -182,7 +182,7 @@ impl NodeRoster {
             + voters()
                 .filter(|member| member.name.is_empty() && member.node.is_none())
                 .count();
-        let needed = if count == 1 || self.has_separate_voter() {
+        let needed = if count == 1 || self.has_standalone_voter() {
             0
         } else {
             count.div_ceil(2) + 1
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_with_its_node_unless_a_separate_node_votes() {
+    fn a_member_goes_with_its_node_unless_a_standalone_node_votes() {
         let voter = member(&["https://b:1"], false);
         assert!(roster(&[], false).is_half_removed(&voter));
         assert!(
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_and_separate_nodes_are_no_founders() {
+    fn learners_and_standalone_nodes_are_no_founders() {
         let mut roster = roster(&[(OWN, false), (NodeId(3), true)], false);
         roster.nodes[2].is_of_member = false;
         assert_eq!(

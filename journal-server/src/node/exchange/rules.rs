@@ -95,12 +95,12 @@ pub fn next_change(
 
 /// The members that may be replaced, or take another's place. Managed nodes are left out, because
 /// their program alone decides.
-fn separate(catalogue: &Catalogue) -> impl Iterator<Item = (u64, &MemberRecord)> {
+fn standalone(catalogue: &Catalogue) -> impl Iterator<Item = (u64, &MemberRecord)> {
     let members = catalogue
         .members
         .iter()
         .map(|(node, record)| (*node, record));
-    members.filter(|(_, record)| record.member.kind == NodeKind::Separate)
+    members.filter(|(_, record)| record.member.kind == NodeKind::Standalone)
 }
 
 /// The members whose addresses are probed.
@@ -108,7 +108,8 @@ pub fn suspects<'a>(
     catalogue: &'a Catalogue,
     checks: &'a FailureDetector,
 ) -> impl Iterator<Item = (u64, &'a MemberRecord)> {
-    separate(catalogue).filter(move |(node, _)| checks.is_silent(*node) || checks.has_failed(*node))
+    standalone(catalogue)
+        .filter(move |(node, _)| checks.is_silent(*node) || checks.has_failed(*node))
 }
 
 fn namesakes<'a>(
@@ -125,7 +126,7 @@ fn namesakes<'a>(
 /// still votes can get only that vote, so that no machine has two.
 fn exchange(catalogue: &Catalogue, is_due: impl Fn(u64, u64) -> bool) -> Option<MemberChange> {
     let members =
-        |voter: bool| separate(catalogue).filter(move |(_, record)| record.voter == voter);
+        |voter: bool| standalone(catalogue).filter(move |(_, record)| record.voter == voter);
     let pairs = members(true).flat_map(|voter| members(false).map(move |spare| (voter, spare)));
     let ((old, _), (new, _)) = pairs
         .filter(|((old, _), (new, _))| is_due(*old, *new))

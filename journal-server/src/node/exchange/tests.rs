@@ -43,7 +43,7 @@ impl World {
     /// have run for a window.
     fn new(zones: &str, voters: usize, replace_after: Duration) -> World {
         let machine = |(node, zone): (u64, char)| Machine {
-            member: GroupMember::separate(format!("n{node}"), format!("h{node}:1")),
+            member: GroupMember::standalone(format!("n{node}"), format!("h{node}:1")),
             zone: zone.to_string().replace('-', ""),
             node,
             runs: true,

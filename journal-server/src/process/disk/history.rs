@@ -68,7 +68,7 @@ impl HistoryDiskLimit {
     pub fn of(kind: NodeKind, spare_bytes: u64, journal_bytes: u64) -> HistoryDiskLimit {
         let half = spare_bytes / 2;
         match kind {
-            NodeKind::Separate => HistoryDiskLimit {
+            NodeKind::Standalone => HistoryDiskLimit {
                 bytes: half.min(BYTES_MAX),
                 takes_new_files: half > 0,
             },
@@ -511,7 +511,7 @@ pub(crate) mod tests {
             };
             let quota_left = quota_left.map(|left: u64| left * GIB);
             let spare = spare_bytes(space, needed * GIB, quota_left);
-            let limit = HistoryDiskLimit::of(NodeKind::Separate, spare, 0);
+            let limit = HistoryDiskLimit::of(NodeKind::Standalone, spare, 0);
             assert_eq!(limit.bytes, expected * GIB);
         }
     }
@@ -524,7 +524,7 @@ pub(crate) mod tests {
         };
         let files = open(1, 86_400);
         let count_after = |pruning: &RetainedHistoryFiles| {
-            pruning.prune(|_| HistoryDiskLimit::of(NodeKind::Separate, u64::MAX, 0));
+            pruning.prune(|_| HistoryDiskLimit::of(NodeKind::Standalone, u64::MAX, 0));
             files.list().len()
         };
         offer(&*env.fs, &files, 1, 0);

@@ -11,7 +11,7 @@ use local_cluster::{Deployment, Signal, Timers};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::super::open_loop::{Answers, Load};
-use super::super::shape::{Shape, stock};
+use super::super::side::{Side, stock};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range, worst};
 use super::scene;
 
@@ -55,59 +55,59 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         if !plan.wants(&[fault.name()]) {
             continue;
         }
-        for shape in [Shape::Members, Shape::Separate, Shape::Etcd] {
-            let part = format!("{}, {}", fault.name(), shape.name());
+        for side in [Side::DropIn, Side::Standalone, Side::Etcd] {
+            let part = format!("{}, {}", fault.name(), side.name());
             print_step(format!("{part}: {} faults", plan.kills));
-            let result = single_faults(plan, shape, fault, table).await;
+            let result = single_faults(plan, side, fault, table).await;
             table.record_part(&part, result);
             if fault == Fault::Frozen {
                 print_step(format!("{part}: {} frozen successors", plan.pairs));
-                let result = frozen_successors(plan, shape, table).await;
+                let result = frozen_successors(plan, side, table).await;
                 table.record_part(&part, result);
             }
         }
     }
 }
 
-async fn start(plan: &Plan, shape: Shape) -> anyhow::Result<Deployment> {
-    match shape {
-        Shape::Members => {
-            let setup = Deployment::members(3).timers(Timers::Production);
+async fn start(plan: &Plan, side: Side) -> anyhow::Result<Deployment> {
+    match side {
+        Side::DropIn => {
+            let setup = Deployment::drop_in(3).timers(Timers::Production);
             setup.below(&plan.dir).start().await
         }
         // One adapter is enough, because no fault hits it.
-        Shape::Separate => scene::adapters(plan, 1).await,
-        Shape::Etcd => scene::etcd(plan, &stock(plan)?).await,
+        Side::Standalone => scene::adapters(plan, 1).await,
+        Side::Etcd => scene::etcd(plan, &stock(plan)?).await,
     }
 }
 
 async fn single_faults(
     plan: &Plan,
-    shape: Shape,
+    side: Side,
     fault: Fault,
     table: &mut Table,
 ) -> anyhow::Result<()> {
-    let scene = start(plan, shape).await?;
+    let scene = start(plan, side).await?;
     let recorder = scene.record();
     let mut trials = Vec::new();
     for _ in 0..plan.kills {
-        let leader = leader(&scene, shape).await?;
+        let leader = leader(&scene, side).await?;
         let load = start_load(&scene, leader).await;
         trials.push(inject(&scene, leader, fault, load).await?);
         reboot(&scene, leader).await?;
     }
     recorder.check(&scene).await?;
-    report(shape, fault, shape.name().into(), &trials, table)
+    report(side, fault, side.name().into(), &trials, table)
 }
 
 /// Measures the second of two freezes. Each trial has a new cluster, because a leader that returns
 /// uses up the rate limit for processes that were only busy.
-async fn frozen_successors(plan: &Plan, shape: Shape, table: &mut Table) -> anyhow::Result<()> {
+async fn frozen_successors(plan: &Plan, side: Side, table: &mut Table) -> anyhow::Result<()> {
     let mut trials = Vec::new();
     for _ in 0..plan.pairs {
-        let scene = start(plan, shape).await?;
+        let scene = start(plan, side).await?;
         let recorder = scene.record();
-        let first = leader(&scene, shape).await?;
+        let first = leader(&scene, side).await?;
         let load = start_load(&scene, first).await;
         let thaw_at = Instant::now() + FROZEN_FOR;
         inject(&scene, first, Fault::Frozen, load).await?;
@@ -120,19 +120,19 @@ async fn frozen_successors(plan: &Plan, shape: Shape, table: &mut Table) -> anyh
         sleep(Duration::from_secs(3)).await;
         scene.wait_ready().await?;
 
-        let successor = leader(&scene, shape).await?;
+        let successor = leader(&scene, side).await?;
         let load = start_load(&scene, successor).await;
         trials.push(inject(&scene, successor, Fault::Frozen, load).await?);
         reboot(&scene, successor).await?;
         recorder.check(&scene).await?;
     }
-    let case = format!("{}, successor", shape.name());
-    report(shape, Fault::Frozen, case, &trials, table)
+    let case = format!("{}, successor", side.name());
+    report(side, Fault::Frozen, case, &trials, table)
 }
 
 /// Adds a case to the fault's figure. It has no value if one of our requests has failed.
 fn report(
-    shape: Shape,
+    side: Side,
     fault: Fault,
     case: String,
     trials: &[Answers],
@@ -145,15 +145,15 @@ fn report(
         "{}, median {middle:.0}; {failed} requests failed",
         range(&gaps, 0)
     );
-    let counts = failed == 0 || shape == Shape::Etcd;
+    let counts = failed == 0 || side == Side::Etcd;
     table.push(Figure {
         name: fault.name().into(),
         case: case.into(),
         what: format!("{}: longest gap between answers, worst", fault.describe()).into(),
         unit: "ms",
-        comparison: match shape {
-            Shape::Members | Shape::Separate => Comparison::AtMost,
-            Shape::Etcd => Comparison::NoTarget,
+        comparison: match side {
+            Side::DropIn | Side::Standalone => Comparison::AtMost,
+            Side::Etcd => Comparison::NoTarget,
         },
         target: fault.target(),
         value: counts.then(|| worst(&gaps)),
@@ -201,8 +201,8 @@ async fn reboot(scene: &Deployment, victim: usize) -> anyhow::Result<()> {
 }
 
 /// The number of the node or member that leads.
-async fn leader(scene: &Deployment, shape: Shape) -> anyhow::Result<usize> {
-    if shape == Shape::Etcd {
+async fn leader(scene: &Deployment, side: Side) -> anyhow::Result<usize> {
+    if side == Side::Etcd {
         let endpoint = scene::leaders_endpoint(scene).await?;
         return scene
             .endpoints()

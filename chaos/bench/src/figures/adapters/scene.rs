@@ -18,7 +18,7 @@ const QUOTA: &str = "--quota-backend-bytes=8589934592";
 const JOURNAL: &str = "kubernetes";
 
 pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
-    Deployment::separate(count)
+    Deployment::standalone(count)
         .timers(Timers::Production)
         .below(&plan.dir)
         .stores_in_memory()
@@ -31,7 +31,7 @@ pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
 }
 
 pub fn members_setup(plan: &Plan, stock: &Stock, count: usize) -> Setup {
-    Deployment::members(count)
+    Deployment::drop_in(count)
         .timers(Timers::Production)
         .below(&plan.dir)
         .stock(stock.clone())

@@ -22,7 +22,7 @@ pub fn name(tier: &ClusterSizeTier) -> String {
 pub async fn measure(plan: &Plan, tier: &ClusterSizeTier, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("chaos tier-check {}", tier.name));
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
-    let deployment = Deployment::separate(0)
+    let deployment = Deployment::standalone(0)
         .timers(Timers::Production)
         .below(&plan.dir)
         .start()

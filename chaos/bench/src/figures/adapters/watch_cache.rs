@@ -8,7 +8,7 @@ use local_cluster::Deployment;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 use local_cluster::members::{Program, Stock};
 
-use super::super::shape::Shape;
+use super::super::side::Side;
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene;
 
@@ -57,14 +57,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         let storage = Storage::at(scene::leaders_endpoint(&etcd).await?);
         on_etcd.push(drive(etcd, &storage, &programs).await?);
     }
-    for (shape, outputs) in [(Shape::Members, on_members), (Shape::Separate, on_adapter)] {
+    for (side, outputs) in [(Side::DropIn, on_members), (Side::Standalone, on_adapter)] {
         for (call, what) in CALLS {
             let ours = milliseconds(&outputs, call, "p99")?;
             let theirs = milliseconds(&on_etcd, call, "p99")?;
             let etcd = median(theirs.clone());
             table.push(Figure {
                 name: name(call).into(),
-                case: shape.name().into(),
+                case: side.name().into(),
                 what: format!("kube-apiserver, a quiet resource beside a busy one: {what}, p99")
                     .into(),
                 unit: "ms",

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use local_cluster::Deployment;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
-use super::super::shape::{Rounds, Shape, stock};
+use super::super::side::{Rounds, Side, stock};
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range, ratios};
 use super::scene;
 
@@ -27,23 +27,23 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let stock = stock(plan)?;
     let mut rounds = Rounds::new();
     for number in 1..=plan.pairs {
-        for shape in [Shape::Separate, Shape::Etcd] {
+        for side in [Side::Standalone, Side::Etcd] {
             print_step(format!(
                 "round {number}, {}: Kubernetes in zones",
-                shape.name()
+                side.name()
             ));
-            let setup = shape.setup(plan, &stock).zones(ROUND_TRIP);
-            let scene = shape.start(setup).await?;
+            let setup = side.setup(plan, &stock).zones(ROUND_TRIP);
+            let scene = side.start(setup).await?;
             let measured = kubernetes(&plan.repository, &scene).await?;
             eprintln!("    {}", list(&measured, 2));
-            rounds.push(shape, measured);
+            rounds.push(side, measured);
             scene.stop().await?;
         }
     }
     for (column, (case, comparison)) in CASES.into_iter().enumerate() {
-        let values = |shape| Vec::from_iter(rounds.of(shape).iter().map(|run| run[column]));
-        let ours = values(Shape::Separate);
-        let etcd = values(Shape::Etcd);
+        let values = |side| Vec::from_iter(rounds.of(side).iter().map(|run| run[column]));
+        let ours = values(Side::Standalone);
+        let etcd = values(Side::Etcd);
         table.push(Figure {
             name: NAME.into(),
             case: case.into(),

@@ -70,7 +70,7 @@ impl Churn {
             Some(programs) => programs,
             None => Programs::built(repository)?,
         };
-        let setup = Deployment::members(1).stock(stock.clone());
+        let setup = Deployment::drop_in(1).stock(stock.clone());
         let etcd = setup.start_as(Program::Stock).await?;
         let plane = ControlPlane::prepare(programs)?;
         // The recording reads etcd's history, so nothing may compact it meanwhile.

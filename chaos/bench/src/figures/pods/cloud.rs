@@ -10,7 +10,7 @@ use local_cluster::{Deployment, DiskLimit, Server, Setup, SlowSyncs, procfs};
 use rand::RngCore;
 
 use super::super::Plan;
-use super::super::shape::Shape;
+use super::super::side::Side;
 
 /// The throughput of a default volume on AWS (gp3).
 const DISK_BYTES_PER_SECOND: u64 = 125_000_000;
@@ -23,8 +23,8 @@ const FLAGS: [&str; 3] = [
     "--quota-backend-bytes=34359738368",
 ];
 
-pub fn setup(plan: &Plan, stock: &Stock, shape: Shape) -> Setup {
-    shape.setup(plan, stock).tls().flags(FLAGS)
+pub fn setup(plan: &Plan, stock: &Stock, side: Side) -> Setup {
+    side.setup(plan, stock).tls().flags(FLAGS)
 }
 
 /// Gives members and nodes cloud disks, for one run at a time.
@@ -45,8 +45,8 @@ impl Cloud {
     }
 
     /// Once the servers are ready, their disks are limited, and each sync takes longer.
-    pub async fn start(&self, shape: Shape, setup: Setup) -> anyhow::Result<Machines> {
-        let servers = shape.prepare(setup).await?;
+    pub async fn start(&self, side: Side, setup: Setup) -> anyhow::Result<Machines> {
+        let servers = side.prepare(setup).await?;
         self.attach(&[&servers])?;
         servers.start().await?;
         fill_first_segment(&servers).await?;

@@ -1,4 +1,4 @@
-//! The headline figures: both of our shapes and stock etcd in turn, under the pods of a busy
+//! The headline figures: both deployments and stock etcd in turn, under the pods of a busy
 //! cluster and the leases of a quiet one, on the disks of a cloud.
 //!
 //! Each run has a new cluster. A failed request or a late event on our servers fails the figure. On
@@ -19,7 +19,7 @@ use local_cluster::members::Stock;
 use tokio::time::sleep;
 
 use super::plan::ADAPTER_WARM_UP;
-use super::shape::{Rounds, Shape, stock};
+use super::side::{Rounds, Side, stock};
 use super::{Figure, Plan, Table, lowest, median, print_step, range, ratios};
 use churn::{Churn, LoadReport, Problems};
 use cloud::{Cloud, Machines};
@@ -100,26 +100,26 @@ async fn compare(
     for number in 1..=plan.pairs {
         let what = scenario.what;
         print_step(format!("round {number} of {}: {what}", plan.pairs));
-        for shape in Shape::ROUND {
-            let run = run_once(plan, tools, scenario, shape)
+        for side in Side::ROUND {
+            let run = run_once(plan, tools, scenario, side)
                 .await
-                .context(shape.name())?;
-            let line = format!("{}: {}", shape.name(), run.line());
+                .context(side.name())?;
+            let line = format!("{}: {}", side.name(), run.line());
             eprintln!("    {line}");
             lines.push(line);
             ensure!(
-                shape == Shape::Etcd || run.problems.is_empty(),
+                side == Side::Etcd || run.problems.is_empty(),
                 "our servers had problems: {:?}",
                 run.problems
             );
-            rounds.push(shape, run);
+            rounds.push(side, run);
         }
     }
     table.appendix.push((scenario.what.into(), lines));
     for row in scenario.rows {
-        for shape in Shape::OURS {
-            let (ratio, note) = summarise(row, rounds.of(shape), rounds.of(Shape::Etcd))?;
-            table.push(figure(scenario, row, shape.name(), Some(ratio), note));
+        for side in Side::OURS {
+            let (ratio, note) = summarise(row, rounds.of(side), rounds.of(Side::Etcd))?;
+            table.push(figure(scenario, row, side.name(), Some(ratio), note));
         }
     }
     Ok(())
@@ -129,10 +129,10 @@ async fn run_once(
     plan: &Plan,
     tools: &Tools,
     scenario: &Scenario,
-    shape: Shape,
+    side: Side,
 ) -> anyhow::Result<Run> {
-    let setup = cloud::setup(plan, &tools.stock, shape);
-    let machines = tools.cloud.start(shape, setup).await?;
+    let setup = cloud::setup(plan, &tools.stock, side);
+    let machines = tools.cloud.start(side, setup).await?;
     let length =
         Duration::from_secs(scenario.seconds * plan.adapter_duration_s) / DEFAULT_DURATION_S;
     let mut values = BTreeMap::new();

@@ -11,7 +11,7 @@ use local_cluster::{Deployment, Options, procfs};
 use tokio::time::sleep;
 
 use super::super::adapters::scene;
-use super::super::shape::{Rounds, Shape, stock};
+use super::super::side::{Rounds, Side, stock};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range, ratios};
 use super::churn::Churn;
 
@@ -78,10 +78,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         sleep(REST_BEFORE_LISTS).await;
         for page in PAGES {
             let mut seconds = Rounds::new();
-            for shape in Shape::ROUND.repeat(plan.pairs) {
-                let report = churn.list(&machines[&shape], page).await?;
+            for side in Side::ROUND.repeat(plan.pairs) {
+                let report = churn.list(&machines[&side], page).await?;
                 ensure!(report.objects == objects.count, "a list gave {report:?}");
-                seconds.push(shape, report.seconds);
+                seconds.push(side, report.seconds);
             }
             let case = format!("{} in pages of {page}", objects.what);
             compare_lists(&seconds, &case, table);
@@ -90,38 +90,38 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One machine of each shape. The separate shape has a node and an adapter.
+/// One machine of each deployment. A standalone cluster has a node and an adapter.
 async fn start_filled(
     plan: &Plan,
     stock: &Stock,
     churn: &Churn,
     objects: &StoredObjects,
-) -> anyhow::Result<BTreeMap<Shape, Deployment>> {
+) -> anyhow::Result<BTreeMap<Side, Deployment>> {
     let mut machines = BTreeMap::new();
-    for shape in Shape::ROUND {
-        print_step(format!("{}: objects, {}", shape.name(), objects.what));
-        let setup = match shape {
-            Shape::Members | Shape::Etcd => scene::members_setup(plan, stock, 1),
-            Shape::Separate => scene::adapter_setup(plan, 1).nodes(Options {
+    for side in Side::ROUND {
+        print_step(format!("{}: objects, {}", side.name(), objects.what));
+        let setup = match side {
+            Side::DropIn | Side::Etcd => scene::members_setup(plan, stock, 1),
+            Side::Standalone => scene::adapter_setup(plan, 1).nodes(Options {
                 nodes: Some(1),
                 ..Options::default()
             }),
         };
-        let machine = shape.start(setup).await?;
+        let machine = side.start(setup).await?;
         churn.fill(&machine, objects.count, objects.flags).await?;
-        machines.insert(shape, machine);
+        machines.insert(side, machine);
     }
     Ok(machines)
 }
 
 fn compare_lists(seconds: &Rounds<f64>, case: &str, table: &mut Table) {
-    let etcd = seconds.of(Shape::Etcd);
-    for shape in Shape::OURS {
-        let ours = seconds.of(shape);
+    let etcd = seconds.of(Side::Etcd);
+    for side in Side::OURS {
+        let ours = seconds.of(side);
         let ratios = ratios(ours, etcd);
         table.push(Figure {
             name: LIST.into(),
-            case: format!("{}, {case}", shape.name()).into(),
+            case: format!("{}, {case}", side.name()).into(),
             what: "one server, keys written in a random order: seconds of a list, relative to etcd"
                 .into(),
             unit: "x",
@@ -139,16 +139,16 @@ fn compare_lists(seconds: &Rounds<f64>, case: &str, table: &mut Table) {
 }
 
 fn compare_memory(
-    machines: &BTreeMap<Shape, Deployment>,
+    machines: &BTreeMap<Side, Deployment>,
     objects: &StoredObjects,
     table: &mut Table,
 ) -> anyhow::Result<()> {
-    let etcd = MemoryUse::of(&machines[&Shape::Etcd])?;
-    for shape in Shape::OURS {
-        let ours = MemoryUse::of(&machines[&shape])?;
+    let etcd = MemoryUse::of(&machines[&Side::Etcd])?;
+    for side in Side::OURS {
+        let ours = MemoryUse::of(&machines[&side])?;
         table.push(Figure {
             name: MEMORY.into(),
-            case: format!("{}, {}", shape.name(), objects.what).into(),
+            case: format!("{}, {}", side.name(), objects.what).into(),
             what: "one machine at rest with 1 GB of values: anonymous memory plus the store's files, relative to etcd"
                 .into(),
             unit: "x",

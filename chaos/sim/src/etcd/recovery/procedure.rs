@@ -1,4 +1,4 @@
-//! The end of a world with an operator, who now follows `dedicated/recovery.md`.
+//! The end of a world with an operator, who now follows `standalone/recovery.md`.
 //! Whatever went before, every adapter must then serve the same journal, with
 //! all writes that the adapters of the recovered journal had.
 

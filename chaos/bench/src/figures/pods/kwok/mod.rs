@@ -1,4 +1,4 @@
-//! A stock control plane starts large pods on KWOK's nodes, on both of our shapes and on stock etcd
+//! A stock control plane starts large pods on KWOK's nodes, on both deployments and on stock etcd
 //! in turn. Each run has a new cluster.
 
 mod calls;
@@ -16,7 +16,7 @@ use local_cluster::{Deployment, PATIENCE, build_peer};
 use proto::etcd::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::shape::{Rounds, Shape};
+use super::super::side::{Rounds, Side};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::cloud;
 use calls::Calls;
@@ -93,17 +93,17 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut rounds = Rounds::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
-        for shape in Shape::ROUND {
-            let who = shape.name();
+        for side in Side::ROUND {
+            let who = side.name();
             print_step(format!("round {number}, {who}: {scenario}"));
             // Our log must explain a failure. etcd would spend CPU time on a warning for each slow
             // request.
-            let logging = match shape {
-                Shape::Members | Shape::Separate => "--log-level=info",
-                Shape::Etcd => "--log-level=error",
+            let logging = match side {
+                Side::DropIn | Side::Standalone => "--log-level=info",
+                Side::Etcd => "--log-level=error",
             };
-            let setup = cloud::setup(plan, &stock, shape).flags([logging]);
-            let servers = shape.start(setup).await?;
+            let setup = cloud::setup(plan, &stock, side).flags([logging]);
+            let servers = side.start(setup).await?;
             let run = run_once(plan, &programs, &kwok, &servers, size).await;
             let run = run.with_context(|| format!("on {who}"))?;
             for row in &ROWS {
@@ -112,12 +112,12 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
                 eprintln!("    {line}");
                 lines.push(line);
             }
-            rounds.push(shape, run);
+            rounds.push(side, run);
         }
     }
     for row in &ROWS {
-        for shape in Shape::OURS {
-            table.push(row.figure(&scenario, shape, &rounds));
+        for side in Side::OURS {
+            table.push(row.figure(&scenario, side, &rounds));
         }
     }
     table.appendix.push((scenario, lines));
@@ -187,9 +187,9 @@ impl Row {
         format!("{value:.1} ({})", (self.details)(runs))
     }
 
-    fn figure(&self, scenario: &str, shape: Shape, rounds: &Rounds<Run>) -> Figure {
-        let ours = rounds.of(shape);
-        let etcd = rounds.of(Shape::Etcd);
+    fn figure(&self, scenario: &str, side: Side, rounds: &Rounds<Run>) -> Figure {
+        let ours = rounds.of(side);
+        let etcd = rounds.of(Side::Etcd);
         let ratio = |(ours, etcd)| (self.value)(ours) / (self.value)(etcd);
         let ratios: Vec<f64> = ours.iter().zip(etcd).map(ratio).collect();
         let note = format!(
@@ -204,7 +204,7 @@ impl Row {
         };
         Figure {
             name: self.name.into(),
-            case: shape.name().into(),
+            case: side.name().into(),
             what: format!("{scenario}: {}, relative to etcd", self.what).into(),
             unit: "x",
             comparison,

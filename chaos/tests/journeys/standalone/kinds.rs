@@ -1,4 +1,4 @@
-//! dedicated/sharding.md: pods get a journal of their own, lose their quorum, and are merged back.
+//! standalone/sharding.md: pods get a journal of their own, lose their quorum, and are merged back.
 
 use local_cluster::installed::Shell;
 
@@ -10,7 +10,7 @@ const PODS: &str = "/registry/pods/default/";
 impl Journey {
     /// The API servers are stopped, and the archiver runs.
     pub async fn split_pods_off_and_merge_them(&self) {
-        let kinds = page("dedicated/sharding");
+        let kinds = page("standalone/sharding");
         let operator = self.operator_on(0).after("unset ETCDCTL_USER");
         let put = |port: u16, name: &str| {
             format!("etcdctl --endpoints https://127.0.0.1:{port} put {PODS}{name} x")

@@ -1,4 +1,4 @@
-//! The backups of dedicated/recovery.md, and dedicated/migrate.md.
+//! The backups of standalone/recovery.md, and standalone/migrate.md.
 
 use futures::future::try_join_all;
 

@@ -1,4 +1,4 @@
-//! The quorum loss of dedicated/recovery.md.
+//! The quorum loss of standalone/recovery.md.
 
 use local_cluster::installed::RELEASE;
 

@@ -1,4 +1,4 @@
-//! The upgrades of dedicated/operate.md. The new release is the same build.
+//! The upgrades of standalone/operate.md. The new release is the same build.
 
 use local_cluster::installed::RELEASE;
 

@@ -1,4 +1,4 @@
-//! The sides of a comparison: our two shapes, and stock etcd.
+//! The sides of a comparison: our two deployments, and stock etcd.
 
 use std::collections::BTreeMap;
 
@@ -10,39 +10,39 @@ use super::adapters::scene;
 use super::plan::Plan;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shape {
+pub enum Side {
     /// Three of our members, with their stores on the disk.
-    Members,
+    DropIn,
     /// Three nodes and three adapters, with the stores on tmpfs.
-    Separate,
+    Standalone,
     /// Three members of stock etcd.
     Etcd,
 }
 
-impl Shape {
-    pub const OURS: [Shape; 2] = [Shape::Members, Shape::Separate];
+impl Side {
+    pub const OURS: [Side; 2] = [Side::DropIn, Side::Standalone];
     /// The order of a round. etcd runs in the middle, so that it is next to both of our runs.
-    pub const ROUND: [Shape; 3] = [Shape::Members, Shape::Etcd, Shape::Separate];
+    pub const ROUND: [Side; 3] = [Side::DropIn, Side::Etcd, Side::Standalone];
 
     pub fn name(self) -> &'static str {
         match self {
-            Shape::Members => "members",
-            Shape::Separate => "separate",
-            Shape::Etcd => "etcd",
+            Side::DropIn => "drop-in",
+            Side::Standalone => "standalone",
+            Side::Etcd => "etcd",
         }
     }
 
     pub fn setup(self, plan: &Plan, stock: &Stock) -> Setup {
         match self {
-            Shape::Members | Shape::Etcd => scene::etcd_setup(plan, stock),
-            Shape::Separate => scene::adapter_setup(plan, 3),
+            Side::DropIn | Side::Etcd => scene::etcd_setup(plan, stock),
+            Side::Standalone => scene::adapter_setup(plan, 3),
         }
     }
 
-    /// Prepares a deployment from this shape's setup, and starts nothing.
+    /// Prepares a deployment from this side's setup, and starts nothing.
     pub async fn prepare(self, setup: Setup) -> anyhow::Result<Deployment> {
         let deployment = setup.prepare().await?;
-        if self == Shape::Etcd {
+        if self == Side::Etcd {
             for member in deployment.iter() {
                 member.install(Program::Stock)?;
             }
@@ -58,19 +58,19 @@ impl Shape {
 }
 
 /// The results of each side, in the order of the rounds.
-pub struct Rounds<T>(BTreeMap<Shape, Vec<T>>);
+pub struct Rounds<T>(BTreeMap<Side, Vec<T>>);
 
 impl<T> Rounds<T> {
     pub fn new() -> Rounds<T> {
         Rounds(BTreeMap::new())
     }
 
-    pub fn push(&mut self, shape: Shape, result: T) {
-        self.0.entry(shape).or_default().push(result);
+    pub fn push(&mut self, side: Side, result: T) {
+        self.0.entry(side).or_default().push(result);
     }
 
-    pub fn of(&self, shape: Shape) -> &[T] {
-        self.0.get(&shape).map(Vec::as_slice).unwrap_or_default()
+    pub fn of(&self, side: Side) -> &[T] {
+        self.0.get(&side).map(Vec::as_slice).unwrap_or_default()
     }
 }
 

@@ -3,7 +3,7 @@
 use local_cluster::installed::Site;
 
 use super::{ControlPlane, Journey, Programs};
-use crate::ports::{Caller, Shape, for_each};
+use crate::ports::{Caller, Installation, for_each};
 
 #[tokio::test]
 async fn each_port_admits_what_security_md_says() {
@@ -17,8 +17,8 @@ async fn each_port_admits_what_security_md_says() {
         .operator
         .after("export ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s");
     let peer = "/etc/kubernetes/pki/etcd/peer";
-    let mut shape = Shape {
-        name: "members",
+    let mut installation = Installation {
+        name: "drop-in",
         operator: operator.clone(),
         authorities: &["/etc/kubernetes/pki/etcd/ca"],
         certificates: vec![
@@ -34,7 +34,7 @@ async fn each_port_admits_what_security_md_says() {
         ],
         store: "/var/lib/etcd/member/adapter",
     };
-    shape
+    installation
         .enable_users("kube-apiserver-etcd-client kube-etcd-healthcheck-client")
         .await;
     operator
@@ -63,5 +63,5 @@ async fn each_port_admits_what_security_md_says() {
         // The other members look for a standby adapter at each peer URL.
         Caller(2380, operator.clone(), more_urls.into()),
     ];
-    shape.walk(&[&operator], callers).await;
+    installation.walk(&[&operator], callers).await;
 }

@@ -1,4 +1,4 @@
-//! The journey of the separate shape. Three machines each run a node and an adapter. A fourth has
+//! The journey of a standalone cluster. Three machines each run a node and an adapter. A fourth has
 //! the archiver, and is the operator's own.
 //!
 //! The test replaces only the examples in the pages' commands (names, addresses, the bucket), and
@@ -25,7 +25,7 @@ const COMMANDS_MAX: usize = 5;
 const MARKS: &str = "/registry/deployments/";
 
 #[tokio::test]
-async fn the_separate_shape_works_as_its_pages_say() {
+async fn standalone_works_as_its_pages_say() {
     let Some(mut journey) = Journey::begin().await else {
         return;
     };
@@ -76,7 +76,7 @@ async fn the_separate_shape_works_as_its_pages_say() {
 }
 
 #[tokio::test]
-async fn the_separate_shape_purges_old_secrets() {
+async fn standalone_purges_old_secrets() {
     let Some(journey) = Journey::begin().await else {
         return;
     };
@@ -102,7 +102,7 @@ struct Journey {
     hosts: Vec<Shell>,
     /// The archiver's machine.
     own: Machine,
-    /// A shell on that machine, which is set up as dedicated/operate.md says.
+    /// A shell on that machine, which is set up as standalone/operate.md says.
     operator: Shell,
     install: DocPage,
     operate: DocPage,
@@ -156,7 +156,7 @@ impl Journey {
             );
         }
         let [install, operate, recovery, migrate] = ["install", "operate", "recovery", "migrate"]
-            .map(|name| page(&format!("dedicated/{name}")));
+            .map(|name| page(&format!("standalone/{name}")));
         let api_servers = None;
         let written = Vec::new();
         let operator = set_up(&own.shell(), &operate);

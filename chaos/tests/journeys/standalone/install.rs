@@ -1,4 +1,4 @@
-//! dedicated/install.md, and the users, metrics, status and certificates of that installation.
+//! standalone/install.md, and the users, metrics, status and certificates of that installation.
 
 use local_cluster::installed::RELEASE;
 use local_cluster::{PATIENCE, get};

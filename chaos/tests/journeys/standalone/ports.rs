@@ -1,7 +1,7 @@
-//! The table of SECURITY.md, for the separate shape.
+//! The table of SECURITY.md, for a standalone cluster.
 
 use super::Journey;
-use crate::ports::{Caller, Shape, for_each};
+use crate::ports::{Caller, Installation, for_each};
 
 #[tokio::test]
 async fn each_port_admits_what_security_md_says() {
@@ -12,8 +12,8 @@ async fn each_port_admits_what_security_md_says() {
     let operator = journey
         .operator_on(0)
         .after("unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379");
-    let mut shape = Shape {
-        name: "separate",
+    let mut installation = Installation {
+        name: "standalone",
         operator: operator.clone(),
         authorities: &["pki/etcd/authority/ca", "pki/authority/ca"],
         certificates: vec![
@@ -28,7 +28,7 @@ async fn each_port_admits_what_security_md_says() {
         ],
         store: "/run/etcd-adapter",
     };
-    shape
+    installation
         .enable_users("kube-apiserver-etcd-client etcd-admin etcd-archiver")
         .await;
     journey.back_up().await;
@@ -71,5 +71,5 @@ async fn each_port_admits_what_security_md_says() {
         // The adapter has no journal any more, so it knows only these peers.
         restart(2380, host, peers, "/etc/default/journal", "etcd-adapter"),
     ];
-    shape.walk(&[host, &own], callers).await;
+    installation.walk(&[host, &own], callers).await;
 }
