@@ -21,6 +21,9 @@ endif
 DIR ?= $(CURDIR)/data
 # Flags for `local-cluster`, as in: make run ARGS="--nodes 5 --base-port 7400"
 ARGS ?=
+# `make run PROFILE=release` runs optimised programs.
+PROFILE = dev
+IS_RELEASE = $(filter release,$(PROFILE))
 # The profile of the tests that run a real Kubernetes. Cargo.toml explains it.
 OPTIMISED = --workspace --locked --profile optimised --features jemalloc
 
@@ -30,9 +33,10 @@ help:
 
 run: prepare ## build, start three nodes and two adapters on this machine, stop them with Ctrl-C
 	@echo "==> building journal-server, journal, etcd-adapter and local-cluster (the first time takes some minutes)"
-	@$(CARGO) build --workspace --locked --bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
+	@$(CARGO) build --workspace --locked $(if $(IS_RELEASE),--release --features jemalloc) \
+		--bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
 	@echo "==> starting a cluster of three nodes, and adapters on the ports 2379 and 2389; its data stays in $(DIR)"
-	@exec "$(TARGET)/debug/local-cluster" --adapters 2 --dir "$(DIR)" $(ARGS)
+	@exec "$(TARGET)/$(if $(IS_RELEASE),release,debug)/local-cluster" --adapters 2 --dir "$(DIR)" $(ARGS)
 
 demo: prepare ## switch etcd to the journal under a real kube-apiserver, break things, and go back
 	@echo "==> the demo needs etcd and Kubernetes, and puts them into ~/.cache unless they are there"

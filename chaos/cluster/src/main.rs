@@ -283,6 +283,12 @@ fn print_text(cluster: &Cluster, adapters: &[Adapter]) {
         None => print_log_example(),
     }
     println!();
+    if cfg!(debug_assertions) {
+        println!(
+            "  These programs are unoptimised, so a put takes several times as long as in a release.\n  \
+             To run the same cluster optimised: make run PROFILE=release\n"
+        );
+    }
     println!(
         "  Ctrl-C stops it; the data stays in {}",
         cluster.dir().display()
