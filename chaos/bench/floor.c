@@ -1,7 +1,13 @@
 /* The floor of a write: the messages, thread hops and syncs of three members, without any other work.
- * There is no TLS, HTTP/2, Raft or store. docs/reference/benchmarks.md has the commands and the results.
+ * There is no TLS, HTTP/2, Raft or store.
  *
+ *     cc -O2 chaos/bench/floor.c -lm -o floor
  *     floor BYTES BATCH RATE SECONDS DIRECTORY
+ *     floor 26000 8 100 5 .    # pods, in batches of eight
+ *     floor 90000 1 40 30 .    # the steady load
+ *     floor 500 1 100 6 .      # leases
+ *     floor 22000 1 120 5 .    # the control plane
+ *     floor 256 256 60 3 .     # small values
  *
  * It sends RATE batches a second, each of BATCH writes of BYTES, and each member has a watcher.
  * A sync takes 1 ms longer than the disk needs, as on the emulated cloud volumes. */
