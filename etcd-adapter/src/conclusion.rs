@@ -1,4 +1,5 @@
-//! How a subcommand ends if it has not failed.
+//! The outcomes and exit codes of a subcommand that has not failed, such as a plan that needs
+//! `--yes`.
 
 /// Exit code of `compare` for too little data, and of any plan that needs `--yes`.
 pub const UNDECIDED: u8 = 3;

@@ -1,4 +1,5 @@
-//! What tells journals of one name apart, and when one of them continues another (ADR 28).
+//! A journal's identity: its key, lineage and generation. With these, a reader tells journals of
+//! the same name apart, and recognises the one that has replaced its own after a restore (ADR 28).
 
 use proto::{JournalId, Lineage, Position};
 use xxhash_rust::xxh3::xxh3_64;

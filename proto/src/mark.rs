@@ -1,4 +1,5 @@
-//! Marks, by which a reader and a journal compare their branches (ADR 40).
+//! Fork detection: a *mark* identifies a journal's branch up to one committed position, so that a
+//! reader and a node can check that they have the same history (ADR 40).
 
 use crate::{Position, journal as wire};
 

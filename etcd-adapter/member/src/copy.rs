@@ -1,5 +1,5 @@
-//! A single member that starts from a copy of its running directory, such as the one that kubeadm
-//! makes before an upgrade.
+//! Automatic recovery of a single member that starts from a file-level backup of its running
+//! directory, such as the one that kubeadm makes before an upgrade.
 //!
 //! A copy takes time, so it may have the log of an earlier moment than the adapter's marks. To the
 //! adapter that is a fork (ADR 40), which only an operator may end, because either branch may hold

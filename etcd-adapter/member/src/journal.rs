@@ -1,4 +1,5 @@
-//! The engine `journal`: the member's node and its adapter serve.
+//! Runs a member whose engine is `journal`: starts its node and its adapter, and keeps the guard
+//! file in place.
 
 use std::os::unix::net::UnixStream;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! What commands learn from the data directories of members. Nothing here takes a lock, or changes
-//! a file.
+//! Read-only inspection of a member's data directory for the operator's commands, such as the
+//! status of a switch, and the paths of the node and the store. Nothing here takes a lock, or
+//! changes a file.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
-//! Copies of a cluster's state, and the ways back from them. This crate owns the archive's layout,
-//! and every step that fills a new journal. It may not know the adapter's server or the command
-//! line, so that the simulation can run it.
+//! Backup, restore and disaster recovery of a cluster's state. This crate owns the archive's
+//! layout, and every step that fills a new journal. It may not know the adapter's server or the
+//! command line, so that the simulation can run it.
 //!
 //! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a
 //! journal's history, and [`restore`] goes back to one moment of it, or to another copy. A

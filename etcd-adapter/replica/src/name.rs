@@ -1,4 +1,4 @@
-//! An adapter's name belongs to one process at a time.
+//! Mutual exclusion for an adapter's name: only one process at a time may run under it.
 //!
 //! A process takes its name by a `Hello`, which ends the producer that had the name before. After a
 //! crash, the restarted process should do so at once. But a second machine with the same `--name`

@@ -1,4 +1,5 @@
-//! The copies that the operator names as PLACEs. The recovery of each journal gets its own.
+//! Opens the archive, snapshots and data directories that the operator passes to `recover` as
+//! PLACEs, and gives the recovery of each journal the copies of that journal.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The one way to fill a journal, for import, restore and recovery (ADR 28).
+//! Bulk-loads a new journal, and publishes it atomically. Import, restore and recovery all create
+//! their journal in this way (ADR 28).
 //!
 //! A filling is a journal that no client finds by name. Once it is complete, one catalogue command
 //! publishes it. If another journal has the name, that journal is closed first, and is kept under

@@ -1,4 +1,5 @@
-//! Finds the journal that continues a reader's own, in whichever cluster the nodes belong to now.
+//! Finds the journal that has replaced a reader's own after a restore or a recovery, in whichever
+//! cluster the nodes belong to now.
 //!
 //! All other calls of a client stay with the cluster that it reached first, and take the first
 //! answer. After a quorum loss both would be wrong: new nodes may have the old addresses, and old

@@ -1,5 +1,6 @@
-//! The branch that a client has read (ADR 40). The client sends its last mark with every tail
-//! stream, append stream and tail check, and the nodes decide whether the journal has forked.
+//! Fork detection in the client (ADR 40): remembers which branch the client has read, as a *mark*.
+//! The client sends its last mark with every tail stream, append stream and tail check, and the
+//! nodes decide whether the journal has forked.
 //!
 //! A node compares only when a call begins. So a stream that is open already may deliver another
 //! branch than a second stream does, or than the one whose tail the leader has confirmed. This

@@ -1,5 +1,5 @@
-//! The evidence that a cluster has lost its quorum for good. A recovery and each node that it
-//! retires judge by the same functions, each from a survey of its own.
+//! Detects permanent quorum loss from the answers of all nodes (a *survey*). A recovery and each
+//! node that it retires use the same functions, each on a survey of its own.
 //!
 //! Silence is never evidence. A voter counts as lost only if a node of its name answers at its
 //! address with another node id, which means that the voter's data directory is not there any more,

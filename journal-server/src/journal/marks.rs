@@ -1,4 +1,5 @@
-//! Compares the branch that a client has read with the journal's (ADR 40).
+//! Fork detection for clients: compares the branch that a client has read (its *mark*) with the
+//! journal's (ADR 40).
 //!
 //! The refusal `Forked` stops an adapter for good. So a node gives it only if a majority has just
 //! confirmed its leadership, or if the journal is closed. Any other node may itself be the one with

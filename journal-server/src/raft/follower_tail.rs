@@ -1,4 +1,5 @@
-//! A follower's tail check: one call to the leader, which answers from memory (ADR 37).
+//! Linearizable reads at a follower (ReadIndex): the follower gets the tail in one call to the
+//! leader, which answers from memory (ADR 37).
 //!
 //! The leader needs no confirmation from others, because it and the asking follower are a majority.
 //! Each looks at its own vote after the read has arrived, which is all that `confirm.rs` asks of a

@@ -1,4 +1,5 @@
-//! Keeps nodes with contradicting branches apart (ADR 40).
+//! Split-brain protection: refuses Raft messages from a node whose log has forked from this node's,
+//! as after a start from an old disk image (ADR 40).
 //!
 //! Votes, snapshots, the first message of a replication stream and the first heartbeat carry the
 //! sender's branch. The receiver compares it with its own before openraft sees the message, and

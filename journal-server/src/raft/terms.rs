@@ -1,4 +1,5 @@
-//! The terms of a log, by which branches are compared (ADR 40).
+//! Fork detection between logs: records where each term begins, and its random nonce, so that two
+//! branches can be compared (ADR 40).
 //!
 //! Raft assumes that equal log ids mean equal logs. That fails once a node returns to an old image
 //! of its disk, because it has forgotten votes and acknowledgements: a second leader may then write

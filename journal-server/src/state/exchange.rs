@@ -1,4 +1,5 @@
-//! Applies the steps of automatic exchange, which `node/exchange/` decides.
+//! Automatic replacement of failed nodes (*exchange*): applies to the catalogue the steps that
+//! `node/exchange/` decides.
 //!
 //! No step changes the number of voters, whatever its proposer asks for. A step also names the
 //! state of the members for which it was decided (compare-and-swap). So it has no effect after a

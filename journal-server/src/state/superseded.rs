@@ -1,5 +1,6 @@
-//! The lost clusters that this cluster takes the place of. The command that publishes a recovered
-//! journal records them, so no cluster counts as superseded before its successor has the data.
+//! The catalogue's record of the old clusters that this one has replaced in a disaster recovery, so
+//! that their nodes retire if they return. The command that publishes a recovered journal records
+//! them, so no cluster counts as superseded before its successor has the data.
 
 use std::collections::BTreeMap;
 

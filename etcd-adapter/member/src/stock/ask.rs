@@ -1,4 +1,5 @@
-//! Questions to etcd over HTTP. They use only its peer and metrics pages, which need no login.
+//! Queries stock etcd over HTTP, for example for its health and its member list. The queries use
+//! only its peer and metrics pages, which need no login.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The base of an attempt: the rows up to one revision, read from the file of a running etcd.
+//! The initial bulk copy of a migration (its *base*): the rows up to one revision, read from the
+//! database file of a running etcd.
 //!
 //! The feeder imports these rows. Every member reads them from its own etcd's file at the same
 //! time, and compares the sums. No member asks etcd for its hash, because that scan stalls etcd's

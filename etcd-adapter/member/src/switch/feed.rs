@@ -1,4 +1,5 @@
-//! Appends the writes that etcd has made since the base to the journal, as ordinary commands.
+//! Change data capture for a migration: reads the writes that etcd has made since the bulk copy
+//! (the base), and appends them to the journal as ordinary commands.
 //!
 //! A *round* turns each new revision of etcd's file into one Txn. Apply computes revisions and
 //! versions itself, so the feeder sums the hashes of etcd's rows, and every copy must reach that

@@ -1,5 +1,6 @@
-//! Keeps the work of a switch from harming the engine that serves meanwhile. That work is the copy
-//! in a migration, and the rehearsal in a rollback.
+//! Watchdog for the background work of a switch: the copy in a migration, and the rehearsal in a
+//! rollback. It aborts that work if disk space or memory runs short, so that the engine keeps
+//! serving. It also aborts a migration that takes too long, or during which etcd becomes slow.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! After the rollback has committed, the journal and the store are kept until stock etcd has
-//! served.
+//! Cleanup after a rollback: keeps the journal and the store as a fallback until stock etcd has
+//! served, and then deletes them.
 //!
 //! They are the only copies that do not depend on `etcdutl` and on etcd's start. Meanwhile the
 //! journal is closed, so that no adapter accepts a write that etcd would lack. The file

@@ -1,20 +1,25 @@
-//! The switch: all members of a running cluster change their engine together, from stock etcd to
-//! the journal or back. Each member takes part only if its `ETCD_ENGINE` names the other engine.
+//! Live migration from stock etcd to the journal, and the rollback. Both are a *switch*: all
+//! members of a running cluster change their engine together, in an atomic commit. A member takes
+//! part only if its `ETCD_ENGINE` names the other engine.
 //!
-//! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all
-//! are ready, an attempt begins. On the way to the journal, the members first copy the data while
-//! etcd serves ([`warm`]): they import a [`base`], [`feed`] etcd's later writes to the journal, and
-//! each fills its own [`copy`], at a [`pace`] that spares etcd. Then they stop, move the last
-//! writes, and commit or abort ([`steps`]). The rollback moves all data after the stop. Each
-//! [`job`] on the data runs in a child [`process`].
+//! One *attempt* at a switch has these phases:
 //!
-//! The entries of the small journal `switch` decide the outcome ([`rule`], [`reader`]). The member's
-//! directory survives a crash at any point ([`files`]). A single member that has no stock etcd needs
-//! none of that, and imports its directory at once ([`takeover`]). An attempt needs [`memory`], and
-//! the journal needs more disk [`space`] than etcd. After the rollback, the journal is [`kept`]
-//! until etcd has served.
+//! 1. Preflight: while its engine serves, each member checks whether the cluster may switch
+//!    ([`validate`]). The attempt begins when all are ready. It needs [`memory`], and the journal
+//!    needs more disk [`space`] than etcd.
+//! 2. Pre-copy, only in a migration ([`warm`]): while etcd serves, the members import its data up
+//!    to one revision ([`base`]), and append its later writes to the journal ([`feed`]). Each
+//!    member fills its own store ([`copy`]). A rate limit protects etcd's disk ([`pace`]).
+//! 3. Cutover ([`steps`]): the members stop their engines, move the last writes, and commit or
+//!    abort. A rollback moves all data in this phase.
+//! 4. Cleanup: after a rollback, the journal is [`kept`] until etcd has served.
 //!
-//! There are never two branches:
+//! The members coordinate through the small journal `switch`, whose entries decide the outcome
+//! ([`rule`], [`reader`]). Each [`job`] on the data runs in a child [`process`]. The member's
+//! directory survives a crash at any point ([`files`]). A single member that has no stock etcd
+//! needs no attempt, and imports its directory at once ([`takeover`]).
+//!
+//! There are never two branches (no split brain):
 //!
 //! 1. A member says `Checked` only after its guard file names the attempt, and only if its engine
 //!    has not run since it said `Stopped`. A process that starts takes no part in an attempt that
@@ -33,8 +38,8 @@
 //!    read of the base must find the base's compaction. Each later read must find a compaction at or
 //!    below the last revision that is appended.
 //! 6. The seal covers every acknowledged write, because it reads the file with the highest index.
-//! 7. Impatience causes no outage. Before the stop, a member ends an attempt by `Withdraw`, which
-//!    has no effect once all have joined.
+//! 7. A member that gives up early causes no outage. Before the stop, it ends an attempt by
+//!    `Withdraw`, which has no effect once all have joined.
 //! 8. A crash is not repeated. A member writes `switch-tried` when an attempt begins, and deletes it
 //!    only at a commit, or after an orderly end before the stop. Otherwise an attempt that exhausts
 //!    the memory would kill etcd again and again. A rehearsal of the rollback does the same.

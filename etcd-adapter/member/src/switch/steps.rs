@@ -1,5 +1,5 @@
-//! One member's part in an attempt: [warm up](super::warm), join, stop, seal, check, set the guard
-//! file, and carry out the verdict.
+//! The cutover of a migration or a rollback, as one member runs it. The steps of an attempt are:
+//! [warm up](super::warm), join, stop, seal, check, set the guard file, and commit or abort.
 
 use std::convert::Infallible;
 use std::fs::File;

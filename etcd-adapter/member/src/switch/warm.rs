@@ -1,5 +1,6 @@
-//! A member's part in an attempt while etcd still serves: it gets a copy of etcd's data, and keeps
-//! that copy up to date. Nothing here pauses a client, and any failure only ends the attempt.
+//! The pre-copy phase of a migration: while etcd still serves, a member gets a copy of etcd's data,
+//! and keeps that copy up to date. Nothing here pauses a client, and any failure only ends the
+//! attempt.
 //!
 //! The member with the lowest node id is the *feeder*. It imports the base, and then appends etcd's
 //! later writes. Every member, also the feeder, compares the base with its own etcd's file, loads

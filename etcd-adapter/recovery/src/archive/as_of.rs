@@ -1,4 +1,5 @@
-//! A journal as it was at an earlier position, continued by a separate journal in memory.
+//! A point-in-time view of a journal: the entries before a position come from the original, and new
+//! entries go to a separate journal in memory.
 //!
 //! An adapter on such a journal serves the cluster as it was then. Writes are accepted, because a
 //! Kubernetes API server must write in order to start. These writes are kept only in this process's

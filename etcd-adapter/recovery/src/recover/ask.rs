@@ -1,4 +1,5 @@
-//! Takes a survey: asks the adapters, the nodes and the archive, and opens the logs.
+//! Collects the input of a disaster recovery (a *survey*): queries the adapters, the nodes and the
+//! archive, and opens the logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The copies that the caller has opened: the directories of stopped nodes and adapters, and
-//! snapshots.
+//! Offline sources for a recovery, which the caller has opened: snapshots, and the directories of
+//! stopped nodes and adapters.
 
 use std::path::Path;
 

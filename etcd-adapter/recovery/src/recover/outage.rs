@@ -1,5 +1,6 @@
-//! What one instance has observed during one outage. Losing it only makes the next instance wait
-//! and read again.
+//! The in-memory state that a recovery keeps between its rounds during one outage, such as its
+//! timers and the sources that it has read. If that state is lost, the next recovery process only
+//! has to wait and read again.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};

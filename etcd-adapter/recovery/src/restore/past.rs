@@ -1,4 +1,4 @@
-//! The sources that have many moments: an archive, and a running or closed journal.
+//! The sources of a point-in-time restore: an archive, and a running or closed journal.
 
 use std::sync::Arc;
 

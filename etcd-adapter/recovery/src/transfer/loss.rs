@@ -1,4 +1,5 @@
-//! Tells the operator what a replacement lacks, compared with the journal that it stands in for.
+//! Reports the data loss when a journal is replaced, as in a restore: the client writes that the
+//! old journal has, and its replacement lacks.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The changes of a selection, and the groups of its deletions.
+//! Lists the past changes of the selected keys, and groups the deletions that belong together, so
+//! that an undelete can undo one group.
 //!
 //! A deletion *begins* when an object gets a deletion time, or when a key disappears without one.
 //! It joins a group by the first of these rules that applies:

@@ -1,4 +1,4 @@
-//! The past that a running journal or an archive still holds, and replays of it.
+//! Reads earlier states for `history` and `undelete`, by replaying a running journal or an archive.
 
 use std::sync::Arc;
 

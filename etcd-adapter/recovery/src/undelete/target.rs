@@ -1,4 +1,5 @@
-//! The running cluster: reads and Txns through one adapter, as any client sends them.
+//! The client through which an undelete reads and writes the running cluster. It sends ordinary
+//! reads and Txns to one adapter.
 
 use anyhow::Context;
 use bytes::Bytes;

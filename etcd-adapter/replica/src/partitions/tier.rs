@@ -1,4 +1,5 @@
-//! Tiers: named sizes of a cluster, each with its envelope.
+//! Tiers: named cluster sizes for capacity planning. Each sets a default quota, and states the load
+//! that it is sized for (its *envelope*).
 //!
 //! Kubernetes keeps up to ten minutes of history. In each tier, the objects at 1 KiB and ten
 //! minutes of churn fit into the bytes. The needs for memory and disk assume values that compress

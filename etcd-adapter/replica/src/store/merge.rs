@@ -1,4 +1,5 @@
-//! Which small files of `log` are merged into one.
+//! Size-tiered compaction: chooses which small RocksDB files of the table `log` are merged into
+//! one.
 //!
 //! Each flush leaves a file. Rows come in ascending order, so these files do not overlap, and
 //! RocksDB only moves them down its levels. A sweep merges files, but only where there is garbage.

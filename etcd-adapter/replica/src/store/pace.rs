@@ -1,4 +1,5 @@
-//! The pace at which RocksDB writes its files in the background (ADR 49).
+//! Adaptive rate limit (the *pace*) for RocksDB's background writes: flushes and compactions
+//! (ADR 49).
 //!
 //! A member's store shares its disk with the log, and all members flush at the same moment. At the
 //! disk's full speed, a flush would make every client's write queue behind it.

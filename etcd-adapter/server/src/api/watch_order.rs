@@ -1,4 +1,5 @@
-//! The last check of a watch stream, just before its responses are queued for the client.
+//! Asserts the order of a watch stream's events and progress notifications, just before they are
+//! queued for the client.
 //!
 //! A watcher gets its events in order, each of them once, and none after a progress notification
 //! that covers it. A client that reconnects continues after the last revision that it was sent, so

@@ -1,8 +1,10 @@
-//! Sends clients home that have come here only because their own machine's adapter was down.
+//! Failback: drains the connections of clients that failed over to this adapter (*guests*), so that
+//! they reconnect to their local one.
 //!
-//! Each machine's hosts file gives [`SHARED_NAME`] loopback first, and then the other machines. A
-//! client of that name takes the next address while its own port refuses, and would stay there for
-//! ever. So its connection is drained after a while. It then tries loopback again (ADR 53).
+//! Each machine's hosts file resolves [`SHARED_NAME`] to loopback first, and then to the other
+//! machines. A client of that name moves to the next address if its local port refuses connections,
+//! and stays there as long as the connection lasts. So this adapter drains a remote connection to
+//! that name after a while, and the client tries loopback again (ADR 53).
 
 use std::time::Duration;
 

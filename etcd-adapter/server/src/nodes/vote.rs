@@ -1,5 +1,6 @@
-//! Health of a member's own vote. Installers take a healthy member as leave to restart the next
-//! machine, so a member that is listed as a voter is healthy only while its node votes.
+//! Health check of a member's node: a member that is listed as a voter is healthy only while its
+//! node can vote. This protects the quorum in a rolling restart, because installers restart the
+//! next machine as soon as a member is healthy.
 //!
 //! Without the vote, the adapter serves its clients through the other nodes, and stays live,
 //! because a restart gives no node its vote back. Only a member that joins waits for its vote

@@ -1,8 +1,9 @@
-//! The position up to which standby adapters have served this supervisor's clients.
+//! Keeps reads monotonic across a failover and a failback: tracks the position up to which standby
+//! adapters have served this supervisor's clients (a high watermark).
 //!
-//! It belongs in the file of the [served position](etcd_replica::failover::served). But a failover
-//! must also work while that file's disk hangs. So the supervisor goes by its memory, and another
-//! thread writes the file.
+//! That position belongs in the file of the [served position](etcd_replica::failover::served). But
+//! a failover must also work while that file's disk hangs. So the supervisor uses the value in its
+//! memory, and another thread writes the file.
 //!
 //! The adapter process reads the file once it accepts clients again, because their last answers
 //! from a standby adapter may still be on their way. From then on, no such answer leaves before the
