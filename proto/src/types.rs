@@ -41,8 +41,8 @@ impl fmt::Display for JournalId {
     }
 }
 
-/// A random number that is drawn when a journal is created. Journals restored from that journal
-/// keep the number; no other journal has it.
+/// A random number that is drawn when a journal is created. A journal that replaces it, after a
+/// restore or a recovery, keeps the number. No other journal has it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lineage(pub u64);
 
