@@ -29,14 +29,16 @@ mod undelete;
 mod usage;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{FromArgMatches, Subcommand};
 use etcd_server::config::{self, ConfigLoadError};
 use etcd_server::program::{self, USAGE};
 use etcd_server::supervisor::CHILD;
-use journal_service::command_line::{completions, print_completions, with_installed_names};
+use journal_client::exit::{self, ExitCode};
+use journal_service::command_line::{
+    completions, print_completions, print_usage, with_installed_names,
+};
 use journal_service::log::LoggingConfig;
 use journal_service::stderr;
 use proto::tool::TOOL;
@@ -125,7 +127,11 @@ fn has_subcommand(args: &[OsString]) -> bool {
         .is_some_and(Command::has_subcommand)
 }
 
-fn main() -> ExitCode {
+fn main() {
+    exit::after(run)
+}
+
+fn run() -> ExitCode {
     journal_client::promise::exit_if_broken();
     let mut args: Vec<_> = std::env::args_os().collect();
     if is_named_etcd(&args) {
@@ -149,14 +155,21 @@ fn main() -> ExitCode {
     if is_child {
         args.remove(1);
     }
-    let matches = command().get_matches_from(args.iter().cloned().map(config::with_two_dashes));
+    let words = args.iter().cloned().map(config::with_two_dashes);
+    let matches = match command().try_get_matches_from(words) {
+        Ok(matches) => matches,
+        Err(error) => return print_usage(&error).into(),
+    };
     if print_completions(command, &matches) {
         return ExitCode::SUCCESS;
     }
     let Some(name) = matches.subcommand_name() else {
         return program::main(&matches, args, is_child);
     };
-    let done = start(Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
+    let done = match Command::from_arg_matches(&matches) {
+        Ok(command) => start(command),
+        Err(error) => return print_usage(&error).into(),
+    };
     stderr::flush();
     match done {
         Ok(CommandConclusion::Done) => ExitCode::SUCCESS,
@@ -221,6 +234,9 @@ fn start(command: Command) -> anyhow::Result<CommandConclusion> {
 
 #[cfg(test)]
 mod tests {
+    // It keeps RocksDB's static objects alive while the harness exits.
+    use local_cluster as _;
+
     use super::*;
 
     #[test]

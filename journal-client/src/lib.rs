@@ -25,6 +25,8 @@ mod checkpoint_writer;
 #[doc(hidden)]
 pub mod conformance;
 mod error;
+#[doc(hidden)]
+pub mod exit;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzz;

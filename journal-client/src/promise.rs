@@ -33,7 +33,7 @@ pub fn exit_if_broken() {
     set_handler(|line| {
         // Bypass the log, because its queue would not be written before the exit.
         let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
-        std::process::exit(1);
+        crate::exit::ExitCode::FAILURE.exit();
     });
 }
 

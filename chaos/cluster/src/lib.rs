@@ -35,6 +35,7 @@ mod cpu_quota;
 mod deployment;
 mod disk_limit;
 mod eventually;
+mod exit;
 mod faults;
 mod freezer;
 mod http;

@@ -126,6 +126,7 @@ fn one(seed: u64, args: &Args) -> anyhow::Result<()> {
             println!("seed {seed}: trace {:016x}", outcome.hash);
             println!("replay: {}", replay(seed, args));
             // Exit at once, because the remaining state of the simulation need not be cleaned up.
+            #[expect(clippy::exit, reason = "this program is not shipped")]
             std::process::exit(FOUND);
         }
     }

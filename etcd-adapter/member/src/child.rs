@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
@@ -22,6 +21,7 @@ use etcd_server::front::passed;
 use etcd_server::program;
 use etcd_server::program::{USAGE, adapter_process};
 use etcd_server::supervisor;
+use journal_client::exit::ExitCode;
 use journal_log::disk::real::RealFs;
 use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, StartMode};
 use journal_server::process::env::{AcceptedConnection, BoxedIo, Listener, Net, NodeEnv};

@@ -1,6 +1,6 @@
 //! Why a member exits, and the exit code for each reason.
 
-use std::process::ExitCode;
+use journal_client::exit::ExitCode;
 
 use super::stock;
 

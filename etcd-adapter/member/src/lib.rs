@@ -28,13 +28,18 @@ pub mod shell;
 mod stock;
 mod switch;
 
+// It keeps RocksDB's static objects alive while the harness of the tests exits.
+#[cfg(test)]
+use local_cluster as _;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::anyhow;
 use etcd_server::config;
+use journal_client::exit::ExitCode;
+use journal_service::command_line::print_usage;
 use journal_service::service_manager::ServiceManager;
 use journal_service::settings::environment;
 use tokio::signal::unix::{SignalKind, signal};
@@ -75,7 +80,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         eprintln!("etcd: {:#}", stock::exec(&args[1..]));
         return ExitCode::FAILURE;
     }
-    let matches = settings::parse(args.clone()).unwrap_or_else(|error| error.exit());
+    let matches = match settings::parse(args.clone()) {
+        Ok(matches) => matches,
+        Err(error) => return print_usage(&error).into(),
+    };
     if matches.get_flag("version") {
         program::print_version();
         return ExitCode::SUCCESS;

@@ -22,3 +22,7 @@ pub mod split;
 pub mod transfer;
 pub mod undelete;
 pub mod work;
+
+// It keeps RocksDB's static objects alive while the harness of the tests exits.
+#[cfg(test)]
+use local_cluster as _;

@@ -47,6 +47,10 @@ pub mod summary;
 pub mod view;
 pub mod watch;
 
+// It keeps RocksDB's static objects alive while the harness of the tests exits.
+#[cfg(test)]
+use local_cluster as _;
+
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

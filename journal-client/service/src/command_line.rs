@@ -16,6 +16,14 @@ pub const RELEASE: &str = match option_env!("BUILD_RELEASE") {
     None => concat!(env!("CARGO_PKG_VERSION"), "+dev"),
 };
 
+/// Prints the help or the usage error, and returns the exit code. clap's own way would end the
+/// process by the C library's `exit`, which a program with RocksDB avoids.
+pub fn print_usage(error: &clap::Error) -> u8 {
+    // An error means that the reader has left.
+    let _ = error.print();
+    u8::try_from(error.exit_code()).unwrap_or(u8::MAX)
+}
+
 /// What `--version` prints after the program's name.
 pub fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| format!("(kube-journal) {RELEASE}"));

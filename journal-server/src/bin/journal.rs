@@ -4,6 +4,6 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-fn main() -> std::process::ExitCode {
-    journal_server::tool::main(std::env::args_os().collect())
+fn main() {
+    journal_client::exit::after(|| journal_server::tool::main(std::env::args_os().collect()))
 }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use journal_client::exit::ExitCode;
 use journal_service::stderr;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -152,7 +153,7 @@ impl FatalError {
 fn end_soon(exit: ExitReason) {
     std::thread::spawn(move || {
         std::thread::sleep(EXIT_TIMEOUT);
-        std::process::exit(exit as i32)
+        ExitCode::from(exit as u8).exit()
     });
 }
 
@@ -218,7 +219,7 @@ pub fn exit_on_panic() {
             "this node stops for good: {panic}"
         );
         stderr::flush();
-        std::process::exit(ExitReason::Bug as i32)
+        ExitCode::from(ExitReason::Bug as u8).exit()
     }));
 }
 

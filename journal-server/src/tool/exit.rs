@@ -1,8 +1,8 @@
 //! Error messages, and exit codes for scripts.
 
 use std::io;
-use std::process::ExitCode;
 
+use journal_client::exit::ExitCode;
 use journal_client::{AppendError, Error, RefusalReason, TailError};
 use proto::tool::JOURNAL_TOOL;
 

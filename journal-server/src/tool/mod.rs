@@ -26,9 +26,10 @@ mod trim;
 mod verify;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use journal_client::exit::ExitCode;
+use journal_service::command_line::print_usage;
 use journal_service::command_line::{
     completions, print_completions, version, with_installed_names,
 };
@@ -106,11 +107,17 @@ fn command() -> clap::Command {
 
 /// Runs a command line, which begins with the program's name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    let matches = command().get_matches_from(args);
+    let matches = match command().try_get_matches_from(args) {
+        Ok(matches) => matches,
+        Err(error) => return print_usage(&error).into(),
+    };
     if print_completions(command, &matches) {
         return ExitCode::SUCCESS;
     }
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let cli = match Cli::from_arg_matches(&matches) {
+        Ok(cli) => cli,
+        Err(error) => return print_usage(&error).into(),
+    };
     // Raise the limit on open files, because commands that read a data directory open all its
     // segments at once. Ignore a failure here: if the limit turns out to be too low, opening a
     // segment reports the error.

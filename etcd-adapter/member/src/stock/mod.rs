@@ -14,12 +14,13 @@ mod pages;
 use std::ffi::OsString;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{ExitCode, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_recovery::work::WorkDir;
 use etcd_server::config::{SocketAddress, program};
+use journal_client::exit::ExitCode;
 use journal_client::transport::check_address;
 use rustix::process::{
     Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal,

@@ -22,7 +22,8 @@
 //! becomes the result of a command.
 
 mod engine;
-mod exit;
+#[cfg(test)]
+mod exit_tests;
 mod load;
 mod memory;
 mod merge;

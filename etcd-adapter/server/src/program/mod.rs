@@ -8,12 +8,12 @@ pub mod adapter_process;
 mod alone;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
 use crate::config::{Config, JournalSource, VERSION};
 use crate::supervisor::{self, LaunchCommand, SupervisorError};
 use clap::ArgMatches;
 use etcd_replica::end::AdapterEndReason;
+use journal_client::exit::ExitCode;
 use journal_service::command_line::RELEASE;
 use journal_service::log::LoggingConfig;
 use journal_service::stderr;
