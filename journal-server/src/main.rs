@@ -27,19 +27,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[cfg(feature = "jemalloc")]
 #[allow(unsafe_code)]
 mod allocator {
-    use std::ffi::{CStr, c_char};
+    use std::ffi::CStr;
 
     const SETTINGS: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
 
-    #[repr(transparent)]
-    pub struct Settings(*const c_char);
-
-    // SAFETY: the pointer points to a constant, which never changes.
-    unsafe impl Sync for Settings {}
-
-    // SAFETY: the name and the type are those that jemalloc looks for.
+    // SAFETY: jemalloc looks for this name, and expects the address of a C string's first byte.
     #[unsafe(export_name = "_rjem_malloc_conf")]
-    pub static MALLOC_CONF: Settings = Settings(SETTINGS.as_ptr());
+    pub static MALLOC_CONF: &u8 = &SETTINGS.to_bytes_with_nul()[0];
 }
 
 /// The recommended limit on open files: enough for 3 TB of journals and thousands of connections.

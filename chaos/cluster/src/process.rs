@@ -270,6 +270,7 @@ mod spawner {
 #[allow(unsafe_code)]
 pub(crate) mod sys {
     use super::*;
+    use rustix::process::{Pid, Signal as OsSignal, kill_process, kill_process_group};
     use std::os::unix::process::CommandExt;
 
     pub fn spawn_tied(command: &mut Command) -> io::Result<Child> {
@@ -296,23 +297,25 @@ pub(crate) mod sys {
     }
 
     pub fn signal_one(pid: u32, signal: Signal) {
-        kill(pid as libc::pid_t, signal);
+        send(kill_process, pid, signal);
     }
 
     pub fn signal_group(leader: u32, signal: Signal) {
-        kill(-(leader as libc::pid_t), signal);
+        send(kill_process_group, leader, signal);
     }
 
-    fn kill(target: libc::pid_t, signal: Signal) {
-        let number = match signal {
-            Signal::Terminate => libc::SIGTERM,
-            Signal::HangUp => libc::SIGHUP,
-            Signal::Kill => libc::SIGKILL,
-            Signal::Stop => libc::SIGSTOP,
-            Signal::Continue => libc::SIGCONT,
+    fn send(kill: fn(Pid, OsSignal) -> rustix::io::Result<()>, pid: u32, signal: Signal) {
+        let signal = match signal {
+            Signal::Terminate => OsSignal::TERM,
+            Signal::HangUp => OsSignal::HUP,
+            Signal::Kill => OsSignal::KILL,
+            Signal::Stop => OsSignal::STOP,
+            Signal::Continue => OsSignal::CONT,
         };
-        // SAFETY: kill does not access memory.
-        unsafe { libc::kill(target, number) };
+        if let Some(pid) = Pid::from_raw(pid as i32) {
+            // The process may have ended already.
+            let _ = kill(pid, signal);
+        }
     }
 }
 

@@ -15,11 +15,12 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use socket2::{SockFilter, SockRef};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -170,10 +171,7 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
 /// Drops the packets for the socket while the link is a black hole. Ends with the proxy.
 async fn black_hole(socket: BorrowedFd<'_>, mut link: watch::Receiver<Link>) {
     loop {
-        for (is_hole, option) in [
-            (true, libc::SO_ATTACH_FILTER),
-            (false, libc::SO_DETACH_FILTER),
-        ] {
+        for is_hole in [true, false] {
             if link
                 .wait_for(|link| link.black_hole == is_hole)
                 .await
@@ -181,30 +179,21 @@ async fn black_hole(socket: BorrowedFd<'_>, mut link: watch::Receiver<Link>) {
             {
                 return;
             }
-            set_filter(socket, option);
+            set_filter(socket, is_hole);
         }
     }
 }
 
 /// Attaches or detaches a socket filter that accepts no packet. That needs no privilege.
-#[allow(unsafe_code)]
-fn set_filter(socket: BorrowedFd<'_>, option: libc::c_int) {
-    let mut accept_nothing = libc::sock_filter {
-        code: (libc::BPF_RET | libc::BPF_K) as u16,
-        jt: 0,
-        jf: 0,
-        k: 0,
+fn set_filter(socket: BorrowedFd<'_>, is_hole: bool) {
+    let socket = SockRef::from(&socket);
+    let accept_nothing = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
+    let result = if is_hole {
+        socket.attach_filter(&[accept_nothing])
+    } else {
+        socket.detach_filter()
     };
-    let program = libc::sock_fprog {
-        len: 1,
-        filter: &raw mut accept_nothing,
-    };
-    let size = size_of_val(&program) as libc::socklen_t;
-    let program = (&raw const program).cast();
-    // SAFETY: the program and its instruction outlive the call, and the kernel copies them.
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, option, program, size) };
-    assert_eq!(result, 0, "{}", io::Error::last_os_error());
+    result.expect("any socket takes a filter");
 }
 
 fn reset(stream: &TcpStream) {

@@ -6,18 +6,14 @@
 //! failed `fdatasync` a second one succeeds without having written anything. Calls block their
 //! thread.
 
-// The standard library has no `pwritev`, `posix_fadvise` or `statvfs`.
-#![allow(unsafe_code)]
-
-use std::ffi::CString;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice};
-use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use rustix::fs::{Advice, fadvise, statvfs};
 
 use super::{DiskSpace, File, Fs, write_zeros};
 
@@ -25,8 +21,6 @@ use super::{DiskSpace, File, Fs, write_zeros};
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealFs;
 
-/// Maximum number of buffers that the kernel accepts in one `pwritev`.
-const IOV_MAX: usize = libc::UIO_MAXIOV as usize;
 /// Only the owner may read a journal, because its entries are the clients' data.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
@@ -103,19 +97,7 @@ impl Fs for RealFs {
     }
 
     fn space(&self, dir: &Path) -> io::Result<DiskSpace> {
-        let path = CString::new(dir.as_os_str().as_bytes())?;
-        let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
-        retry(|| {
-            // SAFETY: `path` is a NUL-terminated string and `stats` is large enough for the result;
-            // both outlive the call.
-            match unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } {
-                0 => Ok(()),
-                _ => Err(io::Error::last_os_error()),
-            }
-        })?;
-        // SAFETY: the call succeeded, so the kernel filled in `stats`, which was zero-initialized
-        // anyway.
-        let stats = unsafe { stats.assume_init() };
+        let stats = retry(|| Ok(statvfs(dir)?))?;
         Ok(DiskSpace {
             total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
             free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
@@ -165,15 +147,7 @@ impl File for RealFile {
     }
 
     fn drop_cache(&self) -> io::Result<()> {
-        retry(|| {
-            // SAFETY: the descriptor is open for as long as `self.file` lives; no memory is passed.
-            match unsafe {
-                libc::posix_fadvise(self.file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED)
-            } {
-                0 => Ok(()),
-                errno => Err(io::Error::from_raw_os_error(errno)),
-            }
-        })
+        retry(|| Ok(fadvise(&self.file, 0, None, Advice::DontNeed)?))
     }
 }
 
@@ -203,20 +177,9 @@ impl RealFile {
         Ok(RealFile { file })
     }
 
+    /// rustix passes only as many slices as the kernel accepts.
     fn pwritev(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<usize> {
-        let count = slices.len().min(IOV_MAX) as libc::c_int;
-        let offset = libc::off_t::try_from(offset).map_err(|_| ErrorKind::InvalidInput)?;
-        // SAFETY: `IoSlice` has the layout of `iovec`; `count` is at most the number of slices,
-        // each of which borrows its memory beyond the call; the descriptor is open.
-        let written = unsafe {
-            libc::pwritev(
-                self.file.as_raw_fd(),
-                slices.as_ptr().cast::<libc::iovec>(),
-                count,
-                offset,
-            )
-        };
-        usize::try_from(written).map_err(|_| io::Error::last_os_error())
+        Ok(rustix::io::pwritev(&self.file, slices, offset)?)
     }
 }
 
@@ -284,7 +247,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let file = RealFs.create(&path).unwrap();
-        let parts: Vec<Vec<u8>> = (0..2 * IOV_MAX + 3).map(|n| vec![n as u8; n % 7]).collect();
+        let parts: Vec<Vec<u8>> = (0..2 * libc::UIO_MAXIOV as usize + 3)
+            .map(|n| vec![n as u8; n % 7])
+            .collect();
         file.write_all_at(&slices(&parts), 100).unwrap();
         file.sync().unwrap();
         let whole = parts.concat();
@@ -417,9 +382,8 @@ mod tests {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let RealFile { file } = RealFile::create(&dir.path().join("file")).unwrap();
-        // SAFETY: asks for the flags of a descriptor that is open.
-        let flags = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETFD) };
-        assert_ne!(flags & libc::FD_CLOEXEC, 0);
+        let flags = rustix::io::fcntl_getfd(&file).unwrap();
+        assert!(flags.contains(rustix::io::FdFlags::CLOEXEC));
         assert_eq!(file.metadata().unwrap().mode() & 0o077, 0);
     }
 }
