@@ -1,7 +1,7 @@
 //! RocksDB's rate limiter, with a rate that can change while the database is open.
 //!
-//! Neither the crate nor RocksDB's C API can change the rate, so this calls the C++ method. RocksDB
-//! is linked statically. So a version without that method fails the build, and not a running store.
+//! Neither the crate nor RocksDB's C API can change the rate. So `.ci/build/rocksdb-limiter.cc` adds
+//! one function to the library, which is compiled against that library's headers.
 
 #![expect(unsafe_code, reason = "the crate cannot change a limiter's rate")]
 
@@ -14,20 +14,14 @@ const REFILL_MICROS: i64 = 4000;
 /// RocksDB's default: a compaction goes ahead of a flush once in this many turns.
 const FAIRNESS: i32 = 10;
 
-/// The beginning of `rocksdb_ratelimiter_t`. Its only member is a `shared_ptr`, which begins with
-/// the address of its object.
-#[repr(C)]
-struct Handle {
-    limiter: *mut c_void,
-}
+/// `rocksdb_ratelimiter_t`, which only RocksDB's functions and our own one look into.
+type Handle = c_void;
 
 unsafe extern "C" {
     fn rocksdb_ratelimiter_create(rate: i64, refill_micros: i64, fairness: i32) -> *mut Handle;
     fn rocksdb_ratelimiter_destroy(handle: *mut Handle);
     fn rocksdb_options_set_ratelimiter(options: *mut c_void, handle: *mut Handle);
-    /// `rocksdb::GenericRateLimiter::SetBytesPerSecond(int64_t)`.
-    #[link_name = "_ZN7rocksdb18GenericRateLimiter17SetBytesPerSecondEl"]
-    fn set_bytes_per_second(limiter: *mut c_void, rate: i64);
+    fn journal_ratelimiter_set_rate(handle: *mut Handle, rate: i64);
 }
 
 pub(super) struct RocksDbRateLimiter(*mut Handle);
@@ -51,9 +45,8 @@ impl RocksDbRateLimiter {
     }
 
     pub fn set(&self, bytes_per_second: u64) {
-        // SAFETY: the handle keeps the limiter alive. It is a `GenericRateLimiter`, which has only
-        // one base class, and so the same address as that.
-        unsafe { set_bytes_per_second((*self.0).limiter, valid_rate(bytes_per_second)) }
+        // SAFETY: this value owns the handle, and the limiter takes a lock of its own.
+        unsafe { journal_ratelimiter_set_rate(self.0, valid_rate(bytes_per_second)) }
     }
 }
 
