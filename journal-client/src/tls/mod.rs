@@ -14,6 +14,7 @@ mod refused;
 mod roles;
 mod signatures;
 mod trust;
+mod unusual;
 
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};

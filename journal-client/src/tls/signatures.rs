@@ -1,6 +1,6 @@
 //! The signatures of a TLS handshake. ring makes and checks those that it can. OpenSSL handles the
 //! rest of what etcd accepts: P-521 keys, RSA keys of unusual sizes, and keys in certificates of
-//! version 1.
+//! version 1. Each signature has one judge, so neither library overrules the other.
 
 use std::sync::Arc;
 
@@ -16,6 +16,8 @@ use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::sign::{Signer, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureAlgorithm, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
+
+use super::unusual::signs_unusually;
 
 /// The smallest key that is accepted, in bits of security. RSA has that with 1024 bits, which is
 /// Go's minimum.
@@ -142,25 +144,22 @@ pub(super) fn verify(
     signed: &DigitallySignedStruct,
     tls13: bool,
 ) -> Result<HandshakeSignatureValid, Error> {
+    // In TLS 1.2, a key on any curve may sign with SHA-512.
+    if signs_unusually(certificate) || signed.scheme == SignatureScheme::ECDSA_NISTP521_SHA512 {
+        let scheme = SCHEMES.iter().find(|scheme| scheme.0 == signed.scheme);
+        let is_signed = |it: &Scheme| it.is_signed(certificate, message, signed.signature(), tls13);
+        return match scheme.map(is_signed) {
+            Some(Ok(true)) => Ok(HandshakeSignatureValid::assertion()),
+            _ => Err(CertificateError::BadSignature.into()),
+        };
+    }
     let by_ring = if tls13 {
         verify_tls13_signature
     } else {
         verify_tls12_signature
     };
-    by_ring(
-        message,
-        certificate,
-        signed,
-        &default_provider().signature_verification_algorithms,
-    )
-    .or_else(|_| {
-        let scheme = SCHEMES.iter().find(|scheme| scheme.0 == signed.scheme);
-        match scheme.map(|scheme| scheme.is_signed(certificate, message, signed.signature(), tls13))
-        {
-            Some(Ok(true)) => Ok(HandshakeSignatureValid::assertion()),
-            _ => Err(CertificateError::BadSignature.into()),
-        }
-    })
+    let algorithms = default_provider().signature_verification_algorithms;
+    by_ring(message, certificate, signed, &algorithms)
 }
 
 /// Loads a private key. `None` if it is malformed, or of a kind that TLS does not use.

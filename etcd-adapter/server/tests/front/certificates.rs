@@ -9,7 +9,7 @@ use std::path::Path;
 
 use etcd_server::adapter::Adapter;
 use local_cluster::PATIENCE;
-use openssl::asn1::Asn1Time;
+use openssl::asn1::{Asn1Object, Asn1OctetString, Asn1Time};
 use openssl::bn::BigNum;
 use openssl::ec::{EcGroup, EcKey};
 use openssl::hash::MessageDigest;
@@ -20,7 +20,7 @@ use openssl::ssl::{Ssl, SslContext, SslMethod, SslStream, SslVersion};
 use openssl::x509::extension::{
     BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectAlternativeName,
 };
-use openssl::x509::{X509, X509Name};
+use openssl::x509::{X509, X509Extension, X509Name};
 
 use crate::world::start;
 
@@ -38,6 +38,10 @@ pub struct Kind {
     pub host: Option<&'static str>,
     pub usages: &'static [&'static str],
     pub is_expired: bool,
+    /// The beginning of its validity, in seconds since 1970.
+    pub not_before: i64,
+    /// The number of another critical extension, and its value.
+    pub critical: Option<(&'static str, &'static [u8])>,
 }
 
 pub const USUAL: Kind = Kind {
@@ -49,6 +53,8 @@ pub const USUAL: Kind = Kind {
     host: None,
     usages: &[],
     is_expired: false,
+    not_before: 1000,
+    critical: None,
 };
 pub const CA: Kind = Kind {
     is_ca: true,
@@ -93,7 +99,7 @@ impl Kind {
             .unwrap();
         builder.set_pubkey(&key).unwrap();
         builder
-            .set_not_before(&Asn1Time::from_unix(1000).unwrap())
+            .set_not_before(&Asn1Time::from_unix(self.not_before).unwrap())
             .unwrap();
         let end = if self.is_expired {
             Asn1Time::from_unix(2000)
@@ -120,6 +126,12 @@ impl Kind {
                     .ip(host)
                     .build(&builder.x509v3_context(None, None));
                 builder.append_extension(names.unwrap()).unwrap();
+            }
+            if let Some((number, value)) = self.critical {
+                let number = Asn1Object::from_str(number).unwrap();
+                let value = Asn1OctetString::new_from_bytes(value).unwrap();
+                let extension = X509Extension::new_from_der(&number, true, &value);
+                builder.append_extension(extension.unwrap()).unwrap();
             }
             if !self.usages.is_empty() {
                 let mut usages = ExtendedKeyUsage::new();
@@ -245,7 +257,61 @@ async fn srv_5_client_certificates_that_etcd_accepts_are_accepted() {
     let adapter = start_with(dir.path(), &USUAL.make("server", Some(&ca)), &trusted, &[]).await;
     let rsa = || PKey::from_rsa(Rsa::generate(2048).unwrap()).unwrap();
     let ed25519 = || PKey::generate_ed25519().unwrap();
+    let short_rsa = Kind {
+        key: || PKey::from_rsa(Rsa::generate(1024).unwrap()).unwrap(),
+        ..CA
+    };
+    let below = |between: Kind| USUAL.make("a", Some(&between.make("between", Some(&ca))));
+    let inhibits_any_policy = Some(("2.5.29.54", &[2, 1, 0][..]));
+    let mut twice = USUAL.make("a", Some(&ca));
+    let no_issuer = Kind {
+        must_not_issue: true,
+        ..USUAL
+    };
+    twice
+        .issuers
+        .push(no_issuer.make("b", Some(&ca)).certificate);
     let clients = [
+        ("a needless certificate in the chain", &twice),
+        (
+            "RSA with 1024 bits",
+            &Kind {
+                is_ca: false,
+                ..short_rsa
+            }
+            .make("a", Some(&ca)),
+        ),
+        ("an intermediate with 1024 bits", &below(short_rsa)),
+        (
+            "a critical policy",
+            &below(Kind {
+                critical: inhibits_any_policy,
+                ..CA
+            }),
+        ),
+        (
+            "an intermediate for any usage",
+            &below(Kind {
+                usages: &["anyExtendedKeyUsage"],
+                ..CA
+            }),
+        ),
+        (
+            "ECDSA with SHA-512",
+            &Kind {
+                digest: MessageDigest::sha512,
+                ..USUAL
+            }
+            .make("a", Some(&ca)),
+        ),
+        (
+            "valid since 1960",
+            &Kind {
+                not_before: -315_619_200,
+                ..USUAL
+            }
+            .make("a", Some(&ca)),
+        ),
         ("version 1", &VERSION_1.make("a", Some(&ca))),
         (
             "version 1 with RSA",
@@ -341,6 +407,14 @@ async fn srv_5_client_certificates_that_etcd_refuses_are_refused() {
             .make("a", Some(&ca)),
         ),
         ("self-signed", CA.make("a", None)),
+        (
+            "an unknown critical extension",
+            Kind {
+                critical: Some(("1.2.3.4", &[5, 0])),
+                ..USUAL
+            }
+            .make("a", Some(&ca)),
+        ),
         ("self-signed with the authority's name", CA.make("ca", None)),
         (
             "a forged authority",
