@@ -28,3 +28,4 @@ mod stock;
 mod surroundings;
 mod switch;
 mod takeover;
+mod tokens;

@@ -40,7 +40,7 @@ pub use handshakes::PendingHandshakes;
 pub use read_ahead::ReadAheadConnection;
 pub use refused::log_refused;
 pub use roles::{CertificateRole, matches, names};
-pub use signatures::signing_key;
+use signatures::signing_key;
 use trust::ServerVerifier;
 
 /// Certificate files of a node or a client.

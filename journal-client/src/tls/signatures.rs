@@ -163,7 +163,7 @@ pub(super) fn verify(
 }
 
 /// Loads a private key. `None` if it is malformed, or of a kind that TLS does not use.
-pub fn signing_key(der: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+pub(super) fn signing_key(der: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     any_supported_type(der).ok().or_else(|| {
         let key = PKey::private_key_from_der(der.secret_der()).ok()?;
         let is_usable =

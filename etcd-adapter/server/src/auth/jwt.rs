@@ -2,36 +2,35 @@
 //! auth revision at the time of the login. Every adapter with the same keys accepts the token, and
 //! so does etcd. An adapter adds one claim that etcd ignores: see [`JwtClaims::password`].
 //!
-//! The TLS library loads and uses the keys, so any key that works for a certificate can also sign
-//! tokens.
+//! The crate `jwtk` makes and checks the tokens, with OpenSSL. This file has etcd's claims, and the
+//! options of `--auth-token`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use etcd_state::command::Caller;
-use journal_client::tls::signing_key;
-use openssl::bn::{BigNum, BigNumContext};
-use openssl::ec::{EcGroup, EcKey, EcPoint};
-use openssl::ecdsa::EcdsaSig;
-use openssl::error::ErrorStack;
-use openssl::nid::Nid;
-use ring::hmac;
-use rustls::SignatureScheme;
-use rustls::crypto::ring::default_provider;
+use jwtk::hmac::{HmacAlgorithm, HmacKey};
+use jwtk::rsa::RsaAlgorithm;
+use jwtk::{HeaderAndClaims, SigningKey, SomePrivateKey, SomePublicKey, VerificationKey};
+use openssl::pkey::{Id, PKey, Private, Public};
+use openssl::rsa::Rsa;
+use openssl::x509::X509;
+use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
-use rustls::sign::Signer;
-use serde_json::{Value, json};
-use x509_parser::pem::Pem;
-use x509_parser::prelude::FromDer;
-use x509_parser::x509::SubjectPublicKeyInfo;
+use serde_json::{Map, Value, json};
 
 /// A shared secret should have at least this many bytes, because every holder of a token can test
 /// guesses of it.
 const SECRET_BYTES_MIN: usize = 32;
+
+/// The methods with a pair of keys.
+const PAIR_METHODS: [&str; 10] = [
+    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
+];
+
+const UNSUPPORTED_KEY: &str =
+    "use RSA with at least 2048 bits, Ed25519, or one of the curves P-256, P-384 and P-521";
 
 /// The signing options from `--auth-token`.
 #[derive(Debug, Default)]
@@ -46,7 +45,7 @@ pub struct JwtOptions {
 /// Issues and verifies tokens.
 pub struct JwtSigner {
     method: String,
-    key: Key,
+    keys: TokenKeys,
     ttl: Duration,
 }
 
@@ -59,17 +58,26 @@ pub struct JwtClaims {
     pub password: Option<String>,
 }
 
-enum Key {
-    Secret {
-        key: hmac::Key,
-        is_short: bool,
-    },
-    Pair {
-        scheme: SignatureScheme,
-        public: Vec<u8>,
-        /// `None` if there is only the public key. Tokens can then be verified, but not issued.
-        signer: Option<Box<dyn Signer>>,
-    },
+struct TokenKeys {
+    /// `None` if there is only a public key. Tokens can then be verified, but not issued.
+    signing: Option<Box<dyn SigningKey + Send + Sync>>,
+    verifying: Box<dyn VerificationKey + Send + Sync>,
+    is_short_secret: bool,
+}
+
+/// Checks a signature's length first, because `jwtk` panics at an HMAC of another length.
+struct SharedSecret {
+    key: HmacKey,
+    signature_bytes: usize,
+}
+
+impl VerificationKey for SharedSecret {
+    fn verify(&self, signed: &[u8], signature: &[u8], method: &str) -> jwtk::Result<()> {
+        if signature.len() != self.signature_bytes {
+            return Err(jwtk::Error::VerificationError);
+        }
+        self.key.verify(signed, signature, method)
+    }
 }
 
 /// The error when there is no private key to sign a token with. The message is the same as etcd's.
@@ -86,97 +94,25 @@ impl fmt::Debug for JwtSigner {
 impl JwtSigner {
     /// Reads the keys. The error text tells the operator what to change.
     pub fn load(options: JwtOptions) -> Result<JwtSigner, String> {
-        let JwtOptions {
-            method,
-            public_key,
-            private_key,
-            ttl,
-        } = options;
-        let scheme = match &method[..] {
-            "HS256" | "HS384" | "HS512" => {
-                let path =
-                    private_key.ok_or("set priv-key to the file that contains the secret")?;
-                let secret =
-                    std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-                // `echo $UNSET > FILE` writes a line feed, which is no better than nothing.
-                if secret.trim_ascii().is_empty() {
-                    return Err(format!(
-                        "{}: the secret is empty, so any client could sign tokens",
-                        path.display()
-                    ));
-                }
-                let algorithm = match &method[..] {
-                    "HS256" => hmac::HMAC_SHA256,
-                    "HS384" => hmac::HMAC_SHA384,
-                    _ => hmac::HMAC_SHA512,
-                };
-                let key = hmac::Key::new(algorithm, &secret);
-                let is_short = secret.len() < SECRET_BYTES_MIN;
-                return Ok(JwtSigner {
-                    method,
-                    key: Key::Secret { key, is_short },
-                    ttl,
-                });
-            }
-            "RS256" => SignatureScheme::RSA_PKCS1_SHA256,
-            "RS384" => SignatureScheme::RSA_PKCS1_SHA384,
-            "RS512" => SignatureScheme::RSA_PKCS1_SHA512,
-            "PS256" => SignatureScheme::RSA_PSS_SHA256,
-            "PS384" => SignatureScheme::RSA_PSS_SHA384,
-            "PS512" => SignatureScheme::RSA_PSS_SHA512,
-            "ES256" => SignatureScheme::ECDSA_NISTP256_SHA256,
-            "ES384" => SignatureScheme::ECDSA_NISTP384_SHA384,
-            "ES512" => SignatureScheme::ECDSA_NISTP521_SHA512,
-            "EdDSA" => SignatureScheme::ED25519,
-            _ => {
-                return Err(
-                    "sign-method is one of HS256/384/512, RS256/384/512, PS256/384/512, ES256/384/512, EdDSA".into()
-                );
-            }
+        let keys = match &options.method[..] {
+            "HS256" => TokenKeys::of_secret(&options, HmacAlgorithm::HS256, 32),
+            "HS384" => TokenKeys::of_secret(&options, HmacAlgorithm::HS384, 48),
+            "HS512" => TokenKeys::of_secret(&options, HmacAlgorithm::HS512, 64),
+            method if PAIR_METHODS.contains(&method) => TokenKeys::of_pair(&options),
+            _ => Err(
+                "sign-method is one of HS256/384/512, RS256/384/512, PS256/384/512, ES256/384/512, EdDSA".into()
+            ),
         };
-        let public_key = public_key.as_deref().map(read_public_key).transpose()?;
-        let Some(path) = private_key else {
-            let public =
-                public_key.ok_or("set priv-key or pub-key to the file that contains the key")?;
-            return Ok(JwtSigner {
-                method,
-                key: Key::Pair {
-                    scheme,
-                    public,
-                    signer: None,
-                },
-                ttl,
-            });
-        };
-        let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
-        let private = PrivateKeyDer::from_pem_file(&path).map_err(|error| unfit(&error))?;
-        let private =
-            signing_key(&private).ok_or_else(|| unfit(&"this kind of key is not supported"))?;
-        let signer = private
-            .choose_scheme(&[scheme])
-            .ok_or_else(|| unfit(&format!("not a key for {method}")))?;
-        let public = bare_key(
-            &private
-                .public_key()
-                .ok_or_else(|| unfit(&"it has no public key"))?,
-        )?;
-        if public_key.is_some_and(|configured| configured != public) {
-            return Err("pub-key is not the public key of priv-key".into());
-        }
         Ok(JwtSigner {
-            method,
-            key: Key::Pair {
-                scheme,
-                public,
-                signer: Some(signer),
-            },
-            ttl,
+            keys: keys?,
+            method: options.method,
+            ttl: options.ttl,
         })
     }
 
     /// Whether tokens are signed with a shared secret that is short enough to be guessed.
     pub fn has_short_secret(&self) -> bool {
-        matches!(self.key, Key::Secret { is_short: true, .. })
+        self.keys.is_short_secret
     }
 
     /// Issues a token. `now` is in seconds since 1970.
@@ -188,159 +124,140 @@ impl JwtSigner {
         let ends = now.saturating_add(self.ttl.as_secs());
         let claims =
             json!({ "exp": ends, "revision": revision, "username": user, "password_id": password });
-        let header = json!({ "alg": self.method, "typ": "JWT" });
-        let signed = format!(
-            "{}.{}",
-            BASE64.encode(header.to_string()),
-            BASE64.encode(claims.to_string())
-        );
-        let signature = match &self.key {
-            Key::Secret { key, .. } => hmac::sign(key, signed.as_bytes()).as_ref().to_vec(),
-            Key::Pair { scheme, signer, .. } => {
-                let signature = signer
-                    .as_ref()
-                    .and_then(|signer| signer.sign(signed.as_bytes()).ok());
-                let signature = signature.ok_or(VerifyOnly)?;
-                match half(*scheme) {
-                    Some(half) => to_fixed(&signature, half).map_err(|_| VerifyOnly)?,
-                    None => signature,
-                }
-            }
-        };
-        Ok(format!("{signed}.{}", BASE64.encode(signature)))
+        let mut token = HeaderAndClaims::with_claims(claims);
+        token.header_mut().typ = Some("JWT".into());
+        let key = self.keys.signing.as_deref().ok_or(VerifyOnly)?;
+        jwtk::sign(&mut token, key).map_err(|_| VerifyOnly)
     }
 
-    /// Verifies a token. `None` if its signature is invalid, or if `now` is outside its validity
-    /// period.
+    /// Verifies a token. `None` if its signature is invalid or of another method, or if `now` is
+    /// outside its validity period.
     pub fn check(&self, token: &str, now: u64) -> Option<JwtClaims> {
-        let (signed, signature) = token.rsplit_once('.')?;
-        let (header, claims) = signed.split_once('.')?;
-        let parse = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
-        if parse(header)?.get("alg")?.as_str()? != self.method
-            || !self.is_signed(signed, &BASE64.decode(signature).ok()?)
-        {
+        // `jwtk::verify` would read the system's clock, which the simulation does not control.
+        let token = jwtk::verify_only::<Map<String, Value>>(token, &*self.keys.verifying).ok()?;
+        let claims = token.claims();
+        let now = Duration::from_secs(now);
+        let is_valid = token.header().alg == self.method
+            && claims.exp.is_none_or(|ends| now < ends)
+            && claims.nbf.is_none_or(|begins| now >= begins);
+        if !is_valid {
             return None;
         }
-        let claims = parse(claims)?;
-        let time = |name: &str| claims.get(name).map(Value::as_f64);
-        let ends = time("exp").unwrap_or(Some(f64::MAX))?;
-        let begins = time("nbf").unwrap_or(Some(0.0))?;
-        if now as f64 >= ends || (now as f64) < begins {
-            return None;
-        }
-        let user = claims.get("username")?.as_str()?;
-        let caller = Caller::new(user, claims.get("revision")?.as_f64()? as u64);
+        let text = |name: &str| claims.extra.get(name)?.as_str();
+        let revision = claims.extra.get("revision")?.as_f64()? as u64;
         Some(JwtClaims {
-            caller,
-            password: claims
-                .get("password_id")
-                .and_then(Value::as_str)
-                .map(str::to_owned),
-        })
-    }
-
-    fn is_signed(&self, signed: &str, signature: &[u8]) -> bool {
-        let (scheme, public) = match &self.key {
-            Key::Secret { key, .. } => {
-                return hmac::verify(key, signed.as_bytes(), signature).is_ok();
-            }
-            Key::Pair { scheme, public, .. } => (*scheme, public),
-        };
-        let signature = match half(scheme) {
-            Some(half) if signature.len() == 2 * usize::from(half) => to_asn1(signature).ok(),
-            Some(_) => None,
-            None => Some(signature.to_vec()),
-        };
-        let Some(signature) = signature else {
-            return false;
-        };
-        if scheme == SignatureScheme::ECDSA_NISTP521_SHA512 {
-            return is_signed_on_p521(public, signed.as_bytes(), &signature).unwrap_or(false);
-        }
-        let mapping = default_provider().signature_verification_algorithms.mapping;
-        let algorithm = mapping
-            .iter()
-            .find(|(supported, _)| *supported == scheme)
-            .and_then(|(_, algorithms)| algorithms.first());
-        algorithm.is_some_and(|algorithm| {
-            algorithm
-                .verify_signature(public, signed.as_bytes(), &signature)
-                .is_ok()
+            caller: Caller::new(text("username")?, revision),
+            password: text("password_id").map(str::to_owned),
         })
     }
 }
 
-/// Reads the first public key of a PEM file, in any of the three forms that etcd accepts. Returns
-/// it as [`bare_key`] does.
-fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
-    let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
-    let text = std::fs::read(path).map_err(|error| unfit(&error))?;
-    for block in Pem::iter_from_buffer(&text) {
-        let block = block.map_err(|error| unfit(&error))?;
-        match &block.label[..] {
-            "PUBLIC KEY" => return bare_key(&block.contents[..].into()),
-            "CERTIFICATE" => {
-                let certificate = block.parse_x509().map_err(|error| unfit(&error))?;
-                return Ok(certificate.public_key().subject_public_key.data.to_vec());
-            }
-            // PKCS#1.
-            "RSA PUBLIC KEY" => return Ok(block.contents),
-            _ => {}
+impl TokenKeys {
+    fn of_secret(
+        options: &JwtOptions,
+        algorithm: HmacAlgorithm,
+        signature_bytes: usize,
+    ) -> Result<TokenKeys, String> {
+        let path = options.private_key.as_ref();
+        let path = path.ok_or("set priv-key to the file that contains the secret")?;
+        let secret = read(path)?;
+        // `echo $UNSET > FILE` writes a line feed, which is no better than nothing.
+        if secret.trim_ascii().is_empty() {
+            return Err(unfit(
+                path,
+                "the secret is empty, so any client could sign tokens",
+            ));
         }
+        let key = HmacKey::from_bytes(&secret, algorithm);
+        Ok(TokenKeys {
+            signing: Some(Box::new(key.clone())),
+            verifying: Box::new(SharedSecret {
+                key,
+                signature_bytes,
+            }),
+            is_short_secret: secret.len() < SECRET_BYTES_MIN,
+        })
     }
-    Err(unfit(
-        &"it has no public key and no certificate; write one with `openssl pkey -pubout`",
-    ))
-}
 
-/// The key itself, without the name of its algorithm.
-fn bare_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
-    let parsed = SubjectPublicKeyInfo::from_der(key);
-    Ok(parsed
-        .map_err(|error| format!("pub-key: {error}"))?
-        .1
-        .subject_public_key
-        .data
-        .to_vec())
-}
+    fn of_pair(options: &JwtOptions) -> Result<TokenKeys, String> {
+        let public = options
+            .public_key
+            .as_deref()
+            .map(read_public_key)
+            .transpose()?;
+        let Some(path) = &options.private_key else {
+            let public =
+                public.ok_or("set priv-key or pub-key to the file that contains the key")?;
+            return TokenKeys::with_public(None, &public.public_key_to_pem().unwrap_or_default());
+        };
+        let private = read_private_key(path)?;
+        let pem = private.private_key_to_pem_pkcs8().unwrap_or_default();
+        let if_rsa = RsaAlgorithm::from_name(&options.method).unwrap_or(RsaAlgorithm::RS256);
+        let signing = SomePrivateKey::from_pem(&pem, if_rsa);
+        let signing = signing.map_err(|_| unfit(path, UNSUPPORTED_KEY))?;
+        if signing.alg() != options.method {
+            return Err(unfit(path, format!("not a key for {}", options.method)));
+        }
+        if public.is_some_and(|configured| !configured.public_eq(&private)) {
+            return Err("pub-key is not the public key of priv-key".into());
+        }
+        TokenKeys::with_public(
+            Some(signing),
+            &private.public_key_to_pem().unwrap_or_default(),
+        )
+    }
 
-/// Length in bytes of each of the two integers in an ECDSA signature. `None` if the scheme is not
-/// ECDSA. The length is needed to convert signatures: a token holds the two integers back to back,
-/// each padded to this length, whereas the TLS library encodes them in ASN.1.
-fn half(scheme: SignatureScheme) -> Option<u8> {
-    match scheme {
-        SignatureScheme::ECDSA_NISTP256_SHA256 => Some(32),
-        SignatureScheme::ECDSA_NISTP384_SHA384 => Some(48),
-        SignatureScheme::ECDSA_NISTP521_SHA512 => Some(66),
-        _ => None,
+    fn with_public(signing: Option<SomePrivateKey>, pem: &[u8]) -> Result<TokenKeys, String> {
+        let verifying = SomePublicKey::from_pem(pem);
+        Ok(TokenKeys {
+            signing: signing.map(|key| Box::new(key) as _),
+            verifying: Box::new(verifying.map_err(|_| format!("pub-key: {UNSUPPORTED_KEY}"))?),
+            is_short_secret: false,
+        })
     }
 }
 
-fn to_asn1(fixed: &[u8]) -> Result<Vec<u8>, ErrorStack> {
-    let (r, s) = fixed.split_at(fixed.len() / 2);
-    EcdsaSig::from_private_components(BigNum::from_slice(r)?, BigNum::from_slice(s)?)?.to_der()
+fn read_private_key(path: &Path) -> Result<PKey<Private>, String> {
+    let pem = read(path)?;
+    // Without a passphrase, OpenSSL would ask for that of an encrypted key on the terminal.
+    let key = PKey::private_key_from_pem_passphrase(&pem, b"").ok();
+    key.or_else(|| ed25519_of_version_2(&pem))
+        .ok_or_else(|| unfit(path, "it has no unencrypted private key"))
 }
 
-fn to_fixed(asn1: &[u8], half: u8) -> Result<Vec<u8>, ErrorStack> {
-    let signature = EcdsaSig::from_der(asn1)?;
-    Ok([
-        signature.r().to_vec_padded(half.into())?,
-        signature.s().to_vec_padded(half.into())?,
-    ]
-    .concat())
+/// Go reads version 2 of PKCS #8, which appends the public key. OpenSSL 3.0 does not.
+fn ed25519_of_version_2(pem: &[u8]) -> Option<PKey<Private>> {
+    const BEFORE_SEED: &[u8] = b"\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    let der = PrivatePkcs8KeyDer::from_pem_slice(pem).ok()?;
+    let fields = der.secret_pkcs8_der().get(2..)?;
+    let seed = fields.strip_prefix(BEFORE_SEED)?.get(..32)?;
+    PKey::private_key_from_raw_bytes(seed, Id::ED25519).ok()
 }
 
-/// Verifies with OpenSSL, because ring lacks this curve.
-fn is_signed_on_p521(public: &[u8], message: &[u8], asn1: &[u8]) -> Result<bool, ErrorStack> {
-    let curve = EcGroup::from_curve_name(Nid::SECP521R1)?;
-    let mut context = BigNumContext::new()?;
-    let point = EcPoint::from_bytes(&curve, public, &mut context)?;
-    let key = EcKey::from_public_key(&curve, &point)?;
-    EcdsaSig::from_der(asn1)?.verify(&openssl::sha::sha512(message), &key)
+/// Reads a public key in any of the three forms that etcd accepts.
+fn read_public_key(path: &Path) -> Result<PKey<Public>, String> {
+    const ADVICE: &str =
+        "it has no public key and no certificate; write one with `openssl pkey -pubout`";
+    let pem = read(path)?;
+    PKey::public_key_from_pem_passphrase(&pem, b"")
+        .or_else(|_| X509::from_pem(&pem)?.public_key())
+        .or_else(|_| PKey::from_rsa(Rsa::public_key_from_pem_pkcs1(&pem)?))
+        .map_err(|_| unfit(path, ADVICE))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    std::fs::read(path).map_err(|error| unfit(path, error))
+}
+
+fn unfit(path: &Path, why: impl fmt::Display) -> String {
+    format!("{}: {why}", path.display())
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+
     use super::*;
 
     const NOW: u64 = 1_800_000_000;
@@ -399,6 +316,7 @@ mod tests {
             for bad in [
                 signed,
                 &format!("{signed}."),
+                &format!("{signed}.{}", &signature[..8]),
                 &format!("{signed}x.{signature}"),
                 "",
                 ".",
@@ -482,6 +400,16 @@ mod tests {
             ),
             None
         );
+    }
+
+    /// One RSA key serves six methods.
+    #[test]
+    fn a_token_of_another_method_with_the_same_key_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let [ours, other] =
+            ["RS256", "PS512"].map(|it| JwtSigner::load(options(it, &dir)).unwrap());
+        let token = other.issue(&claims("root", 7), NOW).unwrap();
+        assert_eq!(ours.check(&token, NOW), None);
     }
 
     #[test]
