@@ -179,8 +179,16 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
     }
 
     async fn upgrade(&self) {
+        let guide = page("guides/upgrade");
+        let rehearsed = self
+            .operator
+            .replacing("/path/to/kube-journal-0.1.1-linux-amd64", RELEASE)
+            .run(&guide.block("Upgrade kube-journal", "rehearse"))
+            .await
+            .unwrap();
+        assert!(rehearsed.contains("Yes: "), "{rehearsed}");
         self.cluster
-            .on_all(&page("guides/upgrade").block("Upgrade kube-journal", "image "))
+            .on_all(&guide.block("Upgrade kube-journal", "image "))
             .await;
     }
 
