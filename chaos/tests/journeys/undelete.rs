@@ -57,10 +57,11 @@ impl Undeletes {
             "--at 88120 --until 88121",
             &format!("--at {at} --until {until}"),
         );
+        // The archive may have the first deletion, and not yet the second.
         let archived = page.block("Go further back", "history");
         let printed = shell
             .until(&format!(
-                "{} | grep 'To bring these back'",
+                "{} | grep 'To bring these back.* --until {until}'",
                 archived.trim_end()
             ))
             .await
