@@ -236,8 +236,12 @@ fn socket_name(from: SocketAddr, to: SocketAddr) -> io::Result<String> {
 }
 
 fn open_sock_diag() -> io::Result<File> {
-    let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
-    let socket = socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    )?;
     Ok(socket.into())
 }
 

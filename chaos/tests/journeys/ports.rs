@@ -1,4 +1,4 @@
-//! Walks the table of ports in SECURITY.md on an installed installation. Each kind of caller tries
+//! Walks the table of ports in SECURITY.md on an installation. Each kind of caller tries
 //! everything at each port, and then poses as the server of that port to each program that calls
 //! it.
 
@@ -48,7 +48,7 @@ const PAGES: [&str; 7] = [
     "/adapter/status",
 ];
 
-/// An installed installation whose journal serves.
+/// An installation whose journal serves.
 pub struct Installation {
     /// As in the table's first column.
     pub name: &'static str,

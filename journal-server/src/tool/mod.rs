@@ -29,9 +29,8 @@ use std::ffi::OsString;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use journal_client::exit::ExitCode;
-use journal_service::command_line::print_usage;
 use journal_service::command_line::{
-    completions, print_completions, version, with_installed_names,
+    completions, print_completions, print_usage, version, with_installed_names,
 };
 pub(crate) use journal_view::format;
 use proto::tool::JOURNAL_TOOL;
