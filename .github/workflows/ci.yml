@@ -67,6 +67,7 @@ jobs:
           key: ${{ runner.os }}-rust-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.lock', '.ci/**') }}
           restore-keys: ${{ runner.os }}-rust-${{ steps.rust.outputs.version }}-
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+      - run: echo "$JAVA_HOME_25_X64/bin" >> "$GITHUB_PATH"
       # As root, because some tests mount small file systems.
       - run: |
           sudo git config --system safe.directory '*'

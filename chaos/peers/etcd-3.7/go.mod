@@ -1,7 +1,7 @@
 // The stock programs of the image. The tests use ../etcd instead, which has the patch that the adapter reports.
 module journal.example/peers/etcd-3.7
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

@@ -4,16 +4,27 @@
   <groupId>journal</groupId>
   <artifactId>java-clients</artifactId>
   <version>1</version>
+  <dependencyManagement>
+    <dependencies>
+      <!-- Gives jetcd's transport and OkHttp's the same release of gRPC. -->
+      <dependency>
+        <groupId>io.grpc</groupId>
+        <artifactId>grpc-bom</artifactId>
+        <version>1.84.0</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+    </dependencies>
+  </dependencyManagement>
   <dependencies>
     <dependency>
       <groupId>io.etcd</groupId>
       <artifactId>jetcd-core</artifactId>
-      <version>0.8.5</version>
+      <version>0.8.7</version>
     </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-okhttp</artifactId>
-      <version>1.68.1</version>
     </dependency>
   </dependencies>
 </project>

@@ -1,6 +1,6 @@
 module journal.example/peers/oracle
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/grpc-ecosystem/grpc-gateway/v2 v2.29.0
