@@ -12,7 +12,7 @@ use proto::etcd::{
     WatchCreateRequest, WatchRequest, compare, request_op, watch_request,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub const PUT: &str = "/etcdserverpb.KV/Put";
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -522,7 +522,7 @@ pub fn stamp_of(value: &[u8]) -> Option<u64> {
 /// A value that compresses to a third or a quarter of its size, like objects of the Kubernetes API.
 /// It alternates between new random bytes and a fixed text, so the ratio does not depend on how
 /// many values a compressor sees.
-pub fn value(rng: &mut impl Rng, bytes: usize) -> Vec<u8> {
+pub fn value(rng: &mut impl RngExt, bytes: usize) -> Vec<u8> {
     const RANDOM_BYTES: usize = 32;
     const TEXT: &[u8] =
         br#""},"metadata":{"namespace":"default","labels":{"app.kubernetes.io/name":"load"}},"status":{"id":"#;

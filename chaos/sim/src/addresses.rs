@@ -8,7 +8,7 @@ use journal_client::MembershipChange;
 use journal_server::state::{ControlCommand, MemberChange};
 use local_cluster::check::history::Outcome;
 use proto::{JournalId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};

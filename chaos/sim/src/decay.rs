@@ -11,7 +11,7 @@ use std::sync::Arc;
 use journal_log::disk::fault::{DiskFault, DiskOpKind, FaultDisk};
 use journal_log::disk::{DiskSpace, File, Fs};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::flip::{self, Damage};

@@ -9,7 +9,7 @@ use journal_client::{Journal, ReadJournal, RemoteJournal};
 use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use journal_server::raft::suspect_at_random;
 use proto::{JournalId, Position};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinSet;

@@ -14,7 +14,7 @@ use journal_log::disk::fault::FaultDisk;
 use journal_log::inspect::verify;
 use journal_log::{self, LogOptions, OpenedLog, OwnerIds, SegmentFinding};
 use journal_server::identity::NodeFile;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 /// The number of random places at which [`within`] tries to do damage. It skips each place where

@@ -18,7 +18,7 @@ use journal_server::server::NodeServer;
 use journal_server::state::LEVEL;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngCore, SeedableRng};
+use rand::{Rng as _, RngExt as _, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::decay::Decay;

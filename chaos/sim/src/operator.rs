@@ -9,7 +9,7 @@ use std::time::Duration;
 use journal_client::{AdminClient, MembershipChange};
 use parking_lot::Mutex;
 use proto::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::sync::mpsc;

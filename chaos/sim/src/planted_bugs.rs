@@ -208,7 +208,7 @@ const RECOVERY_SYNCS: u8 = 6;
 impl FaultyFile {
     fn skips_sync(&self) -> bool {
         self.skipped_syncs
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             })
             .is_ok()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use journal_log::disk::fault::{DiskFault, DiskOpKind};
 use local_cluster::check::history::Outcome;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::time::sleep;

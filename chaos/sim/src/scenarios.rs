@@ -17,7 +17,7 @@ use local_cluster::check::history::Outcome;
 use prost::Message;
 use proto::state::Control;
 use proto::{JournalId, JournalName, Position};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout};

@@ -28,7 +28,7 @@ use journal_client::Connector;
 use journal_server::process::env::{AcceptedConnection, BoxedIo, Listener, Net};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};

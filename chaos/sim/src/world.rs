@@ -7,7 +7,7 @@ use journal_client::{AdminClient, ClientSettings, Cluster, NewJournal, RemoteJou
 use journal_server::raft::RaftRole;
 use proto::{JournalId, JournalName, NodeId, Position};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::time::{Duration, Instant, sleep};
 
 use super::invariants::Invariants;

@@ -15,7 +15,7 @@ use journal_server::raft::outcomes::AppendOutcomeQueue;
 use journal_server::raft::{EntryContent, ProposedEntry};
 use local_cluster::check::history::{EntryId, Outcome};
 use proto::Position;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -115,7 +115,7 @@ impl Api {
             .api_server_with(number, storage, &intervals, flags)
             .unwrap();
         // The call fails harmlessly if the provider is installed already.
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        let _ = journal_client::tls::provider().install_default();
         let authority =
             Certificate::from_pem(&std::fs::read(stack.plane.authority()).unwrap()).unwrap();
         let client = reqwest::Client::builder()

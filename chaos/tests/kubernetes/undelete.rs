@@ -387,7 +387,7 @@ impl Cluster {
         .unwrap();
         let client = api.clone();
         let writer = tokio::spawn(async move {
-            for number in 0u64.. {
+            for number in 0u64..=u64::MAX {
                 let patch =
                     json!({ "metadata": { "annotations": { "number": number.to_string() } } });
                 client.patch(&format!("{BUSY}/busy"), patch).await.unwrap();

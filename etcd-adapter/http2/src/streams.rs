@@ -80,10 +80,6 @@ impl<C> Http2Stream<C> {
 }
 
 /// The state of a call.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most calls begin as `Gathering`, so a box would cost an allocation"
-)]
 pub enum StreamPhase<C> {
     /// The request message of a unary call has not arrived completely yet.
     Gathering {

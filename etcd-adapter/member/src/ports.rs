@@ -280,8 +280,7 @@ mod tests {
     use super::*;
 
     fn client_hello(protocol: Option<&[u8]>) -> Vec<u8> {
-        let builder =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let builder = ClientConfig::builder_with_provider(journal_client::tls::provider().into());
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let mut config = builder
             .with_root_certificates(RootCertStore::empty())

@@ -306,7 +306,7 @@ impl DivergenceReplayCounter {
     pub fn begin(&self, most: u32) -> bool {
         let another = |replays: u32| (replays < most).then_some(replays + 1);
         self.0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, another)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, another)
             .is_ok()
     }
 

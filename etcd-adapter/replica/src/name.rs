@@ -133,7 +133,7 @@ mod tests {
     /// Writes a status report every second. If `is_live`, the reports name the current tail.
     /// Otherwise they name an old position, like the delayed entries of a dead process.
     async fn report(journal: MemoryJournal, producer: Position, is_live: bool) {
-        for seq in 1.. {
+        for seq in 1..=u64::MAX {
             let applied = if is_live {
                 journal.check_tail().await.unwrap().tail
             } else {

@@ -15,7 +15,7 @@ use etcd_server::gateway;
 use prost::Message;
 use proto::etcd::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |text| {

@@ -198,7 +198,7 @@ fn client_config(
     let verifier = servers
         .map(|servers| CertificateVerifier::new(servers, identity))
         .transpose()?;
-    let builder = ClientConfig::builder_with_provider(provider())
+    let builder = ClientConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .dangerous()
@@ -233,7 +233,7 @@ impl ServerTlsOptions {
     fn server(&self) -> Result<ConfigBuilder<ServerConfig, WantsVerifier>, TlsError> {
         let provider = CryptoProvider {
             cipher_suites: self.suites.clone(),
-            ..rustls::crypto::ring::default_provider()
+            ..provider()
         };
         ServerConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&self.versions)
@@ -547,6 +547,11 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     Ok(certificates)
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+/// The cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc takes minutes to compile (ADR 32)"
+)]
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }

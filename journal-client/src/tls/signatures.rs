@@ -11,12 +11,13 @@ use openssl::rsa::Padding;
 use openssl::sign::{RsaPssSaltlen, Verifier};
 use openssl::x509::X509;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::ring::{default_provider, sign::any_supported_type};
+use rustls::crypto::ring::sign::any_supported_type;
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::sign::{Signer, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureAlgorithm, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 
+use super::provider;
 use super::unusual::signs_unusually;
 
 /// The smallest key that is accepted, in bits of security. RSA has that with 1024 bits, which is
@@ -158,7 +159,7 @@ pub(super) fn verify(
     } else {
         verify_tls12_signature
     };
-    let algorithms = default_provider().signature_verification_algorithms;
+    let algorithms = provider().signature_verification_algorithms;
     by_ring(message, certificate, signed, &algorithms)
 }
 

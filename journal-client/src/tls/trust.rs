@@ -92,7 +92,7 @@ impl TrustedAuthorities {
             }
         }
         let roots = Arc::new(roots);
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
+        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider().into())
             .build()
             .ok();
         let revoked = revoked.map(read_revoked).transpose()?.unwrap_or_default();

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 pub use journal_service::env::{BlockingMode, WallClock};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng as _, SeedableRng};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -180,7 +180,7 @@ pub struct Rng(Arc<Mutex<StdRng>>);
 
 impl Rng {
     pub fn from_system() -> Rng {
-        Rng(Arc::new(Mutex::new(StdRng::from_os_rng())))
+        Rng(Arc::new(Mutex::new(rand::make_rng())))
     }
 
     /// The same numbers for the same seed.

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use openraft::TokioRuntime;
 use openraft::type_config::async_runtime::AsyncRuntime;
-use rand::TryRngCore;
-use rand10::SeedableRng;
-use rand10::rngs::SmallRng;
+use rand::SeedableRng;
+use rand::TryRng;
+use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
 use crate::config::TICK;
@@ -42,7 +42,7 @@ pub(super) fn nonce() -> u64 {
     let from_system = if IS_SEEDED.get() {
         None
     } else {
-        rand::rngs::OsRng.try_next_u64().ok()
+        rand::rngs::SysRng.try_next_u64().ok()
     };
     from_system.unwrap_or_else(next_seed)
 }

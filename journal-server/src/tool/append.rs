@@ -79,7 +79,7 @@ pub async fn run(connection: &ConnectionFlags, args: Args) -> anyhow::Result<()>
         stream: None,
         sent: 0,
     };
-    let start = rand10::random::<u64>();
+    let start = rand::random::<u64>();
     let mut number = 0u64;
     // Keep appending even if standard output is closed, and report the error at the end.
     let mut print_error = None;

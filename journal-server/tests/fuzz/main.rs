@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use journal_server::fuzz::{FuzzTarget, TARGETS, target};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Inputs that once broke a target, stored under the target's name. They are tried before any
 /// mutation.

@@ -28,7 +28,7 @@ impl Api {
     pub fn new(kubernetes: &Kubernetes<'_>) -> anyhow::Result<Api> {
         let (url, authority) = kubernetes.api()?;
         // An error means that this process has a provider already.
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        let _ = journal_client::tls::provider().install_default();
         let client = Client::builder()
             .no_proxy()
             .tls_certs_only([Certificate::from_pem(&std::fs::read(authority)?)?])

@@ -11,7 +11,7 @@ use std::time::Duration;
 use local_cluster::Fault;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::figures::Side;
 

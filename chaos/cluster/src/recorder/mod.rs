@@ -18,7 +18,7 @@ use proto::etcd::{RangeRequest, WatchCreateRequest, WatchRequest};
 use proto::mvccpb::KeyValue;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

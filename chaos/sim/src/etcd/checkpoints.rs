@@ -21,7 +21,7 @@ use journal_client::{ReadJournal, RetiredJournal};
 use journal_server::api::stopped_journal;
 use journal_server::node::catalogue::RaftGroups;
 use proto::Position;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::sync::oneshot;

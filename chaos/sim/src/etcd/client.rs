@@ -13,7 +13,7 @@ use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::request_op::Request as Op;
 use proto::etcd::response_op::Response as Answer;
 use proto::etcd::*;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

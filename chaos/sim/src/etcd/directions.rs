@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures::future::join_all;
 use proto::JournalId;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep};
@@ -117,7 +117,7 @@ impl Case {
             let chosen = calls.zip(0..).filter(|(_, bit)| set & (1 << bit) != 0);
             chosen.map(|(call, _)| call).collect()
         } else {
-            let spared: Vec<Host> = nodes.choose_multiple(rng, 3).copied().collect();
+            let spared: Vec<Host> = nodes.sample(rng, 3).copied().collect();
             let share = rng.random_range(0.2..0.9);
             let is_spared = |call: &Call| spared.contains(&call.0) && spared.contains(&call.1);
             let exposed = calls.filter(|call| !is_spared(call));

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use etcd_replica::partitions::TABLE_KEY;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -15,7 +15,7 @@ use proto::JournalId;
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep, timeout};

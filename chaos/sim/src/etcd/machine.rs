@@ -26,7 +26,7 @@ use journal_server::process::env::Net;
 use parking_lot::Mutex;
 use proto::JournalName;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 

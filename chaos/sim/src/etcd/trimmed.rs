@@ -11,7 +11,7 @@ use etcd_recovery::recover::WorkSpace;
 use etcd_recovery::restore::PointInTimeJournal;
 use journal_client::ReadJournal;
 use proto::{JournalName, Position};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};

@@ -8,7 +8,7 @@ use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use proto::mvccpb::event::EventType;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};

@@ -16,7 +16,7 @@ use local_cluster::{
 };
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::{ADAPTER_FLAG, NODE_FLAGS, assert_no_panic, setting};

@@ -24,7 +24,7 @@ use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{CompactionRequest, HashKvRequest};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 const ADAPTERS: usize = 3;

@@ -86,12 +86,12 @@ impl Run {
             return all;
         }
         if fault.needs_adapter() {
-            return (0..self.deployment.len()).choose_multiple(&mut rand::rng(), 1);
+            return (0..self.deployment.len()).sample(&mut rand::rng(), 1);
         }
         let leader = self.deployment.leader_among(&all).await.unwrap();
         let count = if fault.loses_data() { 1 } else { all.len() / 2 };
         let followers = self.machines_but(&[leader]).into_iter();
-        let mut victims = followers.choose_multiple(&mut rand::rng(), count);
+        let mut victims = followers.sample(&mut rand::rng(), count);
         if target == Target::Leader {
             victims[0] = leader;
         }

@@ -70,7 +70,8 @@ impl Http2FrameHeader {
 
 /// Identifiers and values of a SETTINGS frame.
 pub fn settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> {
-    payload.chunks_exact(6).filter_map(|setting| {
+    let (settings, _) = payload.as_chunks::<6>();
+    settings.iter().filter_map(|setting| {
         let (name, value) = setting.split_first_chunk()?;
         Some((u16::from_be_bytes(*name), number(value)?))
     })

@@ -47,7 +47,7 @@ impl ObjectStoreClients {
     pub fn open(place: &str, variables: &Variables) -> anyhow::Result<(ObjectStoreClients, Path)> {
         // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an
         // earlier `open` has installed it already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = journal_client::tls::provider().install_default();
         let cannot_open = || format!("cannot open the archive {place}");
         let url = url_of(place)?;
         let (scheme, root) = ObjectStoreScheme::parse(&url).with_context(cannot_open)?;

@@ -23,7 +23,7 @@ fn hello(
     host: u64,
     founders: &[u64],
 ) -> Result<u64, CommandRefusal> {
-    let id = Some(NodeId(node)).filter(|_| node != 0);
+    let id = (node != 0).then_some(NodeId(node));
     let hello = Hello {
         name: name.into(),
         peer_urls: vec![url(host)],

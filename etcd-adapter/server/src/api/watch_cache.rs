@@ -50,6 +50,6 @@ pub(super) fn holding(key: &[u8]) -> impl Iterator<Item = WatchedKeys> {
 /// The keys that begin with `folder/`.
 fn keys_in(folder: &[u8]) -> Option<WatchedKeys> {
     // `0` is the byte after `/` in ASCII.
-    let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
+    let [start, end] = (*b"/0").map(|last| Bytes::from([folder, &[last]].concat()));
     WatchedKeys::of_request(start, end)
 }

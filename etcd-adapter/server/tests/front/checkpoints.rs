@@ -110,7 +110,7 @@ async fn restore(
 async fn work(channel: Channel) {
     let mut kv = KvClient::new(channel.clone());
     let mut leases = LeaseClient::new(channel);
-    for n in 0.. {
+    for n in 0..=u64::MAX {
         let lease = leases
             .lease_grant(LeaseGrantRequest { ttl: 600, id: 0 })
             .await

@@ -17,7 +17,7 @@ use proto::etcd::{
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, StatusRequest,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};

@@ -506,7 +506,7 @@ async fn negotiated(
     roots
         .add(CertificateDer::from_pem_file(authority.path("ca.pem")).unwrap())
         .unwrap();
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = journal_client::tls::provider();
     provider
         .cipher_suites
         .retain(|suite| suites.is_empty() || suites.contains(&suite.suite()));

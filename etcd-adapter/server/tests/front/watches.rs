@@ -357,10 +357,7 @@ async fn w_11_a_watch_from_the_compaction_hides_older_values() {
             .iter()
             .map(|event| event.prev_kv.as_ref().map(|kv| kv.value.clone()))
             .collect();
-        assert_eq!(
-            before,
-            [Some(bytes("1")).filter(|_| !hidden), Some(bytes("2"))]
-        );
+        assert_eq!(before, [(!hidden).then(|| bytes("1")), Some(bytes("2"))]);
     }
 }
 

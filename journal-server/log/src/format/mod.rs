@@ -547,8 +547,9 @@ pub(crate) fn decode_table(header: &FrameHeader, payload: &[u8]) -> Option<Vec<E
     }
     let (rows, names) = table.split_at_checked(header.count as usize * ENTRY_RECORD_BYTES)?;
     let writers = decode_writers(names)?;
+    let (rows, _) = rows.as_chunks::<ENTRY_RECORD_BYTES>();
     let records = rows
-        .chunks_exact(ENTRY_RECORD_BYTES)
+        .iter()
         .map(|row| EntryTableRow::decode(row, &writers))
         .collect::<Option<Vec<_>>>()?;
     let bodies: u64 = records.iter().map(|record| u64::from(record.len)).sum();
@@ -651,8 +652,9 @@ impl SealIndex {
         if payload.len() != 8 + (places.checked_add(terms)?).checked_mul(16)? {
             return None;
         }
-        let mut pairs = payload[8..]
-            .chunks_exact(16)
+        let (pairs, _) = payload[8..].as_chunks::<16>();
+        let mut pairs = pairs
+            .iter()
             .map(|pair| (get_u64(pair, 0), get_u64(pair, 8)));
         let places: Vec<SparseIndexItem> = pairs
             .by_ref()

@@ -9,7 +9,7 @@ use std::panic::{self, AssertUnwindSafe};
 
 use journal_log::disk::fault::{DiskFault, DiskOpKind, FaultDisk, PowerCutLoss};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::machine::{FsWrapper, Machine, OpenError};
 use super::model::check;

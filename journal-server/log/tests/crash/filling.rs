@@ -12,7 +12,7 @@ use std::path::Path;
 use journal_log::disk::fault::{DiskFault, DiskOpKind, PowerCutLoss};
 use journal_log::{self, DamagedLog, Log, LogId, LogWriter, OpenedLog, Vote};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::flips::{random_log, some_byte};
 use super::machine::{DIR, IDS, Machine, patch};

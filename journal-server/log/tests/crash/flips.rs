@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use journal_log::disk::fault::{FaultDisk, PowerCutLoss};
 use journal_log::{self, DamagedLog, Error, Log, LogEntry, LogWriter, OpenedLog};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::machine::{DIR, IDS, Machine, OpenError, patch};
 use super::model::{LogState, Request, check, read_state};

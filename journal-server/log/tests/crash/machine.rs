@@ -15,7 +15,7 @@ use journal_log::{
 };
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use super::model::{Oracle, Request, body, check, read_state, stamp};
 

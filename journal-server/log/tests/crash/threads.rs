@@ -12,7 +12,7 @@ use journal_log::disk::fault::FaultDisk;
 use journal_log::{Error, Log, LogEntry, SyncWatch};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use super::machine::{DIR, Machine, entry};
 use super::model::check;

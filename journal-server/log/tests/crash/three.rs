@@ -7,7 +7,7 @@ use std::path::Path;
 
 use journal_log::{self, DamagedLog, EntryKind, Error, Log, LogEntry, LogId, LogWriter, OpenedLog};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::flips::{random_log, some_byte};
 use super::machine::{DIR, IDS, Machine, options, patch};

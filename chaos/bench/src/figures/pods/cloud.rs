@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use local_cluster::members::Stock;
 use local_cluster::{Deployment, DiskLimit, Server, Setup, SlowSyncs, procfs};
-use rand::RngCore;
+use rand::Rng;
 
 use super::super::Plan;
 use super::super::side::Side;

@@ -15,7 +15,7 @@ use journal_client::transport::Channel;
 use proto::Position;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest, ResponseHeader};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 

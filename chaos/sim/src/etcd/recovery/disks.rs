@@ -11,7 +11,7 @@ use anyhow::Context;
 use journal_log::disk::fault::FaultDisk;
 use journal_server::identity::NodeFile;
 use journal_server::state::{self, GroupState};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::timeout;
 
 use super::site::Slot;

@@ -26,7 +26,7 @@ use etcd_replica::env::WallClock;
 use journal_client::JournalFillingKind;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -145,7 +145,7 @@ impl Recovery {
             let newest = objects.into_iter().rev();
             let newest = newest.take(self.rng.random_range(3..20));
             let count = self.rng.random_range(1..3);
-            objects = newest.choose_multiple(&mut self.rng, count);
+            objects = newest.sample(&mut self.rng, count);
             refusals.extend([Refuses::Writes; 2]);
         }
         for (_, path) in objects {
@@ -265,7 +265,7 @@ impl Recovery {
         let nodes = self.slots.len();
         let is_total = !leaves_survivor && self.rng.random();
         let count = if is_total { nodes } else { nodes / 2 + 1 };
-        let lost = (0..nodes).choose_multiple(&mut self.rng, count);
+        let lost = (0..nodes).sample(&mut self.rng, count);
         if self.rng.random() {
             (0..self.adapters.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
             sleep(Duration::from_millis(50)).await;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::ledger::Excuse;
@@ -64,7 +64,7 @@ impl Recovery {
     pub(super) fn majority(&mut self) -> Vec<usize> {
         self.voters()
             .into_iter()
-            .choose_multiple(&mut self.rng, self.world.profile.nodes / 2 + 1)
+            .sample(&mut self.rng, self.world.profile.nodes / 2 + 1)
     }
 
     /// Cuts off all nodes except those in `slots`, so that they miss a write.

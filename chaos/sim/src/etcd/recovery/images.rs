@@ -15,7 +15,7 @@ use etcd_replica::env::DataDirectory;
 use journal_client::{JournalDescription, ReadJournal};
 use journal_log::disk::fault::FaultDisk;
 use proto::Position;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::sleep;
 

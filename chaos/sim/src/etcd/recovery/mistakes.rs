@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use journal_client::JournalFillingKind;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::timeout;
 

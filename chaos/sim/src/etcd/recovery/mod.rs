@@ -59,7 +59,7 @@ use journal_client::{JournalDescription, MembershipChange, ReadJournal, TrimPoli
 use journal_log::disk::fault::FaultDisk;
 use local_cluster::check::{Verdict, health};
 use proto::JournalName;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, timeout};

@@ -14,7 +14,7 @@ use etcd_recovery::recover::{
 use etcd_replica::env::DataDirectory;
 use journal_server::api::stopped_journal;
 use proto::JournalName;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 

@@ -18,7 +18,7 @@ use journal_server::journal::RaftGroup;
 use journal_server::node::catalogue::RaftGroups;
 use journal_server::state::Catalogue;
 use proto::{JournalId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::task::JoinSet;

@@ -9,7 +9,7 @@ use journal_client::{ClientSettings, Cluster};
 use journal_log::disk::fault::FaultDisk;
 use journal_server::config::Config;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 

@@ -22,7 +22,7 @@ use etcd_replica::env::{DataDirectory, InMemoryDirectory};
 use etcd_replica::store::Store;
 use journal_client::{Cluster, JournalDescription, JournalFillingKind, JournalStage, ReadJournal};
 use proto::Position;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use self::moves::PendingRename;
 use self::names::{SimulatedDirectoryNames, SimulatedInodeNumber};
@@ -125,7 +125,7 @@ impl PowerCutLoss {
 
     /// Draws a random kind of crash: how much is lost (from nothing to everything), and whether
     /// only a suffix is lost.
-    pub fn draw(rng: &mut dyn RngCore) -> PowerCutLoss {
+    pub fn draw(rng: &mut dyn Rng) -> PowerCutLoss {
         let kept = [0.0, 0.1, 0.5, 0.5, 0.9, 0.97, 1.0][rng.random_range(0..7)];
         PowerCutLoss {
             kept,
@@ -134,7 +134,7 @@ impl PowerCutLoss {
         }
     }
 
-    fn keeps(&mut self, rng: &mut dyn RngCore) -> bool {
+    fn keeps(&mut self, rng: &mut dyn Rng) -> bool {
         let kept = !self.ended && rng.random_bool(self.kept);
         self.ended |= self.ordered && !kept;
         kept
@@ -239,13 +239,13 @@ impl FaultDisk {
     }
 
     /// Cuts the power, with a random loss. Disarms all faults.
-    pub fn crash(&self, rng: &mut dyn RngCore) {
+    pub fn crash(&self, rng: &mut dyn Rng) {
         let loss = PowerCutLoss::draw(rng);
         self.crash_with(loss, rng);
     }
 
     /// Cuts the power, with a given loss.
-    pub fn crash_with(&self, mut loss: PowerCutLoss, rng: &mut dyn RngCore) {
+    pub fn crash_with(&self, mut loss: PowerCutLoss, rng: &mut dyn Rng) {
         let mut state = self.state.lock();
         // With `PowerCutLoss::ordered`, everything after the first loss is lost too, so the order
         // of this loop matters. `files` is sorted by file number, which is the order in which the

@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use super::{DiskCallOutcome, DiskOpKind, FaultDiskState, PowerCutLoss};
 
@@ -48,7 +48,7 @@ impl FaultDiskState {
     }
 
     /// Undoes a random set of the unsynced renames. A rename stays if its old name is in use again.
-    pub(super) fn crash_moves(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn RngCore) {
+    pub(super) fn crash_moves(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn Rng) {
         for PendingRename { from, to, .. } in std::mem::take(&mut self.moves).into_iter().rev() {
             if !loss.keeps(rng) && !self.dirs.contains_key(&from) {
                 self.move_tree(&to, &from);

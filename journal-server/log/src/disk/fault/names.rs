@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
-use rand::RngCore;
+use rand::Rng;
 
 use super::PowerCutLoss;
 
@@ -74,7 +74,7 @@ impl SimulatedDirectoryNames {
 
     /// Cuts the power. Keeps a random set of the unsynced changes. If a change is lost, later
     /// changes of the same names are lost as well.
-    pub(super) fn crash(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn RngCore) {
+    pub(super) fn crash(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn Rng) {
         let mut unsettled = BTreeSet::new();
         for change in std::mem::take(&mut self.pending) {
             let kept = loss.keeps(rng) && change.names().all(|name| !unsettled.contains(name));

@@ -10,7 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use super::PowerCutLoss;
 
@@ -126,7 +126,7 @@ impl SimulatedFileContent {
 
     /// Fails a sync as ext4 does: some of the sectors reach the device, and all are clean
     /// afterwards, so that the next sync has nothing to write and succeeds.
-    pub(super) fn fail_sync(&mut self, rng: &mut dyn RngCore) {
+    pub(super) fn fail_sync(&mut self, rng: &mut dyn Rng) {
         let device = &mut self.device;
         let cache = &mut self.cache;
         for (page, cached) in cache.iter_mut() {
@@ -154,7 +154,7 @@ impl SimulatedFileContent {
     }
 
     /// Cuts the power. Unsynced data is kept or lost, sector by sector.
-    pub(super) fn crash(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn RngCore) {
+    pub(super) fn crash(&mut self, loss: &mut PowerCutLoss, rng: &mut dyn Rng) {
         let len = match self.len {
             len if len <= self.device_len => self.device_len,
             len if loss.keeps(rng) => len,
@@ -253,7 +253,7 @@ impl Cached {
         &self,
         sector: usize,
         loss: &mut PowerCutLoss,
-        rng: &mut dyn RngCore,
+        rng: &mut dyn Rng,
     ) -> Option<[u8; SECTOR]> {
         let new = sector_of(&self.block, sector);
         if loss.keeps(rng) {

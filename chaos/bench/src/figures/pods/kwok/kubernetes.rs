@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage};
 use local_cluster::{Deployment, Server};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

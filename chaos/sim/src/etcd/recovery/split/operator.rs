@@ -14,7 +14,7 @@ use etcd_recovery::split::merge::KindsLocation;
 use etcd_recovery::split::{ObjectKind, ShardedJournals, TemporaryState};
 use etcd_recovery::transfer::ClusterContent;
 use journal_client::{JournalDescription, JournalStage};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
