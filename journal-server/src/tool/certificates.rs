@@ -402,7 +402,7 @@ impl Folders {
                 )?;
                 "renewed"
             } else {
-                let key = KeyPair::generate()?;
+                let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
                 let certificate = authority.sign(holder, &key, now, end)?;
                 let key = key.serialize_pem();
                 let files = [
@@ -448,7 +448,7 @@ struct Authority {
 
 impl Authority {
     fn create(store: &Store, kind: Kind, now: Duration) -> anyhow::Result<()> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = Authority::params(kind, &key, now).self_signed(&key)?;
         store.put_folder(
             AUTHORITY,

@@ -136,7 +136,7 @@ impl ControlPlane {
             .tempdir()?;
         let dir = temporary.path().canonicalize()?;
         issue(&dir, &["apiserver"])?;
-        let accounts = KeyPair::generate()?;
+        let accounts = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         std::fs::write(dir.join("accounts.key"), accounts.serialize_pem())?;
         std::fs::write(dir.join("accounts.pub"), accounts.public_key_pem())?;
         // A fixed token is safe, because only this control plane's processes accept it, and they

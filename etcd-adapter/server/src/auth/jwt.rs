@@ -274,7 +274,7 @@ mod tests {
             "RS256" | "PS512" => rcgen::KeyPair::from_pem(include_str!("test-rsa-key.pem")),
             "ES384" => rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384),
             "EdDSA" => rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519),
-            _ => rcgen::KeyPair::generate(),
+            _ => rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
         };
         let private = dir.path().join(format!("{method}.key"));
         let public = dir.path().join(format!("{method}.pem"));

@@ -607,7 +607,7 @@ async fn au_9_a_token_from_a_clock_that_was_ahead_is_refused() {
 #[tokio::test]
 async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     let dir = tempfile::tempdir().unwrap();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let private = dir.path().join("private");
     let public = dir.path().join("public");
     std::fs::write(&private, key.serialize_pem()).unwrap();
