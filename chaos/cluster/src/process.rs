@@ -166,35 +166,40 @@ impl ProcessSlot {
     }
 }
 
-/// Finds the program `name` in the directory of the running program. Also looks in the parent
-/// directory, because cargo puts test binaries one level below the other binaries.
+/// Finds the program `name` beside the running program. A test finds it in the directory of its
+/// profile, such as `target/debug`.
 pub fn sibling_program(name: &str) -> anyhow::Result<PathBuf> {
     let this = std::env::current_exe().context("cannot find the path of this program")?;
-    if this.parent().is_some_and(|dir| dir.ends_with("deps"))
+    let profile_dir = profile_dir_of_test(&this);
+    if let Some(profile_dir) = profile_dir
         && std::env::var_os("PROGRAMS_ARE_BUILT").is_none()
     {
         static BUILT: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-        let profile_dir = this
-            .ancestors()
-            .nth(2)
-            .context("a test has no build directory")?;
         anyhow::ensure!(
             *BUILT.get_or_init(|| build_programs(profile_dir)),
             "`cargo build --workspace --bins` failed"
         );
     }
-    let found = this
+    let program = match profile_dir {
+        Some(dir) => dir.join(name),
+        None => this.with_file_name(name),
+    };
+    anyhow::ensure!(
+        program.is_file(),
+        "there is no {}: build it first (cargo build --workspace --bins)",
+        program.display()
+    );
+    Ok(program)
+}
+
+/// Cargo puts a test into `PROFILE/build/CRATE/HASH/out`. `None` for any other program.
+fn profile_dir_of_test(program: &Path) -> Option<&Path> {
+    let out = program.parent().filter(|dir| dir.ends_with("out"))?;
+    let build = out
         .ancestors()
-        .skip(1)
-        .take(2)
-        .map(|dir| dir.join(name))
-        .find(|path| path.is_file());
-    found.with_context(|| {
-        format!(
-            "there is no {name} next to {}: build it first (cargo build --workspace --bins)",
-            this.display()
-        )
-    })
+        .nth(3)
+        .filter(|dir| dir.ends_with("build"))?;
+    build.parent()
 }
 
 /// Builds the programs for a test, because `cargo test -p CRATE` builds only that crate's own. The

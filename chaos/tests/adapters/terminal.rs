@@ -6,12 +6,7 @@ use std::process::{Command, Stdio};
 /// The output of an adapter on a terminal, until the adapter is ready. `None` without util-linux's
 /// `script`.
 fn start_on_a_terminal(log_format: &str) -> Option<Vec<String>> {
-    let program = std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(2)
-        .unwrap()
-        .join("etcd-adapter");
+    let program = local_cluster::sibling_program("etcd-adapter").unwrap();
     let urls = "--listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:0";
     let adapter = format!(
         "exec '{}' --ephemeral --log-format={log_format} {urls}",
