@@ -3,7 +3,6 @@
 
 mod append;
 mod archives;
-mod backlog;
 pub mod caller;
 mod catalogue;
 pub mod clients;
