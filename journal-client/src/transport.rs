@@ -13,10 +13,12 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
@@ -59,6 +61,12 @@ pub trait Connector: Send + Sync + 'static {
     /// Connects to `address` (`host:port`). The connection must be ready for HTTP/2: a connector
     /// that encrypts does the handshake here.
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>>;
+
+    /// Wraps the task that reads and writes one connection of a [`channel`], for example to run it
+    /// on another thread. The tasks of calls do not pass through here.
+    fn drive(&self, connection: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        connection
+    }
 }
 
 /// Connects over TCP, with TLS if certificates are configured. Without certificates, it connects
@@ -240,8 +248,14 @@ pub fn channel(
     options: &ChannelOptions,
 ) -> Result<Channel, InvalidAddress> {
     check_address(address)?;
+    let has_connected = Arc::new(AtomicBool::new(false));
+    let executor = ChannelExecutor {
+        connector: connector.clone(),
+        has_connected: has_connected.clone(),
+    };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| InvalidAddress(address.to_owned()))?
+        .executor(executor)
         .initial_stream_window_size(options.stream_window)
         .initial_connection_window_size(options.connection_window)
         .max_frame_size(FRAME_BYTES)
@@ -256,6 +270,7 @@ pub fn channel(
     let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         let connector = connector.clone();
         let address = address.clone();
+        let has_connected = has_connected.clone();
         async move {
             let since = Instant::now();
             let connected = match tokio::time::timeout(timeout, connector.connect(&address)).await {
@@ -266,6 +281,7 @@ pub fn channel(
                 )),
             };
             crate::metrics::connected(connected.is_ok(), since);
+            has_connected.store(connected.is_ok(), Ordering::Relaxed);
             connected
         }
     }));
@@ -273,6 +289,25 @@ pub fn channel(
         inner: channel,
         retries_unseen: options.retries_unseen,
     })
+}
+
+/// Spawns the tasks of a channel, and hands that of each connection to [`Connector::drive`].
+///
+/// hyper does not say what a task is for. But the first one after a connect is the connection's,
+/// because calls need that. A test of the node's serving threads checks this order.
+struct ChannelExecutor {
+    connector: Arc<dyn Connector>,
+    has_connected: Arc<AtomicBool>,
+}
+
+impl hyper::rt::Executor<BoxFuture<'static, ()>> for ChannelExecutor {
+    fn execute(&self, task: BoxFuture<'static, ()>) {
+        if self.has_connected.swap(false, Ordering::Relaxed) {
+            tokio::spawn(self.connector.drive(task));
+        } else {
+            tokio::spawn(task);
+        }
+    }
 }
 
 /// Fails unless the text is `host:port`.

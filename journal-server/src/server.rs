@@ -47,6 +47,7 @@ use crate::process::env::{BlockingMode, Listener, NodeEnv};
 use crate::process::fatal::{ExitReason, FatalCause, FatalError};
 use crate::process::health::HealthRegistry;
 use crate::process::offload::BlockingOffload;
+use crate::process::serving::{ServingThreads, ServingThreadsConnector};
 use crate::raft::{MESSAGE_BYTES_MAX, PeerConnections, PeerDialer, RaftTiming, SenderIdentity};
 use crate::reload::{acceptor, reload_certificates, reload_rules, rules};
 use crate::state::GroupMember;
@@ -160,6 +161,14 @@ impl NodeServer {
             ClientSettings::default(),
         )
         .map_err(|error| failure(ExitReason::Config, error))?;
+        let threads = start_serving_threads(&config, &env)?;
+        let connector = match threads.clone() {
+            Some(threads) => Arc::new(ServingThreadsConnector {
+                inner: connector,
+                threads,
+            }),
+            None => connector,
+        };
         let dial: Arc<dyn PeerDialer> = Arc::new(Dialer {
             connector,
             tasks: tasks.clone(),
@@ -211,7 +220,13 @@ impl NodeServer {
         };
 
         let routes = parts.routes(&gate, retired.clone());
-        let front = parts.front(routes, gate, LiveView::new(cluster.admin()), tls.clone());
+        let front = parts.front(
+            routes,
+            gate,
+            LiveView::new(cluster.admin()),
+            tls.clone(),
+            threads,
+        );
         for listener in listeners {
             parts.accept(front.clone(), listener);
         }
@@ -377,6 +392,23 @@ async fn listen(env: &NodeEnv, address: SocketAddr) -> Result<Box<dyn Listener>,
     })
 }
 
+/// `None` if connections run on the main thread, as they always do in the simulation.
+fn start_serving_threads(
+    config: &Config,
+    env: &NodeEnv,
+) -> Result<Option<Arc<ServingThreads>>, FatalCause> {
+    if config.serving_threads == 0 || matches!(env.blocking_mode, BlockingMode::Tasks) {
+        return Ok(None);
+    }
+    let threads = ServingThreads::start(config.serving_threads).map_err(|error| {
+        failure(
+            ExitReason::Start,
+            format!("cannot start the serving threads: {error}"),
+        )
+    })?;
+    Ok(Some(Arc::new(threads)))
+}
+
 /// The metrics listener counts its connections separately (`clients`), because it must answer health
 /// probes even when clients have used up their connection limit. It does not authenticate callers,
 /// so the access rules do not apply to its pages (`gate: None`).
@@ -390,6 +422,7 @@ fn metrics_front(front: NodeFrontend) -> NodeFrontend {
         routes: None,
         tls: None,
         clients: Arc::default(),
+        threads: None,
         pages,
         ..front
     }
@@ -460,6 +493,7 @@ impl Parts {
         gate: ServiceGate,
         live_view: LiveView,
         tls: Option<Certificates>,
+        threads: Option<Arc<ServingThreads>>,
     ) -> NodeFrontend {
         let pages = NodePages {
             rules: self.rules.clone(),
@@ -477,6 +511,7 @@ impl Parts {
             handshakes: Arc::new(PendingHandshakes::new(HANDSHAKES_MAX)),
             unverified: Arc::default(),
             rules: self.rules.clone(),
+            threads,
         }
     }
 

@@ -46,12 +46,13 @@ const WAITING_MAX: usize = 64;
 /// segments, so large ones take too much of a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// The variables of `journal-server` that a member's node reads, too. They say how soon a slow
-/// machine counts as failed, and how long history is kept.
-const NODE_VARIABLES: [&str; 4] = [
+/// machine counts as failed, how long history is kept, and how many threads serve connections.
+const NODE_VARIABLES: [&str; 5] = [
     "JOURNAL_ELECTION_MIN",
     "JOURNAL_ELECTION_MAX",
     "JOURNAL_DISK_SLOW",
     "JOURNAL_HISTORY",
+    "JOURNAL_SERVING_THREADS",
 ];
 /// The name of the adapter process.
 const ADAPTER: &str = "etcd-adapter";
@@ -297,6 +298,9 @@ fn node_config(settings: &MemberSettings, plan: &NodePlan) -> anyhow::Result<Con
     let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
     let mut config = Config::load(["node", "--name=node", "--data-dir=."], variables)?;
     config.kind = proto::NodeKind::Managed;
+    if settings.given.text("serving-threads").is_some() {
+        config.serving_threads = settings.config.serving_threads;
+    }
     // A node is named after its address, because some tools renumber the names of members.
     config.name.clone_from(&plan.address);
     config.advertise.clone_from(&settings.address);

@@ -1,5 +1,5 @@
 //! Limits for clients (admission control): their connections, the memory of requests and answers
-//! that are under way, and their turns on the runtime's thread (fair scheduling).
+//! that are under way, and their turns on the node's threads (fair scheduling).
 //!
 //! A client is identified by the first name of its certificate or, without TLS, its address. Each
 //! client has a share of each of the node's memory budgets ([`BudgetKind`]), so that a client's
@@ -46,6 +46,19 @@ const TIME_SLICE: Duration = Duration::from_millis(10);
 /// The lock that a client's task must acquire to run. Its value is the time for which client tasks
 /// have run since the last yield.
 type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
+
+/// Where a client's task runs. Each place has turns of its own, so that neither waits for the
+/// other.
+#[derive(Debug, Clone, Copy)]
+pub enum TaskPlace {
+    MainThread,
+    /// One turn serves all of these threads. So clients take at most one of them at a time, and
+    /// leave the others to the connections between nodes.
+    ServingThreads,
+}
+
+/// One value for each [`TaskPlace`].
+type ByPlace<T> = [T; 2];
 
 /// The memory budgets of a node. They are separate, because a reader decides how long its answers
 /// stay in memory. So no reader delays a request, and no reader of another program's journal delays
@@ -104,7 +117,7 @@ impl BudgetKind {
 pub struct ClientRegistry {
     bytes: FreeBytes,
     connections: Arc<AtomicUsize>,
-    turn: NodeTurn,
+    turn: ByPlace<NodeTurn>,
     known: Mutex<HashMap<String, Weak<ClientAccount>>>,
 }
 
@@ -117,8 +130,8 @@ pub struct ClientAccount {
     connections: AtomicUsize,
     /// A task of this client takes this lock before it waits for `node_turn`. So each client has at
     /// most one task waiting there, and clients take turns.
-    turn: tokio::sync::Mutex<()>,
-    node_turn: NodeTurn,
+    turn: ByPlace<tokio::sync::Mutex<()>>,
+    node_turn: ByPlace<NodeTurn>,
 }
 
 /// Bytes taken from the memory budgets of a client and of the node. Dropping the charge returns
@@ -145,7 +158,7 @@ impl Default for ClientRegistry {
         ClientRegistry {
             bytes,
             connections: Arc::default(),
-            turn: Arc::default(),
+            turn: Default::default(),
             known: Mutex::default(),
         }
     }
@@ -167,7 +180,7 @@ impl ClientRegistry {
                     .map(|budget| Arc::new(Semaphore::new(budget.client_bytes()))),
                 node_bytes: self.bytes.clone(),
                 connections: AtomicUsize::new(0),
-                turn: tokio::sync::Mutex::new(()),
+                turn: Default::default(),
                 node_turn: self.turn.clone(),
             })
         });
@@ -262,14 +275,15 @@ impl ClientAccount {
     /// node's lock has at most one waiter of each client, so clients take turns (round robin).
     pub async fn run<T>(
         self: Arc<Self>,
+        place: TaskPlace,
         task: impl Future<Output = T>,
         is_exempt: impl Fn() -> bool,
     ) -> T {
         let mut task = std::pin::pin!(task);
         while !is_exempt() {
             {
-                let _own = self.turn.lock().await;
-                let mut used = self.node_turn.lock().await;
+                let _own = self.turn[place as usize].lock().await;
+                let mut used = self.node_turn[place as usize].lock().await;
                 if *used >= TIME_SLICE {
                     *used = Duration::ZERO;
                     tokio::task::yield_now().await;
@@ -435,10 +449,24 @@ mod tests {
             served.fetch_add(1, Ordering::Relaxed)
         };
         let flood: Vec<_> = (0..CALLS)
-            .map(|_| tokio::spawn(greedy.client.clone().run(call(served.clone()), || false)))
+            .map(|_| {
+                tokio::spawn(greedy.client.clone().run(
+                    TaskPlace::MainThread,
+                    call(served.clone()),
+                    || false,
+                ))
+            })
             .collect();
-        let of_other = tokio::spawn(other.client.clone().run(call(served.clone()), || false));
-        let of_peer = tokio::spawn(greedy.client.clone().run(call(served.clone()), || true));
+        let of_other = tokio::spawn(other.client.clone().run(
+            TaskPlace::MainThread,
+            call(served.clone()),
+            || false,
+        ));
+        let of_peer = tokio::spawn(greedy.client.clone().run(
+            TaskPlace::MainThread,
+            call(served.clone()),
+            || true,
+        ));
         let heartbeat = tokio::spawn(call(served.clone()));
         for task in [of_other, of_peer, heartbeat] {
             let before = task.await.unwrap();

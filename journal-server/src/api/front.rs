@@ -28,10 +28,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
+use crate::api::backlog::CallBacklog;
 use crate::api::caller::CallerIdentity;
 use crate::api::clients::{
     BUDGET_TIMEOUT, BudgetKind, CallCharges, ClientAccount, ClientRegistry, MemoryCharge,
-    with_charge,
+    TaskPlace, with_charge,
 };
 use crate::api::pages::{NodePages, is_grpc};
 use crate::api::rules::AccessRules;
@@ -40,12 +41,15 @@ use crate::api::{ServiceGate, entries};
 use crate::process::env::{AcceptedConnection, BoxedIo, Listener};
 use crate::process::fatal::{self, FatalError};
 use crate::process::metrics;
+use crate::process::serving::ServingThreads;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass
 /// it.
 const FIRST_BYTES_BUFFER: usize = 24;
+/// The first bytes of an HTTP/2 connection.
+const HTTP2_BEGINS: &[u8] = b"PRI * HTTP/2";
 /// How long connections may send their last answers at a stop. It is short, because the journals
 /// are closed by then, and because every stop waits for all of it: the streams of other nodes never
 /// end.
@@ -79,6 +83,8 @@ pub struct NodeFrontend {
     /// verified, so these clients take turns by address.
     pub unverified: Arc<ClientRegistry>,
     pub rules: AccessRules,
+    /// With `None`, connections run on the main thread.
+    pub threads: Option<Arc<ServingThreads>>,
 }
 
 impl NodeFrontend {
@@ -157,7 +163,7 @@ impl NodeFrontend {
                 let client = self.unverified.client(&CallerIdentity::Anonymous, address);
                 let secured = self.handshakes.run(
                     Some(address),
-                    client.run(handshake(tls.clone(), io), || false),
+                    client.run(TaskPlace::MainThread, handshake(tls.clone(), io), || false),
                 );
                 match secured.await.unwrap_or_else(|evicted| Err(evicted.into())) {
                     Ok(secured) => secured,
@@ -181,15 +187,19 @@ impl NodeFrontend {
         };
         let mut io = BufReader::with_capacity(FIRST_BYTES_BUFFER, io);
         // Silent connections must not use up the file descriptors that the logs need.
-        match tokio::time::timeout(LONG_DEADLINE, io.fill_buf()).await {
-            Ok(Ok(bytes)) if !bytes.is_empty() => {}
+        let is_http2 = match tokio::time::timeout(LONG_DEADLINE, io.fill_buf()).await {
+            Ok(Ok(bytes)) if !bytes.is_empty() => bytes.starts_with(HTTP2_BEGINS),
             _ => return,
-        }
+        };
+        // Only HTTP/2 gives each call a task of its own. HTTP/1 runs the handlers in the task of the
+        // connection, which must therefore stay on the main thread.
+        let threads = self.threads.clone().filter(|_| is_http2);
         let client = admitted.client.clone();
         let window_bytes = admitted.window_bytes;
         let executor = Executor {
             client: client.clone(),
             is_peer_connection: Arc::default(),
+            backlog: Arc::default(),
         };
         let is_peer_connection = executor.is_peer_connection.clone();
         let unsent = UnsentAnswers::default();
@@ -230,15 +240,19 @@ impl NodeFrontend {
             .keep_alive_interval(Some(Duration::from_secs(5)))
             .keep_alive_timeout(LONG_DEADLINE);
         builder.http1().timer(TokioTimer::new());
+        if is_http2 {
+            builder = builder.http2_only();
+        }
         let connection = builder
             .serve_connection(TokioIo::new(io), service)
             .into_owned();
         let connection = watcher.watch(connection).boxed();
         let client = admitted.client.clone();
+        let backlog = executor.backlog.clone();
         let served = async move {
             tokio::select! {
                 biased;
-                ended = connection => {
+                ended = backlog.limit(connection) => {
                     if let Err(error) = ended {
                         tracing::debug!("a connection ended: {error}");
                     }
@@ -248,7 +262,13 @@ impl NodeFrontend {
                 }
             }
         };
-        executor.run(served.boxed()).await;
+        let Some(threads) = threads else {
+            return executor.run(TaskPlace::MainThread, served.boxed()).await;
+        };
+        let served = executor.run(TaskPlace::ServingThreads, served.boxed());
+        threads
+            .run(fatal::contained(served).map(drop).boxed())
+            .await;
     }
 
     async fn answer(
@@ -341,11 +361,12 @@ struct Executor {
     /// tasks do not wait for the turns of clients. The caller's name alone does not set the flag,
     /// because without TLS every caller passes as a node.
     is_peer_connection: Arc<AtomicBool>,
+    backlog: Arc<CallBacklog>,
 }
 
 impl Executor {
-    fn run<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
-        self.client.run(task, move || {
+    fn run<F: Future>(self, place: TaskPlace, task: F) -> impl Future<Output = F::Output> {
+        self.client.run(place, task, move || {
             self.is_peer_connection.load(Ordering::Relaxed)
         })
     }
@@ -356,7 +377,9 @@ where
     F::Output: Send,
 {
     fn execute(&self, task: F) {
-        tokio::spawn(fatal::contained(self.clone().run(task)));
+        let call = self.backlog.clone().count(task);
+        let call = self.clone().run(TaskPlace::MainThread, call);
+        tokio::spawn(fatal::contained(call));
     }
 }
 
@@ -511,14 +534,19 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::thread::{self, ThreadId};
+
     use http_body_util::{BodyExt, Full};
     use journal_client::tls::{TlsFiles, TlsIdentity};
-    use journal_client::{ClientSettings, Cluster, TcpConnector};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+    use journal_client::transport::{self, ChannelOptions, Io};
+    use journal_client::{ClientSettings, Cluster, Connector, TcpConnector};
+    use parking_lot::Mutex;
+    use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, ReadBuf};
 
     use super::*;
     use crate::api::clients::one_client;
     use crate::process::health::HealthRegistry;
+    use crate::process::serving::ServingThreadsConnector;
     use crate::view::live::LiveView;
 
     /// A front that serves only pages, and allows four handshakes at once.
@@ -540,6 +568,7 @@ mod tests {
             handshakes: Arc::new(PendingHandshakes::new(4)),
             unverified: Arc::default(),
             rules: AccessRules::open(Some(Vec::new())),
+            threads: None,
         }
     }
 
@@ -553,6 +582,67 @@ mod tests {
         };
         tokio::spawn(front.clone().serve(accepted, graceful.watcher()));
         client
+    }
+
+    /// Tells on which thread it was last read.
+    struct TracedStream(DuplexStream, Arc<Mutex<Option<ThreadId>>>);
+
+    impl AsyncRead for TracedStream {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> Poll<std::io::Result<()>> {
+            *self.1.lock() = Some(thread::current().id());
+            Pin::new(&mut self.0).poll_read(cx, buffer)
+        }
+    }
+
+    /// Gives out one connection.
+    struct OneConnection(Mutex<Option<Box<dyn Io>>>);
+
+    #[async_trait::async_trait]
+    impl Connector for OneConnection {
+        async fn connect(&self, _: &str) -> std::io::Result<Box<dyn Io>> {
+            Ok(self.0.lock().take().unwrap())
+        }
+    }
+
+    #[tokio::test]
+    async fn both_ends_of_a_connection_are_read_on_the_serving_threads() {
+        let threads = Arc::new(ServingThreads::start(2).unwrap());
+        let (to_server, from_client) = tokio::io::duplex(1 << 16);
+        let (to_client, from_server) = tokio::io::duplex(1 << 16);
+        let readers: [Arc<Mutex<Option<ThreadId>>>; 2] = Default::default();
+        let server = tokio::io::join(TracedStream(from_client, readers[0].clone()), to_client);
+        let client = tokio::io::join(TracedStream(from_server, readers[1].clone()), to_server);
+
+        let front = NodeFrontend {
+            threads: Some(threads.clone()),
+            ..front(None)
+        };
+        let accepted = AcceptedConnection {
+            io: Box::new(server),
+            address: ([10, 0, 0, 1], 1).into(),
+            has_tls: false,
+            certificate: None,
+        };
+        let graceful = GracefulShutdown::new();
+        tokio::spawn(front.serve(accepted, graceful.watcher()));
+        let connector = ServingThreadsConnector {
+            inner: Arc::new(OneConnection(Mutex::new(Some(Box::new(client))))),
+            threads,
+        };
+        let options = ChannelOptions::default();
+        let channel = transport::channel("localhost:1", Arc::new(connector), &options).unwrap();
+        let request = http::Request::get("/livez").body(tonic::body::Body::empty());
+        tower::ServiceExt::oneshot(channel.clone(), request.unwrap())
+            .await
+            .unwrap();
+
+        for reader in readers {
+            assert_ne!(reader.lock().unwrap(), thread::current().id());
+        }
     }
 
     /// All frames are written before the node reads the first, as if it had been paused.

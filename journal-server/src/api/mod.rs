@@ -3,6 +3,7 @@
 
 mod append;
 mod archives;
+mod backlog;
 pub mod caller;
 mod catalogue;
 pub mod clients;

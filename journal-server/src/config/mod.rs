@@ -53,6 +53,8 @@ pub struct Config {
     pub dial: BTreeMap<String, String>,
     /// A second, plaintext listener for health and metrics only.
     pub metrics_listen: Option<SocketAddr>,
+    /// The threads for connections. With zero, these run on the main thread.
+    pub serving_threads: usize,
     pub start: StartMode,
     pub tls: Option<Tls>,
     pub rules: Option<PathBuf>,
@@ -256,6 +258,9 @@ fn build(
             .into_iter()
             .collect(),
         metrics_listen: given.get("metrics-listen", values::socket),
+        serving_threads: given
+            .get("serving-threads", values::thread_count)
+            .unwrap_or_else(threads_by_cores),
         rules: given.path("rules"),
         log: LoggingConfig {
             level: given
@@ -297,6 +302,15 @@ fn build(
         .unwrap_or(false);
     check_plaintext(&config, allow_plaintext, &mut given.problems);
     given.finish(config)
+}
+
+/// Two cores gain nothing from serving threads. More than four threads would idle, because a leader
+/// has few followers, and all clients together get one thread.
+fn threads_by_cores() -> usize {
+    match std::thread::available_parallelism().map_or(1, usize::from) {
+        0..=2 => 0,
+        cores => (cores / 2).min(4),
+    }
 }
 
 fn build_tls(given: &mut GivenValues) -> Option<Tls> {

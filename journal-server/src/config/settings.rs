@@ -35,6 +35,13 @@ pub const SETTINGS: &[FlagDefinition] = &[
     ),
     flag(
         NODE,
+        "serving-threads",
+        "N",
+        "",
+        "Number of threads that serve connections; 0: use the main thread [default: depends on the number of cores]",
+    ),
+    flag(
+        NODE,
         "lead",
         "any|last",
         "any",

@@ -68,6 +68,11 @@ pub fn leads_last(text: &str) -> Result<bool, String> {
     }
 }
 
+pub fn thread_count(text: &str) -> Result<usize, String> {
+    let count = text.parse::<u8>().map(usize::from);
+    count.map_err(|_| "write a number from 0 to 255".into())
+}
+
 pub fn text(text: &str) -> Result<String, String> {
     Ok(text.into())
 }
