@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -49,16 +50,45 @@ type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 
 /// Where a client's task runs. Each place has turns of its own, so that neither waits for the
 /// other.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub enum TaskPlace {
     MainThread,
-    /// One turn serves all of these threads. So clients take at most one of them at a time, and
-    /// leave the others to the connections between nodes.
-    ServingThreads,
+    /// The runtime of the serving threads. One turn serves all of them. So clients take at most
+    /// one thread at a time, and leave the others to the connections between nodes.
+    ServingThreads(Handle),
 }
 
 /// One value for each [`TaskPlace`].
 type ByPlace<T> = [T; 2];
+
+impl TaskPlace {
+    /// The index into a [`ByPlace`].
+    fn index(&self) -> usize {
+        match self {
+            TaskPlace::MainThread => 0,
+            TaskPlace::ServingThreads(_) => 1,
+        }
+    }
+
+    /// Yields until the tasks that are ready in this place have run.
+    ///
+    /// One yield is not enough. tokio keeps the tasks that other threads have woken in a second
+    /// queue, and rarely takes from it while the first queue has tasks. A heartbeat would wait there
+    /// behind a flood of calls. Each yield runs some of these tasks, so their number bounds the wait
+    /// even if new ones keep coming.
+    async fn yield_to_ready_tasks(&self) {
+        let runtime = match self {
+            TaskPlace::MainThread => Handle::current().metrics(),
+            TaskPlace::ServingThreads(runtime) => runtime.metrics(),
+        };
+        for _ in 0..=runtime.global_queue_depth() {
+            tokio::task::yield_now().await;
+            if runtime.global_queue_depth() == 0 {
+                break;
+            }
+        }
+    }
+}
 
 /// The memory budgets of a node. They are separate, because a reader decides how long its answers
 /// stay in memory. So no reader delays a request, and no reader of another program's journal delays
@@ -267,7 +297,7 @@ impl ClientAccount {
     /// delay neither Raft nor other clients. Once `is_exempt` returns true, the task runs like any
     /// other.
     ///
-    /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that
+    /// A runtime takes its tasks in order, so a heartbeat would wait for thousands of calls that
     /// became ready before it. To prevent that, each poll of a client's task needs two locks, the
     /// client's and the node's. Normally both locks are free. At the end of a time slice, though, a
     /// task yields while it holds them. All other ready client tasks then block on the locks, which
@@ -282,11 +312,11 @@ impl ClientAccount {
         let mut task = std::pin::pin!(task);
         while !is_exempt() {
             {
-                let _own = self.turn[place as usize].lock().await;
-                let mut used = self.node_turn[place as usize].lock().await;
+                let _own = self.turn[place.index()].lock().await;
+                let mut used = self.node_turn[place.index()].lock().await;
                 if *used >= TIME_SLICE {
                     *used = Duration::ZERO;
-                    tokio::task::yield_now().await;
+                    place.yield_to_ready_tasks().await;
                 }
                 let began = Instant::now();
                 let polled = futures::poll!(&mut task);
@@ -384,6 +414,7 @@ pub fn one_client() -> Arc<ClientAccount> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::process::serving::ServingThreads;
 
     fn named(name: &str) -> CallerIdentity {
         CallerIdentity::Certified {
@@ -436,45 +467,60 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_flood_of_calls_delays_neither_raft_nor_other_clients() {
+    /// Spawns a flood of one client, then a task of another client, a peer's and a heartbeat. Returns
+    /// a future that checks that none of these three has waited for the flood.
+    fn spawn_flood(runtime: &Handle, place: TaskPlace) -> impl Future<Output = ()> + use<> {
         const CALLS: usize = 2000;
         let clients = ClientRegistry::default();
-        let [greedy, other] =
-            ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
+        let [greedy, other] = ["greedy", "other"].map(|name| clients.client(&named(name), ADDRESS));
         let served = Arc::new(AtomicUsize::new(0));
         let call = |served: Arc<AtomicUsize>| async move {
             let began = Instant::now();
             while began.elapsed() < TIME_SLICE / 50 {}
             served.fetch_add(1, Ordering::Relaxed)
         };
-        let flood: Vec<_> = (0..CALLS)
-            .map(|_| {
-                tokio::spawn(greedy.client.clone().run(
-                    TaskPlace::MainThread,
-                    call(served.clone()),
-                    || false,
-                ))
-            })
-            .collect();
-        let of_other = tokio::spawn(other.client.clone().run(
-            TaskPlace::MainThread,
-            call(served.clone()),
-            || false,
-        ));
-        let of_peer = tokio::spawn(greedy.client.clone().run(
-            TaskPlace::MainThread,
-            call(served.clone()),
-            || true,
-        ));
-        let heartbeat = tokio::spawn(call(served.clone()));
-        for task in [of_other, of_peer, heartbeat] {
-            let before = task.await.unwrap();
-            assert!(before < CALLS / 10, "the task waited for {before} calls");
+        let spawn = |client: &Arc<ClientAccount>, is_exempt: bool| {
+            let call = call(served.clone());
+            runtime.spawn(client.clone().run(place.clone(), call, move || is_exempt))
+        };
+        let flood: Vec<_> = (0..CALLS).map(|_| spawn(&greedy, false)).collect();
+        let of_other = spawn(&other, false);
+        let of_peer = spawn(&greedy, true);
+        let heartbeat = runtime.spawn(call(served.clone()));
+        async move {
+            for task in [of_other, of_peer, heartbeat] {
+                let before = task.await.unwrap();
+                assert!(before < CALLS / 10, "the task waited for {before} calls");
+            }
+            futures::future::try_join_all(flood)
+                .await
+                .expect("the flood is served, too");
         }
-        futures::future::try_join_all(flood)
-            .await
-            .expect("the flood is served, too");
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_calls_delays_neither_raft_nor_other_clients() {
+        spawn_flood(&Handle::current(), TaskPlace::MainThread).await;
+    }
+
+    /// A serving thread spawns the calls that its connection has received.
+    #[tokio::test]
+    async fn a_flood_from_another_thread_does_not_delay_raft() {
+        let main = Handle::current();
+        let spawner = std::thread::spawn(move || spawn_flood(&main, TaskPlace::MainThread));
+        spawner.join().unwrap().await;
+    }
+
+    #[tokio::test]
+    async fn a_flood_on_the_only_serving_thread_does_not_delay_peers() {
+        let threads = ServingThreads::start(1).unwrap();
+        let runtime = threads.runtime();
+        // The thread is held until all tasks are in its queue.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn(async move { released.recv() });
+        let checked = spawn_flood(runtime, TaskPlace::ServingThreads(runtime.clone()));
+        drop(release);
+        checked.await;
     }
 
     #[test]

@@ -265,10 +265,9 @@ impl NodeFrontend {
         let Some(threads) = threads else {
             return executor.run(TaskPlace::MainThread, served.boxed()).await;
         };
-        let served = executor.run(TaskPlace::ServingThreads, served.boxed());
-        threads
-            .run(fatal::contained(served).map(drop).boxed())
-            .await;
+        let place = TaskPlace::ServingThreads(threads.runtime().clone());
+        let served = fatal::contained(executor.run(place, served.boxed()));
+        threads.run(served.map(drop).boxed()).await;
     }
 
     async fn answer(

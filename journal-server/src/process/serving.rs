@@ -20,8 +20,8 @@ use tokio_util::task::AbortOnDropHandle;
 #[derive(Debug)]
 pub struct ServingThreads {
     /// `None` only during the drop.
-    runtime: Option<Runtime>,
-    spawner: Handle,
+    owned: Option<Runtime>,
+    runtime: Handle,
 }
 
 impl ServingThreads {
@@ -32,9 +32,13 @@ impl ServingThreads {
             .thread_name("node-serving")
             .build()?;
         Ok(ServingThreads {
-            spawner: runtime.handle().clone(),
-            runtime: Some(runtime),
+            runtime: runtime.handle().clone(),
+            owned: Some(runtime),
         })
+    }
+
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
     }
 
     /// Runs the task of a connection on these threads. Await this on the main thread. Dropping the
@@ -46,14 +50,14 @@ impl ServingThreads {
             connection.poll_unpin(cx)
         });
         // An error means a panic, which the panic hook has dealt with.
-        let _ = AbortOnDropHandle::new(self.spawner.spawn(lent)).await;
+        let _ = AbortOnDropHandle::new(self.runtime.spawn(lent)).await;
     }
 }
 
 impl Drop for ServingThreads {
     fn drop(&mut self) {
         // A runtime's own drop would block, which a task must not.
-        if let Some(runtime) = self.runtime.take() {
+        if let Some(runtime) = self.owned.take() {
             runtime.shutdown_background();
         }
     }
