@@ -58,9 +58,9 @@ fn main() -> ExitCode {
     }
     fatal::exit_on_panic();
     raise_open_file_limit();
-    // One thread, because a node handles a few batches a millisecond, and handing them from thread
-    // to thread would cost more than handling them. Disks have threads of their own. Tail checks
-    // are correct only on one thread (`raft/traps.rs`).
+    // Raft and all calls run on one thread, because handing their small steps from thread to thread
+    // would cost more than the steps. Tail checks are correct only on one thread (`raft/mod.rs`).
+    // Disks and connections have threads of their own (ADR 2).
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();

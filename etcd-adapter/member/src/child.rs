@@ -52,8 +52,10 @@ const NODE_VARIABLES: [&str; 5] = [
     "JOURNAL_ELECTION_MAX",
     "JOURNAL_DISK_SLOW",
     "JOURNAL_HISTORY",
-    "JOURNAL_SERVING_THREADS",
+    NODE_THREADS,
 ];
+/// Without this variable, the member's setting of the same name applies to its node, too.
+const NODE_THREADS: &str = "JOURNAL_SERVING_THREADS";
 /// The name of the adapter process.
 const ADAPTER: &str = "etcd-adapter";
 /// The file that says how soon the kernel kills this process when memory runs out.
@@ -296,9 +298,10 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
 fn node_config(settings: &MemberSettings, plan: &NodePlan) -> anyhow::Result<Config> {
     let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
     let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
+    let has_own_threads = variables.contains_key(NODE_THREADS);
     let mut config = Config::load(["node", "--name=node", "--data-dir=."], variables)?;
     config.kind = proto::NodeKind::Managed;
-    if settings.given.text("serving-threads").is_some() {
+    if settings.given.text("serving-threads").is_some() && !has_own_threads {
         config.serving_threads = settings.config.serving_threads;
     }
     // A node is named after its address, because some tools renumber the names of members.

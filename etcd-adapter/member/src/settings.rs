@@ -119,7 +119,7 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
   ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: all]
   ETCD_ARCHIVE_KEY_FILE   File with the key that encrypts the archive [default: no encryption]
-The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW and JOURNAL_HISTORY.
+The member's node also reads JOURNAL_ELECTION_MIN, JOURNAL_ELECTION_MAX, JOURNAL_DISK_SLOW, JOURNAL_HISTORY and JOURNAL_SERVING_THREADS.
 
 All other flags of etcd are accepted. docs/reference/compatibility.md says which have no effect.";
 

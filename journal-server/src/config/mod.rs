@@ -260,7 +260,7 @@ fn build(
         metrics_listen: given.get("metrics-listen", values::socket),
         serving_threads: given
             .get("serving-threads", values::thread_count)
-            .unwrap_or_else(threads_by_cores),
+            .unwrap_or_else(|| threads_for(usable_cores())),
         rules: given.path("rules"),
         log: LoggingConfig {
             level: given
@@ -304,13 +304,15 @@ fn build(
     given.finish(config)
 }
 
+/// The cores that this process may use. A container's CPU limit lowers their number.
+fn usable_cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Two cores gain nothing from serving threads. More than four threads would idle, because a leader
 /// has few followers, and all clients together get one thread.
-fn threads_by_cores() -> usize {
-    match std::thread::available_parallelism().map_or(1, usize::from) {
-        0..=2 => 0,
-        cores => (cores / 2).min(4),
-    }
+fn threads_for(cores: usize) -> usize {
+    if cores <= 2 { 0 } else { (cores / 2).min(4) }
 }
 
 fn build_tls(given: &mut GivenValues) -> Option<Tls> {
@@ -560,6 +562,16 @@ mod tests {
         assert_eq!(config.slow_disk.failed, Duration::from_secs(10));
         assert_eq!(config.raft.heartbeat, Duration::from_millis(200));
         assert_eq!(config.raft.election_max, Duration::from_secs(1));
+    }
+
+    #[test]
+    fn serving_threads_follow_the_cores_unless_they_are_set() {
+        assert_eq!([1, 2, 3, 4, 8, 96].map(threads_for), [0, 0, 1, 2, 4, 4]);
+        let given = |count| load(&with_required(&["--serving-threads", count]));
+        assert_eq!(given("0").unwrap().serving_threads, 0);
+        assert_eq!(given("7").unwrap().serving_threads, 7);
+        let error = given("1000").unwrap_err().to_string();
+        assert!(error.contains("a number from 0 to 255"), "{error}");
     }
 
     #[test]

@@ -420,7 +420,7 @@ impl RaftReplica {
         }
         assert_promise!(tail <= progress.tail, "the tail {tail} is above the commit");
         // Notices to a full follower may have been withdrawn meanwhile. None has been sent since
-        // the wait, because the node has one thread, and nothing in between yields.
+        // the wait, because Raft has one thread, and nothing in between yields.
         assert_promise!(
             tail >= announced_tail || tail >= self.notices.announced_tail(status.term),
             "the tail {tail} misses entries that were announced"
