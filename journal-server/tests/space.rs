@@ -12,7 +12,7 @@ use std::sync::Arc;
 use journal_client::{
     AppendError, Cluster, Entry, Error, Journal, RefusalReason, TcpConnector, TrimPolicy,
 };
-use local_cluster::{Timers, eventually};
+use local_cluster::{NodeThreads, Timers, eventually};
 
 /// Space thresholds that suit the small quotas of these tests.
 const SPACE_FLAGS: [&str; 3] = [
@@ -41,6 +41,7 @@ impl Nodes {
         let start = |(at, quota): (usize, &&str)| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
             command.envs(Timers::Calm.variables());
+            command.envs(NodeThreads::Serving.variable());
             command
                 .args(SPACE_FLAGS)
                 .args(["--log-level=error", &format!("--disk-quota={quota}")]);

@@ -14,6 +14,7 @@ use crate::node::Node;
 use crate::ports::{self, Ports, is_free};
 use crate::process::sibling_program;
 use crate::proxy::Proxy;
+use crate::threads::NodeThreads;
 use crate::timers::Timers;
 use crate::tls;
 use crate::zones::Border;
@@ -51,6 +52,7 @@ pub struct Options {
     pub flags: Vec<String>,
     pub environment: BTreeMap<String, String>,
     pub timers: Timers,
+    pub threads: NodeThreads,
     /// How long to wait for the cluster to become ready.
     pub ready_timeout: Duration,
 }
@@ -71,6 +73,7 @@ impl Default for Options {
             flags: Vec::new(),
             environment: BTreeMap::new(),
             timers: Timers::default(),
+            threads: NodeThreads::default(),
             ready_timeout: PATIENCE,
         }
     }
@@ -186,6 +189,10 @@ impl Cluster {
                 flags.extend(tls_flags(&dir, node, &layout));
             }
             flags.extend(options.flags.iter().cloned());
+            let mut environment = options.environment.clone();
+            if let Some((name, count)) = options.threads.variable() {
+                environment.insert(name.into(), count.into());
+            }
             let home = dir.join(&node.name);
             nodes.push(Node::new(
                 node.clone(),
@@ -193,7 +200,7 @@ impl Cluster {
                 server.clone(),
                 flags,
                 options.timers,
-                options.environment.clone(),
+                environment,
             )?);
         }
         Ok(Cluster {

@@ -46,6 +46,7 @@ use crate::procfs;
 use crate::recorder::{Recorder, Workload};
 use crate::server::{Client, Server};
 use crate::surroundings::{Surroundings, with_server_names};
+use crate::threads::NodeThreads;
 use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files, issue};
 use crate::tool::{Running, run};
@@ -113,6 +114,7 @@ pub struct Setup {
     parent: Option<PathBuf>,
     stores_in_memory: bool,
     timers: Timers,
+    threads: NodeThreads,
     /// The kinds that get adapters of their own.
     kinds: Vec<String>,
 }
@@ -126,7 +128,7 @@ impl Setup {
     }
 
     /// Configures the journal nodes of a standalone cluster. Timers other than the default replace
-    /// the deployment's.
+    /// the deployment's. The threads are always those of [`Setup::threads`].
     pub fn nodes(self, options: Options) -> Setup {
         let timers = if options.timers == Timers::default() {
             self.timers
@@ -143,6 +145,17 @@ impl Setup {
     /// Chooses the timers of the nodes, in either deployment.
     pub fn timers(self, timers: Timers) -> Setup {
         Setup { timers, ..self }
+    }
+
+    /// Chooses the threads of the nodes, in either deployment.
+    pub fn threads(self, threads: NodeThreads) -> Setup {
+        Setup { threads, ..self }
+    }
+
+    /// Leaves the nodes' timers and threads as an installation has them.
+    pub fn product_defaults(self) -> Setup {
+        self.timers(Timers::Production)
+            .threads(NodeThreads::ByCores)
     }
 
     /// Adds flags for every server, each as `--name=value`. They replace the default flags of the
@@ -249,6 +262,7 @@ impl Setup {
             options.zones = self.zones;
             options.host_names = self.host_names;
             options.timers = self.timers;
+            options.threads = self.threads;
             options.tls |= self.tls;
             options.extra_clients.extend(names);
             let cluster = Cluster::prepare(options).await?;
@@ -515,6 +529,9 @@ impl Deployment {
             server.set_flags(files.journal_flags());
         }
         server.settings().timers = Some(setup.timers);
+        if let Some((name, count)) = setup.threads.variable().filter(|_| setup.has_members) {
+            server.set_variable(name, count);
+        }
         server.set_flags(&setup.flags);
         setup
             .variables

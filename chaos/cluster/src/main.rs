@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use clap::Parser;
 use local_cluster::{
-    Adapter, Cluster, Options, Server, Timers, is_free, sibling_program, tempdir_in_memory,
+    Adapter, Cluster, NodeThreads, Options, Server, Timers, is_free, sibling_program,
+    tempdir_in_memory,
 };
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -98,6 +99,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         server: args.server,
         flags: args.flags,
         timers: Timers::Production,
+        threads: NodeThreads::ByCores,
         ready_timeout: Duration::from_secs(args.timeout),
         ..Options::default()
     };

@@ -394,7 +394,7 @@ fn write_back_half(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn succeed(command: &mut Command) -> anyhow::Result<()> {
+pub(crate) fn succeed(command: &mut Command) -> anyhow::Result<()> {
     let printed = run(command);
     printed
         .map(drop)

@@ -22,20 +22,16 @@ pub enum Timers {
 
 impl Timers {
     /// The environment of a node, or of a member that runs one. A node's flags override it.
-    ///
-    /// It also sets the serving threads, so that on any machine most tests have them, and some do
-    /// not.
     pub fn variables(self) -> Vec<(&'static str, &'static str)> {
-        let [min, max, threads] = match self {
-            Timers::Calm => ["5s", "10s", "2"],
-            Timers::Short => ["2s", "4s", "0"],
+        let [min, max] = match self {
+            Timers::Calm => ["5s", "10s"],
+            Timers::Short => ["2s", "4s"],
             Timers::Production => return Vec::new(),
         };
         vec![
             ("JOURNAL_ELECTION_MIN", min),
             ("JOURNAL_ELECTION_MAX", max),
             ("JOURNAL_DISK_SLOW", "10m"),
-            ("JOURNAL_SERVING_THREADS", threads),
         ]
     }
 

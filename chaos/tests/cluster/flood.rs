@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use journal_client::transport::{ChannelOptions, channel};
-use local_cluster::{Cluster, Options, let_pass};
+use local_cluster::{Cluster, NodeThreads, Options, let_pass};
 use tonic::body::Body;
 use tower::ServiceExt;
 
@@ -47,7 +47,20 @@ async fn flood(address: String) -> usize {
 
 #[tokio::test]
 async fn a_flood_of_requests_at_the_leader_stops_no_append() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    appends_go_on_beside_a_flood(NodeThreads::Serving).await;
+}
+
+#[tokio::test]
+async fn a_flood_at_a_leader_with_one_thread_stops_no_append() {
+    appends_go_on_beside_a_flood(NodeThreads::Single).await;
+}
+
+async fn appends_go_on_beside_a_flood(threads: NodeThreads) {
+    let options = Options {
+        threads,
+        ..Options::default()
+    };
+    let cluster = Cluster::start(options).await.unwrap();
     let journal = cluster.journal("flooded").await.unwrap();
     append(&journal, "before").await.unwrap();
     let leader = cluster.leader_of(journal.id()).await.unwrap();

@@ -46,6 +46,7 @@ mod promoted_dead;
 mod quota;
 mod removed;
 mod rules;
+mod serving_threads;
 mod sizes;
 mod slow_disk;
 mod stale;

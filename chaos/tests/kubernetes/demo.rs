@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use local_cluster::kubernetes::{Component, ControlPlane, Programs, Storage};
 use local_cluster::members::{Engine, Member, Program, Stock};
-use local_cluster::{Deployment, Running, Timers, eventually, repository};
+use local_cluster::{Deployment, Running, eventually, repository};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -55,9 +55,7 @@ async fn run(stock: Stock, programs: Programs) {
         .stock(stock)
         .tls()
         .flags(["--watch-progress-notify-interval=5s"]);
-    let setup = setup
-        .timers(Timers::Production)
-        .below(&std::env::temp_dir());
+    let setup = setup.product_defaults().below(&std::env::temp_dir());
     let deployment = setup.start_as(Program::Stock).await.unwrap();
     deployment.set_variable("ETCD_SWITCH_AFTER", "3s");
     let endpoints = deployment

@@ -22,6 +22,7 @@ mod new;
 mod operator;
 mod recover;
 mod robustness;
+mod serving_threads;
 mod single;
 mod small_third;
 mod stock;

@@ -20,7 +20,7 @@ use journal_client::{
     CheckpointContentHash, Cluster, Entry, Journal, NodeStatus, RegisteredCheckpoint, TcpConnector,
     TrimPolicy,
 };
-use local_cluster::{Timers, eventually};
+use local_cluster::{NodeThreads, Timers, eventually};
 use proto::{JournalId, Position};
 
 /// A cluster of one node. Ends with the test.
@@ -55,6 +55,7 @@ impl Node {
             "--log-level=error",
         ]);
         command.envs(Timers::Calm.variables());
+        command.envs(NodeThreads::Serving.variable());
         command
             .arg(format!("--data-dir={}", dir.display()))
             .arg(format!("--listen={address}"));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use journal_client::MembershipChange;
 use journal_server::view::ClusterView;
-use local_cluster::{Cluster, Deployment, Options, Recorder, Timers, Workload};
+use local_cluster::{Cluster, Deployment, Options, Recorder, Workload};
 use proto::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         ..Options::default()
     };
     let deployment = Deployment::standalone(1)
-        .timers(Timers::Production)
+        .product_defaults()
         .below(&plan.dir)
         .nodes(nodes)
         .start()

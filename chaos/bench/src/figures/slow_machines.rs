@@ -12,7 +12,7 @@ use anyhow::Context;
 use futures::future::try_join_all;
 use futures::{StreamExt, stream};
 use local_cluster::members::{Program, Stock};
-use local_cluster::{Channel, CpuQuota, Deployment, Setup, SlowSyncs, Timers};
+use local_cluster::{Channel, CpuQuota, Deployment, Setup, SlowSyncs};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{WatchCreateRequest, WatchRequest};
@@ -125,7 +125,7 @@ async fn compare(plan: &Plan, fault: Fault, table: &mut Table) -> anyhow::Result
     let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
     let setup = Deployment::drop_in(3)
         .tls()
-        .timers(Timers::Production)
+        .product_defaults()
         .below(&plan.dir)
         .stock(stock);
     let mut ours = Vec::new();

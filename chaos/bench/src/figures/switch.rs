@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use local_cluster::members::{Engine, Program};
-use local_cluster::{Client, Deployment, Recorder, Timers, Workload, Written};
+use local_cluster::{Client, Deployment, Recorder, Workload, Written};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{CompactionRequest, StatusRequest};
 use tokio::task::JoinSet;
@@ -70,7 +70,7 @@ impl Run<'_> {
             bytes / 1_000_000
         ));
         let members = Deployment::drop_in(3)
-            .timers(Timers::Production)
+            .product_defaults()
             .below(&self.plan.dir)
             .stock(stock(self.plan)?)
             .tls()

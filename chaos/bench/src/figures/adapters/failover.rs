@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use journal_client::transport::TcpConnector;
 use journal_client::{ClientSettings, Cluster, ReadJournal};
-use local_cluster::{Deployment, Signal, Timers};
+use local_cluster::{Deployment, Signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::super::open_loop::{Answers, Load};
@@ -72,7 +72,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 async fn start(plan: &Plan, side: Side) -> anyhow::Result<Deployment> {
     match side {
         Side::DropIn => {
-            let setup = Deployment::drop_in(3).timers(Timers::Production);
+            let setup = Deployment::drop_in(3).product_defaults();
             setup.below(&plan.dir).start().await
         }
         // One adapter is enough, because no fault hits it.

@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_load::{LoadPlan, Outcome, Profile};
 use journal_client::RemoteJournal;
 use local_cluster::members::{Program, Stock};
-use local_cluster::{Deployment, Server, Setup, Timers};
+use local_cluster::{Deployment, Server, Setup};
 
 use super::super::plan::{ADAPTER_WARM_UP, Plan};
 
@@ -19,7 +19,7 @@ const JOURNAL: &str = "kubernetes";
 
 pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
     Deployment::standalone(count)
-        .timers(Timers::Production)
+        .product_defaults()
         .below(&plan.dir)
         .stores_in_memory()
         .flags([QUOTA])
@@ -32,7 +32,7 @@ pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
 
 pub fn members_setup(plan: &Plan, stock: &Stock, count: usize) -> Setup {
     Deployment::drop_in(count)
-        .timers(Timers::Production)
+        .product_defaults()
         .below(&plan.dir)
         .stock(stock.clone())
         .flags([QUOTA, "--log-level=error"])

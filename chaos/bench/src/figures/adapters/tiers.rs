@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use etcd_replica::partitions::ClusterSizeTier;
-use local_cluster::{Deployment, Timers, tempdir_in_memory};
+use local_cluster::{Deployment, tempdir_in_memory};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
@@ -23,7 +23,7 @@ pub async fn measure(plan: &Plan, tier: &ClusterSizeTier, table: &mut Table) -> 
     print_step(format!("chaos tier-check {}", tier.name));
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
     let deployment = Deployment::standalone(0)
-        .timers(Timers::Production)
+        .product_defaults()
         .below(&plan.dir)
         .start()
         .await?;
