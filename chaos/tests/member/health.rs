@@ -1,9 +1,17 @@
 //! A member is healthy only if the next machine may be restarted.
 
 use std::process::Command;
+use std::sync::Arc;
 
+use journal_client::TcpConnector;
+use journal_log::disk::real::RealFs;
+use journal_server::config::Config;
+use journal_server::process::env::NodeEnv;
+use journal_server::process::fatal::FatalError;
+use journal_server::server::NodeServer;
+use journal_server::state::LEVEL;
 use local_cluster::members::Member;
-use local_cluster::{Deployment, Recorder, Signal, Workload};
+use local_cluster::{Deployment, Recorder, Signal, Timers, Workload, eventually};
 use proto::JournalId;
 use proto::etcd::AlarmRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -295,4 +303,59 @@ async fn a_stopping_member_keeps_no_client_waiting() {
         "{}",
         member.log_end()
     );
+}
+
+/// Runs the node of a stopped member in this process, as a release with one more feature level.
+async fn start_newer_node(member: &Member) -> NodeServer {
+    let flags = [
+        "node".to_owned(),
+        "--name=node".to_owned(),
+        format!("--data-dir={}/member/journal", member.data_dir().display()),
+        format!("--listen={}", member.peer_endpoint()),
+        "--replace-after=0s".to_owned(),
+        "--segment-size=16MiB".to_owned(),
+    ];
+    let variables = Timers::Calm.variables().into_iter();
+    let variables = variables.map(|(name, value)| (name.into(), value.into()));
+    let config = Config {
+        kind: proto::NodeKind::Managed,
+        name: member.peer_endpoint().to_string(),
+        ..Config::load(flags, variables.collect()).unwrap()
+    };
+    let env = NodeEnv {
+        level: LEVEL + 1,
+        ..NodeEnv::production(Arc::new(RealFs))
+    };
+    let connector = Arc::new(TcpConnector::new(None, false).unwrap());
+    let started = NodeServer::start(config, env, connector, FatalError::default());
+    started.await.unwrap()
+}
+
+/// A release raises the level of the nodes alone, and the operator goes back too late. The adapter
+/// understands everything, so only the node can tell that no other member may be changed.
+#[tokio::test]
+async fn a_member_whose_node_alone_is_too_old_says_so() {
+    let members = Deployment::drop_in(3).start().await.unwrap();
+    members
+        .client(0)
+        .put("before", "the upgrade")
+        .await
+        .unwrap();
+    for member in members.iter() {
+        member.stop().await.unwrap();
+    }
+    let mut newer = Vec::new();
+    for member in members.iter() {
+        newer.push(start_newer_node(member).await);
+    }
+    let admin = journal(&members[0]);
+    let raised = async || admin.raise_level(LEVEL + 1).await.is_ok();
+    eventually("the level rises", raised).await.unwrap();
+
+    let old = &members[2];
+    newer.pop().unwrap().shutdown().await;
+    old.start().unwrap();
+    let advice = wait_without_vote(old, "upgrade-needed").await;
+    assert!(advice.contains("upgrade this member"), "{advice}");
+    assert!(old.client().get("before").await.unwrap().is_some());
 }

@@ -92,6 +92,11 @@ impl MissingVote {
                 Trouble::NODE_REMOVED,
                 format!("has left the journal, {FOR_GOOD}"),
             )
+        } else if has_trouble(status, Trouble::UPGRADE_NEEDED) {
+            missing(
+                Trouble::UPGRADE_NEEDED,
+                format!("is too old for the cluster: upgrade this member ({troubles})"),
+            )
         } else if supervisor_hangs {
             let why = "gets no new connections, because the supervisor hangs: restart this member";
             missing(Trouble::SUPERVISOR_HANGS, why.into())
