@@ -370,6 +370,7 @@ impl Replica {
             nonce,
         );
         proposals.fit_into(description.entry_bytes_max);
+        proposer.set_level_in_force(view.with_state(|state| state.level()));
         {
             // A rise of the journal's term above `last_term` counts as an interruption (a time in
             // which lease renewals may have been lost). Leader changes before now do not matter to

@@ -596,6 +596,8 @@ impl Applier {
             return Ok(());
         };
         self.alarms.log_changes(&self.state.read());
+        let level = self.state.read().level();
+        subscribers.proposer.set_level_in_force(level);
         if has_new_leader {
             subscribers.proposer.on_new_leader();
             subscribers.leases.lock().on_interruption(Instant::now());

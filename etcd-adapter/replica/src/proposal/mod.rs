@@ -22,7 +22,7 @@ mod users;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -78,6 +78,9 @@ pub enum ProposeError {
     TooMany,
     /// The command is longer than an entry of the journal can be.
     TooLarge,
+    /// The command needs this feature level, which is not in force yet. It was not sent, because
+    /// adapters of the previous release would stop at it.
+    NeedsLevel(u32),
     /// This adapter stops.
     Stopped,
     /// Clients are served by another adapter now, and this command was not sent from here.
@@ -103,6 +106,9 @@ struct ProposerShared {
     partitions: PartitionQueues<PendingCommand>,
     /// Length of the longest command that fits into an entry.
     command_bytes_max: AtomicUsize,
+    /// The feature level in force, as far as this adapter has applied the journal. It never falls,
+    /// so a command that has passed it once may be sent at any later time.
+    level_in_force: AtomicU32,
     timeout: Duration,
 }
 
@@ -112,6 +118,14 @@ impl ProposerShared {
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
         let bytes_max = self.command_bytes_max.load(Ordering::Relaxed);
         bytes <= bytes_max || encoded_len(command) + caller.map_or(0, of_caller) <= bytes_max
+    }
+
+    /// Refuses content of the feature level `needed`, unless that level is in force.
+    fn check_level(&self, needed: u32) -> Result<(), ProposeError> {
+        if needed > self.level_in_force.load(Ordering::Relaxed) {
+            return Err(ProposeError::NeedsLevel(needed));
+        }
+        Ok(())
     }
 }
 
@@ -192,6 +206,7 @@ impl Proposer {
         share: Option<WriteShareId>,
         waiter: fn(Instant, oneshot::Sender<ProposeResult>) -> ReplyWaiter,
     ) -> ProposeResult {
+        self.shared.check_level(command.level(caller.as_ref()))?;
         let deadline = Instant::now() + self.shared.timeout;
         let bytes = size_of(&command) + caller.as_ref().map_or(0, of_caller);
         if !self.shared.fits(&command, caller.as_ref(), bytes) {
@@ -262,6 +277,9 @@ impl Proposer {
     /// propose it again. If commands were kept instead, a lease expiry from before an outage would
     /// take effect right after the outage, before the lease's owner could renew it.
     pub fn submit(&self, command: Command) {
+        if let Err(why) = self.shared.check_level(command.level(None)) {
+            return tracing::debug!(?why, "dropping a command of this adapter");
+        }
         let bytes = size_of(&command);
         let waiter = ReplyWaiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
         let pending = PendingCommand {
@@ -395,6 +413,11 @@ impl Proposer {
     /// space, because perhaps only the old leader's disk was short of space.
     pub fn on_new_leader(&self) {
         self.shared.inbox.lock().out_of_space_until = None;
+    }
+
+    /// Called with the feature level in force, before the entry that has raised it is answered.
+    pub fn set_level_in_force(&self, level: u32) {
+        self.shared.level_in_force.store(level, Ordering::Relaxed);
     }
 
     /// Whether this process sent a `Hello` with this nonce.

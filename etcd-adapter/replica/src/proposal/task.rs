@@ -6,10 +6,13 @@ use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use journal_client::{AppendError, AppendTicket, Appender, Backoff, Entry, Journal, RefusalReason};
+use bytes::Bytes;
+use journal_client::{
+    AppendError, AppendTicket, Appender, Backoff, Entry, Journal, RefusalReason, assert_promise,
+};
 use journal_service::log::RetryLog;
 use proto::{Position, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -143,6 +146,7 @@ impl ProposalSendingLoop {
             wake,
             users: UserWriteLimits::new(queued_bytes_max / 2),
             command_bytes_max: AtomicUsize::new(usize::MAX),
+            level_in_force: AtomicU32::new(1),
             timeout,
         });
         let proposals = ProposalSendingLoop {
@@ -512,7 +516,7 @@ impl ProposalSendingLoop {
             node: self.description.node.clone(),
         };
         tracing::info!(replaces = %hello.replaces, "sending Hello to begin a producer");
-        self.hello = Some(Entry::urgent(command::encode(&EntryBody::hello(hello))));
+        self.hello = Some(Entry::urgent(self.encode(&EntryBody::hello(hello))));
         outbox.begin_hello(nonce);
     }
 
@@ -695,7 +699,7 @@ impl ProposalSendingLoop {
             };
             waiters.push((bytes, rejoin));
         }
-        let payload = command::encode(&body);
+        let payload = self.encode(&body);
         debug_assert!(
             command::decoded_len(&payload)
                 <= ENVELOPE_BYTES_MAX + waiters.iter().map(|(bytes, _)| bytes).sum::<usize>(),
@@ -723,6 +727,16 @@ impl ProposalSendingLoop {
             growth,
         });
         Some((seq, entry))
+    }
+
+    /// The [`Proposer`] has checked the level of each command. This also covers what the task adds:
+    /// its `Hello`, and its status reports.
+    fn encode(&self, body: &EntryBody) -> Bytes {
+        assert_promise!(
+            self.shared.check_level(body.level()).is_ok(),
+            "adapters of the previous release would stop at an entry above the level in force"
+        );
+        command::encode(body)
     }
 
     /// Drops waiting commands and reads whose callers are gone, so that they do not gather while
@@ -977,6 +991,23 @@ mod tests {
             Err(ProposeError::TooLarge)
         );
         assert_eq!(proposer.depth(), (0, 0));
+    }
+
+    /// Every command has level 1 so far, so the level in force is put below that.
+    #[tokio::test]
+    async fn a_command_above_the_level_in_force_is_not_sent() {
+        let (proposer, proposals) = started();
+        let put = || Command::Put(Put::default());
+        proposer.set_level_in_force(0);
+        let refused = Err(ProposeError::NeedsLevel(1));
+        assert_eq!(proposer.propose(put(), None).await, refused);
+        assert_eq!(proposer.propose_here(put()).await, refused);
+        proposer.submit(put());
+        assert!(next_batch(&proposals).is_empty());
+
+        proposer.set_level_in_force(1);
+        proposer.submit(put());
+        assert_eq!(next_batch(&proposals).len(), 1);
     }
 
     /// The queues are limited, because each command in them is held in memory.

@@ -285,6 +285,7 @@ impl SharedApiState {
             ProposeError::Timeout => self.timed_out(),
             ProposeError::OutOfSpace => status::NO_SPACE.into(),
             ProposeError::TooLarge => status::REQUEST_TOO_LARGE.into(),
+            ProposeError::NeedsLevel(level) => status::needs_level(level),
             ProposeError::TooMany if is_renewal => status::too_many_renewals(),
             ProposeError::TooMany => status::TOO_MANY_REQUESTS.into(),
             ProposeError::Stopped => status::STOPPED.into(),

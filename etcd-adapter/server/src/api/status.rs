@@ -107,6 +107,13 @@ pub fn too_many_deleted(keys: u64, most: u64) -> Status {
     ))
 }
 
+/// The error for a request that adapters of the previous release could not apply.
+pub fn needs_level(level: u32) -> Status {
+    Status::failed_precondition(format!(
+        "etcdserver: this request needs feature level {level}: upgrade all members, and then run `raise-level {level}`"
+    ))
+}
+
 /// The error for a write of the partition table that admission refuses.
 pub fn invalid_table(why: &str) -> Status {
     Status::invalid_argument(format!("etcdserver: {why}"))

@@ -33,6 +33,13 @@ impl EntryBody {
     }
 }
 
+impl Command {
+    /// The feature level that a reader needs in order to understand this command of this caller.
+    pub fn level(&self, caller: Option<&Caller>) -> u32 {
+        of_command(self).max(caller.map_or(1, of_caller))
+    }
+}
+
 fn highest(levels: impl Iterator<Item = u32>) -> u32 {
     levels.fold(1, u32::max)
 }
