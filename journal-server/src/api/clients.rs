@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use crate::api::backlog::CallBacklog;
 use crate::api::caller::CallerIdentity;
 use crate::journal::IntakePolicy;
 
@@ -162,6 +163,10 @@ pub struct ClientAccount {
     /// most one task waiting there, and clients take turns.
     turn: ByPlace<tokio::sync::Mutex<()>>,
     node_turn: ByPlace<NodeTurn>,
+    pub(super) backlog: Arc<CallBacklog>,
+    /// The backlog of the connections that carry a node's calls. It is separate, because a member's
+    /// node has the same name as its adapter.
+    pub(super) peer_backlog: Arc<CallBacklog>,
 }
 
 /// Bytes taken from the memory budgets of a client and of the node. Dropping the charge returns
@@ -212,6 +217,8 @@ impl ClientRegistry {
                 connections: AtomicUsize::new(0),
                 turn: Default::default(),
                 node_turn: self.turn.clone(),
+                backlog: Arc::default(),
+                peer_backlog: Arc::default(),
             })
         });
         known.insert(name, Arc::downgrade(&client));

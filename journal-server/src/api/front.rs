@@ -28,11 +28,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::api::backlog::CallBacklog;
+use crate::api::backlog::{CallBacklog, paused_by_backlog};
 use crate::api::caller::CallerIdentity;
 use crate::api::clients::{
-    BUDGET_TIMEOUT, BudgetKind, CallCharges, ClientAccount, ClientRegistry, MemoryCharge,
-    TaskPlace, with_charge,
+    BUDGET_TIMEOUT, BudgetKind, CallCharges, ClientAccount, ClientRegistry, ConnectionSlot,
+    MemoryCharge, TaskPlace, with_charge,
 };
 use crate::api::pages::{NodePages, is_grpc};
 use crate::api::rules::AccessRules;
@@ -197,9 +197,8 @@ impl NodeFrontend {
         let client = admitted.client.clone();
         let window_bytes = admitted.window_bytes;
         let executor = Executor {
-            client: client.clone(),
+            slot: Arc::new(admitted),
             is_peer_connection: Arc::default(),
-            backlog: Arc::default(),
         };
         let is_peer_connection = executor.is_peer_connection.clone();
         let unsent = UnsentAnswers::default();
@@ -247,17 +246,17 @@ impl NodeFrontend {
             .serve_connection(TokioIo::new(io), service)
             .into_owned();
         let connection = watcher.watch(connection).boxed();
-        let client = admitted.client.clone();
-        let backlog = executor.backlog.clone();
+        let calls = executor.clone();
         let served = async move {
+            let client = &calls.slot.client;
             tokio::select! {
                 biased;
-                ended = backlog.limit(connection) => {
+                ended = paused_by_backlog(|| calls.backlog(), connection) => {
                     if let Err(error) = ended {
                         tracing::debug!("a connection ended: {error}");
                     }
                 }
-                () = watched.stalled(&client) => {
+                () = watched.stalled(client) => {
                     tracing::warn!(client = client.name(), "closing the connection of a stalled reader");
                 }
             }
@@ -355,17 +354,24 @@ async fn handshake(
 /// ([`ClientAccount::run`]). These tasks are the connection itself, and hyper's task for each call.
 #[derive(Clone)]
 struct Executor {
-    client: Arc<ClientAccount>,
+    slot: Arc<ConnectionSlot>,
     /// Set once another node has made a call on this connection. From then on the connection's
     /// tasks do not wait for the turns of clients. The caller's name alone does not set the flag,
     /// because without TLS every caller passes as a node.
     is_peer_connection: Arc<AtomicBool>,
-    backlog: Arc<CallBacklog>,
 }
 
 impl Executor {
+    fn backlog(&self) -> &Arc<CallBacklog> {
+        if self.is_peer_connection.load(Ordering::Relaxed) {
+            &self.slot.client.peer_backlog
+        } else {
+            &self.slot.client.backlog
+        }
+    }
+
     fn run<F: Future>(self, place: TaskPlace, task: F) -> impl Future<Output = F::Output> {
-        self.client.run(place, task, move || {
+        self.slot.client.clone().run(place, task, move || {
             self.is_peer_connection.load(Ordering::Relaxed)
         })
     }
@@ -376,7 +382,14 @@ where
     F::Output: Send,
 {
     fn execute(&self, task: F) {
-        let call = self.backlog.clone().count(task);
+        let waiting = self.backlog().add();
+        // A closed connection counts against the limits until its calls have begun. That bounds the
+        // backlogs of all clients together.
+        let slot = self.slot.clone();
+        let call = async move {
+            drop((waiting, slot));
+            task.await
+        };
         let call = self.clone().run(TaskPlace::MainThread, call);
         tokio::spawn(fatal::contained(call));
     }
