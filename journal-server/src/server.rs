@@ -67,6 +67,7 @@ pub struct NodeServer {
     groups: watch::Receiver<Option<Arc<RaftGroups>>>,
     node: Arc<LocalNode>,
     drain: Duration,
+    threads: Option<Arc<ServingThreads>>,
     /// Held while the node runs, because two nodes must not share a data directory.
     _lock: Option<DirLock>,
 }
@@ -225,7 +226,7 @@ impl NodeServer {
             gate,
             LiveView::new(cluster.admin()),
             tls.clone(),
-            threads,
+            threads.clone(),
         );
         for listener in listeners {
             parts.accept(front.clone(), listener);
@@ -245,6 +246,7 @@ impl NodeServer {
             groups,
             node: parts.node.clone(),
             drain: parts.config.drain,
+            threads,
             _lock: lock,
         };
         let run_groups = parts.run_groups(publish_groups, publish_context);
@@ -268,6 +270,14 @@ impl NodeServer {
     /// Graceful shutdown: transfers leaderships, answers pending requests where possible, and marks
     /// each log as cleanly stopped.
     pub async fn shutdown(self) -> ExitReason {
+        let exit = self.stop_serving().await;
+        if let Some(threads) = &self.threads {
+            let _ = tokio::time::timeout(self.drain, threads.close_connections()).await;
+        }
+        exit
+    }
+
+    async fn stop_serving(&self) -> ExitReason {
         if let Some(failure) = self.fatal_error.failure() {
             self.stop.cancel();
             return failure.exit;

@@ -1,9 +1,9 @@
 //! The serving threads, which do the work of a node's connections: their system calls, encryption
 //! and HTTP/2 (ADR 2). Raft and every call stay on the node's main thread.
 //!
-//! These threads only lend their time. They have no timers and wait for no socket, and a task that
-//! runs here spawns onto the main thread. So if the main thread hangs, no connection learns of new
-//! bytes, and pings and probes go unanswered as they do without these threads.
+//! These threads have no I/O driver and no timers. Their tasks use those of the main thread, and
+//! spawn onto it. So if the main thread hangs, no connection learns of new bytes, and pings and
+//! probes go unanswered as they do without these threads.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use futures::future::BoxFuture;
 use journal_client::Connector;
 use journal_client::transport::Io;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// The threads end when this value is dropped.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ pub struct ServingThreads {
     /// `None` only during the drop.
     owned: Option<Runtime>,
     runtime: Handle,
+    connections: TaskTracker,
+    stop: CancellationToken,
 }
 
 impl ServingThreads {
@@ -34,6 +37,8 @@ impl ServingThreads {
         Ok(ServingThreads {
             runtime: runtime.handle().clone(),
             owned: Some(runtime),
+            connections: TaskTracker::new(),
+            stop: CancellationToken::new(),
         })
     }
 
@@ -45,12 +50,23 @@ impl ServingThreads {
     /// future ends the task.
     pub async fn run(&self, mut connection: BoxFuture<'static, ()>) {
         let main = Handle::current();
-        let lent = std::future::poll_fn(move |cx| {
+        let in_main_context = std::future::poll_fn(move |cx| {
             let _entered = main.enter();
             connection.poll_unpin(cx)
         });
+        let task = self.stop.clone().run_until_cancelled_owned(in_main_context);
+        let task = self.connections.spawn_on(task, &self.runtime);
         // An error means a panic, which the panic hook has dealt with.
-        let _ = AbortOnDropHandle::new(self.runtime.spawn(lent)).await;
+        let _ = AbortOnDropHandle::new(task).await;
+    }
+
+    /// Closes all connections, and returns once no thread runs one. A later connection is closed
+    /// before it runs. Call this before the main runtime ends, because a connection that then polls
+    /// one of its timers panics.
+    pub async fn close_connections(&self) {
+        self.stop.cancel();
+        self.connections.close();
+        self.connections.wait().await;
     }
 }
 
@@ -106,6 +122,28 @@ mod tests {
         let (connection, call) = reported.await.unwrap();
         assert_ne!(connection, main);
         assert_eq!(call, main);
+    }
+
+    /// The connection is in the middle of a poll, as on a thread that the kernel has preempted.
+    #[tokio::test]
+    async fn closing_waits_for_a_connection_that_is_running() {
+        let threads = ServingThreads::start(1).unwrap();
+        let (begin, has_begun) = oneshot::channel();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let connection = async move {
+            begin.send(()).unwrap();
+            released.recv().unwrap_err();
+            std::future::pending().await
+        };
+        let mut served = std::pin::pin!(threads.run(connection.boxed()));
+        assert!(futures::poll!(&mut served).is_pending());
+        has_begun.await.unwrap();
+
+        let mut closed = std::pin::pin!(threads.close_connections());
+        assert!(futures::poll!(&mut closed).is_pending());
+        drop(release);
+        closed.await;
+        threads.run(std::future::pending().boxed()).await;
     }
 
     #[tokio::test]
