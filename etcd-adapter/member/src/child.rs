@@ -297,13 +297,16 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
 /// refuses the even sizes that etcd allows.
 fn node_config(settings: &MemberSettings, plan: &NodePlan) -> anyhow::Result<Config> {
     let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
-    let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
-    let has_own_threads = variables.contains_key(NODE_THREADS);
+    let mut variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
+    variables.retain(|_, value| !value.is_empty());
+    if settings.given.text("serving-threads").is_some() {
+        let count = u8::try_from(settings.config.serving_threads).unwrap_or(u8::MAX);
+        variables
+            .entry(NODE_THREADS.into())
+            .or_insert(count.to_string());
+    }
     let mut config = Config::load(["node", "--name=node", "--data-dir=."], variables)?;
     config.kind = proto::NodeKind::Managed;
-    if settings.given.text("serving-threads").is_some() && !has_own_threads {
-        config.serving_threads = settings.config.serving_threads;
-    }
     // A node is named after its address, because some tools renumber the names of members.
     config.name.clone_from(&plan.address);
     config.advertise.clone_from(&settings.address);

@@ -114,6 +114,7 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_SWITCH_AFTER       How long all members must have been healthy before a switch [default: 5m]
   ETCD_SWITCH_PAUSE_MAX   The longest pause that a switch may cause [default: 60s]
   ETCD_STORE_DIR          Directory of the store, such as a tmpfs [default: below --data-dir]
+  ETCD_SERVING_THREADS    Threads for connections, in adapter and node [default: by the cores]
   ETCD_JOURNAL_ENDPOINTS  HOST:PORT,..: journal nodes that are not members
   ETCD_ARCHIVE            Archive to s3://BUCKET/PREFIX, gs://..., az://... or a directory
   ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
