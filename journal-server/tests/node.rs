@@ -41,6 +41,7 @@ impl Node {
         ]);
         command.arg(format!("--data-dir={}", dir.path().display()));
         command.args(FLAGS);
+        command.envs(local_cluster::NodeThreads::Serving.variable());
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap());
         let mut next = |text| {

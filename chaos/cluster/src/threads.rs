@@ -12,21 +12,17 @@ pub enum NodeThreads {
     /// On two serving threads, so that tests meet on any machine what large machines run.
     #[default]
     Serving,
-    /// On Raft's thread, as on a machine of two cores.
-    Single,
-    /// The product's default, for `make run`, the demo and the figures.
+    /// The product's default, for `make run`, the demo, the figures, and a few tests.
     ByCores,
 }
 
 impl NodeThreads {
     /// The environment variable for a node, or for a member that runs one.
     pub fn variable(self) -> Option<(&'static str, &'static str)> {
-        let count = match self {
-            NodeThreads::Serving => "2",
-            NodeThreads::Single => "0",
-            NodeThreads::ByCores => return None,
-        };
-        Some(("JOURNAL_SERVING_THREADS", count))
+        match self {
+            NodeThreads::Serving => Some(("JOURNAL_SERVING_THREADS", "2")),
+            NodeThreads::ByCores => None,
+        }
     }
 }
 

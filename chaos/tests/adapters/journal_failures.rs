@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use local_cluster::{Deployment, Recorder, Workload, eventually, let_pass};
+use local_cluster::{Deployment, NodeThreads, Recorder, Workload, eventually, let_pass};
 
 /// Four clients for each adapter write as fast as they can. They wait longer than an adapter's
 /// request timeout.
@@ -28,7 +28,8 @@ async fn wait_for_writes(recorder: &Recorder) {
 
 #[tokio::test]
 async fn killing_the_journals_leader_fails_and_repeats_no_write() {
-    let deployment = Deployment::standalone(2).start().await.unwrap();
+    let setup = Deployment::standalone(2).threads(NodeThreads::ByCores);
+    let deployment = setup.start().await.unwrap();
     let cluster = deployment.cluster();
     let journal = cluster
         .client()

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use local_cluster::members::{Engine, Program};
-use local_cluster::{Deployment, Recorder, Workload};
+use local_cluster::{Deployment, NodeThreads, Recorder, Workload};
 
 /// The recorder fails on a lost write, a stale read or a skipped event.
 #[tokio::test]
 async fn three_members_with_tls_serve_while_one_is_killed() {
-    let members = Deployment::drop_in(3).tls().start().await.unwrap();
+    let setup = Deployment::drop_in(3).threads(NodeThreads::ByCores);
+    let members = setup.tls().start().await.unwrap();
     let workload = Workload {
         pause: Duration::from_millis(200),
         readers: members.to_vec(),

@@ -9,7 +9,7 @@ use journal_client::{
     Cluster, Entry, Journal, MembershipChange, NodeStatus, ReadJournal, Refusal, RefusalReason,
     Superseded, TrimPolicy,
 };
-use local_cluster::{Timers, eventually};
+use local_cluster::{NodeThreads, Timers, eventually};
 use proto::journal::retirement_client::RetirementClient;
 use proto::journal::{DescribeRetiredRequest, RetireRequest};
 use proto::peer::peer_client::PeerClient;
@@ -52,6 +52,7 @@ impl Nodes {
             ])
             .args(flags);
         command.envs(Timers::Short.variables());
+        command.envs(NodeThreads::Serving.variable());
         command.args([
             format!("--name=n{node}"),
             format!("--listen={}", self.addresses[node]),
