@@ -110,7 +110,7 @@ pub fn too_many_deleted(keys: u64, most: u64) -> Status {
 /// The error for a request that adapters of the previous release could not apply.
 pub fn needs_level(level: u32) -> Status {
     Status::failed_precondition(format!(
-        "etcdserver: this request needs feature level {level}: upgrade all members, and then run `raise-level {level}`"
+        "etcdserver: this request needs feature level {level}: upgrade all members, and then run `etcd raise-level {level}` or `etcd-adapter raise-level {level}`"
     ))
 }
 
