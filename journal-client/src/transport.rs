@@ -294,7 +294,7 @@ pub fn channel(
 /// Spawns the tasks of a channel, and hands that of each connection to [`Connector::drive`].
 ///
 /// hyper does not say what a task is for. But the first one after a connect is the connection's,
-/// because calls need that. A test of the node's serving threads checks this order.
+/// because no call can start before that task exists. A test of the node's front checks this.
 struct ChannelExecutor {
     connector: Arc<dyn Connector>,
     has_connected: Arc<AtomicBool>,

@@ -1,10 +1,10 @@
 //! Spreads the leaders of the adapters' journals over the voters (leader balancing). It does no
 //! I/O. The caller passes in the time.
 //!
-//! A node runs Raft for all its journals on one thread, and leading takes about twice the time of following.
-//! So the node that leads most journals hands one to a voter that leads at least two fewer. Each
-//! such transfer lowers the sum of the squares of the counts, so the leaders come to rest. Only one
-//! node gives at a time, because several could otherwise overload the same voter.
+//! A node runs Raft for all its journals on one thread, and leading takes about twice the time of
+//! following. So the node that leads most journals hands one to a voter that leads at least two
+//! fewer. Each such transfer lowers the sum of the squares of the counts, so the leaders come to
+//! rest. Only one node gives at a time, because several could otherwise overload the same voter.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
