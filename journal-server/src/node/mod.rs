@@ -27,7 +27,6 @@ mod synced_catalogue;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use proto::peer::NodeHealth;
@@ -47,7 +46,7 @@ use crate::node::exchange::checks::FailureDetector;
 use crate::node::forming::ClusterFormer;
 use crate::node::last_resort::LastResortLeaderHandoff;
 use crate::node::links::{PeerReachability, WorseLinks};
-use crate::node::peer_disks::{PeerDisks, PeerStatusReport};
+use crate::node::peer_disks::{PeerDisks, PeerStatusReport, SILENCE};
 use crate::node::spread::{LeaderBalancer, LeadershipsPerNode};
 use crate::process::disk::{DiskHealth, NodeDisk, SpaceLevel, UrgentRateLimit};
 use crate::process::env::WallClock;
@@ -87,9 +86,23 @@ pub struct LocalNode {
 struct Handover {
     /// Notified when an entry arrives that another leader would admit.
     wanted: Notify,
-    /// Set if the last transfer failed. While it is set, entries are refused for lack of space
-    /// instead of being redirected to the next leader, because clients must not retry for ever.
-    failed: AtomicBool,
+    /// When the first of the transfers began that have failed in a row.
+    failing_since: Mutex<Option<Instant>>,
+}
+
+impl Handover {
+    fn on_attempt(&self, began: Instant, has_failed: bool) {
+        let mut since = self.failing_since.lock();
+        *since = has_failed.then(|| since.unwrap_or(began));
+    }
+
+    /// Whether entries are refused for lack of space instead of being redirected to the next
+    /// leader, because clients must not retry for ever. One failure is not enough, because a
+    /// successor is chosen by reports that may be as old as [`SILENCE`].
+    fn is_stuck(&self, now: Instant) -> bool {
+        let since = *self.failing_since.lock();
+        since.is_some_and(|since| now - since >= SILENCE)
+    }
 }
 
 /// Whether this node was removed from its cluster. Its own copy of the catalogue cannot tell,
@@ -319,7 +332,7 @@ impl LocalNode {
     fn lacks_space(&self, urgent: bool) -> Option<Refusal> {
         let own = self.disk.space_level();
         let peer_disks = self.peer_disks.lock();
-        if peer_disks.can_take_over(own, urgent) && !self.handover.failed.load(Ordering::Relaxed) {
+        if peer_disks.can_take_over(own, urgent) && !self.handover.is_stuck(Instant::now()) {
             // Wake the maintenance loop, which transfers the leadership. The refusal `moved` makes
             // the client send the entry again, and find the next leader.
             self.handover.wanted.notify_one();
@@ -341,14 +354,15 @@ impl LocalNode {
     /// If only this node is short of disk space, transfers its leaderships to nodes that have
     /// enough.
     async fn transfer_when_short_of_space(&self, groups: &RaftGroups) {
-        let callable = self.links.lock().callable(Instant::now());
+        let began = Instant::now();
+        let callable = self.links.lock().callable(began);
         let is_fit = |id| self.peer_disks.lock().has_space_to_lead(id) && callable.contains(&id);
-        let failed = self
+        let has_failed = self
             .peer_disks
             .lock()
             .can_take_over(self.disk.space_level(), false)
             && !groups.hand_over(is_fit).await;
-        self.handover.failed.store(failed, Ordering::Relaxed);
+        self.handover.on_attempt(began, has_failed);
     }
 
     /// If another voter has better links, begins to transfer this node's leaderships there.
@@ -628,5 +642,22 @@ impl NodeAdmission for LocalNode {
 
     fn on_admitted(&self, bytes: usize) {
         self.disk.count(bytes as u64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handover_is_stuck_only_after_failures_for_as_long_as_a_report_counts() {
+        let handover = Handover::default();
+        let start = Instant::now();
+        handover.on_attempt(start, true);
+        assert!(!handover.is_stuck(start + SILENCE / 2));
+        handover.on_attempt(start + SILENCE / 2, true);
+        assert!(handover.is_stuck(start + SILENCE));
+        handover.on_attempt(start + SILENCE, false);
+        assert!(!handover.is_stuck(start + 2 * SILENCE));
     }
 }
