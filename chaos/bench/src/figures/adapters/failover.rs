@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use journal_client::transport::TcpConnector;
 use journal_client::{ClientSettings, Cluster, ReadJournal};
+use local_cluster::members::Program;
 use local_cluster::{Deployment, Signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -17,6 +18,39 @@ use super::scene;
 
 /// How long the first of two frozen leaders stays frozen.
 const FROZEN_FOR: Duration = Duration::from_secs(8);
+
+/// Timers that are a quarter to a half of etcd's defaults. They suit a fast and quiet network.
+const SHORT_TIMERS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=250"];
+
+/// The servers that a fault hits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Servers {
+    Default(Side),
+    EtcdWithShortTimers,
+}
+
+impl Servers {
+    const ALL: [Servers; 4] = [
+        Servers::Default(Side::DropIn),
+        Servers::Default(Side::Standalone),
+        Servers::Default(Side::Etcd),
+        Servers::EtcdWithShortTimers,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Servers::Default(side) => side.name(),
+            Servers::EtcdWithShortTimers => "etcd with short timers",
+        }
+    }
+
+    fn side(self) -> Side {
+        match self {
+            Servers::Default(side) => side,
+            Servers::EtcdWithShortTimers => Side::Etcd,
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -55,39 +89,44 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         if !plan.wants(&[fault.name()]) {
             continue;
         }
-        for side in [Side::DropIn, Side::Standalone, Side::Etcd] {
-            let part = format!("{}, {}", fault.name(), side.name());
+        for servers in Servers::ALL {
+            let part = format!("{}, {}", fault.name(), servers.name());
             print_step(format!("{part}: {} faults", plan.kills));
-            let result = single_faults(plan, side, fault, table).await;
+            let result = single_faults(plan, servers, fault, table).await;
             table.record_part(&part, result);
             if fault == Fault::Frozen {
                 print_step(format!("{part}: {} frozen successors", plan.pairs));
-                let result = frozen_successors(plan, side, table).await;
+                let result = frozen_successors(plan, servers, table).await;
                 table.record_part(&part, result);
             }
         }
     }
 }
 
-async fn start(plan: &Plan, side: Side) -> anyhow::Result<Deployment> {
-    match side {
-        Side::DropIn => {
+async fn start(plan: &Plan, servers: Servers) -> anyhow::Result<Deployment> {
+    match servers {
+        Servers::Default(Side::DropIn) => {
             let setup = Deployment::drop_in(3).product_defaults();
             setup.below(&plan.dir).start().await
         }
         // One adapter is enough, because no fault hits it.
-        Side::Standalone => scene::adapters(plan, 1).await,
-        Side::Etcd => scene::etcd(plan, &stock(plan)?).await,
+        Servers::Default(Side::Standalone) => scene::adapters(plan, 1).await,
+        Servers::Default(Side::Etcd) => scene::etcd(plan, &stock(plan)?).await,
+        Servers::EtcdWithShortTimers => {
+            let setup = scene::etcd_setup(plan, &stock(plan)?).flags(SHORT_TIMERS);
+            setup.start_as(Program::Stock).await
+        }
     }
 }
 
 async fn single_faults(
     plan: &Plan,
-    side: Side,
+    servers: Servers,
     fault: Fault,
     table: &mut Table,
 ) -> anyhow::Result<()> {
-    let scene = start(plan, side).await?;
+    let side = servers.side();
+    let scene = start(plan, servers).await?;
     let recorder = scene.record();
     let mut trials = Vec::new();
     for _ in 0..plan.kills {
@@ -97,15 +136,16 @@ async fn single_faults(
         reboot(&scene, leader).await?;
     }
     recorder.check(&scene).await?;
-    report(side, fault, side.name().into(), &trials, table)
+    report(side, fault, servers.name().into(), &trials, table)
 }
 
 /// Measures the second of two freezes. Each trial has a new cluster, because a leader that returns
 /// uses up the rate limit for processes that were only busy.
-async fn frozen_successors(plan: &Plan, side: Side, table: &mut Table) -> anyhow::Result<()> {
+async fn frozen_successors(plan: &Plan, servers: Servers, table: &mut Table) -> anyhow::Result<()> {
+    let side = servers.side();
     let mut trials = Vec::new();
     for _ in 0..plan.pairs {
-        let scene = start(plan, side).await?;
+        let scene = start(plan, servers).await?;
         let recorder = scene.record();
         let first = leader(&scene, side).await?;
         let load = start_load(&scene, first).await;
@@ -126,7 +166,7 @@ async fn frozen_successors(plan: &Plan, side: Side, table: &mut Table) -> anyhow
         reboot(&scene, successor).await?;
         recorder.check(&scene).await?;
     }
-    let case = format!("{}, successor", side.name());
+    let case = format!("{}, successor", servers.name());
     report(side, Fault::Frozen, case, &trials, table)
 }
 
