@@ -1,6 +1,6 @@
 //! The figures. A figure is one measurement that a user would ask for, usually with a target, and
-//! often with a value for each deployment. There are at most 37, so a new one replaces an old one. This
-//! module measures the figures and writes them as a table.
+//! often with a value for each deployment. They should stay few, so look for one that a new one can
+//! replace. This module measures the figures and writes them as a table.
 //!
 //! Each figure has one line in the table, which also says how the figure was measured. A figure
 //! that cannot be measured on this machine counts as skipped, never as passed.

@@ -4,6 +4,7 @@
 
 mod failover;
 mod flood;
+mod growth;
 mod loads;
 mod recover;
 pub(super) mod scene;
@@ -26,6 +27,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         table.record_part("calls through kube-apiserver", result);
     }
     failover::measure(plan, table).await;
+    growth::measure(plan, table).await;
     if plan.wants(&[zones::NAME]) {
         let result = zones::measure(plan, table).await;
         table.record_part("Kubernetes in zones", result);
