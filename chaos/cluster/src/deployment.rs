@@ -277,9 +277,14 @@ impl Setup {
         } else {
             (None, None)
         };
+        let own_blocks = u16::try_from(self.servers)?.div_ceil(NODES_MAX).max(1);
         let blocks = if self.kinds.is_empty() {
-            1
+            own_blocks
         } else {
+            ensure!(
+                own_blocks == 1,
+                "the kinds need the further blocks of ports"
+            );
             1 + KINDS.len() as u16
         };
         let mut deployment = Deployment {

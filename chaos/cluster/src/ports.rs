@@ -25,6 +25,7 @@ const BLOCKS: u16 = 200;
 #[derive(Debug)]
 pub struct Ports {
     first: u16,
+    blocks: u16,
     /// The reservations: abstract Unix sockets that are named after the blocks. The kernel releases
     /// a name when this process ends, even after a crash.
     _claims: Vec<UnixListener>,
@@ -45,7 +46,11 @@ impl Ports {
             let first = FIRST + block * BLOCK;
             let claims = (0..count).map(|next| claim_block(first + next * BLOCK));
             if let Some(_claims) = claims.collect() {
-                return Ok(Ports { first, _claims });
+                return Ok(Ports {
+                    first,
+                    blocks: count,
+                    _claims,
+                });
             }
         }
         Err(io::Error::new(
@@ -58,6 +63,7 @@ impl Ports {
     pub fn at(first: u16) -> Ports {
         Ports {
             first,
+            blocks: 1,
             _claims: Vec::new(),
         }
     }
@@ -68,10 +74,8 @@ impl Ports {
 
     /// Returns the port with index `which` among the ports of node `node`. Both are counted from 0.
     pub fn of(&self, node: usize, which: u16) -> u16 {
-        assert!(
-            node < NODES_MAX as usize,
-            "a cluster has at most {NODES_MAX} nodes"
-        );
+        let nodes_max = usize::from(self.blocks * NODES_MAX);
+        assert!(node < nodes_max, "these ports serve {nodes_max} nodes");
         assert!(which < PER_NODE, "a node has {PER_NODE} ports");
         self.first + node as u16 * PER_NODE + which
     }
