@@ -227,7 +227,7 @@ impl Producer {
     /// takes the first member of its name, so no other record changes even if names are equal.
     async fn begin(journal: Arc<dyn Journal>, state: &MvccState) -> anyhow::Result<Producer> {
         let member = state.members().next().context("etcd has no member")?;
-        let hello = encode(&EntryBody::hello(Hello {
+        let hello = encode_for_new_journal(&EntryBody::hello(Hello {
             name: member.name.clone(),
             peer_urls: member.peer_urls.clone(),
             client_urls: member.client_urls.clone(),
@@ -236,7 +236,7 @@ impl Producer {
             replaces: Position::NONE,
             level: LEVEL,
             node: None,
-        }));
+        }))?;
         let from = journal.check_tail().await?.tail;
         let entry_bytes_max = journal.describe().await?.entry_bytes_max;
         append_at_least_once(&*journal, &hello).await?;
@@ -277,16 +277,27 @@ impl Producer {
 
     async fn append_entry(&mut self, commands: Vec<Command>) -> anyhow::Result<Position> {
         self.seq += 1;
-        let payload = encode(&EntryBody {
+        let payload = encode_for_new_journal(&EntryBody {
             producer: self.id,
             seq: self.seq,
             status_report: None,
             commands,
             callers: Vec::new(),
-        });
+        })?;
         ensure!(payload.len() as u64 <= self.entry_bytes_max, TOO_LARGE);
         append_at_least_once(&*self.journal, &payload).await
     }
+}
+
+/// The feeder bypasses the proposer, which checks the feature level. A new journal is at level 1,
+/// and some of the members that will read it may know no other.
+fn encode_for_new_journal(body: &EntryBody) -> anyhow::Result<Bytes> {
+    let level = body.level();
+    ensure!(
+        level == 1,
+        "etcd's data needs feature level {level}, but a migration can use only level 1"
+    );
+    Ok(encode(body))
 }
 
 /// Repeats an append until it is acknowledged. The time limits of the attempt end the job.

@@ -52,7 +52,10 @@ pub fn first_entry(generation: u64, revision: Revision, now_ms: u64) -> EntryBod
         );
         raise = RAISE_WITHOUT_CLOCK;
     }
-    EntryBody::restored(generation, raise)
+    let entry = EntryBody::restored(generation, raise);
+    // This entry bypasses the proposer's check of the level, and may follow a backup of any level.
+    debug_assert_eq!(entry.level(), 1);
+    entry
 }
 
 /// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.
