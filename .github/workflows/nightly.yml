@@ -23,7 +23,7 @@ jobs:
         run: echo "parts=$(.ci/test/soak --list | jq -cnR '[inputs]')" >> "$GITHUB_OUTPUT"
 
   # Each part has a job of its own, because GitHub ends a job after six hours. Each draws new seeds, and prints the first.
-  # Two of the parts are etcd's robustness tests, and the part `races` is 200 rounds of `make repeat`.
+  # Two of the parts are etcd's robustness tests, and the part `races` is 50 rounds of `make repeat`.
   soak:
     needs: soak-parts
     runs-on: ubuntu-24.04
