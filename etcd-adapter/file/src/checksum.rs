@@ -1,7 +1,7 @@
 //! The checksum at the end of a snapshot file.
 
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use etcd_state::mvcc::MvccState;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 /// With this metadata key, a call of Snapshot gets a file that ends in a
 /// [`RunningChecksum::crc32c`].

@@ -224,7 +224,7 @@ impl Default for ServerTlsOptions {
     fn default() -> Self {
         ServerTlsOptions {
             versions: rustls::ALL_VERSIONS.to_vec(),
-            suites: rustls::crypto::ring::ALL_CIPHER_SUITES.to_vec(),
+            suites: rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES.to_vec(),
         }
     }
 }
@@ -547,11 +547,8 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     Ok(certificates)
 }
 
-/// The cryptography of all TLS connections.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, but aws-lc takes minutes to compile (ADR 32)"
-)]
+/// The cryptography of all TLS connections. Like Go, it prefers the post-quantum key exchange
+/// `X25519MLKEM768`.
 pub fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    rustls::crypto::aws_lc_rs::default_provider()
 }

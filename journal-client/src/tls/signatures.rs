@@ -11,7 +11,7 @@ use openssl::rsa::Padding;
 use openssl::sign::{RsaPssSaltlen, Verifier};
 use openssl::x509::X509;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::ring::sign::any_supported_type;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::sign::{Signer, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureAlgorithm, SignatureScheme};

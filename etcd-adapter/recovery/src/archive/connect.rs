@@ -45,7 +45,7 @@ impl ObjectStoreClients {
 
     /// Also returns the archive's prefix in the store.
     pub fn open(place: &str, variables: &Variables) -> anyhow::Result<(ObjectStoreClients, Path)> {
-        // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an
+        // The HTTP client takes the process's default provider. The call fails harmlessly if an
         // earlier `open` has installed it already.
         let _ = journal_client::tls::provider().install_default();
         let cannot_open = || format!("cannot open the archive {place}");

@@ -1,4 +1,4 @@
-//! Encryption of an archive's objects, with AES-256-GCM as `ring` implements it.
+//! Encryption of an archive's objects, with AES-256-GCM as aws-lc-rs implements it.
 //!
 //! ```text
 //! MARK (8 bytes) | the key's id (8) | a random nonce (12) | the ciphertext | its tag (16)
@@ -16,11 +16,11 @@ use std::fs::File;
 use std::io::Read;
 
 use anyhow::{Context, anyhow, ensure};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::rand::{SystemRandom, generate};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::digest::{SHA256, digest};
-use ring::rand::{SystemRandom, generate};
 
 /// Names the key file. It is a variable like the storage's credentials, so that every command takes
 /// it in the same way.

@@ -8,11 +8,11 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use etcd_replica::env::RandomSource;
 use etcd_state::command::Caller;
-use ring::hmac;
 use tokio::time::Instant;
 use tonic::Status;
 

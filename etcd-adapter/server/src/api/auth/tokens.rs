@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use etcd_replica::env::{RandomSource, WallClock};
 use etcd_state::command::{AuthCommand, Caller, Command};
 use etcd_state::mvcc::{AuthRefusal, AuthState, CommandRefusal};
 use parking_lot::Mutex;
-use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use tonic::Status;
 
