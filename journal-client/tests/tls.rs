@@ -7,15 +7,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use journal_client::tls::{CertificateRole, Reloading, TlsIdentity};
+use journal_client::tls::{
+    CertificateRole, ClientCertRequirements, Reloading, ServerTlsFiles, ServerTlsOptions,
+    TlsIdentity,
+};
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{Connector, TcpConnector, TlsFiles};
 use openssl::asn1::Asn1Time;
 use openssl::hash::MessageDigest;
-use openssl::pkey::PKey;
+use openssl::pkey::{PKey, Private};
+use openssl::rsa::Rsa;
 use openssl::x509::extension::SubjectAlternativeName;
 use openssl::x509::{X509, X509Name};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rustls::SupportedProtocolVersion;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -123,6 +128,54 @@ async fn both_sides_need_a_certificate_of_the_same_authority() {
     assert!(
         connects(&connector(&anonymous), &address).await.is_err(),
         "a client without a certificate was accepted"
+    );
+}
+
+#[tokio::test]
+async fn both_sides_prefer_the_post_quantum_key_exchange() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = authority();
+    let files = identity(dir.path(), "both", &["127.0.0.1"], &ca, &ca);
+    let address = echo(files.clone()).await;
+    let config = files.client_config(CertificateRole::Node).unwrap();
+    let stream = tokio::net::TcpStream::connect(&address).await.unwrap();
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    let name = "127.0.0.1".try_into().unwrap();
+    let stream = connector.connect(name, stream).await.unwrap();
+    let group = stream.get_ref().1.negotiated_key_exchange_group();
+    assert_eq!(group.unwrap().name(), rustls::NamedGroup::X25519MLKEM768);
+}
+
+/// rustls cannot read such a certificate, so its host must be checked without rustls.
+#[tokio::test]
+async fn a_server_certificate_may_have_a_critical_policy() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = authority();
+    let files = identity(dir.path(), "both", &[], &ca, &ca);
+    let TlsIdentity { cert, key } = files.identity.as_ref().unwrap();
+    let key = KeyPair::from_pem(&std::fs::read_to_string(key).unwrap()).unwrap();
+    let one_policy = vec![0x30, 6, 0x30, 4, 6, 2, 0x2a, 3];
+    let mut policies = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 32], one_policy);
+    policies.set_criticality(true);
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "both");
+    params.custom_extensions = vec![policies];
+    std::fs::write(cert, params.signed_by(&key, &ca).unwrap().pem()).unwrap();
+
+    let address = echo(files.clone()).await;
+    connects(&connector(&files), &address).await.unwrap();
+    let other_host = TlsFiles {
+        server_name: Some("127.0.0.2".into()),
+        ..files
+    };
+    let refused = connects(&connector(&other_host), &address).await;
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .contains("not valid for name")
     );
 }
 
@@ -350,7 +403,10 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
 /// is of version 3. Without one, it is of version 1, as `openssl x509 -req` creates without
 /// `-extfile`.
 fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> TlsFiles {
-    let key = PKey::ec_gen("secp521r1").unwrap();
+    self_signed(PKey::ec_gen("secp521r1").unwrap(), dir, name, host)
+}
+
+fn self_signed(key: PKey<Private>, dir: &Path, name: &str, host: Option<&str>) -> TlsFiles {
     let mut subject = X509Name::builder().unwrap();
     subject.append_entry_by_text("CN", name).unwrap();
     let subject = subject.build();
@@ -378,11 +434,9 @@ fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> TlsFiles {
         key: dir.join(format!("{name}.key")),
     };
     std::fs::write(&files.cert, builder.build().to_pem().unwrap()).unwrap();
-    std::fs::write(
-        &files.key,
-        key.ec_key().unwrap().private_key_to_pem().unwrap(),
-    )
-    .unwrap();
+    let pem = key.ec_key().and_then(|it| it.private_key_to_pem());
+    let pem = pem.or_else(|_| key.private_key_to_pem_pkcs8());
+    std::fs::write(&files.key, pem.unwrap()).unwrap();
     TlsFiles {
         ca: files.cert.clone(),
         identity: Some(files),
@@ -419,17 +473,31 @@ async fn both_sides_may_have_p521_keys_and_a_client_version_1() {
     );
 }
 
-/// Certificates are public, so a client must prove that it has the key.
+/// Certificates are public, so a client must prove that it has the key. Each library checks one of
+/// these keys, and each version of TLS has its own check.
 #[tokio::test]
 async fn a_certificate_without_its_key_is_refused() {
+    for version in rustls::ALL_VERSIONS {
+        needs_its_key(version, || PKey::ec_gen("secp521r1").unwrap()).await;
+        needs_its_key(version, || Rsa::generate(1024).unwrap().try_into().unwrap()).await;
+    }
+}
+
+async fn needs_its_key(version: &'static SupportedProtocolVersion, key: fn() -> PKey<Private>) {
     let dir = tempfile::tempdir().unwrap();
     let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
-    let [client, thief] = ["client", "thief"].map(|name| self_signed_p521(dir.path(), name, None));
-    let address = echo(TlsFiles {
-        ca: client.ca.clone(),
-        ..server.clone()
-    })
-    .await;
+    let [client, thief] =
+        ["client", "thief"].map(|name| self_signed(key(), dir.path(), name, None));
+    let only_this_version = ServerTlsFiles {
+        identity: server.identity.clone().unwrap(),
+        clients: Some(ClientCertRequirements::of(client.ca.clone())),
+        options: ServerTlsOptions {
+            versions: vec![version],
+            ..ServerTlsOptions::default()
+        },
+    };
+    let acceptor =
+        tokio_rustls::TlsAcceptor::from(Arc::new(only_this_version.server_config(&[]).unwrap()));
     let connects_with_key_of = async |holder: &TlsFiles| {
         let mut config = TlsFiles {
             ca: server.ca.clone(),
@@ -446,13 +514,10 @@ async fn a_certificate_without_its_key_is_refused() {
         let chain = vec![CertificateDer::from_pem_file(&client.ca).unwrap()];
         config.client_auth_cert_resolver =
             Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
-        let stream = tokio::net::TcpStream::connect(&address).await?;
-        let name = "127.0.0.1".try_into().unwrap();
-        let mut stream = tokio_rustls::TlsConnector::from(Arc::new(config))
-            .connect(name, stream)
-            .await?;
-        stream.write_u8(42).await?;
-        stream.read_u8().await
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let connecting = connector.connect("127.0.0.1".try_into().unwrap(), near);
+        tokio::join!(acceptor.accept(far), connecting).0.map(drop)
     };
     assert!(connects_with_key_of(&client).await.is_ok());
     assert!(connects_with_key_of(&thief).await.is_err());

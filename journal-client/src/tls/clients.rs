@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::verify_server_name;
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme,
@@ -14,9 +12,10 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::go_rules::{self, Usage};
 use super::roles::{self, CertificateRole};
-use super::trust::TrustedAuthorities;
-use super::{TlsError, TlsIdentity, read_certificates, signatures};
+use super::trust::{PresentedChain, TrustedAuthorities};
+use super::{TlsError, TlsIdentity, parse, read_certificates, signatures};
 
 /// What a server requires of a client's certificate.
 #[derive(Debug, Clone, PartialEq)]
@@ -61,12 +60,8 @@ impl ClientCertRequirements {
 
 /// Whether a certificate's subject alternative names cover one of these host names or IP addresses.
 pub fn is_valid_for(certificate: &CertificateDer<'_>, hosts: &[ServerName<'_>]) -> bool {
-    let Ok(certificate) = ParsedCertificate::try_from(certificate) else {
-        return false;
-    };
-    hosts
-        .iter()
-        .any(|host| verify_server_name(&certificate, host).is_ok())
+    parse(certificate)
+        .is_some_and(|own| hosts.iter().any(|host| go_rules::is_valid_for(&own, host)))
 }
 
 /// The common name of a certificate's subject. If there are several, the last one counts, as in Go.
@@ -84,7 +79,7 @@ fn is_for_servers(der: &[u8]) -> bool {
     };
     certificate
         .extended_key_usage()
-        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
+        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.any || usage.value.server_auth))
 }
 
 /// Checks the other end's certificate against everything that [`ClientCertRequirements`] requires.
@@ -152,7 +147,12 @@ impl ClientCertVerifier for CertificateVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.trust.verify_client(end_entity, intermediates, now)?;
+        self.trust.verify(PresentedChain {
+            leaf: end_entity,
+            intermediates,
+            usage: Usage::Client,
+            now,
+        })?;
         self.check_names(end_entity)?;
         if !self.clients.servers_only || is_for_servers(end_entity) {
             Ok(ClientCertVerified::assertion())

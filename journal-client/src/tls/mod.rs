@@ -8,6 +8,7 @@
 //! keep the certificates they were made with.
 
 mod clients;
+mod go_rules;
 mod handshakes;
 mod read_ahead;
 mod refused;

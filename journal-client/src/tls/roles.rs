@@ -113,14 +113,8 @@ pub fn names(der: &[u8]) -> Result<Vec<String>, String> {
         .map_err(|error| error.to_string())?;
     let alternatives = alternatives
         .iter()
-        .flat_map(|extension| &extension.value.general_names);
-    let alternatives = alternatives.filter_map(|name| match name {
-        GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
-            Some((*name).to_owned())
-        }
-        GeneralName::IPAddress(bytes) => ip(bytes).map(|address| address.to_string()),
-        _ => None,
-    });
+        .flat_map(|extension| &extension.value.general_names)
+        .filter_map(name_text);
     let mut names = Vec::new();
     for name in common.chain(alternatives) {
         if !name.is_empty() && !names.contains(&name) {
@@ -130,7 +124,18 @@ pub fn names(der: &[u8]) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-fn ip(bytes: &[u8]) -> Option<IpAddr> {
+/// An alternative name as text, if its form has one.
+pub(super) fn name_text(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
+            Some((*name).to_owned())
+        }
+        GeneralName::IPAddress(bytes) => ip(bytes).map(|address| address.to_string()),
+        _ => None,
+    }
+}
+
+pub(super) fn ip(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))

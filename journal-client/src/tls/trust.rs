@@ -1,64 +1,66 @@
-//! Validates certificate chains, so that a certificate that works with etcd works here (ADR 32).
+//! Validates certificate chains, so that etcd's verdict on a certificate is also ours (ADR 32).
 //!
-//! rustls decides. Its refusal stands, unless the chain needs a certificate that Go accepts and
-//! rustls cannot handle: one that `unusual.rs` lists, or a leaf that is trusted itself. Only then
-//! does OpenSSL decide. It cannot decide alone, because it takes a certificate for self-signed if
-//! that has the name of its issuer.
+//! A library finds a chain and checks its signatures, and `go_rules` then judges that chain. The
+//! library is rustls's verifier, webpki. Its refusal stands, unless the chain is of a kind that Go
+//! accepts and webpki cannot handle, which `unusual.rs` lists. Only then is OpenSSL asked.
 
+use std::cell::Cell;
+use std::collections::HashSet;
 use std::fmt;
 use std::path::Path;
+use std::ptr;
 use std::sync::Arc;
 
 use openssl::error::ErrorStack;
 use openssl::stack::Stack;
-use openssl::x509::store::{X509Store, X509StoreBuilder};
-use openssl::x509::verify::{X509VerifyFlags, X509VerifyParam};
-use openssl::x509::{
-    CrlStatus, X509, X509Crl, X509ExtendedKeyUsage, X509Ref, X509StoreContext, X509VerifyResult,
-};
+use openssl::x509::store::X509StoreBuilder;
+use openssl::x509::verify::X509VerifyFlags;
+use openssl::x509::{X509, X509StoreContext, X509VerifyResult};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls_pki_types::{
+    CertificateDer, CertificateRevocationListDer, ServerName, TrustAnchor, UnixTime,
+};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
+use x509_parser::num_bigint::BigUint;
+use x509_parser::parse_x509_crl;
 
 use super::clients::CertificateVerifier;
-use super::unusual::{
-    ChainPlace, RUSTLS_DEPTH_MAX, constrains_names, has_unusual_name, is_unusual,
-};
-use super::{TlsError, parse, provider, read_certificates, signatures};
+use super::go_rules::{self, BrokenRule, Usage};
+use super::unusual::is_unusual_chain;
+use super::{TlsError, parse, provider, read_certificates, roles, signatures};
 
 /// Maximum number of certificates after the leaf that OpenSSL reads. It limits the time that a
 /// stranger can make this process spend on parsing.
 const INTERMEDIATES_MAX: usize = 10;
-/// OpenSSL's security level. 1 refuses what Go refuses: signatures with MD5 or SHA-1, and RSA keys
-/// below 1024 bits.
-const SECURITY_LEVEL: i32 = 1;
 
 /// The authorities of one file, and their revocation lists.
 pub(super) struct TrustedAuthorities {
-    /// The authorities for rustls. It would let any of them issue certificates, so only those with
-    /// `CA:TRUE` are here.
-    roots: Arc<RootCertStore>,
-    /// rustls's verifier of clients. `None` if `roots` is empty.
-    clients: Option<Arc<dyn ClientCertVerifier>>,
-    for_openssl: Vec<OpenSslAuthority>,
+    authorities: Vec<Authority>,
     /// The names of all authorities. A client chooses its certificate by them.
     pub subjects: Vec<DistinguishedName>,
-    revoked: Vec<X509Crl>,
+    /// Serial numbers. As with etcd, a number is revoked whichever authority has issued it.
+    revoked: HashSet<BigUint>,
 }
 
-/// Each authority has a store of its own, because OpenSSL tries only the first of several
-/// authorities with the same name.
-struct OpenSslAuthority {
+struct Authority {
     certificate: CertificateDer<'static>,
-    store: X509Store,
-    is_unusual: bool,
+    subject: Vec<u8>,
+    /// `None` if webpki cannot read the certificate.
+    anchor: Option<TrustAnchor<'static>>,
+}
+
+/// What the other side of a handshake has sent, and what it must be valid for.
+#[derive(Clone, Copy)]
+pub(super) struct PresentedChain<'a> {
+    pub leaf: &'a CertificateDer<'a>,
+    /// In any order, and perhaps with certificates that the chain does not need.
+    pub intermediates: &'a [CertificateDer<'a>],
+    pub usage: Usage,
+    pub now: UnixTime,
 }
 
 impl fmt::Debug for TrustedAuthorities {
@@ -71,260 +73,223 @@ impl fmt::Debug for TrustedAuthorities {
 
 impl TrustedAuthorities {
     pub fn read(ca: &Path, revoked: Option<&Path>) -> Result<TrustedAuthorities, TlsError> {
-        let unusable = |why: &dyn fmt::Display| TlsError::Authority {
-            ca: ca.to_owned(),
-            why: why.to_string(),
-        };
-        let mut roots = RootCertStore::empty();
-        let mut for_openssl = Vec::new();
-        let mut subjects = Vec::new();
-        for der in read_certificates(ca)? {
-            for_openssl.push(OpenSslAuthority {
-                certificate: der.clone(),
-                store: store_of(&der).map_err(|why| unusable(&why))?,
-                is_unusual: is_unusual(&der, ChainPlace::Authority),
+        let mut authorities = Vec::new();
+        for certificate in read_certificates(ca)? {
+            let parsed = parse(&certificate).ok_or_else(|| TlsError::Authority {
+                ca: ca.to_owned(),
+                why: "a certificate is malformed".into(),
+            })?;
+            let anchor = webpki::anchor_from_trusted_cert(&certificate);
+            authorities.push(Authority {
+                subject: parsed.subject().as_raw().to_vec(),
+                anchor: anchor.ok().map(|it| it.to_owned()),
+                certificate,
             });
-            let parsed = parse(&der).ok_or_else(|| unusable(&"a certificate is malformed"))?;
-            subjects.push(DistinguishedName::from(parsed.subject().as_raw().to_vec()));
-            if parsed.is_ca() && may_sign(&der) {
-                // An authority that rustls cannot read is left to OpenSSL.
-                roots.add_parsable_certificates([der.clone()]);
-            }
         }
-        let roots = Arc::new(roots);
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider().into())
-            .build()
-            .ok();
-        let revoked = revoked.map(read_revoked).transpose()?.unwrap_or_default();
         Ok(TrustedAuthorities {
-            roots,
-            clients,
-            for_openssl,
-            subjects,
-            revoked,
+            subjects: (authorities.iter().map(|it| it.subject.clone().into())).collect(),
+            authorities,
+            revoked: revoked.map(read_revoked).transpose()?.unwrap_or_default(),
         })
     }
 
-    pub fn verify_client(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let issuers = issuers_among(intermediates);
-        let by_rustls = match &self.clients {
-            Some(clients) => clients.verify_client_cert(leaf, &issuers, now).map(drop),
-            None => Err(CertificateError::UnknownIssuer.into()),
-        };
-        self.conclude(
-            by_rustls,
-            leaf,
-            intermediates,
-            X509ExtendedKeyUsage::SSL_CLIENT,
-        )
-    }
-
-    fn verify_server(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let parsed = ParsedCertificate::try_from(leaf)?;
-        let algorithms = provider().signature_verification_algorithms.all;
-        let by_rustls = verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &self.roots,
-            &issuers_among(intermediates),
-            now,
-            algorithms,
-        );
-        self.conclude(
-            by_rustls,
-            leaf,
-            intermediates,
-            X509ExtendedKeyUsage::SSL_SERVER,
-        )?;
-        verify_server_name(&parsed, name)
-    }
-
-    /// Refuses a revoked certificate, and lets OpenSSL decide on an unusual chain that rustls has
-    /// refused.
-    fn conclude(
-        &self,
-        by_rustls: Result<(), Error>,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        usage: X509ExtendedKeyUsage,
-    ) -> Result<(), Error> {
-        if by_rustls.is_ok() && self.revoked.is_empty() {
-            return Ok(());
+    pub fn verify(&self, presented: PresentedChain<'_>) -> Result<(), CertificateError> {
+        let mut issuer_names = HashSet::new();
+        for der in presented.intermediates.iter().chain([presented.leaf]) {
+            let certificate = go_rules::read_presented(der).map_err(other)?;
+            (!self.revoked.contains(&certificate.serial)).ok_or(CertificateError::Revoked)?;
+            issuer_names.insert(certificate.issuer().as_raw().to_vec());
         }
-        if intermediates.len() > INTERMEDIATES_MAX {
-            return Err(Error::General("the certificate chain is too long".into()));
+        // A leaf that is trusted itself needs no signature.
+        let all = || self.authorities.iter();
+        if all().any(|it| it.certificate == *presented.leaf) {
+            return go_rules::check_chain(&[presented.leaf], presented.usage, presented.now)
+                .map_err(other);
         }
-        let malformed = |_: ErrorStack| Error::from(CertificateError::BadEncoding);
-        if !self.revoked.is_empty() {
-            for der in intermediates.iter().chain([leaf]) {
-                if self.is_revoked(&X509::from_der(der).map_err(malformed)?) {
-                    return Err(CertificateError::Revoked.into());
-                }
-            }
-        }
-        let Err(refused) = by_rustls else {
+        let named: Vec<_> = all()
+            .filter(|it| issuer_names.contains(&it.subject))
+            .collect();
+        let Err(mut refusal) = verify_with_webpki(&named, presented) else {
             return Ok(());
         };
-        let decided = self.decide_unusual(leaf, intermediates, usage);
-        match (decided.map_err(malformed)?, &refused) {
-            (Some(Ok(())), _) => Ok(()),
-            // This error of rustls is preferred, because it names the times.
-            (_, Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => Err(refused),
-            (Some(Err(why)), _) => Err(why.into()),
-            (None, _) => Err(refused),
+        if presented.intermediates.len() > INTERMEDIATES_MAX {
+            return Err(refusal);
         }
-    }
-
-    /// As with etcd, a list counts even if it is overdue, and its signature is not checked, because
-    /// the operator has named its file.
-    fn is_revoked(&self, certificate: &X509) -> bool {
-        self.revoked
-            .iter()
-            .any(|list| matches!(list.get_by_cert(certificate), CrlStatus::Revoked(_)))
-    }
-
-    /// OpenSSL's decision. `None` if it was not asked, or has found only an ordinary chain. So an
-    /// unusual certificate that the chain does not need overrules nothing.
-    fn decide_unusual(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        usage: X509ExtendedKeyUsage,
-    ) -> Result<Option<Result<(), CertificateError>>, ErrorStack> {
-        let is_leaf_unusual = is_unusual(leaf, ChainPlace::Leaf);
-        let is_name_unusual = has_unusual_name(leaf);
-        let cannot_check =
-            |issuer: &CertificateDer<'_>| is_name_unusual && constrains_names(issuer);
-        let has_unusual = |between: &[CertificateDer<'_>]| {
-            between.len() > RUSTLS_DEPTH_MAX
-                || between
-                    .iter()
-                    .any(|it| is_unusual(it, ChainPlace::Intermediate) || cannot_check(it))
-        };
-        let may_be_unusual = has_unusual(intermediates);
-        let mut decision = None;
-        for authority in &self.for_openssl {
-            let has_unusual_end = is_leaf_unusual
-                || authority.is_unusual
-                || cannot_check(&authority.certificate)
-                || authority.certificate == *leaf;
-            if !has_unusual_end && !may_be_unusual {
-                continue;
-            }
-            match authority.chain_of(leaf, intermediates, usage)? {
-                Ok(between) if has_unusual_end || has_unusual(&between) => return Ok(Some(Ok(()))),
-                Ok(_) => {}
-                // Another authority, or rustls, may have a more telling reason.
-                Err(CertificateError::UnknownIssuer) if !is_leaf_unusual || decision.is_some() => {}
-                Err(why) => decision = Some(Err(why)),
+        // Each authority is tried alone, because OpenSSL tries only the first one of a name.
+        for authority in named {
+            match authority.verify_if_unusual(presented) {
+                Some(Ok(())) => return Ok(()),
+                // webpki's error is preferred if it names the times.
+                Some(Err(_)) if matches!(refusal, CertificateError::ExpiredContext { .. }) => {}
+                Some(Err(why)) => refusal = why,
+                None => {}
             }
         }
-        Ok(decision)
+        Err(refusal)
     }
 }
 
-impl OpenSslAuthority {
-    /// The certificates between the leaf and this authority, if OpenSSL finds a valid chain.
-    fn chain_of(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        usage: X509ExtendedKeyUsage,
-    ) -> Result<Result<Vec<CertificateDer<'static>>, CertificateError>, ErrorStack> {
-        let mut untrusted = Stack::new()?;
-        for der in intermediates {
-            untrusted.push(X509::from_der(der)?)?;
-        }
-        // The usage is checked here and not as OpenSSL's "purpose", which also demands key usages
-        // that Go ignores.
-        let usages = usage | X509ExtendedKeyUsage::ANYEKU;
-        let allows = |it: &X509Ref| {
-            it.extended_key_usage()
-                .is_none_or(|own| own.bits() & usages.bits() != 0)
-        };
-        let leaf = X509::from_der(leaf)?;
-        X509StoreContext::new()?.init(&self.store, &leaf, &untrusted, |context| {
-            if !context.verify_cert()? {
-                return Ok(Err(reason(context.error())));
-            }
-            let Some(chain) = context.chain().filter(|it| it.iter().all(allows)) else {
-                return Ok(Err(CertificateError::InvalidPurpose));
-            };
-            let between = chain.iter().skip(1).take(chain.len().saturating_sub(2));
-            let between = between.map(|it| it.to_der().map(CertificateDer::from));
-            between.collect::<Result<_, _>>().map(Ok)
-        })
-    }
-}
-
-/// The presented certificates that may issue others. rustls ignores key usages, so it would let a
-/// client with `CA:TRUE` issue what its authority has forbidden.
-fn issuers_among<'a>(presented: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
-    let issuers = presented.iter().filter(|it| may_sign(it));
-    issuers.cloned().collect()
-}
-
-/// Whether a certificate's key usage is absent, or includes signing certificates.
-fn may_sign(der: &CertificateDer<'_>) -> bool {
-    let Some(certificate) = parse(der) else {
-        return false;
+/// If Go's rules refuse a chain, webpki goes on to look for another one.
+fn verify_with_webpki(
+    authorities: &[&Authority],
+    presented: PresentedChain<'_>,
+) -> Result<(), CertificateError> {
+    let readable = authorities
+        .iter()
+        .filter_map(|it| Some((it, it.anchor.clone()?)));
+    let (authorities, anchors): (Vec<&Authority>, Vec<_>) = readable.unzip();
+    let broken = Cell::new(None);
+    let judge = |path: &VerifiedPath<'_>| {
+        let index = anchors.iter().position(|it| ptr::eq(it, path.anchor()));
+        let authority = authorities[index.ok_or(webpki::Error::UnknownIssuer)?];
+        let between = path.intermediate_certificates().map(|it| it.der());
+        let judged = authority.judge(presented, &between.collect::<Vec<_>>());
+        broken.set(judged.err());
+        judged.map_err(|_| webpki::Error::UnknownIssuer)
     };
-    certificate
-        .key_usage()
-        .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+    let leaf = EndEntityCert::try_from(presented.leaf).map_err(webpki_reason)?;
+    let found = leaf.verify_for_usage(
+        provider().signature_verification_algorithms.all,
+        &anchors,
+        presented.intermediates,
+        presented.now,
+        LeftToGoRules,
+        None,
+        Some(&judge),
+    );
+    match found {
+        Ok(_) => Ok(()),
+        Err(why) => Err(broken.get().map_or_else(|| webpki_reason(why), other)),
+    }
 }
 
-/// Translates OpenSSL's `X509_V_ERR_` numbers, so that the other side gets a telling alert.
-fn reason(error: X509VerifyResult) -> CertificateError {
+impl Authority {
+    /// The verdict on a chain that OpenSSL finds. `None` if there is no unusual chain to this
+    /// authority. So an unusual certificate that the chain does not need overrules nothing.
+    fn verify_if_unusual(
+        &self,
+        presented: PresentedChain<'_>,
+    ) -> Option<Result<(), CertificateError>> {
+        let is_unusual =
+            |between: &[_]| is_unusual_chain(presented.leaf, between, &self.certificate);
+        if !is_unusual(presented.intermediates) {
+            return None;
+        }
+        match self.find_with_openssl(presented) {
+            Ok(between) if is_unusual(&between) => {
+                Some(self.judge(presented, &between).map_err(other))
+            }
+            Ok(_) | Err(CertificateError::UnknownIssuer) => None,
+            Err(why) => Some(Err(why)),
+        }
+    }
+
+    /// Applies Go's rules to the chain from the leaf over these certificates to this authority.
+    fn judge(
+        &self,
+        presented: PresentedChain<'_>,
+        between: &[CertificateDer<'_>],
+    ) -> Result<(), BrokenRule> {
+        let mut chain: Vec<&[u8]> = vec![presented.leaf];
+        chain.extend(between.iter().map(|it| &it[..]));
+        chain.push(&self.certificate);
+        go_rules::check_chain(&chain, presented.usage, presented.now)
+    }
+
+    /// The certificates between the leaf and this authority, in the chain that OpenSSL finds.
+    fn find_with_openssl(
+        &self,
+        presented: PresentedChain<'_>,
+    ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
+        let find = || -> Result<_, ErrorStack> {
+            let mut store = X509StoreBuilder::new()?;
+            store.add_cert(X509::from_der(&self.certificate)?)?;
+            // As in Go, a chain may end at a certificate that is not self-signed.
+            store.set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
+            let mut untrusted = Stack::new()?;
+            for der in presented.intermediates {
+                untrusted.push(X509::from_der(der)?)?;
+            }
+            let leaf = X509::from_der(presented.leaf)?;
+            X509StoreContext::new()?.init(&store.build(), &leaf, &untrusted, |context| {
+                if !context.verify_cert()? {
+                    return Ok(Err(openssl_reason(context.error())));
+                }
+                let chain = context.chain().into_iter().flatten();
+                let chain = chain.map(|it| it.to_der().map(CertificateDer::from));
+                chain.collect::<Result<Vec<_>, _>>().map(Ok)
+            })
+        };
+        match &find().map_err(|_| CertificateError::BadEncoding)??[..] {
+            [_leaf, between @ .., last] if *last == self.certificate => Ok(between.to_vec()),
+            _ => Err(CertificateError::UnknownIssuer),
+        }
+    }
+}
+
+/// Accepts every extended key usage, because webpki would refuse `anyExtendedKeyUsage`.
+struct LeftToGoRules;
+
+impl ExtendedKeyUsageValidator for LeftToGoRules {
+    fn validate(&self, _: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        Ok(())
+    }
+}
+
+fn other(why: impl std::error::Error + Send + Sync + 'static) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(why)))
+}
+
+/// Translates webpki's errors, so that the other side gets a telling alert.
+fn webpki_reason(error: webpki::Error) -> CertificateError {
+    match error {
+        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
+        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        webpki::Error::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        webpki::Error::CertExpired { time, not_after } => {
+            CertificateError::ExpiredContext { time, not_after }
+        }
+        error => other(error),
+    }
+}
+
+/// Translates OpenSSL's `X509_V_ERR_` numbers, for the same purpose.
+fn openssl_reason(error: X509VerifyResult) -> CertificateError {
     match error.as_raw() {
         2 | 18..=21 => CertificateError::UnknownIssuer,
         7 => CertificateError::BadSignature,
         9 => CertificateError::NotValidYet,
         10 => CertificateError::Expired,
-        _ => CertificateError::Other(OtherError(Arc::new(error))),
+        _ => other(error),
     }
 }
 
-fn store_of(authority: &[u8]) -> Result<X509Store, ErrorStack> {
-    let mut parameters = X509VerifyParam::new()?;
-    // As in Go, a chain may end at any certificate of the file, even at one that is not
-    // self-signed.
-    parameters.set_flags(X509VerifyFlags::PARTIAL_CHAIN)?;
-    parameters.set_auth_level(SECURITY_LEVEL);
-    let mut store = X509StoreBuilder::new()?;
-    store.set_param(&parameters)?;
-    store.add_cert(X509::from_der(authority)?)?;
-    Ok(store.build())
-}
-
-fn read_revoked(path: &Path) -> Result<Vec<X509Crl>, TlsError> {
+/// As with etcd, a list counts even if it is overdue, and its signature is not checked, because the
+/// operator has named its file.
+fn read_revoked(path: &Path) -> Result<HashSet<BigUint>, TlsError> {
     let unreadable = |why: &dyn fmt::Display| TlsError::Unreadable {
         path: path.to_owned(),
         why: why.to_string(),
     };
     let bytes = std::fs::read(path).map_err(|why| unreadable(&why))?;
-    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
+    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
         .map_err(|why| unreadable(&why))?;
-    let lists = if lists.is_empty() {
-        vec![bytes.into()]
-    } else {
-        lists
-    };
-    lists
-        .iter()
-        .map(|der| X509Crl::from_der(der).map_err(|_| unreadable(&"it is not a revocation list")))
-        .collect()
+    if lists.is_empty() {
+        lists.push(bytes.into());
+    }
+    let mut revoked = HashSet::new();
+    for der in &lists {
+        let list = parse_x509_crl(der);
+        let (_, list) = list.map_err(|_| unreadable(&"it is not a revocation list"))?;
+        revoked.extend(
+            list.iter_revoked_certificates()
+                .map(|it| it.serial().clone()),
+        );
+    }
+    Ok(revoked)
 }
 
 /// Checks a server's certificate. Without authorities, it accepts every certificate, so that the
@@ -342,9 +307,13 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some(verifier) = &self.0 {
-            verifier
-                .trust
-                .verify_server(end_entity, intermediates, server_name, now)?;
+            verifier.trust.verify(PresentedChain {
+                leaf: end_entity,
+                intermediates,
+                usage: Usage::Server,
+                now,
+            })?;
+            check_host(end_entity, server_name)?;
             verifier.check_names(end_entity)?;
         }
         Ok(ServerCertVerified::assertion())
@@ -373,13 +342,40 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
+fn check_host(leaf: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), CertificateError> {
+    let leaf = parse(leaf).ok_or(CertificateError::BadEncoding)?;
+    if go_rules::is_valid_for(&leaf, host) {
+        return Ok(());
+    }
+    let names = go_rules::alternative_names(&leaf).iter();
+    Err(CertificateError::NotValidForNameContext {
+        expected: host.to_owned(),
+        presented: names.filter_map(roles::name_text).collect(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
     use super::*;
+    use crate::tls::unusual::RUSTLS_DEPTH_MAX;
+
+    impl TrustedAuthorities {
+        fn verify_client(
+            &self,
+            leaf: &CertificateDer<'_>,
+            intermediates: &[CertificateDer<'_>],
+            now: UnixTime,
+        ) -> Result<(), CertificateError> {
+            self.verify(PresentedChain {
+                leaf,
+                intermediates,
+                usage: Usage::Client,
+                now,
+            })
+        }
+    }
 
     fn issuer_params(name: &str) -> CertificateParams {
         let mut params = CertificateParams::default();
@@ -405,7 +401,7 @@ mod tests {
         ca: CertificateParams,
         between: Vec<CertificateParams>,
         name: &str,
-    ) -> Result<(), Error> {
+    ) -> Result<(), CertificateError> {
         let mut issuer = authority(ca);
         let trusted = trust(&issuer);
         let mut presented = Vec::new();
@@ -441,36 +437,49 @@ mod tests {
         verify(constrained, Vec::new(), "*.other").unwrap_err();
     }
 
-    /// Only rustls is told the time, so at another time the two verifiers disagree.
     #[test]
-    fn openssl_does_not_overrule_rustls_about_an_ordinary_chain() {
+    fn the_limits_of_the_trusted_authority_hold() {
+        let mut flat = issuer_params("ca");
+        flat.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        verify(flat.clone(), Vec::new(), "a").unwrap();
+        let refused = verify(flat, vec![issuer_params("tenant")], "a");
+        assert!(format!("{refused:?}").contains("PathLengthExceeded"));
+
+        let mut for_servers = issuer_params("ca");
+        for_servers.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+        let refused = verify(for_servers, Vec::new(), "a");
+        assert!(format!("{refused:?}").contains("ExtendedKeyUsageForbidsIt"));
+
+        let mut expired = issuer_params("ca");
+        expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+        let refused = verify(expired, Vec::new(), "a");
+        assert!(format!("{refused:?}").contains("Authority, reason: Expired"));
+    }
+
+    #[test]
+    fn openssl_is_asked_only_about_an_unusual_chain() {
         let ca = authority(issuer_params("ca"));
-        let issue = |change: fn(&mut CertificateParams)| {
-            let mut params = CertificateParams::default();
-            change(&mut params);
+        let issue = |params: CertificateParams| {
             let signed = params.signed_by(&KeyPair::generate().unwrap(), &ca);
             signed.unwrap().der().clone()
         };
-        let ordinary = issue(|_| ());
-        let unusual =
-            issue(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::Any]);
-        let trusted = trust(&ca);
+        let ordinary = issue(CertificateParams::default());
+        let with_ca_true = issue(issuer_params("leaf"));
+        let mut old = issuer_params("old");
+        old.not_before = rcgen::date_time_ymd(1960, 1, 1);
+        let needless = issue(old);
 
-        let early = UnixTime::since_unix_epoch(Duration::ZERO);
-        for presented in [&[][..], std::slice::from_ref(&unusual)] {
-            trusted
-                .verify_client(&ordinary, presented, UnixTime::now())
-                .unwrap();
-            let refused = trusted.verify_client(&ordinary, presented, early);
-            assert!(
-                format!("{refused:?}").contains("NotValidYet"),
-                "{refused:?}"
-            );
-        }
-        trusted
-            .verify_client(&unusual, &[], UnixTime::now())
-            .unwrap();
-        let appended = CertificateDer::from([&ordinary[..], &[0]].concat());
-        trusted.verify_client(&appended, &[], early).unwrap_err();
+        let trusted = trust(&ca);
+        let by_openssl = |leaf, intermediates| {
+            trusted.authorities[0].verify_if_unusual(PresentedChain {
+                leaf,
+                intermediates,
+                usage: Usage::Client,
+                now: UnixTime::now(),
+            })
+        };
+        assert_eq!(by_openssl(&with_ca_true, &[]), Some(Ok(())));
+        assert_eq!(by_openssl(&ordinary, &[]), None);
+        assert_eq!(by_openssl(&ordinary, std::slice::from_ref(&needless)), None);
     }
 }
