@@ -2,13 +2,16 @@
 //! auth revision at the time of the login. Every adapter with the same keys accepts the token, and
 //! so does etcd. An adapter adds one claim that etcd ignores: see [`JwtClaims::password`].
 //!
-//! The crate `jwtk` makes and checks the tokens, with OpenSSL. This file has etcd's claims, and the
-//! options of `--auth-token`.
+//! The crate `jwtk` makes the tokens and checks their signatures, with OpenSSL. This file has etcd's
+//! claims, and the options of `--auth-token`.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::alphabet::URL_SAFE;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use etcd_state::command::Caller;
 use jwtk::hmac::{HmacAlgorithm, HmacKey};
 use jwtk::rsa::RsaAlgorithm;
@@ -23,6 +26,13 @@ use serde_json::{Map, Value, json};
 /// A shared secret should have at least this many bytes, because every holder of a token can test
 /// guesses of it.
 const SECRET_BYTES_MIN: usize = 32;
+
+/// The latest time in a token, in seconds since 1970. Go's times overflow a little later.
+const SECONDS_MAX: f64 = 9e18;
+
+/// The encoding of a token's three parts. Go ignores the spare bits of the last character.
+const SEGMENT: GeneralPurpose =
+    GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
 
 /// The methods with a pair of keys.
 const PAIR_METHODS: [&str; 10] = [
@@ -133,23 +143,39 @@ impl JwtSigner {
     /// Verifies a token. `None` if its signature is invalid or of another method, or if `now` is
     /// outside its validity period.
     pub fn check(&self, token: &str, now: u64) -> Option<JwtClaims> {
-        // `jwtk::verify` would read the system's clock, which the simulation does not control.
-        let token = jwtk::verify_only::<Map<String, Value>>(token, &*self.keys.verifying).ok()?;
-        let claims = token.claims();
-        let now = Duration::from_secs(now);
-        let is_valid = token.header().alg == self.method
-            && claims.exp.is_none_or(|ends| now < ends)
-            && claims.nbf.is_none_or(|begins| now >= begins);
-        if !is_valid {
+        let (signed, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let signature = SEGMENT.decode(signature).ok()?;
+        let key = &self.keys.verifying;
+        key.verify(signed.as_bytes(), &signature, &self.method)
+            .ok()?;
+        // Both parts are read as plain JSON, because etcd demands a type only of what it uses.
+        let header = json_object(header)?;
+        let claims = json_object(claims)?;
+        if *header.get("alg")? != self.method || !is_valid_at(&claims, now)? {
             return None;
         }
-        let text = |name: &str| claims.extra.get(name)?.as_str();
-        let revision = claims.extra.get("revision")?.as_f64()? as u64;
+        let text = |name: &str| claims.get(name)?.as_str();
+        let revision = claims.get("revision")?.as_f64()? as u64;
         Some(JwtClaims {
             caller: Caller::new(text("username")?, revision),
             password: text("password_id").map(str::to_owned),
         })
     }
+}
+
+fn json_object(segment: &str) -> Option<Map<String, Value>> {
+    serde_json::from_slice(&SEGMENT.decode(segment).ok()?).ok()
+}
+
+/// `None` if a time is no number. As in etcd, 0 stands for no limit, and fractions are cut off.
+fn is_valid_at(claims: &Map<String, Value>, now: u64) -> Option<bool> {
+    let time = |name| claims.get(name).map_or(Some(0.0), Value::as_f64);
+    let begins = time("nbf")?;
+    let ends = time("exp")?;
+    let now = now as f64;
+    let has_ended = ends != 0.0 && (ends.trunc() <= now || ends > SECONDS_MAX);
+    Some((-SECONDS_MAX..=now).contains(&begins.trunc()) && !has_ended)
 }
 
 impl TokenKeys {
@@ -255,7 +281,6 @@ fn unfit(path: &Path, why: impl fmt::Display) -> String {
 
 #[cfg(test)]
 mod tests {
-    use base64::Engine;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
     use super::*;
@@ -373,6 +398,23 @@ mod tests {
                 ..claims("alice", 7)
             })
         );
+    }
+
+    #[test]
+    fn only_the_claims_that_etcd_uses_must_have_their_type() {
+        let dir = tempfile::tempdir().unwrap();
+        let jwt = JwtSigner::load(options("HS256", &dir)).unwrap();
+        let admits = |claim: &str| {
+            let claims = format!(r#"{{"username":"alice","revision":7,{claim}}}"#);
+            let signed = [r#"{"alg":"HS256"}"#, &claims]
+                .map(|it| BASE64.encode(it))
+                .join(".");
+            let key = jwt.keys.signing.as_ref().unwrap();
+            let signature = BASE64.encode(key.sign(signed.as_bytes()).unwrap());
+            jwt.check(&format!("{signed}.{signature}"), NOW).is_some()
+        };
+        assert!(admits(r#""sub":5"#) && admits(r#""aud":null"#) && admits(r#""jti":7"#));
+        assert!(!admits(r#""exp":null"#) && !admits(r#""nbf":null"#));
     }
 
     /// The algorithm must be the configured one, whatever the token's header says. Otherwise anyone
