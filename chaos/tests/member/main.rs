@@ -9,6 +9,7 @@
 
 mod alerts;
 mod backup;
+mod certificates;
 mod changes;
 mod clients;
 mod directory;
