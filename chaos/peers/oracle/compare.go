@@ -95,3 +95,26 @@ func text(msg proto.Message) string {
 	// Normalize spaces, because prototext inserts them at random to keep programs from relying on its format.
 	return strings.Join(strings.Fields(prototext.MarshalOptions{}.Format(msg)), " ")
 }
+
+// hideKeysOnlyLeases removes the leases that etcd 3.7 omits from a range of keys only (etcd#22209). An adapter returns
+// them, and the test of RG-3 compares them with those of etcd 3.6.
+func hideKeysOnlyLeases(request *pb.RangeRequest, response *pb.RangeResponse) {
+	if request.GetKeysOnly() && request.GetSortTarget() != pb.RangeRequest_VALUE {
+		for _, kv := range response.GetKvs() {
+			kv.Lease = 0
+		}
+	}
+}
+
+// hideKeysOnlyLeasesInTxn does the same for each range of the branch that ran.
+func hideKeysOnlyLeasesInTxn(request *pb.TxnRequest, response *pb.TxnResponse) {
+	branch := request.GetFailure()
+	if response.GetSucceeded() {
+		branch = request.GetSuccess()
+	}
+	answers := response.GetResponses()
+	for i := range min(len(branch), len(answers)) {
+		hideKeysOnlyLeases(branch[i].GetRequestRange(), answers[i].GetResponseRange())
+		hideKeysOnlyLeasesInTxn(branch[i].GetRequestTxn(), answers[i].GetResponseTxn())
+	}
+}

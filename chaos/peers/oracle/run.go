@@ -246,16 +246,23 @@ func (r *run) take(s step) error {
 func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Message, error) {
 	switch m := msg.(type) {
 	case *pb.RangeRequest:
+		var answer *pb.RangeResponse
+		var err error
 		if st.kind == "stream" {
-			return rangeStream(ctx, s, m)
+			answer, err = rangeStream(ctx, s, m)
+		} else {
+			answer, err = s.kv.Range(ctx, m)
 		}
-		return s.kv.Range(ctx, m)
+		hideKeysOnlyLeases(m, answer)
+		return answer, err
 	case *pb.PutRequest:
 		return s.kv.Put(ctx, m)
 	case *pb.DeleteRangeRequest:
 		return s.kv.DeleteRange(ctx, m)
 	case *pb.TxnRequest:
-		return s.kv.Txn(ctx, m)
+		answer, err := s.kv.Txn(ctx, m)
+		hideKeysOnlyLeasesInTxn(m, answer)
+		return answer, err
 	case *pb.CompactionRequest:
 		return s.kv.Compact(ctx, m)
 	case *pb.LeaseGrantRequest:
@@ -381,7 +388,7 @@ func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Messa
 }
 
 // rangeStream joins the pieces, and checks that only the last one has a header.
-func rangeStream(ctx context.Context, s *side, m *pb.RangeRequest) (proto.Message, error) {
+func rangeStream(ctx context.Context, s *side, m *pb.RangeRequest) (*pb.RangeResponse, error) {
 	calls, err := s.kv.RangeStream(ctx, m)
 	if err != nil {
 		return nil, err

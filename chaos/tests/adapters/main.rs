@@ -17,6 +17,7 @@ mod forks;
 mod history;
 mod huge_delete;
 mod journal_failures;
+mod keys_only;
 mod load;
 mod local_nodes;
 mod lost_for_good;

@@ -871,6 +871,7 @@ pub fn key_value(row: &Row) -> mvccpb::KeyValue {
     }
 }
 
+/// Keeps the lease, as etcd 3.6 does. etcd 3.7 omits it, which breaks clients (etcd#22209).
 fn key_only(found: &FoundKey) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: Bytes::copy_from_slice(&found.key),

@@ -282,9 +282,6 @@ impl Model {
         if range.keys_only {
             for kv in &mut kvs {
                 kv.value = Bytes::new();
-                if range.sort_target != SortTarget::Value {
-                    kv.lease = 0;
-                }
             }
         }
         Seen::Range { kvs, more, count }

@@ -20,8 +20,6 @@ use crate::command::{Range, SortOrder, SortTarget};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundKey {
     pub key: Key,
-    /// etcd answers `keys_only` from its index, which does not hold the lease. So for `keys_only`,
-    /// `version.lease` is 0 here too.
     pub version: Version,
 }
 
@@ -193,11 +191,6 @@ impl RangeScan {
         let more = limit > 0 && found.len() > limit;
         if more {
             found.truncate(limit);
-        }
-        if request.keys_only && request.sort_target != SortTarget::Value {
-            for found in &mut found {
-                found.version.lease = 0;
-            }
         }
         Ok(RangeResult { found, more, count })
     }
