@@ -54,7 +54,7 @@ was deleted on purpose, and the values are as old as the snapshot.";
 #[command(after_help = "\
 It undoes one group of deletions. If the selection has several, it lists them, each with its --at and --until. Without \
 --yes, it only prints its plan, and the whole command that carries it out. It never overwrites a key, unless --exact \
-is given. Objects with owners are written only after a restart of kube-controller-manager, for which it waits. An \
+is given. Objects of Kubernetes are written only after a restart of kube-controller-manager, for which it waits. An \
 interrupted run can be run again. The exit code is 0 if everything is back and has stayed, 3 if a group must be chosen \
 or a plan needs --yes or that restart, and 1 for a refusal or a partial result.
 
@@ -154,12 +154,11 @@ impl Args {
             }
             bail!("refused, and nothing was changed:{refusals}\nThen plan again: {command}");
         }
-        let needs_restart = self.needs_restart(&undelete, &plan).await;
         if !self.yes && plan.writes().count() > 0 {
             if plan.skipped.values().any(|skip| skip.is_loss()) {
                 println!("If you follow the advice for a skipped key, plan again with: {command}");
             }
-            if needs_restart {
+            if plan.has_objects {
                 collector::print_advice();
             }
             println!("To carry this out: {command} --yes");
@@ -167,7 +166,7 @@ impl Args {
                 "this was a dry run, and nothing was changed",
             ));
         }
-        if needs_restart && !self.restarted {
+        if plan.has_objects && !self.restarted {
             if let Some(conclusion) = self.await_restart(&undelete, &plan, &command).await? {
                 return Ok(conclusion);
             }
@@ -182,6 +181,8 @@ impl Args {
         }
         let planned = plan.writes().count();
         let unsure = plan.unsure.clone();
+        // Kubernetes 1.38 drops events only within a Txn of several objects (ADR 39).
+        let may_drop_events = plan.has_objects && plan.steps.iter().any(|it| it.writes.len() > 1);
         let mut done = UndeleteOutcome::default();
         // A dry run gets here only with a plan that has no writes.
         let written = undelete.write(&target, plan, &mut done).await;
@@ -222,7 +223,7 @@ impl Args {
             plural(done.lost.len(), "key")
         );
         if self.yes && restored > 0 {
-            if needs_restart {
+            if may_drop_events {
                 println!("{RESTART_WATCHERS}");
             }
             println!("Done: restored {}.", plural(restored, "key"));

@@ -422,11 +422,12 @@ async fn an_undelete_says_what_has_stopped_it() {
     assert!(!expect("undelete app/a --user=root:secret", 3, "1 to create").contains("secret"));
 }
 
-/// The clock of these controller managers is right. `kubernetes/undelete.rs` has a real one.
+/// The selection is one key, and does not show that it has a dependent. `kubernetes/undelete.rs` has
+/// a real controller manager.
 #[tokio::test]
-async fn dependents_are_written_only_after_a_restart_of_the_collector() {
+async fn an_owner_is_written_only_after_a_restart_of_the_collector() {
     const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
-    const DEPENDENT: &str = "/registry/things/dependent";
+    const OWNER: &str = "/registry/things/owner";
     for kinds in [&[][..], &["leases"]] {
         let deployment = Deployment::standalone(1)
             .kinds(kinds)
@@ -443,10 +444,10 @@ async fn dependents_are_written_only_after_a_restart_of_the_collector() {
             let mut client = deployment.client(0);
             client.put(&key, thing.to_string()).await.unwrap();
         };
-        put_thing("owner", Value::Null).await;
-        deployment.split_all().await.unwrap();
         let owner = json!([{ "kind": "Thing", "name": "owner", "uid": "owner" }]);
         put_thing("dependent", owner).await;
+        deployment.split_all().await.unwrap();
+        put_thing("owner", Value::Null).await;
         let leases = kinds.first().map_or(&deployment, |it| deployment.kind(it));
         let put_lease = async |holder: &str, acquired: SystemTime| {
             let acquired = humantime::format_rfc3339_micros(acquired).to_string();
@@ -456,11 +457,11 @@ async fn dependents_are_written_only_after_a_restart_of_the_collector() {
             let mut client = leases.client(0);
             client.put(LEASE, lease.to_string()).await.unwrap();
         };
-        let delete = || ctl.stdout(&["del", DEPENDENT]);
-        let is_back = async || deployment.client(0).get(DEPENDENT).await.unwrap().is_some();
+        let delete = || ctl.stdout(&["del", OWNER]);
+        let is_back = async || deployment.client(0).get(OWNER).await.unwrap().is_some();
 
         delete();
-        let selection = format!("undelete {DEPENDENT} --check-after=0s");
+        let selection = format!("undelete {OWNER} --check-after=0s");
         let plan = expect(&deployment, &selection, 3, "patch lease");
         let line = format!("{selection} --at {} --yes", proposed(&plan));
         expect(&deployment, &line, 3, "cannot read the Lease");

@@ -2,8 +2,10 @@
 
 use local_cluster::Running;
 use local_cluster::installed::{DocPage, Shell};
+use serde_json::json;
 
 const SETTINGS: &str = "/registry/configmaps/shop/settings";
+const LEASE: &str = "/registry/leases/kube-system/kube-controller-manager";
 
 /// Two runs of `undelete` that have written their keys, and wait for their final checks.
 pub struct Undeletes {
@@ -97,8 +99,11 @@ impl Undeletes {
             .lines()
             .find_map(|line| line.strip_prefix("To carry this out: "))
             .unwrap();
+        shell.run(&take_lease("old", 1)).await.unwrap();
         let runs = [&page.block("Bring back a namespace", "--yes")[..], exact]
             .map(|it| shell.spawn(it).unwrap());
+        runs[0].wait_printed("Waiting for").await.unwrap();
+        shell.run(&take_lease("new", 2)).await.unwrap();
         for run in &runs {
             run.wait_printed("The final check").await.unwrap();
         }
@@ -115,4 +120,12 @@ impl Undeletes {
         );
         self.shell.until(&check).await.unwrap();
     }
+}
+
+/// The command that writes the Lease as a kube-controller-manager does when it begins to lead.
+fn take_lease(holder: &str, second: u8) -> String {
+    let acquired = format!("2026-12-24T14:03:{second:02}Z");
+    let spec = json!({ "holderIdentity": holder, "acquireTime": acquired });
+    let lease = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "spec": spec });
+    format!("etcdctl put {LEASE} '{lease}'")
 }

@@ -71,10 +71,8 @@ async fn delete_namespaces(rounds: usize) {
             command.ends_with(&format!("--at {flags} --yes")),
             "{command}"
         );
-        cluster.restart_controllers().await;
-        let undelete = cluster.tool(&command);
-        undelete.wait_printed("The final check").await.unwrap();
-        assert!(undelete.printed().contains("has restarted since"));
+        let undelete = cluster.undelete(&command).await;
+        cluster.wait_for_collector().await;
         cluster.wait_for_pods(&shop).await;
         checks.push((shop, before, undelete));
     }
@@ -88,7 +86,7 @@ async fn delete_namespaces(rounds: usize) {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn a_crd_comes_back_even_if_runs_are_killed() {
-    let Some(cluster) = Cluster::start().await else {
+    let Some(mut cluster) = Cluster::start().await else {
         return;
     };
     let api = &cluster.api;
@@ -119,6 +117,8 @@ async fn a_crd_comes_back_even_if_runs_are_killed() {
         assert!(refused.contains("add --unverified"), "{refused}");
         let (plan, command) = cluster.plan(&format!("{flags} --unverified")).await;
         assert!(plan.contains("1001 to create"), "{plan}");
+        cluster.start_controllers();
+        let command = format!("{command} --restarted");
         if is_killed {
             cluster.tool(&command).wait_printed("Source").await.unwrap();
         }
@@ -143,10 +143,10 @@ async fn a_crd_comes_back_even_if_runs_are_killed() {
 #[ignore = "make test-kubernetes"]
 async fn a_claim_is_bound_to_its_retained_volume_again() {
     const VOLUME: &str = "/api/v1/persistentvolumes/disk";
-    let Some(cluster) = Cluster::start().await else {
+    let Some(mut cluster) = Cluster::start().await else {
         return;
     };
-    let api = &cluster.api;
+    let api = cluster.api.clone();
     let claims = path("persistentvolumeclaims", "default");
     let modes = json!(["ReadWriteOnce"]);
     let size = json!({ "storage": "1Gi" });
@@ -185,7 +185,7 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
         .plan("/registry/persistentvolumeclaims/default/data --unverified")
         .await;
     assert!(!plan.contains("is gone"), "{plan}");
-    cluster.tool(&command).finish().await.unwrap();
+    cluster.undelete(&command).await.finish().await.unwrap();
     reaches(VOLUME, "Bound").await;
     reaches(&claim, "Bound").await;
     assert_eq!(
@@ -416,9 +416,13 @@ impl Cluster {
         );
     }
 
-    async fn restart_controllers(&mut self) {
+    /// Starts an undelete, restarts the controller manager for it, and waits until it has written.
+    async fn undelete(&mut self, command: &str) -> Running {
+        let undelete = self.tool(command);
+        undelete.wait_printed("Waiting for").await.unwrap();
         self.start_controllers();
-        self.wait_for_collector().await;
+        undelete.wait_printed("The final check").await.unwrap();
+        undelete
     }
 
     /// Returns once the garbage collector watches widgets.

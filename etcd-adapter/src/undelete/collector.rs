@@ -1,14 +1,12 @@
 //! Keeps an undelete from writing until kube-controller-manager has restarted, because its garbage
-//! collector could delete the objects again.
+//! collector could delete the objects or their dependents.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use etcd_recovery::restore::env;
-use etcd_recovery::undelete::{
-    EncryptedLease, HistorySource, UndeleteJob, UndeletePlan, printable,
-};
+use etcd_recovery::undelete::{HistorySource, UndeleteJob, UndeletePlan, printable};
 use etcd_server::config::kind::journal_of;
 use etcd_state::kind::ObjectKind;
 use etcd_state::object::LeaseHolder;
@@ -20,7 +18,7 @@ use crate::kinds;
 use crate::places::connect;
 
 const WHY: &str = "\
-kube-controller-manager must restart first. Otherwise its garbage collector may delete the restored objects again.";
+kube-controller-manager must restart first. Otherwise its garbage collector may delete the restored objects or their dependents.";
 const RESTART: &str = r#"kubectl -n kube-system patch lease kube-controller-manager --type merge -p '{"spec":{"holderIdentity":"undelete"}}'"#;
 
 /// The longest wait for the restart. It leaves the operator time to find a terminal with kubectl.
@@ -34,16 +32,6 @@ pub(super) fn print_advice() {
 }
 
 impl Args {
-    /// Encryption hides the owners of an object. It is usual only for Secrets, which seldom come
-    /// back without other objects. But if it covers all kinds, any object may be a dependent.
-    pub(super) async fn needs_restart(&self, undelete: &UndeleteJob, plan: &UndeletePlan) -> bool {
-        if plan.has_dependents || plan.opaque == 0 {
-            return plan.has_dependents;
-        }
-        let collector = self.collector(undelete).await;
-        collector.is_err_and(|why| why.is::<EncryptedLease>())
-    }
-
     /// Returns `None` once the plan may be written, and otherwise how the command must end.
     pub(super) async fn await_restart(
         &self,
@@ -58,7 +46,8 @@ impl Args {
                 println!(
                     "{WHY} This command cannot check that, because it cannot read the Lease \
                      kube-system/kube-controller-manager: {why:#}.\nWith leader election, this restarts it within a \
-                     minute:\n{RESTART}\nOnce it has restarted, confirm that with: {confirm}"
+                     minute:\n{RESTART}\nOtherwise restart its process. Once it has restarted, or if none is running, \
+                     confirm that with: {confirm}"
                 );
                 let why = "the restart is not confirmed, and nothing was changed";
                 return Ok(Some(CommandConclusion::Undecided(why)));

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_replica::env::{AdapterEnv, ChangeObserver, KeyChange};
 use etcd_state::mvcc::Row;
-use etcd_state::object::{LeaseHolder, ParsedKubernetesValue};
+use etcd_state::object::LeaseHolder;
 use parking_lot::Mutex;
 use proto::Position;
 
@@ -22,11 +22,6 @@ use crate::archive::moment::Moment;
 
 /// How far the clock of the controller manager may be ahead of the journal's, in milliseconds.
 const CLOCK_SKEW_MS: u64 = 5_000;
-
-/// The API server encrypts Leases, and so probably every kind.
-#[derive(Debug, thiserror::Error)]
-#[error("it is encrypted")]
-pub struct EncryptedLease;
 
 impl UndeleteJob {
     fn lease_key(&self) -> Bytes {
@@ -39,9 +34,7 @@ impl UndeleteJob {
         let key = self.lease_key();
         let found = leases.get(std::iter::once(&key)).await?;
         let lease = found.get(&key).context("it does not exist")?;
-        if let ParsedKubernetesValue::Encrypted(_) = lease.value {
-            return Err(EncryptedLease.into());
-        }
+        ensure!(!lease.is_encrypted(), "it is encrypted");
         let holder = lease.object().and_then(|it| it.holder.clone());
         holder.context("it has no acquireTime")
     }

@@ -39,7 +39,6 @@ use etcd_state::mvcc::Revision;
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
-pub use self::collector::EncryptedLease;
 use self::deleted::DeletedKeys;
 use self::history::FoundDeletions;
 pub use self::keys::{KeySelection, printable};

@@ -5,7 +5,7 @@
 //! first. With a pause between them, the owner's controller would create the dependents anew, with
 //! other UIDs. With a dependent before its owner, the garbage collector would delete the dependent.
 //! No order protects a dependent from the collector's cache of absent owners
-//! ([`UndeletePlan::has_dependents`], and ADR 39).
+//! ([`UndeletePlan::has_objects`], and ADR 39).
 //!
 //! Two families never share a Txn, because an API server of Kubernetes 1.38 silently drops the rest
 //! of a revision for a watcher whose buffer is full. That buffer can be as small as ten events.
@@ -111,9 +111,10 @@ pub struct UndeletePlan {
     /// The encrypted objects that may well have a deletion time, and are to be created or get new
     /// contents.
     pub unsure: BTreeSet<Bytes>,
-    /// Whether an object to be created has or had dependents, or is one. The garbage collector may
-    /// then remember an owner as absent, and only its restart ends that.
-    pub has_dependents: bool,
+    /// Whether an object of Kubernetes is to be created. Any object may be an owner, because its
+    /// dependents can be unselected, encrypted or in another journal. The garbage collector may then
+    /// remember it as absent, and only its restart ends that.
+    pub has_objects: bool,
 }
 
 impl SkipReason {
@@ -444,11 +445,6 @@ impl<'a> Planner<'a> {
                 self.plan.skipped.insert(key.clone(), skip);
             }
         }
-        self.plan.has_dependents = self.wanted.values().any(|item| !item.owners().is_empty())
-            || parents
-                .values()
-                .flatten()
-                .any(|owner| self.wanted.contains_key(owner));
         parents
     }
 
@@ -490,6 +486,7 @@ impl<'a> Planner<'a> {
                 }
                 continue;
             }
+            self.plan.has_objects = true;
             self.plan.opaque += usize::from(item.object().is_none());
             for key in selection.containers_of(key).chain([(*key).clone()]) {
                 let future = self.future(&key);

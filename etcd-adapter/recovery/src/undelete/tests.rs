@@ -243,7 +243,7 @@ fn owners_come_first_and_each_family_has_its_own_txn() {
         owned("y/shop/egg", "Any", "hen"),
     ]);
     let plan = plan_of(&old, &[], true);
-    assert!(plan.refusals.is_empty() && plan.has_dependents && plan.opaque == 1);
+    assert!(plan.refusals.is_empty() && plan.opaque == 1);
     let steps: Vec<_> = plan
         .steps
         .iter()
@@ -277,6 +277,21 @@ fn owners_come_first_and_each_family_has_its_own_txn() {
         assert_eq!(written(&next), written(&plan)[live.len()..]);
         assert!(next.refusals.is_empty() && next.restored.len() == live.len());
     }
+}
+
+/// None of these shows an owner or a dependent, but each may have had one.
+#[test]
+fn every_object_needs_the_restart_and_no_other_key_does() {
+    let live = [plain(SHOP), crd("v1")];
+    let has_objects = |old: Pair| plan_of(&[old], &live, true).has_objects;
+    assert!(has_objects(widget()));
+    assert!(has_objects(raw("secrets/shop/a", "k8s:enc:aescbc:v1:a:x")));
+    assert!(has_objects(raw(WIDGET, "an unknown format")));
+
+    assert!(!has_objects(("/app/color".into(), raw("", "red").1)));
+    // The plan does not write these.
+    assert!(!has_objects(plain(SHOP)));
+    assert!(!has_objects(plain("pods/shop/a")));
 }
 
 #[test]

@@ -82,7 +82,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         .find(|line| line.starts_with("To carry this out: "));
     let command =
         command.with_context(|| format!("the dry run has proposed no moment: {dry_run}"))?;
-    let flags: Vec<_> = command.split(' ').skip_while(|it| *it != "--at").collect();
+    let mut flags: Vec<_> = command.split(' ').skip_while(|it| *it != "--at").collect();
+    // No kube-controller-manager runs here.
+    flags.push("--restarted");
     let began = Instant::now();
     let running = undelete(&flags)?;
     running.wait_printed("The final check").await?;
