@@ -79,8 +79,8 @@ pub struct Args {
     /// Carry out the plan. Needs --at or a snapshot file, so that a second run takes the same moment
     #[arg(long)]
     yes: bool,
-    /// Confirm that kube-controller-manager has restarted since the deletions, or is stopped. Only
-    /// needed if the command says that it cannot check that
+    /// Confirm that kube-controller-manager has just restarted, or that none is running. Only needed
+    /// if the command cannot see a restart
     #[arg(long, requires = "yes")]
     restarted: bool,
     /// Make one prefix equal to the moment: also overwrite and delete. Needs --at or a snapshot
@@ -167,7 +167,7 @@ impl Args {
             ));
         }
         if plan.has_objects && !self.restarted {
-            if let Some(conclusion) = self.await_restart(&undelete, &plan, &command).await? {
+            if let Some(conclusion) = self.await_restart(&undelete, &command).await? {
                 return Ok(conclusion);
             }
             // The cluster may have changed during the wait.
@@ -218,8 +218,8 @@ impl Args {
         }
         ensure!(
             done.lost.is_empty(),
-            "{} did not come back. If keys were deleted again or meanwhile, stop what deletes them, and restart the \
-             leading kube-controller-manager. Once you have removed the causes, plan again with: {command}",
+            "{} did not come back. If keys were deleted again or meanwhile, stop what deletes them. Once you \
+             have removed the causes, plan again with: {command}",
             plural(done.lost.len(), "key")
         );
         if self.yes && restored > 0 {

@@ -462,17 +462,16 @@ async fn an_owner_is_written_only_after_a_restart_of_the_collector() {
 
         delete();
         let selection = format!("undelete {OWNER} --check-after=0s");
-        let plan = expect(&deployment, &selection, 3, "patch lease");
+        let plan = expect(&deployment, &selection, 3, "must restart first");
         let line = format!("{selection} --at {} --yes", proposed(&plan));
         expect(&deployment, &line, 3, "cannot read the Lease");
         assert!(!is_back().await);
         expect(&deployment, &format!("{line} --restarted"), 0, "Done");
 
-        // This collector is younger than the first deletion, but has seen the second.
-        let_pass(Duration::from_secs(6), "the allowance for a wrong clock").await;
+        // This collector is younger than the deletion, but meets the dependent without its owner.
+        delete();
         let acquired = SystemTime::now();
         put_lease("first", acquired).await;
-        delete();
         let waiting = deployment.spawn(command(&deployment, &line)).unwrap();
         waiting.wait_printed("names `first`").await.unwrap();
         put_lease("undelete", acquired).await;
@@ -481,21 +480,5 @@ async fn an_owner_is_written_only_after_a_restart_of_the_collector() {
         put_lease("second", SystemTime::now()).await;
         waiting.finish().await.unwrap();
         assert!(is_back().await);
-
-        delete();
-        let_pass(Duration::from_secs(6), "the allowance for a wrong clock").await;
-        put_lease("third", SystemTime::now()).await;
-        expect(&deployment, &line, 0, "has restarted since the deletions");
-
-        // A leader takes a deleted Lease again, and goes on running.
-        delete();
-        let_pass(Duration::from_secs(6), "the allowance for a wrong clock").await;
-        let acquired = SystemTime::now();
-        let of_leases = Etcdctl::of(leases).unwrap();
-        of_leases.stdout(&["del", LEASE]);
-        put_lease("third", acquired).await;
-        let waiting = deployment.spawn(command(&deployment, &line)).unwrap();
-        waiting.wait_printed("names `third`").await.unwrap();
-        assert!(!is_back().await);
     }
 }

@@ -317,10 +317,12 @@ impl Demo {
         let advice = plan
             .lines()
             .find_map(|line| line.strip_prefix("To carry this out: etcd "));
-        let restart = plan.lines().find_map(|line| line.strip_prefix("kubectl "));
         let began = Instant::now();
-        self.kubectl(restart.unwrap()).await;
         let undelete = self.command(advice.unwrap());
+        undelete.wait_printed("Waiting for").await.unwrap();
+        let asked = undelete.printed();
+        let restart = asked.lines().find_map(|line| line.strip_prefix("kubectl "));
+        self.kubectl(restart.unwrap()).await;
         eventually("the leader exits", async || controllers.end().is_some())
             .await
             .unwrap();

@@ -1,13 +1,16 @@
-//! Keeps an undelete from writing until kube-controller-manager has restarted, because its garbage
-//! collector could delete the objects or their dependents.
+//! Keeps an undelete from writing until kube-controller-manager has restarted (ADR 39).
+//!
+//! Its garbage collector remembers deleted owners until its process ends, and may delete their
+//! dependents again. It runs only in the leading kube-controller-manager, which exits when it loses
+//! its Lease. So each new holder of that Lease has a collector that remembers nothing.
+//!
+//! An earlier restart does not count, because that collector may have met a remaining dependent
+//! since, and learned from it that the owner is absent.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use etcd_recovery::restore::env;
-use etcd_recovery::undelete::{HistorySource, UndeleteJob, UndeletePlan, printable};
-use etcd_server::config::kind::journal_of;
+use etcd_recovery::undelete::{UndeleteJob, printable};
 use etcd_state::kind::ObjectKind;
 use etcd_state::object::LeaseHolder;
 use tokio::time::{Instant, sleep};
@@ -15,7 +18,6 @@ use tokio::time::{Instant, sleep};
 use super::Args;
 use crate::conclusion::CommandConclusion;
 use crate::kinds;
-use crate::places::connect;
 
 const WHY: &str = "\
 kube-controller-manager must restart first. Otherwise its garbage collector may delete the restored objects or their dependents.";
@@ -28,7 +30,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
 /// The advice at the end of a plan.
 pub(super) fn print_advice() {
-    println!("{WHY} To make it restart, take its Lease away:\n{RESTART}");
+    println!("{WHY} The following command says when and how.");
 }
 
 impl Args {
@@ -36,7 +38,6 @@ impl Args {
     pub(super) async fn await_restart(
         &self,
         undelete: &UndeleteJob,
-        plan: &UndeletePlan,
         command: &str,
     ) -> anyhow::Result<Option<CommandConclusion>> {
         let confirm = format!("{command} --yes --restarted");
@@ -53,14 +54,7 @@ impl Args {
                 return Ok(Some(CommandConclusion::Undecided(why)));
             }
         };
-        // If the journal's history is too short to tell, another restart does no harm.
-        if let Ok(true) = self.has_restarted(undelete, plan, &first).await {
-            println!("kube-controller-manager has restarted since the deletions.");
-            return Ok(None);
-        }
-        println!(
-            "{WHY} If you have not just taken its Lease away, do so in another terminal:\n{RESTART}"
-        );
+        println!("{WHY} Take its Lease away now, in another terminal:\n{RESTART}");
         println!("If no kube-controller-manager is running, use instead: {confirm}");
         if let Some(next) = self.next_collector(undelete, &first).await {
             let name = printable(next.identity);
@@ -70,40 +64,6 @@ impl Args {
         println!("Run this command again to wait longer.");
         let why = "kube-controller-manager has not restarted, and nothing was changed";
         Ok(Some(CommandConclusion::Undecided(why)))
-    }
-
-    /// Asks the running journal and not the source, which may lack a later deletion.
-    async fn has_restarted(
-        &self,
-        undelete: &UndeleteJob,
-        plan: &UndeletePlan,
-        collector: &LeaseHolder,
-    ) -> anyhow::Result<bool> {
-        if undelete.is_older(collector) {
-            return Ok(false);
-        }
-        let settings = self.scope.journal.journal()?;
-        let nodes = connect(&settings)?;
-        let summary = self.target().await?.summary().await?;
-        let mut names = vec![settings.name.clone()];
-        if summary.moved_kinds().contains(&ObjectKind::Leases) {
-            let name = journal_of(&settings.name, ObjectKind::Leases);
-            names.push(name.map_err(anyhow::Error::msg)?);
-        }
-        for name in names {
-            let journal = nodes.journal(&name).await?.with_history();
-            let journal = HistorySource::of_journal(Arc::new(journal)).await?;
-            if name == settings.name && journal.description.identity() != summary.journal() {
-                return Ok(false);
-            }
-            let work = self.scope.work.begin()?;
-            let env = env(work.path());
-            let is_untouched = undelete.is_untouched_since(collector, plan, &journal, &env);
-            if !is_untouched.await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     /// Outlasts failed reads, because an adapter may restart meanwhile.

@@ -276,7 +276,7 @@ fn with_inferred(
     all
 }
 
-pub(super) fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
+fn observed(env: &AdapterEnv, observer: Arc<dyn ChangeObserver>) -> AdapterEnv {
     AdapterEnv {
         observer: Some(observer),
         ..env.clone()

@@ -18,7 +18,6 @@
 //! 6. Unless the undelete is exact or reads a snapshot file, it writes only the keys that the
 //!    chosen deletions have removed. Any other deletion may have been meant.
 
-mod collector;
 mod deleted;
 mod hidden;
 pub mod history;
@@ -36,6 +35,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use etcd_replica::env::AdapterEnv;
 use etcd_state::mvcc::Revision;
+use etcd_state::object::LeaseHolder;
 use proto::tool::TOOL;
 use tokio::time::sleep;
 
@@ -60,6 +60,8 @@ const SERVER_LEASES: &str = "masterleases/";
 /// whose key contains this text, every ten seconds.
 const SERVER_IDENTITIES: &str = "/leases/kube-system/apiserver-";
 const SERVER_RENEWAL: Duration = Duration::from_secs(12);
+/// The holder of this Lease runs the garbage collector.
+const COLLECTOR_LEASE: &str = "kube-system/kube-controller-manager";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum UndeleteOverwriteMode {
@@ -76,8 +78,6 @@ pub struct UndeleteJob {
     mode: UndeleteOverwriteMode,
     old: VersionByKey,
     deleted: DeletedKeys,
-    /// When the deletions began, in milliseconds since 1970. A snapshot file does not show that.
-    deleted_ms: Option<u64>,
     /// The keys that have the names of owners. A reference names a kind, from which the key does
     /// not follow.
     owners: BTreeSet<Bytes>,
@@ -127,8 +127,6 @@ impl UndeleteJob {
             .into_iter()
             .map(|row| (row.key.to_vec().into(), KeyVersion::of_row(&row)))
             .collect();
-        let first_group = deletions.as_ref().and_then(|it| it.groups.first());
-        let deleted_ms = first_group.and_then(|group| group.began.time_ms);
         let keys = deletions.map(|deletions| deletions.rewind(&mut old));
         old.retain(|key, item| selection.has(key, item));
         // Otherwise a mistyped name would look like a success, and an exact undelete would delete
@@ -169,7 +167,6 @@ impl UndeleteJob {
             mode,
             old,
             deleted,
-            deleted_ms,
             owners,
         })
     }
@@ -273,6 +270,16 @@ impl UndeleteJob {
             target.scan(&selection.key(kind, ""), visit).await?;
         }
         Ok(live)
+    }
+
+    /// The leading kube-controller-manager. `leases` is an adapter that has the cluster's Leases.
+    pub async fn collector(&self, leases: &TargetAdapter) -> anyhow::Result<LeaseHolder> {
+        let key = self.selection.key("leases", COLLECTOR_LEASE);
+        let found = leases.get(std::iter::once(&key)).await?;
+        let lease = found.get(&key).context("it does not exist")?;
+        ensure!(!lease.is_encrypted(), "it is encrypted");
+        let holder = lease.object().and_then(|it| it.holder.clone());
+        holder.context("it has no acquireTime")
     }
 
     /// Carries out a plan, and records in `done` how far it has come.

@@ -225,6 +225,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_new_process_replaces_the_holder_of_a_lease() {
+        let holder = |identity: &str, acquired_ms| LeaseHolder {
+            identity: identity.into(),
+            acquired_ms,
+        };
+        let first = holder("first", 1);
+        assert!(holder("second", 2).has_replaced(&first));
+        // The operator's patch, a Lease that was given up, and a deleted one that was taken again.
+        for other in [holder("undelete", 1), holder("", 2), holder("first", 2)] {
+            assert!(!other.has_replaced(&first), "{other:?}");
+        }
+    }
+
+    #[test]
     fn a_compressed_object_shows_the_same_fields() {
         for plain in &fuzz::corpus()[..2] {
             let deflated = fuzz::compress(plain);
