@@ -4,6 +4,7 @@
 mod addresses;
 mod control_plane;
 mod disks;
+mod local_users;
 mod lost_machines;
 mod mistakes;
 mod ports;
@@ -24,6 +25,7 @@ async fn members_work_as_their_pages_say() {
 
     let writer = journey.cluster.record().await;
     journey.err_before_the_switch().await;
+    journey.ignore_false_members().await;
     journey.install().await;
     journey.err_after_the_switch().await;
     journey.replace_the_machines(&site).await;
