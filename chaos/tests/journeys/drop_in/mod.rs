@@ -26,6 +26,7 @@ async fn members_work_as_their_pages_say() {
     let writer = journey.cluster.record().await;
     journey.err_before_the_switch().await;
     journey.ignore_false_members().await;
+    journey.ignore_a_false_metrics_port().await;
     journey.install().await;
     journey.err_after_the_switch().await;
     journey.replace_the_machines(&site).await;
