@@ -36,10 +36,21 @@ impl Journey {
         second.run(start).await.unwrap();
         first.until("journal-kubeadm check").await.unwrap();
 
-        // The script is killed as soon as it has replaced the manifest.
+        // The script is killed as soon as it has replaced the manifest. What the edit leaves behind
+        // must not keep the migration from saving its snapshot.
+        let interrupted = format!(
+            "old=$(pgrep -ox etcd)
+            journal-kubeadm {edit} &
+            until grep -q snapshot-count=9999 {MANIFEST}; do sleep 0.02; done
+            kill -9 $!
+            while kill -0 $old; do sleep 0.1; done"
+        );
+        first.run(&interrupted).await.unwrap();
+        first.until("journal-kubeadm check").await.unwrap();
         let step = page("guides/migrate").block("Try the image first", "image");
         let interrupted = format!(
             "old=$(pgrep -ox etcd)
+            flock /etc/kubernetes/tmp/journal-kubeadm true
             journal-kubeadm image {IMAGE} &
             until grep -q {IMAGE} {MANIFEST}; do sleep 0.02; done
             kill -9 $!
