@@ -1,6 +1,6 @@
 //! An operator mistypes, interrupts and repeats the script `journal-kubeadm`.
 
-use local_cluster::installed::Shell;
+use local_cluster::installed::{RELEASE, Shell};
 
 use super::Journey;
 use super::control_plane::page;
@@ -76,6 +76,31 @@ impl Journey {
             [ $(grep -c '127.0.0.1 storage.internal' /etc/hosts) = 1 ]"
         );
         host.run(&again).await.unwrap();
+    }
+
+    /// `etcdctl member list` does not show a small node, but a restart needs its vote.
+    pub(super) async fn restart_beside_a_dead_small_node(&self) {
+        let host = &self.cluster.hosts[0];
+        let pki = "/etc/kubernetes/pki/etcd";
+        let start = format!(
+            "exec {RELEASE}/bin/journal-server --name small --join --lead last --data-dir /var/lib/small \
+             --listen 10.0.0.11:7400 --ca-file {pki}/ca.crt --cert-file {pki}/peer.crt --key-file {pki}/peer.key \
+             --tls-peer-names cp1,cp2,cp3"
+        );
+        let _small = host.spawn(&start).unwrap();
+        let guide = page("guides/members");
+        let add = guide.block("A small third member", "members add");
+        let beside = host.replacing("10.0.0.3:", "10.0.0.11:");
+        beside.until(&add).await.unwrap();
+
+        let kill = "pkill -9 -x journal-server; while pgrep -x journal-server; do sleep 0.1; done";
+        host.run(kill).await.unwrap();
+        let edit = "edit sed s/snapshot-count=9999/snapshot-count=9998/";
+        refused(host, edit, "small").await;
+
+        let remove = guide.block("A small third member", "members remove");
+        host.until(&remove).await.unwrap();
+        host.run("rm -r /var/lib/small").await.unwrap();
     }
 }
 

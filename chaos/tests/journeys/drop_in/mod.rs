@@ -29,6 +29,7 @@ async fn members_work_as_their_pages_say() {
     journey.ignore_a_false_metrics_port().await;
     journey.install().await;
     journey.err_after_the_switch().await;
+    journey.restart_beside_a_dead_small_node().await;
     journey.replace_the_machines(&site).await;
     let early = writer.check(&journey.cluster.servers).await.unwrap();
     // This comes before the archive, which would hold an uncertain part of the writes that the
