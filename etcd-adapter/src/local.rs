@@ -2,9 +2,11 @@
 //! of its adapter.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Context, bail, ensure};
 use etcd_member::place;
 use etcd_recovery::undelete::printable;
 use etcd_replica::summary::address_of;
@@ -15,11 +17,14 @@ use tokio::time::timeout;
 
 use crate::ask::CertificateFlags;
 use crate::flags::JournalFlags;
+use crate::port_owner::port_owners;
 use crate::rescue::endpoints_of_shell;
 
 /// The settings of the packaged archiver, and of the packaged node and adapter. The later file
 /// wins.
 const INSTALLED: [&str; 2] = ["/etc/etcd-archiver/environment", "/etc/default/journal"];
+/// The data directory in the packaged adapter's unit.
+const PACKAGED_STORE: &str = "/run/etcd-adapter";
 /// Longest wait for an adapter's report. The clients of an adapter that starts or hangs wait
 /// without an answer.
 pub const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -191,12 +196,35 @@ pub async fn local_page(
     if let Some(kind) = kind {
         url = kind::address_of(&url, kind)?;
     }
-    let page = timeout(
-        ANSWER_MAX,
-        CertificateFlags::default().page(&url, "/status.json", None),
-    )
-    .await;
-    serde_json::from_str(&page.ok()?.ok()?).ok()
+    let page = metrics_page(installed, &url, "/status.json").await;
+    serde_json::from_str(&page.ok()?).ok()
+}
+
+/// A page of a metrics port on loopback. The port must belong to root, to this user, or to the owner
+/// of a data directory. Otherwise any user could direct a command at false nodes.
+pub async fn metrics_page(
+    installed: &BTreeMap<String, String>,
+    url: &str,
+    path: &str,
+) -> anyhow::Result<String> {
+    let mut files = data_dirs(installed);
+    files.extend([PACKAGED_STORE, "/proc/self"].map(PathBuf::from));
+    let is_trusted = |user: u32| {
+        let is_owner = |file: &PathBuf| file.metadata().is_ok_and(|it| it.uid() == user);
+        user == 0 || files.iter().any(is_owner)
+    };
+    let port = url.parse::<http::Uri>()?.port_u16();
+    let owners = port.map(port_owners).unwrap_or_default();
+    ensure!(!owners.is_empty(), "no program listens there");
+    if let Some(user) = owners.into_iter().find(|&user| !is_trusted(user)) {
+        eprintln!(
+            "{url} is ignored, because it belongs to the user {user}, who owns no data directory."
+        );
+        bail!("another user listens there");
+    }
+    let plain = CertificateFlags::default();
+    let page = timeout(ANSWER_MAX, plain.page(url, path, None));
+    page.await.context("no answer")?
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ mod kinds;
 mod level;
 mod local;
 mod places;
+mod port_owner;
 mod recover;
 mod rehearse;
 mod rescue;

@@ -24,11 +24,11 @@ use journal_server::view::{ClusterView, NodeAnswers, NodeView, StatusVerdict};
 use proto::tool::TOOL;
 use tokio::time::timeout;
 
-use crate::ask::CertificateFlags;
 use crate::flags::JournalFlags;
 use crate::kinds;
 use crate::local::{
-    ANSWER_MAX, NODES, data_dirs, installed, local_page, locate, metrics_url, nodes_on,
+    ANSWER_MAX, NODES, data_dirs, installed, local_page, locate, metrics_page, metrics_url,
+    nodes_on,
 };
 use crate::places::connect;
 use crate::rescue::{AdapterCredentialFlags, ENDPOINTS};
@@ -208,16 +208,11 @@ pub async fn run(
 /// the alarms.
 async fn stock_health(installed: &BTreeMap<String, String>) -> String {
     let url = metrics_url(installed);
-    let plain = CertificateFlags::default();
-    let health = match timeout(ANSWER_MAX, plain.page(&url, "/health", None)).await {
-        Ok(Ok(_)) => {
-            return "This member runs stock etcd, which reports that it is healthy.".into();
-        }
-        Ok(Err(error)) => format!("{error:#}"),
-        Err(_) => "no answer".into(),
+    let Err(error) = metrics_page(installed, &url, "/health").await else {
+        return "This member runs stock etcd, which reports that it is healthy.".into();
     };
     format!(
-        "This member runs stock etcd, which does not confirm its health at {url} ({health}). Run `etcdctl endpoint \
+        "This member runs stock etcd, which does not confirm its health at {url} ({error:#}). Run `etcdctl endpoint \
          health --cluster`."
     )
 }

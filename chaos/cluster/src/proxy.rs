@@ -63,7 +63,13 @@ const CHUNK_BYTES: usize = 16 * 1024;
 impl Proxy {
     /// Listens on a port that the kernel chooses, and forwards connections to `target`.
     pub async fn start(target: SocketAddr) -> io::Result<Proxy> {
+        Proxy::start_as(None, target).await
+    }
+
+    /// Like [`Proxy::start`], with a port that belongs to this user. Only root may name another one.
+    pub async fn start_as(user: Option<u32>, target: SocketAddr) -> io::Result<Proxy> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        std::os::unix::fs::fchown(&listener, user, None)?;
         let address = listener.local_addr()?;
         let link = Arc::new(watch::Sender::new(Link::default()));
         let accepting = tokio::spawn(accept(listener, target, link.clone()));

@@ -20,6 +20,7 @@ mod journal_failures;
 mod keys_only;
 mod load;
 mod local_nodes;
+mod local_users;
 mod lost_for_good;
 mod memory;
 mod moving;
