@@ -16,7 +16,7 @@ mod tls;
 mod values;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -226,13 +226,18 @@ impl Config {
 /// each adapter process from this path. Symbolic links stay unresolved, so that the next adapter
 /// process runs the new program if an upgrade has changed a link.
 pub fn program(name: &Path) -> io::Result<PathBuf> {
+    program_in(&std::env::var_os("PATH").unwrap_or_default(), name)
+}
+
+/// Skips the relative entries of `path`. An empty `PATH` has one, and another user may have put files
+/// into the working directory.
+fn program_in(path: &OsStr, name: &Path) -> io::Result<PathBuf> {
     if name.components().count() > 1 {
         return std::path::absolute(name);
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = std::env::split_paths(&path).map(|place| place.join(name));
+    let mut places = std::env::split_paths(path).map(|place| place.join(name));
     places
-        .find(|place| place.is_file())
+        .find(|place| place.is_absolute() && place.is_file())
         .map_or_else(std::env::current_exe, Ok)
 }
 

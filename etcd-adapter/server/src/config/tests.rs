@@ -613,3 +613,15 @@ fn the_gate_set_member_local_addr_chooses_etcds_address() {
         assert_eq!(local_address(gates), None, "{gates}");
     }
 }
+
+/// A member runs `etcd.stock` from the directory of its own program.
+#[test]
+fn the_working_directory_never_supplies_the_program() {
+    let name = Path::new("Cargo.toml");
+    let here = std::env::current_dir().unwrap();
+    assert_eq!(program_in(here.as_os_str(), name).unwrap(), here.join(name));
+    for path in ["", ".", "/nonexistent:"] {
+        let found = program_in(path.as_ref(), name).unwrap();
+        assert_eq!(found, std::env::current_exe().unwrap(), "{path}");
+    }
+}
