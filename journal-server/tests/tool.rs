@@ -320,6 +320,23 @@ fn other_directories_and_those_in_use_are_refused() {
     );
 }
 
+/// The directory belongs to the node's user, and the command often runs as root.
+#[test]
+fn a_link_in_the_directory_creates_no_file_elsewhere() {
+    for name in ["lock", "accepted-losses.jsonl"] {
+        let data = data(60);
+        data.flip_entry(20);
+        let elsewhere = tempfile::tempdir().unwrap();
+        let target = elsewhere.path().join("nologin");
+        let link = data.path().join(name);
+        let _ = std::fs::remove_file(&link);
+        std::os::unix::fs::symlink(&target, link).unwrap();
+        let output = journal(&["repair", "DIR", "--accept-loss", "--yes"], data.path());
+        assert!(!target.exists(), "{name}: {}", text(&output));
+        assert_ne!(code(&output), 0, "{}", text(&output));
+    }
+}
+
 #[test]
 fn accepting_a_loss_deletes_and_records_exactly_that() {
     let data = data(60);

@@ -16,6 +16,7 @@ pub mod retired;
 use std::fmt;
 use std::fs::{File, TryLockError};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -99,10 +100,12 @@ impl DirLock {
     pub fn acquire(dir: &Path) -> Result<DirLock, DataDirectoryError> {
         std::fs::create_dir_all(dir).map_err(unusable(dir))?;
         let path = dir.join("lock");
+        // Root's commands lock the directory too, and the node's user could have put a link there.
         let file = File::options()
             .create(true)
             .truncate(false)
             .write(true)
+            .custom_flags(libc::O_NOFOLLOW)
             .open(&path)
             .map_err(unusable(&path))?;
         match file.try_lock() {

@@ -3,6 +3,7 @@
 //! records the loss.
 
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -204,9 +205,11 @@ fn record(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
         "last": loss.last,
         "version": env!("CARGO_PKG_VERSION"),
     });
+    // This command may run as root, and the node's user could have put a link there.
     let mut file = std::fs::File::options()
         .create(true)
         .append(true)
+        .custom_flags(libc::O_NOFOLLOW)
         .open(data.dir.join(RECORD))?;
     writeln!(file, "{line}")?;
     file.sync_all()?;
