@@ -273,7 +273,7 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
         for host in &self.cluster.hosts {
             host.until("! pgrep -x etcd-archiver").await.unwrap();
             let keeps =
-                "curl -sS 'http://localhost:2381/readyz?verbose' | grep 'keeps the journal'";
+                "curl -sS 'http://127.0.0.1:2381/readyz?verbose' | grep 'keeps the journal'";
             host.until(&format!("! {keeps}")).await.unwrap();
             let host = host.replacing("STOCK_IMAGE", &self.cluster.stock_image);
             host.run(&guide.block("2. Put stock etcd back", "image "))
