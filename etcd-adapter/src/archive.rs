@@ -113,7 +113,7 @@ pub struct Run {
     after_help = "\
 Examples:
   etcd-adapter archive serve --from s3://backup/prod --at '2 hours ago' -- \\
-    --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399
+    --listen-client-urls unix://then:0 --advertise-client-urls unix://then:0
   etcd-adapter archive serve --from journal:kubernetes --at 7000"
 )]
 pub struct Serve {
