@@ -96,7 +96,7 @@ impl Journey {
         let kill = "pkill -9 -x journal-server; while pgrep -x journal-server; do sleep 0.1; done";
         host.run(kill).await.unwrap();
         let edit = "edit sed s/snapshot-count=9999/snapshot-count=9998/";
-        refused(host, edit, "small").await;
+        refused(host, edit, "Not ready: small").await;
 
         let remove = guide.block("A small third member", "members remove");
         host.until(&remove).await.unwrap();
