@@ -209,7 +209,7 @@ impl Template {
             &own.key.public(),
             &only_if(self.has_unique_id, tagged(0x82, [0, 1])),
             &only_if(
-                self.version > 2 && !extensions.is_empty(),
+                !extensions.is_empty(),
                 tagged(0xa3, sequence(&[&extensions])),
             ),
         ])

@@ -84,10 +84,16 @@ pub fn all() -> Vec<Oddity> {
 }
 
 fn fields() -> Vec<Oddity> {
+    fn without_extensions(template: &mut Template, version: u8) {
+        template.version = version;
+        template.extensions.clear();
+        template.names.clear();
+    }
     vec![
         odd("nothing odd", |_| ()),
-        odd("version 1", |it| it.version = 1),
-        odd("version 2", |it| it.version = 2),
+        odd("version 1", |it| without_extensions(it, 1)),
+        odd("version 2", |it| without_extensions(it, 2)),
+        odd("version 1 with extensions", |it| it.version = 1),
         odd("version 4", |it| it.version = 4).unreadable(),
         odd("a unique identifier", |it| it.has_unique_id = true),
         odd("the serial number 0", |it| it.serial = vec![0]),
@@ -374,6 +380,9 @@ fn own_names() -> Vec<Oddity> {
         named(MAILBOX, "no mailbox"),
         named(URI, "tag:example.com,2022-09-14:sid:S-1-5"),
         named(URI, "relative"),
+        named(URI, "urn:x:100%"),
+        named(URI, "spiffe://a+b,c/?q=100%"),
+        named(URI, "https://[fe80::1%25eth0]/"),
         named(URI, "https://user@example.com"),
         named(URI, "https://[::1]/"),
         named(URI, "https://[no address]/").unreadable(),

@@ -42,19 +42,23 @@ pub fn read(der: &[u8]) -> Result<X509Certificate<'_>, Violation> {
     Ok(certificate)
 }
 
+/// Go skips the extensions before version 3, although some scripts write them there.
+pub fn raw_extensions<'a>(certificate: &'a X509Certificate<'_>) -> &'a [X509Extension<'a>] {
+    match certificate.version() {
+        X509Version::V3 => certificate.extensions(),
+        _ => &[],
+    }
+}
+
 fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
-    let extensions = certificate.extensions();
-    let fits_version = match certificate.version() {
-        X509Version::V1 | X509Version::V2 => extensions.is_empty(),
-        version => version == X509Version::V3,
-    };
+    let extensions = raw_extensions(certificate);
     let names = [certificate.subject(), certificate.issuer()];
     let is_padded = matches!(certificate.raw_serial(), [0, ..0x80, ..]);
     let times = [
         certificate.validity().not_before,
         certificate.validity().not_after,
     ];
-    fits_version
+    certificate.version().0 <= X509Version::V3.0
         && !is_padded
         && times.iter().all(|it| it.to_datetime().nanosecond() == 0)
         && certificate.signature == certificate.signature_algorithm
@@ -115,7 +119,7 @@ fn are_distinct<'a>(mut oids: impl Iterator<Item = &'a Oid<'a>>) -> bool {
 
 /// Whether Go understands all that the certificate marks as critical.
 pub fn knows_critical_extensions(certificate: &X509Certificate<'_>) -> bool {
-    let mut critical = certificate.extensions().iter().filter(|it| it.critical);
+    let mut critical = raw_extensions(certificate).iter().filter(|it| it.critical);
     critical.all(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(all) => {
             all.general_names.iter().any(names::is_of_known_form)

@@ -133,7 +133,7 @@ fn check_as_issuer(
 fn extensions<'a>(
     certificate: &'a X509Certificate<'_>,
 ) -> impl Iterator<Item = &'a ParsedExtension<'a>> {
-    let all = certificate.extensions().iter();
+    let all = encoding::raw_extensions(certificate).iter();
     all.map(|it| it.parsed_extension())
 }
 
@@ -147,8 +147,10 @@ fn allows(certificate: &X509Certificate<'_>, usage: Usage) -> bool {
 
 fn may_issue(certificate: &X509Certificate<'_>, place: ChainPlace) -> bool {
     // Before version 3, a certificate cannot say `CA:TRUE`, so the trusted file says it instead.
-    let is_old = certificate.version() != X509Version::V3;
-    let is_authority = certificate.is_ca() || (is_old && place == ChainPlace::Authority);
+    let is_authority = match certificate.version() {
+        X509Version::V3 => certificate.is_ca(),
+        _ => place == ChainPlace::Authority,
+    };
     let forbids_it = |extension: &ParsedExtension<'_>| match extension {
         ParsedExtension::KeyUsage(usage) => usage.flags != 0 && !usage.key_cert_sign(),
         _ => false,

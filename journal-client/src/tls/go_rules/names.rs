@@ -117,31 +117,51 @@ fn split_mailbox(mailbox: &str) -> Option<(&str, &str)> {
 
 /// The host of a URI, which is empty if it has none. `None` if the URI is malformed.
 fn host_of_uri(uri: &str) -> Option<&str> {
-    let is_escape = |it: &str| it.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
     let is_scheme = |it: &str| it.starts_with(char::is_alphabetic) && consists_of(it, "+-.");
-    if !uri.bytes().all(|it| matches!(it, b' '..=b'~')) || !uri.split('%').skip(1).all(is_escape) {
+    let is_printable = uri.bytes().all(|it| matches!(it, b' '..=b'~'));
+    let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
+    if !is_printable || !has_valid_escapes(fragment) {
         return None;
     }
-    let uri = uri.split(['?', '#']).next()?;
-    let rest = match uri.split_once(':') {
-        Some((scheme, rest)) if !scheme.contains('/') => is_scheme(scheme).then_some(rest)?,
-        _ => uri,
+    let uri = uri.split('?').next()?;
+    let path = match uri.split_once(':') {
+        Some((front, _)) if front.contains('/') => uri,
+        Some((scheme, _)) if !is_scheme(scheme) => return None,
+        Some((_, rest)) if rest.starts_with('/') => rest,
+        // Go does not look into the rest of a URI such as `urn:a`.
+        Some(_) => "",
+        None => uri,
     };
-    let Some(rest) = rest.strip_prefix("//") else {
-        return Some("");
-    };
-    let authority = rest.split('/').next()?;
+    if !has_valid_escapes(path) {
+        return None;
+    }
+    match path.strip_prefix("//") {
+        Some(rest) => host_of_authority(rest.split('/').next()?),
+        None => Some(""),
+    }
+}
+
+/// Reads `user@host:port`, of which each part may be missing.
+fn host_of_authority(authority: &str) -> Option<&str> {
     let (user, place) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) = match place.rsplit_once(':') {
         Some(parts) if !place.ends_with(']') => parts,
         _ => (place, ""),
     };
     let is_host = match host.strip_circumfix('[', ']') {
-        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-        None => host.is_empty() || (is_domain(host) && consists_of(host, "-._~*")),
+        Some(literal) => {
+            let (address, zone) = literal.split_once("%25").unwrap_or((literal, "none"));
+            address.parse::<Ipv6Addr>().is_ok() && !zone.is_empty() && consists_of(zone, "-_")
+        }
+        None => host.is_empty() || (is_domain(host) && consists_of(host, "-._~!$&'()*+,;=")),
     };
     let is_port = port.bytes().all(|it| it.is_ascii_digit());
-    (consists_of(user, "-._:~!$&'()*+,;=%@") && is_host && is_port).then_some(host)
+    (consists_of(user, "-._~!$&'()*+,;=:%@") && is_host && is_port).then_some(host)
+}
+
+fn has_valid_escapes(text: &str) -> bool {
+    let is_escape = |it: &str| it.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+    text.split('%').skip(1).all(is_escape)
 }
 
 // ---- Constraints ----
