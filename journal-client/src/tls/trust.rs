@@ -29,7 +29,7 @@ use x509_parser::num_bigint::BigUint;
 use x509_parser::parse_x509_crl;
 
 use super::clients::CertificateVerifier;
-use super::go_rules::{self, BrokenRule, Usage};
+use super::go_rules::{self, BrokenRule, ChainPlace, Usage};
 use super::unusual::is_unusual_chain;
 use super::{TlsError, parse, provider, read_certificates, roles, signatures};
 
@@ -95,8 +95,10 @@ impl TrustedAuthorities {
 
     pub fn verify(&self, presented: PresentedChain<'_>) -> Result<(), CertificateError> {
         let mut issuer_names = HashSet::new();
-        for der in presented.intermediates.iter().chain([presented.leaf]) {
-            let certificate = go_rules::read_presented(der).map_err(other)?;
+        let intermediates = presented.intermediates.iter();
+        let intermediates = intermediates.map(|der| (der, ChainPlace::Intermediate));
+        for (der, place) in intermediates.chain([(presented.leaf, ChainPlace::Leaf)]) {
+            let certificate = go_rules::read_presented(der, place).map_err(other)?;
             (!self.revoked.contains(&certificate.serial)).ok_or(CertificateError::Revoked)?;
             issuer_names.insert(certificate.issuer().as_raw().to_vec());
         }

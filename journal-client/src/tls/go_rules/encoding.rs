@@ -38,8 +38,19 @@ pub fn read(der: &[u8]) -> Result<X509Certificate<'_>, Violation> {
     };
     let is_positive = matches!(certificate.raw_serial(), [..0x80, ..]);
     is_positive.ok_or(Violation::NegativeSerialNumber)?;
-    is_well_formed(&certificate).ok_or(Violation::Malformed)?;
-    Ok(certificate)
+    has_valid_fields(&certificate).ok_or(Violation::Malformed)?;
+    let holders = [certificate.subject(), certificate.issuer()];
+    let are_texts = holders.iter().all(|it| it.iter_attributes().all(is_text));
+    are_texts.ok_or(Violation::MalformedSubjectOrIssuer)?;
+    let extensions = raw_extensions(&certificate);
+    are_distinct(extensions.iter().map(|it| &it.oid)).ok_or(Violation::RepeatedExtension)?;
+    match extensions.iter().find(|it| !is_readable(it)) {
+        Some(it) if it.oid == known::OID_X509_EXT_SUBJECT_ALT_NAME => {
+            Err(Violation::MalformedAlternativeName)
+        }
+        Some(_) => Err(Violation::MalformedExtension),
+        None => Ok(certificate),
+    }
 }
 
 /// Go skips the extensions before version 3, although some scripts write them there.
@@ -50,9 +61,7 @@ pub fn raw_extensions<'a>(certificate: &'a X509Certificate<'_>) -> &'a [X509Exte
     }
 }
 
-fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
-    let extensions = raw_extensions(certificate);
-    let names = [certificate.subject(), certificate.issuer()];
+fn has_valid_fields(certificate: &X509Certificate<'_>) -> bool {
     let is_padded = matches!(certificate.raw_serial(), [0, ..0x80, ..]);
     let times = [
         certificate.validity().not_before,
@@ -62,16 +71,16 @@ fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
         && !is_padded
         && times.iter().all(|it| it.to_datetime().nanosecond() == 0)
         && certificate.signature == certificate.signature_algorithm
-        && names.iter().all(|it| it.iter_attributes().all(is_text))
-        && are_distinct(extensions.iter().map(|it| &it.oid))
-        && extensions.iter().all(is_readable)
 }
 
 /// Whether a part of a name is a string, with only the characters that its type allows.
 fn is_text(attribute: &AttributeTypeAndValue<'_>) -> bool {
     let bytes = attribute.as_slice();
     let is_printable = |it: &u8| it.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(it);
-    let is_character = |it: &[u8; 2]| !matches!(u16::from_be_bytes(*it), 0xd800..=0xdfff | 0xfdd0..=0xfdef | 0xfffe..);
+    let is_character = |it: &[u8; 2]| {
+        let code = u16::from_be_bytes(*it);
+        !matches!(code, 0xd800..=0xdfff | 0xfdd0..=0xfdef | 0xfffe..)
+    };
     match attribute.attr_value().tag() {
         Tag::Utf8String => str::from_utf8(bytes).is_ok(),
         Tag::PrintableString => bytes.iter().all(is_printable),

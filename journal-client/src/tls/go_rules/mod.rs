@@ -35,11 +35,14 @@ pub(super) enum ChainPlace {
     Authority,
 }
 
-/// A rule that a certificate breaks. The log shows these names to the operator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{self:?}")]
+/// A rule that a certificate breaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Violation {
     Malformed,
+    MalformedSubjectOrIssuer,
+    MalformedAlternativeName,
+    MalformedExtension,
+    RepeatedExtension,
     NegativeSerialNumber,
     UnknownCriticalExtension,
     UnsupportedKey,
@@ -55,9 +58,10 @@ pub(super) enum Violation {
     AppearsTwice,
 }
 
-/// Why a chain is refused.
+/// Why a chain is refused. The operator reads the names of these variants in the log, because rustls
+/// prints such an error with `Debug`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{place:?}: {reason:?}")]
+#[error("{self:?}")]
 pub(super) struct BrokenRule {
     pub place: ChainPlace,
     pub reason: Violation,
@@ -65,9 +69,13 @@ pub(super) struct BrokenRule {
 
 /// Parses a certificate of a handshake. The handshake fails with this error even if the chain does
 /// not need the certificate.
-pub(super) fn read_presented(der: &[u8]) -> Result<X509Certificate<'_>, Violation> {
-    let certificate = encoding::read(der)?;
-    algorithms::may_be_presented(&certificate).ok_or(Violation::UnsupportedKey)?;
+pub(super) fn read_presented(
+    der: &[u8],
+    place: ChainPlace,
+) -> Result<X509Certificate<'_>, BrokenRule> {
+    let broken = |reason| BrokenRule { place, reason };
+    let certificate = encoding::read(der).map_err(broken)?;
+    algorithms::may_be_presented(&certificate).ok_or(broken(Violation::UnsupportedKey))?;
     Ok(certificate)
 }
 
