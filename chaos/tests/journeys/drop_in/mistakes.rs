@@ -23,6 +23,9 @@ impl Journey {
         refused(first, "image REGISTRY/etcd:3.7.5-0.1.0", "for etcd 3.6").await;
         refused(first, "switch", "run the command image first").await;
         refused(first, "edit head -n 1", "no valid Pod").await;
+        let without_runtime = "if RUNTIME_IS_DOWN=1 journal-kubeadm edit cat; then exit 1; fi";
+        let printed = first.run(without_runtime).await.unwrap();
+        assert!(printed.contains("runtime: connection refused"), "{printed}");
 
         let stop = page("guides/members").block("Replace a member", "while pgrep");
         second.run(&stop).await.unwrap();
