@@ -1,28 +1,46 @@
 //! Which users listen at a port of `127.0.0.1`. A port without TLS proves nothing by itself, because
 //! any user can bind it while it is free.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The kernel's tables of the TCP sockets in this network namespace.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// The state of a listening socket in those tables.
 const LISTEN: &str = "0A";
 
-/// The user ids of the sockets that may accept a connection to this port. Empty without `/proc`.
+/// The addresses at which a socket accepts a connection to `127.0.0.1`. The kernel takes the first
+/// one that has a socket.
+const ADDRESSES: [IpAddr; 3] = [
+    IpAddr::V4(Ipv4Addr::LOCALHOST),
+    IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+    IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+];
+
+/// The user ids of the sockets that accept a connection to this port. Empty without `/proc`.
 pub fn port_owners(port: u16) -> Vec<u32> {
     let tables = TABLES.map(|file| std::fs::read_to_string(file).unwrap_or_default());
-    let rows = tables.iter().flat_map(|table| table.lines());
-    rows.filter_map(|row| owner_in(row, port)).collect()
+    owners_in(&tables.concat(), port)
 }
 
-fn owner_in(row: &str, port: u16) -> Option<u32> {
+fn owners_in(tables: &str, port: u16) -> Vec<u32> {
+    let listeners: Vec<_> = tables
+        .lines()
+        .filter_map(|row| listener_in(row, port))
+        .collect();
+    let has_socket = |address: &IpAddr| listeners.iter().any(|(ip, _)| ip == address);
+    let chosen = ADDRESSES.into_iter().find(has_socket);
+    let accepting = listeners.iter().filter(|(ip, _)| Some(*ip) == chosen);
+    accepting.map(|(_, user)| *user).collect()
+}
+
+/// The address and the user of a socket that listens at this port.
+fn listener_in(row: &str, port: u16) -> Option<(IpAddr, u32)> {
     let fields: Vec<&str> = row.split_whitespace().collect();
     let [_, local, _, LISTEN, _, _, _, user, ..] = fields[..] else {
         return None;
     };
-    let ip = ip_of(local.strip_suffix(&format!(":{port:04X}"))?)?.to_canonical();
-    let accepts = ip.is_unspecified() || ip == Ipv4Addr::LOCALHOST;
-    user.parse().ok().filter(|_| accepts)
+    let ip = ip_of(local.strip_suffix(&format!(":{port:04X}"))?)?;
+    Some((ip.to_canonical(), user.parse().ok()?))
 }
 
 /// The tables show an address as words of 32 bits, in the machine's byte order.
@@ -54,15 +72,21 @@ mod tests {
             let port = listener.local_addr().unwrap().port();
             assert!(port_owners(port).contains(&user), "{ip}");
         }
-        let row = |ip: [u8; 4], state| {
-            let ip = u32::from_ne_bytes(ip);
+        let row = |ip: &str, state, user| {
             format!(
-                "0: {ip:08X}:094D 00000000:0000 {state} 00000000:00000000 00:00000000 00000000 1000 0 7"
+                "0: {ip}:094D 0:0000 {state} 00000000:00000000 00:00000000 00000000 {user} 0 7\n"
             )
         };
-        assert_eq!(owner_in(&row([127, 0, 0, 1], LISTEN), 2381), Some(1000));
-        assert_eq!(owner_in(&row([127, 0, 0, 1], LISTEN), 2382), None);
-        assert_eq!(owner_in(&row([10, 0, 0, 11], LISTEN), 2381), None);
-        assert_eq!(owner_in(&row([127, 0, 0, 1], "06"), 2381), None);
+        let hex = |ip| format!("{:08X}", u32::from_ne_bytes(ip));
+        let server = row(&hex([127, 0, 0, 1]), LISTEN, 1000);
+        assert_eq!(owners_in(&server, 2381), [1000]);
+        assert_eq!(owners_in(&server, 2382), [0; 0]);
+        let others = [
+            row(&hex([10, 0, 0, 11]), LISTEN, 1),
+            row(&hex([127, 0, 0, 1]), "06", 2),
+            row(&"0".repeat(32), LISTEN, 3),
+        ];
+        assert_eq!(owners_in(&others.concat(), 2381), [3]);
+        assert_eq!(owners_in(&(others.concat() + &server), 2381), [1000]);
     }
 }

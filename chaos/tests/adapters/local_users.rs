@@ -4,8 +4,8 @@
 //! The tests have several threads, because a proxy must go on while a command runs.
 
 use std::fs::File;
-use std::net::SocketAddr;
-use std::os::unix::fs::chown;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{chown, fchown};
 use std::process::Command;
 
 use local_cluster::proxy::Proxy;
@@ -80,6 +80,9 @@ async fn a_roll_out_ignores_another_users_port_and_lock() {
     let printed = roll_out(port.address());
     assert!(printed.contains("a port of the user 65534"), "{printed}");
 
+    // The same port at another address gets no request.
+    let beside = TcpListener::bind(("127.0.0.2", adapter.metrics_endpoint().port())).unwrap();
+    fchown(&beside, Some(NOBODY), None).unwrap();
     let lock = File::open(dir.path()).unwrap();
     lock.lock().unwrap();
     let begins = async || {
