@@ -199,6 +199,10 @@ impl Args {
                 plural(count, "key"),
                 self.check_after
             );
+            // This comes before the wait, because a repeated run would have no writes.
+            if may_drop_events {
+                println!("{RESTART_WATCHERS}");
+            }
             sleep(self.check_after).await;
             let checked = self.check(&undelete, &mut done).await;
             checked.with_context(|| {
@@ -223,9 +227,6 @@ impl Args {
             plural(done.lost.len(), "key")
         );
         if self.yes && restored > 0 {
-            if may_drop_events {
-                println!("{RESTART_WATCHERS}");
-            }
             println!("Done: restored {}.", plural(restored, "key"));
         } else {
             println!(
