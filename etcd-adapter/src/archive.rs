@@ -114,7 +114,8 @@ pub struct Run {
 Examples:
   etcd-adapter archive serve --from s3://backup/prod --at '2 hours ago' -- \\
     --listen-client-urls unix://then:0 --advertise-client-urls unix://then:0
-  etcd-adapter archive serve --from journal:kubernetes --at 7000"
+  etcd-adapter archive serve --from journal:kubernetes --at 7000 -- \\
+    --listen-client-urls unix://then:0 --advertise-client-urls unix://then:0"
 )]
 pub struct Serve {
     /// The archive, or `journal:NAME` to read the untrimmed entries of a running journal
